@@ -168,6 +168,6 @@ mod tests {
         let numbers = ClusterRequest::ALL.map(ClusterRequest::number);
         assert_eq!(numbers, [1, 2, 3, 4, 5, 6, 7, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31]);
         assert!(ClusterRequest::ALL.iter().all(|one| ClusterRequest::from_number(one.number()) == Some(*one)));
-        assert_eq!([0, 8, 15, 31, u8::MAX].map(ClusterRequest::from_number), [None; 5]);
+        assert_eq!([0, 8, 15, 32, u8::MAX].map(ClusterRequest::from_number), [None; 5]);
     }
 }
