@@ -65,6 +65,7 @@ done <"$work/died"
 while read -r program folder test; do
     if (cd "$folder" && "$program" --exact "$test" >"$work/again" 2>&1 </dev/null); then
         echo "failed beside others, passed alone: $(basename "${program%-*}") $test"
+        grep -F -A 2 "thread '$test'" "$work/$(basename "$program")" | cut -c 1-400 | sed 's/^/    /'
     else
         failures=$((failures + 1))
         printf '\n--- %s ---\n' "$(basename "${program%-*}") $test"
