@@ -35,6 +35,7 @@ pub(super) fn make(
 pub(super) fn schedule(shared: &NodeShared) -> Option<Schedule> {
     let state = shared.state.lock();
     let (backup, data) = (&state.loaded.config.backup, &state.loaded.config.node.data);
+    let (every, keep, makes_folder) = (backup.every?, backup.keep, backup.folder.is_none());
     let folder = backup.folder.clone().unwrap_or_else(|| data.join(FOLDER));
-    Some(Schedule { every: backup.every?, keep: backup.keep, folder })
+    Some(Schedule { every, keep, folder, makes_folder })
 }

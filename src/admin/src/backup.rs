@@ -11,7 +11,6 @@ use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use nightjar_backup::{BackupError, BackupStatus};
 use nightjar_platform::task;
-use std::convert::Infallible;
 use std::io::{self, Write};
 use std::sync::Arc;
 use tokio::sync::mpsc::{Sender, channel};
@@ -39,8 +38,10 @@ pub(super) async fn make(
     let expected = backup.expected_bytes().to_string();
     let (sender, mut chunks) = channel(MAX_WAITING);
     let write = move || {
-        if let Err(error) = backup.write(ChunkWriter(sender)) {
+        if let Err(error) = backup.write(ChunkWriter(sender.clone())) {
             tracing::error!(%error, "a backup was not finished");
+            // The answer is cut off, so that nobody takes it for a whole one.
+            let _ = sender.blocking_send(Err(io::Error::other(error.to_string())));
         }
     };
     // It ends by itself, at the latest when nobody reads the answer any more.
@@ -51,16 +52,16 @@ pub(super) async fn make(
         (header::CONTENT_DISPOSITION.as_str(), "attachment; filename=\"nightjar.backup\""),
         (EXPECTED_BYTES, expected.as_str()),
     ];
-    let body = stream::poll_fn(move |context| chunks.poll_recv(context).map(|chunk| chunk.map(Ok::<_, Infallible>)));
+    let body = stream::poll_fn(move |context| chunks.poll_recv(context));
     Ok((headers, Body::from_stream(body)).into_response())
 }
 
 /// Passes what is written to the answer.
-struct ChunkWriter(Sender<Bytes>);
+struct ChunkWriter(Sender<io::Result<Bytes>>);
 
 impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let sent = self.0.blocking_send(Bytes::copy_from_slice(bytes));
+        let sent = self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes)));
         sent.map(|()| bytes.len()).map_err(|_| io::Error::new(io::ErrorKind::BrokenPipe, "the receiver has left"))
     }
 

@@ -197,7 +197,12 @@ impl Reader {
     pub(crate) fn open(path: &Path) -> Result<Self, BackupError> {
         let failed = |source| BackupError::io(path, source);
         let file = File::open(path).map_err(failed)?;
-        let length = file.metadata().map_err(failed)?.len();
+        let found = file.metadata().map_err(failed)?;
+        if !found.is_file() {
+            let why = "this is no plain file, and a backup is read twice: save it to a file first";
+            return Err(failed(io::Error::new(io::ErrorKind::InvalidInput, why)));
+        }
+        let length = found.len();
         let begin = Begin { format: 0, version: String::new(), created: 0, broker: String::new(), shards: 0 };
         let mut reader = Self {
             path: path.to_owned(),

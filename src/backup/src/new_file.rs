@@ -26,11 +26,13 @@ impl NewFile {
     /// # Errors
     /// When the system refuses.
     pub fn create(path: &Path) -> io::Result<Self> {
+        // A link stays one, and what it leads to is replaced.
+        let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let mut part = path.as_os_str().to_owned();
         part.push(format!(".{}{PART_SUFFIX}", std::process::id()));
         let part = PathBuf::from(part);
         let file = atomic_file::create_private(&part)?;
-        Ok(Self { path: path.to_owned(), part, file, unsynced: 0 })
+        Ok(Self { path, part, file, unsynced: 0 })
     }
 
     /// Where it is written until it is whole.
@@ -88,10 +90,13 @@ mod tests {
         assert_eq!((fs::read(&path).unwrap(), names()), (b"old".to_vec(), 2));
         drop(file);
         assert_eq!((fs::read(&path).unwrap(), names()), (b"old".to_vec(), 1));
-        let mut file = NewFile::create(&path).unwrap();
+        let link = folder.path().join("latest");
+        std::os::unix::fs::symlink(&path, &link).unwrap();
+        let mut file = NewFile::create(&link).unwrap();
         file.write_all(b"whole").unwrap();
         file.finish().unwrap();
-        assert_eq!((fs::read(&path).unwrap(), names()), (b"whole".to_vec(), 1));
+        assert_eq!((fs::read(&path).unwrap(), names()), (b"whole".to_vec(), 2));
+        assert!(link.is_symlink());
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     }
 }

@@ -3,7 +3,7 @@
 use crate::new_file::PART_SUFFIX;
 use crate::service::Backups;
 use crate::{BackupError, Summary};
-use nightjar_base::{Wall, millis};
+use nightjar_base::{Tick, Wall, millis};
 use nightjar_broker::inspect::Time;
 use nightjar_platform::task;
 use std::fs;
@@ -20,6 +20,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 const PREFIX: &str = "nightjar-";
 const SUFFIX: &str = ".backup";
 
+/// An unfinished file that nobody has written to for so long was left by a crash. Other brokers may use the folder too.
+const LEFT_AFTER: Duration = Duration::from_secs(3600);
+
 /// When backups are made, and where.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schedule {
@@ -29,39 +32,47 @@ pub struct Schedule {
     pub keep: usize,
     /// Their folder.
     pub folder: PathBuf,
+    /// Whether the folder is made if it is not there. One that somebody has named may be that of a disk which is missing.
+    pub makes_folder: bool,
 }
 
 impl Backups {
     /// Makes backups by the schedule, which is asked for again and again. Runs for ever.
     pub async fn run(self: Arc<Self>, schedule: impl Fn() -> Option<Schedule>) {
-        let (mut current, mut due) = (None, Wall(0));
+        // By the clock that never jumps.
+        let (mut current, mut due) = (None, Tick(0));
         loop {
             let wanted = schedule();
             if wanted != current {
                 due = self.adopt(wanted.as_ref());
                 current = wanted;
             }
-            if let Some(schedule) = current.as_ref().filter(|_| self.clock.now() >= due) {
-                let begun = self.clock.now();
+            if let Some(schedule) = current.as_ref().filter(|_| self.clock.tick() >= due) {
+                let (begun, now) = (self.clock.now(), self.clock.tick());
                 let made = self.make(schedule).await;
-                let delay = if made.is_ok() { schedule.every } else { schedule.every.min(RETRY_DELAY) };
-                due = Wall(begun.0.saturating_add(millis(delay)));
-                self.note(made, begun);
+                // One that somebody else is making only has to be waited for.
+                if !matches!(made, Err(BackupError::Busy)) {
+                    let delay = if made.is_ok() { schedule.every } else { schedule.every.min(RETRY_DELAY) };
+                    due = Tick(now.0.saturating_add(millis(delay)));
+                    self.note(made, begun);
+                }
             }
             task::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Begins with another schedule. Returns when the first backup is due: files of an earlier run count.
-    fn adopt(&self, schedule: Option<&Schedule>) -> Wall {
-        let newest = schedule.and_then(|schedule| newest_in(&schedule.folder));
+    fn adopt(&self, schedule: Option<&Schedule>) -> Tick {
+        let (now, tick) = (self.clock.now(), self.clock.tick());
+        // A clock that was ahead has left a file of the future.
+        let newest = schedule.and_then(|schedule| newest_in(&schedule.folder)).map(|at| at.min(now));
         let mut status = self.status.lock();
         status.every_seconds = schedule.map(|schedule| schedule.every.as_secs());
         status.folder = schedule.map(|schedule| schedule.folder.display().to_string());
         (status.failed_at, status.error) = (None, None);
         status.last_at = status.last_at.max(newest.map(Time));
         let every = schedule.map_or(0, |schedule| millis(schedule.every));
-        newest.map_or(Wall(0), |at| Wall(at.0.saturating_add(every)))
+        newest.map_or(tick, |at| Tick(tick.0.saturating_add(every.saturating_sub(now.0 - at.0))))
     }
 
     async fn make(self: &Arc<Self>, schedule: &Schedule) -> Result<(PathBuf, Summary), BackupError> {
@@ -69,7 +80,9 @@ impl Backups {
         let (path, schedule) = (schedule.folder.join(file_name(self.clock.now())), schedule.clone());
         let work = move || {
             let failed = |source| BackupError::io(&schedule.folder, source);
-            make_folder(&schedule.folder).map_err(failed)?;
+            if schedule.makes_folder {
+                make_folder(&schedule.folder).map_err(failed)?;
+            }
             let summary = backup.write_file(&path)?;
             remove_old(&schedule).map_err(failed)?;
             Ok((path, summary))
@@ -102,12 +115,26 @@ fn make_folder(folder: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)
 }
 
-/// The broker's own files in a folder that end with `suffix`, oldest first.
-fn files_in(folder: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
+/// Whether a broker gives a file this name by itself, with `end` behind it. Other files belong to somebody else.
+fn is_own(name: &str, end: impl Fn(&str) -> bool) -> bool {
+    let is_date = |text: &str| {
+        let form = "0000-00-00T00-00-00Z".bytes();
+        text.len() == form.len()
+            && form
+                .zip(text.bytes())
+                .all(|(form, byte)| if form == b'0' { byte.is_ascii_digit() } else { byte == form })
+    };
+    let named = name.strip_prefix(PREFIX).and_then(|rest| rest.split_once(SUFFIX));
+    named.is_some_and(|(date, rest)| is_date(date) && end(rest))
+}
+
+/// The files in a folder that a broker has made by itself, oldest first: whole ones, or those that are not finished.
+fn files_in(folder: &Path, are_whole: bool) -> io::Result<Vec<PathBuf>> {
+    let end = |rest: &str| if are_whole { rest.is_empty() } else { rest.ends_with(PART_SUFFIX) };
     let mut found = Vec::new();
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
-        if entry.file_name().to_str().is_some_and(|name| name.starts_with(PREFIX) && name.ends_with(suffix)) {
+        if entry.file_name().to_str().is_some_and(|name| is_own(name, end)) {
             found.push(entry.path());
         }
     }
@@ -116,17 +143,21 @@ fn files_in(folder: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
 }
 
 fn newest_in(folder: &Path) -> Option<Wall> {
-    let newest = files_in(folder, SUFFIX).ok()?.pop()?;
+    let newest = files_in(folder, true).ok()?.pop()?;
     let since = fs::metadata(newest).ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;
     Some(Wall(millis(since)))
 }
 
 /// Removes all but the newest, and what a crash has left of unfinished ones.
 fn remove_old(schedule: &Schedule) -> io::Result<()> {
-    let backups = files_in(&schedule.folder, SUFFIX)?;
+    let backups = files_in(&schedule.folder, true)?;
     let old = backups.len().saturating_sub(schedule.keep.max(1));
-    let unfinished = files_in(&schedule.folder, PART_SUFFIX)?;
-    unfinished.iter().chain(&backups[..old]).try_for_each(fs::remove_file)
+    let is_left = |path: &PathBuf| {
+        let written = fs::metadata(path).and_then(|found| found.modified());
+        written.is_ok_and(|at| at.elapsed().is_ok_and(|since| since > LEFT_AFTER))
+    };
+    let unfinished = files_in(&schedule.folder, false)?.into_iter().filter(is_left);
+    unfinished.chain(backups[..old].iter().cloned()).try_for_each(fs::remove_file)
 }
 
 #[cfg(test)]
@@ -141,14 +172,26 @@ mod tests {
         for day in 0..5 {
             fs::write(path.join(file_name(Wall(day * 86_400_000))), "").unwrap();
         }
-        fs::write(path.join("nightjar-1970-01-09T00-00-00Z.backup.77.part"), "").unwrap();
-        fs::write(path.join("another file"), "").unwrap();
-        let schedule = Schedule { every: Duration::from_secs(1), keep: 2, folder: path.to_owned() };
+        let unfinished = path.join("nightjar-1970-01-09T00-00-00Z.backup.77.part");
+        let left = fs::File::create(&unfinished).unwrap();
+        left.set_modified(UNIX_EPOCH).unwrap();
+        // Another broker is writing the second, and people have their own copies here.
+        let others = [
+            "another file",
+            "nightjar-1970-01-09T00-00-00Z.backup.78.part",
+            "nightjar-before-upgrade.backup",
+            "nightjar-data.tar.part",
+        ];
+        others.iter().for_each(|name| fs::write(path.join(name), "").unwrap());
+        let every = Duration::from_secs(1);
+        let schedule = Schedule { every, keep: 2, folder: path.to_owned(), makes_folder: false };
         remove_old(&schedule).unwrap();
         let mut names: Vec<_> =
             fs::read_dir(path).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
-        let kept = ["another file", "nightjar-1970-01-04T00-00-00Z.backup", "nightjar-1970-01-05T00-00-00Z.backup"];
+        let mut kept = vec!["nightjar-1970-01-04T00-00-00Z.backup", "nightjar-1970-01-05T00-00-00Z.backup"];
+        kept.extend(others);
+        kept.sort_unstable();
         assert_eq!(names, kept);
         assert!(newest_in(path).is_some() && newest_in(&path.join("none")).is_none());
     }

@@ -5,6 +5,7 @@ use super::{AdminSession, Failure};
 use nightjar_backup::{BackupError, NewFile, Summary, inspect};
 use nightjar_broker::inspect::Time;
 use serde_json::{Value, json};
+use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
 
@@ -13,28 +14,39 @@ const EXPECTED_BYTES: &str = "nightjar-expected-bytes";
 
 impl AdminSession {
     pub(super) fn backup(&self, path: &Path) -> Result<(), Failure> {
-        if path == Path::new("-") {
-            let mut out = io::stdout().lock();
-            let write = |bytes: &[u8], _| out.write_all(bytes).map_err(|error| Failure::Other(error.into()));
-            return self.client.download(PATH, EXPECTED_BYTES, write);
-        }
         let failed = |error: io::Error| Failure::Other(format!("{}: {error}", path.display()).into());
+        if path == Path::new("-") {
+            return self.stream_backup(&mut io::stdout().lock(), &failed);
+        }
+        if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
+            // A pipe or a device takes it as it comes: a file in its place would break whatever else uses it.
+            let mut out = fs::OpenOptions::new().write(true).open(path).map_err(failed)?;
+            return self.stream_backup(&mut out, &failed);
+        }
         let mut file = NewFile::create(path).map_err(failed)?;
         let (progress, mut done) = (Progress::bytes("backup"), 0);
-        self.client.download(PATH, EXPECTED_BYTES, |bytes, expected| {
+        let downloaded = self.client.download(PATH, EXPECTED_BYTES, |bytes, expected| {
             done += bytes.len() as u64;
             progress.set(done, expected.max(done));
             file.write_all(bytes).map_err(failed)
-        })?;
+        });
         progress.clear();
-        let summary = inspect(file.part(), &mut |_, _| {}).map_err(|error| match error {
-            BackupError::Unfinished { why, .. } => Failure::Other(format!("the broker could not finish: {why}").into()),
+        let inspected = inspect(file.part(), &mut |_, _| {});
+        if let Err(BackupError::Unfinished { why, .. }) = inspected {
+            return Err(Failure::Other(format!("the broker could not finish: {why}").into()));
+        }
+        downloaded?;
+        let summary = inspected.map_err(|error| match error {
             BackupError::Damaged { .. } => Failure::Other("the connection ended before the backup was whole".into()),
             error => error.into(),
         })?;
         file.finish().map_err(failed)?;
         let answer = to_json(path, &summary);
         self.print(&answer, |_| format!("{}: a backup {summary}\n", path.display()))
+    }
+
+    fn stream_backup(&self, out: &mut dyn Write, failed: &dyn Fn(io::Error) -> Failure) -> Result<(), Failure> {
+        self.client.download(PATH, EXPECTED_BYTES, |bytes, _| out.write_all(bytes).map_err(failed))
     }
 }
 

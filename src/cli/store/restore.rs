@@ -47,9 +47,8 @@ pub(super) fn restore(restore: &Restore) -> Result<(), Failure> {
         totals.queued,
         totals.retained
     ))?;
-    let shards = summary.shards;
-    if shards == nightjar_config::Store::default().shards {
-        return Ok(());
-    }
-    print(&format!("its state has {shards} shards: nodes that join it as a cluster need store.shards = {shards}\n"))
+    print(&format!(
+        "nodes that join it as a cluster need store.shards = {}, from their first start on\n",
+        summary.shards
+    ))
 }

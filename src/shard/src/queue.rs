@@ -75,13 +75,15 @@ pub(crate) struct Queue {
     pub(crate) pages: VecDeque<PageRef>,
 }
 
+/// The sequence of the first entry of all.
+const FIRST_SEQUENCE: u64 = 1;
 /// Up to this length, gaps cost too little memory to move entries.
 const DENSE: usize = 256;
 
 impl Queue {
-    /// An empty queue whose first entry gets sequence 1.
+    /// An empty queue.
     pub(crate) fn new() -> Self {
-        Self::restore(1, 1, VecDeque::new())
+        Self::restore(FIRST_SEQUENCE, FIRST_SEQUENCE, VecDeque::new())
     }
 
     /// A queue as its row describes it. Pages and removed entries are restored next.
@@ -189,7 +191,14 @@ impl Queue {
     /// The window of the connection, and up to where entries are in flight, as [`Self::restore_flight`] takes them.
     pub(crate) fn flight(&self) -> (u16, u64) {
         let InFlight { window, end, messages, .. } = self.in_flight;
-        if window == 0 && messages == 0 { (0, 0) } else { (window, end) }
+        if window == 0 && messages == 0 && end != FIRST_SEQUENCE { (0, 0) } else { (window, end) }
+    }
+
+    /// Records that nothing is in flight, if that is so: a queue of an older version does not tell.
+    pub(crate) fn record_empty_flight(&mut self) {
+        if self.in_flight.messages == 0 {
+            self.in_flight.end = FIRST_SEQUENCE;
+        }
     }
 
     /// The number of waiting entries, and their bytes.

@@ -15,7 +15,8 @@ use nightjar_base::{SessionId, Wall};
 
 /// How many packet identifiers are left out: half of all.
 const SKIPPED_SEQUENCES: u64 = 32_768;
-/// A client with so many messages in its queue gets these first, with the identifiers that they had.
+/// A client with so many messages in its queue gets these first, with the identifiers that they had. The row of a long queue
+/// would have to list the gap.
 const LONG_QUEUE: u64 = 4_096;
 
 impl Shard {
@@ -36,6 +37,8 @@ impl Shard {
                 Some(assignments) => assignments.forget_incarnations(),
                 None => {
                     session.mark_all_maybe_sent();
+                    // What has expired and was only waiting then is not sent.
+                    session.queue.record_empty_flight();
                     if session.queue.len() < LONG_QUEUE {
                         session.queue.skip(SKIPPED_SEQUENCES);
                     }

@@ -55,7 +55,7 @@ pub fn export(folder: &Path, out: &mut dyn Write) -> Result<(), StoreError> {
 /// # Errors
 /// When the folder is in use or is none, or cannot be renamed.
 pub fn set_aside(folder: &Path) -> Result<PathBuf, StoreError> {
-    let (_, _lock) = lock_data_folder(folder)?;
+    let (_, lock) = lock_data_folder(folder)?;
     let failed = |source| StoreError::io("cannot set aside", folder, source);
     let name = folder.canonicalize().map_err(failed)?;
     let free = (1..u32::MAX).map(|number| {
@@ -64,7 +64,14 @@ pub fn set_aside(folder: &Path) -> Result<PathBuf, StoreError> {
         PathBuf::from(to)
     });
     let to = free.into_iter().find(|to| !to.exists()).ok_or_else(|| failed(io::ErrorKind::AlreadyExists.into()))?;
-    std::fs::rename(&name, &to).map_err(failed)?;
+    match std::fs::rename(&name, &to) {
+        // It is a volume: what is in it moves into a folder of its own.
+        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+            drop(lock);
+            return set_aside_within(folder, 0);
+        }
+        renamed => renamed.map_err(failed)?,
+    }
     if let Some(parent) = name.parent() {
         sync_folder(parent).map_err(failed)?;
     }

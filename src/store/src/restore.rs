@@ -211,7 +211,9 @@ fn check_empty(files: &Arc<DiskFiles>, lock: FolderLock) -> Result<FolderLock, S
     } else {
         return Ok(opened.store().core.lock.lock().take().expect("it was put there just now"));
     };
-    let what = format!("{why}: name another folder, or move it away with `nightjar store set-aside --yes`");
+    let data = folder.display();
+    let what =
+        format!("{why}: name another folder, or move it away with `nightjar store set-aside --yes --data {data}`");
     Err(StoreError::io("cannot restore into", folder, io::Error::new(io::ErrorKind::AlreadyExists, what)))
 }
 

@@ -52,7 +52,8 @@ impl Broker {
             let store = self.store.lock(shard);
             // The older version did not record what was in flight.
             let unknown = |session: &&Session| {
-                session.first_unsent() > session.first_unfinished()
+                session.in_flight_end() == 0
+                    && session.first_unsent() > session.first_unfinished()
                     && session.queued() > 0
                     && session.waiting().0 == session.queued()
             };

@@ -61,6 +61,20 @@ fn a_long_queue_goes_on_without_a_gap() {
     assert_eq!((head.first_unsent(), head.next_sequence()), (5_001, 5_001));
 }
 
+/// Otherwise a broker that starts takes it for the queue of an older version, which did not record what was in flight.
+#[test]
+fn it_is_known_that_nothing_was_in_flight() {
+    let mut bench = Bench::new();
+    let (session, _) = bench.attach(Attach { expiry: 60, ..Attach::default() });
+    bench.detach(session, 1, 10_000);
+    (0..5).for_each(|_| drop(bench.enqueue(session, b"x")));
+    assert_eq!(bench.shard.session(session).unwrap().in_flight_end(), 0);
+    resume(&mut bench, 0, 0);
+    bench.reload();
+    let head = bench.shard.session(session).unwrap();
+    assert_eq!((head.in_flight_end(), head.waiting().0, head.first_unsent()), (1, 5, 6));
+}
+
 #[test]
 fn the_processes_of_before_are_unknown() {
     let mut bench = Bench::new();
