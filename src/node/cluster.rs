@@ -230,5 +230,6 @@ pub(super) async fn prepare_bridges(
     if !handle.catch_up_with_users(USERS_TIMEOUT).await {
         tracing::warn!("users, groups and roles may have changed since this node was up: it has not heard of it yet");
     }
+    shared.make_first_administrator().await;
     Ok(())
 }

@@ -51,6 +51,8 @@ use tokio::sync::watch;
 
 /// How often certificate files are checked for changes.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How long clients wait for the first administrator.
+const ADMINISTRATOR_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a node did not start or stopped by itself.
 #[derive(Debug, Error)]
@@ -135,15 +137,18 @@ impl NodeShared {
 
 impl NodeShared {
     /// Has the first administrator of the users made that change while the broker runs, if the configuration has a password
-    /// for one.
-    fn make_first_administrator(&self) {
+    /// for one. Before there is one, an open listener would let everybody do everything.
+    async fn make_first_administrator(&self) {
         let Some(password) = self.state.lock().loaded.config.auth.admin_password.clone() else { return };
         let handle = Handle::new(Arc::clone(&self.broker));
-        task::spawn(async move {
+        let making = task::spawn(async move {
             if let Err(why) = handle.ensure_administrator("admin", password.reveal()).await {
                 tracing::error!(%why, "auth.admin_password makes no administrator");
             }
         });
+        if task::timeout(ADMINISTRATOR_TIMEOUT, making).await.is_err() {
+            tracing::warn!("the first administrator cannot be made durable yet: clients are let in without users");
+        }
     }
 }
 
@@ -241,7 +246,7 @@ impl Node {
         }
         // Whoever is let in may ask the API as well.
         crate::node::admin_api::start_admin_api(&node.shared)?;
-        if node.membership.is_none() {
+        if node.membership.is_none() && node.shared.state.lock().loaded.config.auth.admin_password.is_none() {
             node.start_serving()?;
         }
         Ok(node)
@@ -263,7 +268,10 @@ impl Node {
         let member = self.membership.as_ref().map(|of| Arc::clone(&of.member));
         let watchdog = Watchdog::new(self.store.clone(), self.heartbeats.clone(), member.clone());
         let mut watchdog_run = std::pin::pin!(watchdog.run());
-        self.shared.make_first_administrator();
+        if self.membership.is_none() && self.not_opened.is_some() {
+            self.shared.make_first_administrator().await;
+            self.start_serving()?;
+        }
         let (bridges, mut change) = self.not_opened.take().unzip();
         let prepared = cluster::prepare_bridges(member, Arc::clone(&self.shared), bridges.unwrap_or_default());
         let mut prepared = std::pin::pin!(prepared);

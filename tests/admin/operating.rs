@@ -109,6 +109,25 @@ fn the_end_of_a_bridges_certificate_is_told() {
 }
 
 #[test]
+fn a_user_group_or_role_is_put_as_it_was_sent_or_refused() {
+    let admin = AdminClient::open(&[]);
+    assert_eq!(admin.send("PUT", "/api/v1/users/u", &json!({"password": "p"})).status, 200);
+    let members = json!({"clients": [{"username": "u"}]});
+    for _ in 0..2 {
+        assert_eq!(admin.send("PUT", "/api/v1/groups/g", &members).json()["clients"], members["clients"]);
+    }
+    for (path, fields) in [
+        ("users/v", json!({"password": "p", "disabled": "true"})),
+        ("roles/r", json!({"acls": "x"})),
+        ("groups/h", json!({"clients": {"username": "u"}})),
+    ] {
+        let path = format!("/api/v1/{path}");
+        assert_eq!(admin.send("PUT", &path, &fields).status, 422, "{path}");
+        assert_eq!(admin.get(&path).status, 404, "{path}");
+    }
+}
+
+#[test]
 fn lists_are_sorted_by_any_column() {
     let admin = AdminClient::open(&[]);
     let subscribed = |id: &str, count: usize| {

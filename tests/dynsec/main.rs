@@ -7,6 +7,7 @@ mod guards;
 mod measure;
 mod operators;
 mod tools;
+mod withdrawn;
 
 #[path = "../support/mod.rs"]
 mod support;

@@ -77,9 +77,11 @@ fn a_file_of_mosquitto_comes_in_and_goes_out() {
     let (old, new) = (out("2.0"), out("2.1"));
     assert_eq!(old["clients"], file["clients"], "the hash is the same");
     assert!(new["clients"][0]["encoded_password"].as_str().unwrap().starts_with("$7$101$"));
-    bench.broker.write("bad.json", "{\"clients\": 5}");
-    let bad = bench.broker.scratch().join("bad.json");
-    assert_eq!(ctl(&bench.broker, &["user", "import", bad.to_str().unwrap()]).status.code(), Some(1));
+    for text in ["{\"clients\": 5}", "{\"clients\": [], \"roles\": []}"] {
+        bench.broker.write("bad.json", text);
+        let bad = bench.broker.scratch().join("bad.json");
+        assert_eq!(ctl(&bench.broker, &["user", "import", bad.to_str().unwrap()]).status.code(), Some(1), "{text}");
+    }
     Connect::v5("c").user("admin", Some(b"admin")).open(&bench.broker).ping();
 }
 

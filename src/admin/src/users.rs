@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 use std::sync::Arc;
 
 /// What an object is.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
     User,
     Group,
@@ -259,7 +259,17 @@ async fn put(
     mut fields: Map<String, Value>,
 ) -> ApiResult<Value> {
     let (word, field) = kind.words();
-    let disabled = fields.remove("disabled").and_then(|disabled| disabled.as_bool());
+    // Commands ignore what is no list, as mosquitto does: an answer of success would not be true.
+    for list in ["roles", "groups", "clients", "acls"] {
+        if fields.get(list).is_some_and(|value| !value.is_array()) {
+            return Err(ApiError::invalid(format!("{list}: expected a list")));
+        }
+    }
+    let disabled = match fields.remove("disabled") {
+        None => None,
+        Some(Value::Bool(disabled)) => Some(disabled),
+        Some(_) => return Err(ApiError::invalid("disabled: expected true or false")),
+    };
     fields.insert(field.to_owned(), name.into());
     let mut done = Err(Refusal::exists(""));
     for verb in ["create", "modify"] {
@@ -267,6 +277,11 @@ async fn put(
             fields.insert("command".to_owned(), format!("{verb}{word}").into());
             done = send(state, caller, Value::Object(fields.clone())).await;
         }
+    }
+    if done.is_ok() && kind == Kind::Group && fields.contains_key("clients") {
+        // A new group is made without members.
+        fields.insert("command".to_owned(), "modifyGroup".into());
+        done = send(state, caller, Value::Object(fields)).await;
     }
     if let (Ok(_), Kind::User, Some(disabled)) = (&done, kind, disabled) {
         let command = if disabled { "disableClient" } else { "enableClient" };

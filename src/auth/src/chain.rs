@@ -121,8 +121,9 @@ impl Auth {
     /// # Errors
     /// When it is refused.
     pub async fn authenticate(&self, attempt: &Credentials<'_>) -> Result<Identity, Denied> {
-        // An empty name is none, as mosquitto has it where it has such users.
-        let is_nameless = attempt.user == Some("") && self.directory().is_some();
+        // An empty name is none, as mosquitto has it where it has such users. But before MQTT 5 a token needs a name beside it.
+        let has_token = self.may_grant() && attempt.password.is_some_and(|password| !password.is_empty());
+        let is_nameless = attempt.user == Some("") && self.directory().is_some() && !has_token;
         let has_credentials = attempt.user.is_some() || attempt.password.is_some();
         let nothing = (!has_credentials || is_nameless) && attempt.certificate_user.is_none();
         if attempt.anonymous && attempt.methods.is_some_and(<[String]>::is_empty) {
@@ -145,8 +146,11 @@ impl Auth {
             return Err(Denied::Banned { millis });
         }
         match self.ask_methods(attempt).await? {
-            MethodResult::Yes(identity) => {
+            MethodResult::Yes(mut identity) => {
                 self.backoff.record_success(attempt.address, attempt.user);
+                // A user ends at its date, however it has shown who it is.
+                let end = identity.owner().and_then(|user| self.login_of(user)?.expires);
+                identity.expires = identity.expires.into_iter().chain(end).min();
                 Ok(identity)
             }
             MethodResult::No | MethodResult::Unknown => {
@@ -158,7 +162,7 @@ impl Auth {
     }
 
     async fn ask_methods(&self, attempt: &Credentials<'_>) -> Result<MethodResult, Denied> {
-        let mut hashed = false;
+        let (mut hashed, mut has_asked_users) = (false, false);
         for method in &self.chain {
             if !is_allowed(attempt, method) {
                 continue;
@@ -179,6 +183,7 @@ impl Auth {
                 "dynsec" => {
                     let result = self.check_user(attempt).await?;
                     hashed |= matches!(result, MethodResult::No);
+                    has_asked_users = true;
                     result
                 }
                 "jwt" => match &self.jwt {
@@ -191,8 +196,17 @@ impl Auth {
                 },
                 _ => MethodResult::Unknown,
             };
-            if !matches!(result, MethodResult::Unknown) {
-                return Ok(result);
+            match result {
+                MethodResult::Unknown => {}
+                // Who is known there comes in by its password there, not by a token that has its name.
+                MethodResult::Yes(identity)
+                    if has_asked_users
+                        && identity.method != "dynsec"
+                        && identity.owner().is_some_and(|user| self.login_of(user).is_some()) =>
+                {
+                    return Ok(MethodResult::No);
+                }
+                result => return Ok(result),
             }
         }
         let has_passwords = self.file.is_some() || self.directory().is_some();
@@ -259,7 +273,13 @@ impl Auth {
         data: &[u8],
     ) -> Result<Step, Denied> {
         let now = self.clock.tick();
-        let step = exchange.step(data);
+        let step = match exchange.step(data) {
+            // Its password is the one there, and not that of the file.
+            Step::Done(identity, _) if identity.owner().is_some_and(|user| self.login_of(user).is_some()) => {
+                Step::Failed
+            }
+            step => step,
+        };
         let millis = self.backoff.remaining_millis(address, exchange.user(), now);
         if millis > 0 {
             return Err(Denied::Banned { millis });

@@ -6,7 +6,7 @@ use crate::session::bridge::is_bridge;
 use crate::session::subscriber::Subscriber;
 use nightjar_auth::{AllowedMethods, Auth, Identity};
 use nightjar_base::ClientId;
-use nightjar_dynsec::{Act, Concerned};
+use nightjar_dynsec::{Concerned, Directory};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_policy::{Policy, Rights, Subject};
 use std::sync::Arc;
@@ -76,6 +76,13 @@ impl Access {
     /// shows it.
     pub(crate) fn rights_of_absent(&self, client_id: &str, user: Option<&str>) -> Rights {
         absent(client_id, user).map_or_else(Rights::open, |client| self.rights_of(&client))
+    }
+
+    /// Whether credentials may grant this user more than rules and roles do: a token, which it shows when it connects. Users
+    /// that are known by their roles have none.
+    pub(crate) fn may_be_granted_more(&self, user: Option<&str>) -> bool {
+        let is_unknown = |directory: &Directory| user.is_some_and(|user| directory.read().user(user).is_none());
+        self.auth.may_grant() && self.auth.directory().is_none_or(is_unknown)
     }
 
     /// Warns if the rules distinguish users, and any client can claim to be any of them.
@@ -155,15 +162,8 @@ impl Broker {
     /// CONNECT, and may have been withdrawn since.
     pub(crate) fn will_is_allowed(&self, client_id: &ClientId, user: Option<&str>, will: &Message) -> bool {
         let access = self.access.load();
-        let is_ours = user.is_none() && is_bridge(client_id);
-        if let Some(directory) = access.auth.directory().filter(|_| !is_ours) {
-            let state = directory.read();
-            let decided =
-                state.rights(user, client_id).and_then(|roles| roles.decide(Act::Send, will.topic()).allows());
-            let is_known = user.is_none_or(|user| state.user(user).is_some());
-            if let Some(allowed) = decided.or((is_known && matches!(access.policy, Policy::Open)).then_some(false)) {
-                return allowed;
-            }
+        if access.auth.directory().is_some() && !access.may_be_granted_more(user) {
+            return access.rights_of_absent(client_id, user).publish(will.topic(), will.qos, will.retain);
         }
         let is_denied = |client: &Subject<'_>| access.policy.withdraws(client, will.topic(), will.qos, will.retain);
         !absent(client_id, user).is_some_and(|client| is_denied(&client))

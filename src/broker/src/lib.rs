@@ -224,8 +224,8 @@ impl Broker {
         let make = || {
             let access = self.access.load();
             let rights = access.rights_of_absent(client_id, user.map(|user| &**user));
-            // Who has roles gets nothing more by a token.
-            let (place, granted) = (Some((shard, session)), access.auth.may_grant() && !rights.has_roles());
+            let granted = access.may_be_granted_more(user.map(|user| &**user));
+            let place = Some((shard, session));
             let new = Subscriber::new(self.new_id(), Arc::clone(client_id), place, user.cloned(), rights, granted);
             self.apply_queue_policy(&new);
             Arc::new(new)
@@ -257,7 +257,7 @@ impl Broker {
     pub(crate) fn add_route(&self, subscriber: &Arc<Subscriber>, filter: &str, options: SubscriptionOptions) {
         // Only filters that passed this check are ever stored.
         let Ok(parsed) = topic::parse_filter(filter) else { return };
-        if self.dynsec.directory.is_on() && subscriber.rights().mutes(filter) {
+        if self.dynsec.directory.is_on() && self.mutes(subscriber, filter) {
             return;
         }
         let is_new = self.router.write().subscribe(parsed.filter, parsed.share, subscriber.id, subscriber, options);

@@ -63,7 +63,7 @@ pub struct RoleRights {
 
 impl State {
     /// The rights of a client; `None` if users, groups and roles do not count. Without a user name it has those of the
-    /// anonymous group. Who is not known here has none, and default access is not for him.
+    /// anonymous group. Who is disabled or not known here has none, and default access is not for him.
     #[must_use]
     pub fn rights(&self, user: Option<&str>, client_id: &str) -> Option<RoleRights> {
         let settings = self.settings();
@@ -71,8 +71,8 @@ impl State {
             return None;
         }
         let (roles, defaults) = match user.map(|name| self.user(name)) {
-            Some(Some(user)) => (self.all_roles_of(user), settings.defaults),
-            Some(None) => (Vec::new(), DefaultAccess::NONE),
+            Some(Some(user)) if !user.disabled => (self.all_roles_of(user), settings.defaults),
+            Some(_) => (Vec::new(), DefaultAccess::NONE),
             None => (self.anonymous_group().map_or_else(Vec::new, |group| self.group_roles(group)), settings.defaults),
         };
         Some(RoleRights { roles, defaults, user: user.map(Arc::from), client_id: client_id.into() })

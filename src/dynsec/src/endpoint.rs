@@ -23,7 +23,7 @@ impl Endpoint {
     /// The endpoint that has this topic, for requests.
     #[must_use]
     pub fn of(topic: &str) -> Option<Self> {
-        [Self::Users, Self::Broker].into_iter().find(|endpoint| endpoint.topics().0 == topic)
+        [Self::Users, Self::Broker].into_iter().find(|endpoint| endpoint.topic() == topic)
     }
 
     fn topics(self) -> (&'static str, &'static str) {
@@ -31,6 +31,12 @@ impl Endpoint {
             Self::Users => ("$CONTROL/dynamic-security/v1", "$CONTROL/dynamic-security/v1/response"),
             Self::Broker => ("$CONTROL/broker/v1", "$CONTROL/broker/v1/response"),
         }
+    }
+
+    /// The topic of requests.
+    #[must_use]
+    pub fn topic(self) -> &'static str {
+        self.topics().0
     }
 
     /// The topic of its answers.
@@ -69,7 +75,7 @@ pub struct OpenListener {
 pub fn answer_about_broker(payload: &[u8], listeners: &[OpenListener]) -> Vec<Reply> {
     let asked = read_commands(payload, |command, _| match command {
         "listplugins" => {
-            let users = json!({"name": "dynamic-security", "control-endpoints": [Endpoint::Users.topics().0]});
+            let users = json!({"name": "dynamic-security", "control-endpoints": [Endpoint::Users.topic()]});
             Ok(("listPlugins", json!({"plugins": [users]})))
         }
         "listlisteners" => Ok(("listListeners", json!({"listeners": listeners}))),

@@ -56,6 +56,9 @@ pub fn read_file(text: &str) -> Result<(Vec<Command>, FileNotes), String> {
     reader.roles(file, &mut commands);
     reader.groups(file, &mut commands);
     reader.users(file, &mut commands);
+    if reader.users.is_empty() {
+        return Err("it has no user: nobody could change anything any more".to_owned());
+    }
     let anonymous = file.text("anonymousGroup").filter(|name| reader.groups.contains(*name));
     commands.push(Command::SetAnonymousGroup(anonymous.map(Arc::from)));
     let defaults = file.get("defaultACLAccess").and_then(Fields::of);

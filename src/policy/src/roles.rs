@@ -70,13 +70,13 @@ impl Rights {
         self.layered().is_none_or(|layered| layered.allows(Act::Unsubscribe, sent, |rest| rest.unsubscribe(sent)))
     }
 
-    /// Whether a subscription that there is brings nothing any more, since the roles do not allow it now. Rules look at each
-    /// message instead.
+    /// Whether a subscription that there is brings nothing any more, since neither roles nor what is behind them allow it now.
+    /// Where no roles count, the rules look at each message instead.
     #[must_use]
     pub fn mutes(&self, sent: &str) -> bool {
         let is_muted = |layered: &Layered| match layered.roles.decide(Act::Subscribe, sent).allows() {
             Some(allowed) => !allowed,
-            None => layered.rest.is_none(),
+            None => layered.rest.as_ref().is_none_or(|rest| rest.subscribe_as_sent(sent, QoS::AtMostOnce).is_none()),
         };
         self.layered().is_some_and(is_muted)
     }

@@ -110,7 +110,10 @@ impl Broker {
             let refused = (ReasonCode::ServerUnavailable, "the broker stops");
             return Err(refuse(&newcomer.socket, connect, refused).await);
         }
-        let will = connect.will.as_ref().map(|will| self.will_of(will));
+        // Where roles decide, the client is let in all the same, as by mosquitto, and its will is never published.
+        let will = connect.will.as_ref();
+        let will = will.filter(|will| !rights.has_roles() || rights.publish(&will.topic, will.qos, will.retain));
+        let will = will.map(|will| self.will_of(will));
         let start = match self.acquire_session(&newcomer, &client_id, will.clone()).await {
             Ok(start) => start,
             Err(refused) => return Err(refuse(&newcomer.socket, connect, refused).await),

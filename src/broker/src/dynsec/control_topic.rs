@@ -48,10 +48,15 @@ impl Connection {
             task::spawn(serve(Arc::clone(broker), Arc::clone(client), waiting));
             requests
         });
-        if requests.try_send((endpoint, publish.payload.into())).is_ok() {
-            return Ok(ReasonCode::Success.into());
+        if requests.try_send((endpoint, publish.payload.into())).is_err() {
+            return Err(DisconnectCause::Violation(ReasonCode::QuotaExceeded, "too many requests at once"));
         }
-        Err(DisconnectCause::Violation(ReasonCode::QuotaExceeded, "too many requests to change users at once"))
+        if requests.capacity() == 0 {
+            // The client is not read until one of them is done.
+            let requests = requests.clone();
+            self.pause = Some(Box::pin(async move { drop(requests.reserve().await) }));
+        }
+        Ok(ReasonCode::Success.into())
     }
 }
 
@@ -61,6 +66,10 @@ async fn serve(broker: Arc<Broker>, client: Arc<ClientHandle>, mut requests: Rec
     let who = format!("user {user}, client {}", client.client_id);
     let origin = Origin { who, address: client.info.ingress.client_address.to_string() };
     while let Some((endpoint, request)) = requests.recv().await {
+        // Somebody may have taken its rights while the request waited.
+        if !broker.may_control(&client, endpoint) {
+            return;
+        }
         match endpoint {
             Endpoint::Users => {
                 let served = broker.serve_users_request(&request, &origin, client.id).await;
@@ -96,6 +105,13 @@ fn entries_of(listener: &Listener) -> Vec<OpenListener> {
 }
 
 impl Broker {
+    /// Whether whoever sent a request may do so now.
+    fn may_control(&self, client: &ClientHandle, endpoint: Endpoint) -> bool {
+        let (access, identity) = (self.access.load(), &client.info.identity);
+        access.auth.admits(identity, &client.client_id)
+            && access.rights(&client.client_id, identity).allows_by_name(Act::Send, endpoint.topic())
+    }
+
     /// Sends the answer to the connection that asked, if it has subscribed to answers, and otherwise to all that have: a tool
     /// in one window may ask, and one in another listen.
     fn answer(&self, asker: &ClientHandle, endpoint: Endpoint, replies: &[Reply]) {

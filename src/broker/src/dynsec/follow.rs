@@ -84,12 +84,14 @@ impl Broker {
         leaving: &mut Leaving,
     ) -> bool {
         let (user, client) = (subscriber.user(), subscriber.client().clone());
-        // Operators and bridges of our own have no user name either.
-        let is_client = client.as_ref().is_none_or(|client| !matches!(client.info.identity.method, "admin" | "bridge"));
-        let ends = is_client && concerned.ends(&self.dynsec.directory.read(), user.as_deref());
-        if !ends && !concerned.concerns_everyone() {
+        let method = client.as_ref().map_or("", |client| client.info.identity.method);
+        // Operators have no user name either.
+        let is_concerned = method != "admin" && concerned.ends(&self.dynsec.directory.read(), user.as_deref());
+        if !is_concerned && !concerned.concerns_everyone() {
             return false;
         }
+        // A bridge of our own with the rights of a user goes on with its new ones.
+        let ends = is_concerned && method != "bridge";
         if let Some(client) = client.filter(|_| ends) {
             let is_asker = client.id == asker;
             leaving.clients.push(client);
@@ -117,10 +119,17 @@ impl Broker {
         self.correct_routes(subscriber);
     }
 
+    /// Whether a subscription brings nothing, since it is not allowed any more. What a token allows is unknown while its owner
+    /// is away.
+    pub(crate) fn mutes(&self, subscriber: &Subscriber, filter: &str) -> bool {
+        subscriber.rights().mutes(filter)
+            && !(subscriber.may_have_more_rights()
+                && self.access.load().may_be_granted_more(subscriber.user().as_deref()))
+    }
+
     /// Removes the routes of subscriptions that are not allowed any more, and adds those of others.
     fn correct_routes(&self, subscriber: &Arc<Subscriber>) {
-        let rights = subscriber.rights();
-        let correct = |filter: &str, options: SubscriptionOptions| match rights.mutes(filter) {
+        let correct = |filter: &str, options: SubscriptionOptions| match self.mutes(subscriber, filter) {
             true => self.remove_route(subscriber, filter),
             false => self.add_route(subscriber, filter, options),
         };
@@ -133,7 +142,7 @@ impl Broker {
         let Some((shard, session)) = subscriber.session else { return };
         let store = self.store.lock(shard);
         for (filter, of) in store.session(session).into_iter().flat_map(|session| session.subscriptions()) {
-            if rights.mutes(filter) {
+            if self.mutes(subscriber, filter) {
                 self.remove_route(subscriber, filter);
             } else if !is_connected {
                 self.add_route(subscriber, filter, of.options);

@@ -82,7 +82,7 @@ impl SendState {
         if expired {
             self.dropped(Reason::Expired, entry.message.topic_bytes());
         }
-        let denied = !expired && !sent && !self.may_receive(entry.message.topic());
+        let denied = !expired && !self.may_receive(entry.message.topic());
         if expired || denied || !self.fits(&source.parts(), &copy) {
             self.out.skip_to(entry.sequence + 1);
             return OfferResult::Done;
