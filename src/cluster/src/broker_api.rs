@@ -3,7 +3,7 @@
 use crate::bootstrap::identity::ClusterIdentity;
 use crate::member::{Member, RETRY_INTERVAL, RunningCluster, SLOW_COMMIT_TIMEOUT};
 use crate::replication::barrier::BarrierScope;
-use nightjar_base::{ClientId, IncarnationId, NodeId, ShardId};
+use nightjar_base::{ClientId, IncarnationId, NodeId, ShardId, millis};
 use nightjar_broker::{BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, Forwarded, SubscriptionScope};
 use nightjar_control::{Node, NodeSet};
 use nightjar_dynsec::UserRange;
@@ -57,8 +57,10 @@ impl ClusterHandle for Member {
 
     fn has_lost_quorum(&self) -> bool {
         let may_acknowledge_soon = |running: &RunningCluster| {
+            // On slow disks the votes and the first entry of the new leader take their time.
+            let election_ms = || ELECTION_PATIENCE_MS + 2 * millis(running.groups.write_time());
             running.barriers.had_quorum(SEND_AWAY_AFTER_MS)
-                || running.barriers.had_quorum(ELECTION_PATIENCE_MS) && self.awaits_leader(running)
+                || running.barriers.had_quorum(election_ms()) && self.awaits_leader(running)
         };
         !self.running.get().is_some_and(may_acknowledge_soon) && !self.is_resuming()
     }
@@ -170,7 +172,7 @@ impl Member {
         let voters: BTreeSet<NodeId> = control.members().voters.into_iter().map(NodeId).collect();
         let reached = voters.iter().filter(|voter| self.failure_detector.is_reached(**voter, now)).count();
         reached * 2 > voters.len()
-            && (running.barriers.has_new_leader(FIRST_LEASES_MS)
+            && (running.barriers.has_new_leader(FIRST_LEASES_MS + millis(running.groups.write_time()))
                 || control.leader().is_none_or(|leader| self.failure_detector.majority_suspects(leader, &voters, now)))
     }
 

@@ -6,6 +6,7 @@
 use crate::member::{Member, RETRY_INTERVAL};
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{ConnectionClass, RemoteError};
+use crate::safeguard::Safeguard;
 use bytes::Bytes;
 use nightjar_base::{IncarnationId, NodeId};
 use nightjar_broker::ClusterHandle as _;
@@ -52,7 +53,8 @@ impl Member {
             return Err(RemoteError::new(error_code::STARTING, "this process was paused: ask again"));
         }
         let sender = ForwardDedup::sender(&payload);
-        if sender.is_none_or(|sender| self.control.lock().node_of(sender).is_none()) {
+        let is_over = sender.is_none_or(|sender| self.control.lock().node_of(sender).is_none());
+        if is_over && Safeguard::FenceForwarded.is_on() {
             // Its clients have published again elsewhere, and newer messages after that.
             return Err(RemoteError::new(
                 error_code::OTHER_INCARNATION,

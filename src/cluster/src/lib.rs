@@ -16,6 +16,7 @@
 //! | `member`, `broker_api` | the node's shared state; what its broker asks of it |
 //! | `forwarding` | live messages for the clients of other nodes |
 //! | `requests`, `request_handler` | the requests between nodes, and the `match` that answers them |
+//! | `simulation`, `safeguard` | whole nodes under random faults, in tests; the rules that it switches off to prove its checks |
 
 mod bootstrap;
 mod broker_api;
@@ -30,6 +31,7 @@ pub mod replication;
 mod request_handler;
 mod requests;
 pub mod rpc;
+mod safeguard;
 #[cfg(test)]
 mod simulation;
 #[cfg(test)]

@@ -54,8 +54,8 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const QUORUM_PATIENCE_MS: u64 = 1_500;
 /// The time after which a node that was to close a client's connection may be dead.
 const EVICTION_PATIENCE: Duration = Duration::from_millis(50);
-/// The longest wait for another node to close a client's connection, in milliseconds.
-const EVICTION_TIMEOUT_MS: u64 = 12_000;
+/// The longest wait for another node to close a client's connection, in milliseconds: two slow commits.
+const EVICTION_TIMEOUT_MS: u64 = 20_000;
 /// The longest time to commit a control operation, in milliseconds.
 const COMMIT_TIMEOUT_MS: u64 = 10_000;
 
@@ -401,11 +401,27 @@ impl Member {
             };
             tokio::select! {
                 () = is_closed => return running.barriers.read_barrier(self.store.shard_of(&client_id)).await,
+                () = self.wait_until_detached(running, &client_id, epoch) => return true,
                 () = self.wait_until_down(incarnation) => {}
                 () = task::sleep(REQUEST_TIMEOUT) => {}
             }
         }
         false
+    }
+
+    /// Returns when this node has applied the end of a client's connection `epoch`. On slow disks that takes longer than anybody
+    /// waits for an answer.
+    async fn wait_until_detached(&self, running: &RunningCluster, client_id: &ClientId, epoch: u64) {
+        let (mut applied, shard) = (running.replicator_state.applied_signal(), self.store.shard_of(client_id));
+        let is_attached = || {
+            let store = self.store.lock(shard);
+            store.session_by_client(client_id).is_some_and(|session| session.attached() && session.epoch() == epoch)
+        };
+        while is_attached() {
+            if applied.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
     }
 }
 

@@ -61,9 +61,9 @@ section! {
         /// How long the leader of the control group may be silent before a node stands for election, to which each adds
         /// up to two thirds by chance. For shards it is at least fifty times `heartbeat`. Most leaders are missed
         /// earlier: at once if their process ended, and after three times `heartbeat` if most nodes hear nothing of
-        /// them. A vote may take as long, and comes after a sync: where disks take half a second for one, set four
-        /// times that. At least two and a half times `heartbeat`, and the same on all nodes.
-        election: Duration = 1000 * MILLISECOND, Span(100 * MILLISECOND, 60 * SECOND);
+        /// them. A vote may take as long, and comes after a sync: it has to be four times what the disks take for
+        /// one. At least two and a half times `heartbeat`, and the same on all nodes.
+        election: Duration = 8 * SECOND, Span(100 * MILLISECOND, 60 * SECOND);
     }
 }
 

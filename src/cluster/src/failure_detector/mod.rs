@@ -178,6 +178,7 @@ pub(crate) async fn run(member: Arc<Member>) {
 async fn send_heartbeat(member: Arc<Member>, node: NodeId) {
     let Some(running) = member.running.get() else { return };
     let request = ClusterRequest::Heartbeat.to_node(encode(&health_report(&member)));
+    let asked = member.clock.tick();
     let answer = running.network.call(node, ConnectionClass::Heartbeat, request, member.failure_detector.timeout).await;
     {
         let mut peer_health = member.failure_detector.peer_health.lock();
@@ -188,7 +189,7 @@ async fn send_heartbeat(member: Arc<Member>, node: NodeId) {
                 None => return,
             },
             Err(CallError::Unreachable) => peer_health.connection_lost(node),
-            // A node that is only silent is suspected after the timeout.
+            Err(CallError::TimedOut) => peer_health.on_silence(node, asked),
             Err(_) => return,
         }
         if peer_health.suspected(member.clock.tick()) != suspected_before {

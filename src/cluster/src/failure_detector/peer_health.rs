@@ -29,7 +29,8 @@ pub(crate) struct HealthReport {
 /// The state of another node.
 #[derive(Debug, Default)]
 struct PeerState {
-    /// The time of the first answer or request. From then on, both are expected.
+    /// The time of the first answer or request, or of the first request that it left unanswered. From then on, both are
+    /// expected.
     first_contact: Option<Tick>,
     /// The time of its last answer to this node.
     last_reply: Option<Tick>,
@@ -93,6 +94,13 @@ impl PeerHealth {
             peer.first_contact.get_or_insert(now);
             (peer.last_request, peer.clock, peer.report) =
                 (Some(now), Some(PeerClock::new(node, &report, now)), report);
+        }
+    }
+
+    /// Records that `node` has not answered what it was `asked`. It may have fallen silent before this process began.
+    pub(crate) fn on_silence(&mut self, node: NodeId, asked: Tick) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.first_contact.get_or_insert(asked);
         }
     }
 

@@ -5,6 +5,7 @@ use super::group::{Group, GroupError};
 use super::timing::{DiskPace, RaftTiming, raft_config};
 use crate::requests::RaftRpc;
 use crate::rpc::{RemoteError, RpcClient};
+use crate::safeguard::Safeguard;
 use bytes::Bytes;
 use nightjar_base::{NodeId, ShardId};
 use nightjar_store::{Applier, Durability, Store};
@@ -64,7 +65,14 @@ impl Groups {
 
     /// Sets the time that the slowest disk takes for a sync.
     pub(crate) fn set_sync_ms(&self, sync_ms: u32) {
-        self.disk_pace.set_sync_ms(sync_ms);
+        if Safeguard::FollowDisks.is_on() {
+            self.disk_pace.set_sync_ms(sync_ms);
+        }
+    }
+
+    /// The time in which two members have written something, one after the other.
+    pub(crate) fn write_time(&self) -> Duration {
+        self.disk_pace.write_time()
     }
 
     /// The time that an election takes at most if no node fails meanwhile.

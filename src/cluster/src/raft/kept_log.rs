@@ -1,6 +1,7 @@
 //! How much of a group's log is kept for members that lack it.
 
 use crate::raft::snapshot_sender::SnapshotOffers;
+use crate::safeguard::Safeguard;
 use nightjar_base::NodeId;
 use nightjar_store::GroupLog;
 use parking_lot::Mutex;
@@ -39,7 +40,7 @@ impl KeptLog {
         };
         let offered = self.snapshot_offers.offered_index();
         let needed_after = offered.into_iter().chain(catching_up).min().unwrap_or(u64::MAX);
-        if unneeded <= needed_after {
+        if unneeded <= needed_after || !Safeguard::KeepLog.is_on() {
             return unneeded;
         }
         let last = unneeded.min(self.log.too_long_up_to()).max(needed_after);

@@ -1,9 +1,9 @@
 //! openraft's log store for one group, in the journal that all groups share.
 
+use super::read_disk;
 use super::types::{
     RaftEntry, RaftLogId, RaftVote, Types, decode_vote, encode_vote, entry_id_of, from_log, invalid, log_id_of, to_log,
 };
-use nightjar_platform::task;
 use nightjar_store::GroupLog;
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
@@ -20,8 +20,7 @@ const READ_CHUNK_BYTES: usize = 1 << 20;
 pub(super) struct LogStore(pub(super) GroupLog);
 
 impl LogStore {
-    /// The entries in `from..to`, in openraft's indexes, as far as the log has them. Those that are only on disk are read by
-    /// another thread: this one renews leases.
+    /// The entries in `from..to`, in openraft's indexes, as far as the log has them.
     async fn read(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<RaftEntry>> {
         loop {
             let state = self.0.state();
@@ -33,7 +32,7 @@ impl LogStore {
                 Some(entries) => entries,
                 None => {
                     let log = self.0.clone();
-                    match task::blocking("log", move || log.read(from, to, max_bytes)).await? {
+                    match read_disk("log", move || log.read(from, to, max_bytes)).await? {
                         // The first ones were purged meanwhile.
                         Err(error) if error.kind() == io::ErrorKind::NotFound && self.0.state().first > from => {
                             continue;

@@ -12,6 +12,8 @@ pub struct Members {
     pub learners: BTreeSet<u64>,
     /// Whether the voters are being changed.
     pub is_joint: bool,
+    /// The sets of voters that each have to agree: two during a change.
+    pub(crate) voter_sets: Vec<BTreeSet<u64>>,
 }
 
 impl Members {
@@ -21,7 +23,14 @@ impl Members {
             voters: members.voter_ids().collect(),
             learners: members.learner_ids().collect(),
             is_joint: members.get_joint_config().len() > 1,
+            voter_sets: members.get_joint_config().clone(),
         }
+    }
+
+    /// Whether the voters for which `agrees` holds are a majority; during a change, of both sets.
+    pub(crate) fn is_majority(&self, agrees: impl Fn(u64) -> bool) -> bool {
+        let most_agree = |set: &BTreeSet<u64>| set.iter().filter(|voter| agrees(**voter)).count() * 2 > set.len();
+        !self.voter_sets.is_empty() && self.voter_sets.iter().all(most_agree)
     }
 
     /// Whether `node` is a voter or a learner.

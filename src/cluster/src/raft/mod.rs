@@ -59,3 +59,13 @@ pub use group_state::GroupState;
 pub use groups::{Groups, GroupsConfig};
 pub use members::Members;
 pub use timing::RaftTiming;
+
+/// Reads the disk on another thread: this one renews leases.
+async fn read_disk<T: Send + 'static>(name: &str, read: impl FnOnce() -> T + Send + 'static) -> std::io::Result<T> {
+    // Simulated time would go on while the thread waits for the processor, and the node would seem to lag.
+    #[cfg(test)]
+    if nightjar_platform::task::process::Process::current().is_some() {
+        return Ok(read());
+    }
+    nightjar_platform::task::blocking(name, read).await
+}

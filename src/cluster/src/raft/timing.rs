@@ -91,8 +91,9 @@ impl RaftTiming {
 }
 
 impl Default for RaftTiming {
-    /// Measured to fail over within two seconds, without needless elections on a busy machine.
+    /// The failure detector fails over within two seconds by these heartbeats. An election has time for disks that take two
+    /// seconds for a sync.
     fn default() -> Self {
-        Self { heartbeat: Duration::from_millis(400), election_timeout: Duration::from_secs(1), kept_entries: 1_000 }
+        Self { heartbeat: Duration::from_millis(400), election_timeout: Duration::from_secs(8), kept_entries: 1_000 }
     }
 }

@@ -17,6 +17,7 @@ use crate::raft::{Group, GroupError};
 use crate::reconcile::absent_nodes::AbsentNodes;
 use crate::reconcile::leader_balancer::LeaderBalancer;
 use crate::rpc::registered_version;
+use crate::safeguard::Safeguard;
 use nightjar_base::{IncarnationId, NodeId, ShardId, Wall};
 use nightjar_broker::ClusterHandle as _;
 use nightjar_control::{ControlOp, Node, Stage};
@@ -58,7 +59,8 @@ pub(crate) async fn run(member: Arc<Member>) {
         mark_self_up(&member).await;
         member.publish_bridge_state().await;
         let down = member.control.lock().members().filter(|node| node.incarnation().is_none()).map(Node::id).collect();
-        let away = absent_nodes.observe(&down, member.clock.tick());
+        let mut away = absent_nodes.observe(&down, member.clock.tick());
+        away.retain(|_| Safeguard::MoveVotes.is_on());
         if running.groups.control().leads() {
             reconcile_nodes(&member, &away).await;
         }
@@ -171,7 +173,7 @@ async fn reconcile_voters(member: &Arc<Member>, group: &Arc<Group>) -> Result<()
         let wanted_voters = control.placement().of(group.id()).to_vec();
         (nodes, up, wanted_voters.into_iter().collect::<BTreeSet<_>>(), parting)
     };
-    if group.members().is_joint {
+    if group.members().is_joint && Safeguard::FinishJoint.is_on() {
         // The leader that began this change has died, or has given up. This is refused until the first step is committed.
         group.finish_change_of_voters().await?;
     }

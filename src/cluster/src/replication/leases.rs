@@ -5,6 +5,7 @@ use crate::replication::barrier::{Barriers, RETRY_INTERVAL, malformed, not_leade
 use crate::replication::read_index::MEMBERS_ASKED_SINCE_PROTOCOL;
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{CallError, ConnectionClass, RemoteError};
+use crate::safeguard::Safeguard;
 use bytes::{Buf as _, Bytes};
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -104,12 +105,17 @@ impl Barriers {
         let begin = self.clock.tick();
         while self.clock.tick().since(begin) < RENEWAL_INTERVAL_MS {
             let asked = self.clock.tick();
-            let applied = self.groups.all().map(|group| self.store.visible_index(group.id())).collect();
+            let groups = self.groups.all().filter(|_| Safeguard::LeaseForFollowers.is_on());
+            let applied = groups.map(|group| self.store.visible_index(group.id())).collect();
             let renewal = self.replicator_state.renewal(applied).encode();
             let answer = self.ask_control(ClusterRequest::RenewLease, renewal, RENEW_TIMEOUT).await;
             let answer = match answer {
                 Err(CallError::Refused(denial)) if denial.code == error_code::LEASE_DENIED => {
-                    *self.denial.lock() = Some(denial);
+                    let mut known = self.denial.lock();
+                    if known.is_none() {
+                        tracing::debug!(why = denial.text, "no lease");
+                    }
+                    *known = Some(denial);
                     None
                 }
                 answer => {
@@ -222,8 +228,7 @@ impl Barriers {
         let (control, asked) = (self.groups.control(), self.clock.tick());
         let (leadership, members) = (control.leadership(), control.members());
         let is_possible = leadership.leader == Some(self.node)
-            && !members.is_joint
-            && members.voters.contains(&self.node.0)
+            && Safeguard::FollowDisks.is_on()
             && self.replicator_state.control().protocol() >= MEMBERS_ASKED_SINCE_PROTOCOL;
         if !is_possible {
             return false;
@@ -231,12 +236,13 @@ impl Barriers {
         let question = Bytes::copy_from_slice(&leadership.term.to_le_bytes());
         let others = members.voters.iter().copied().map(NodeId).filter(|voter| *voter != self.node).map(|voter| {
             let request = ClusterRequest::ConfirmLeader.to_group(control.id(), question.clone());
-            self.rpc_client.call(voter, ConnectionClass::Heartbeat, request, CONFIRM_TIMEOUT)
+            let answer = self.rpc_client.call(voter, ConnectionClass::Heartbeat, request, CONFIRM_TIMEOUT);
+            async move { answer.await.ok().map(|_| voter.0) }
         });
-        let (mut answers, mut confirmed) = (others.collect::<FuturesUnordered<_>>(), 1);
-        while confirmed * 2 <= members.voters.len() {
+        let (mut answers, mut confirmed) = (others.collect::<FuturesUnordered<_>>(), vec![self.node.0]);
+        while !members.is_majority(|voter| confirmed.contains(&voter)) {
             match answers.next().await {
-                Some(answer) => confirmed += usize::from(answer.is_ok()),
+                Some(voter) => confirmed.extend(voter),
                 None => return false,
             }
         }
@@ -299,7 +305,9 @@ impl Barriers {
 
     /// Records all pairs of nodes that miss each other at present.
     pub(crate) fn record_separated(&self, pairs: &BTreeSet<(NodeId, NodeId)>) {
-        self.separation.lock().record(pairs, self.clock.tick());
+        if Safeguard::SetAside.is_on() {
+            self.separation.lock().record(pairs, self.clock.tick());
+        }
     }
 
     /// As the leader of the control group: renews the lease of `from`, or says whether that of another node has ended.

@@ -9,7 +9,7 @@
 //! most voters know no later term ─────┘
 //! ```
 
-use crate::raft::{Group, GroupState};
+use crate::raft::{Group, GroupState, Members};
 use crate::replication::barrier::{Barriers, LogIndexes, REQUEST_TIMEOUT, malformed};
 use crate::requests::ClusterRequest;
 use crate::rpc::{ConnectionClass, RemoteError};
@@ -116,17 +116,15 @@ fn decode(groups: &BTreeSet<ShardId>, mut answer: Bytes) -> Option<BTreeMap<Shar
 }
 
 fn proven_index(group: &Group, states: &GroupStates) -> Option<u64> {
-    let members = group.members();
     let known = states.iter().filter_map(|(node, states)| Some((*node, *states.get(&group.id())?)));
-    read_index_of(&known.collect(), &members.voters, (!members.is_joint).then(|| group.members_entry())?)
+    read_index_of(&known.collect(), &group.members(), group.members_entry())
 }
 
-/// The read index, if the states of members prove one. This node has to know the same `voters` as the leader, by the same entry.
-fn read_index_of(states: &BTreeMap<NodeId, GroupState>, voters: &BTreeSet<u64>, members: EntryId) -> Option<u64> {
+/// The read index, if the states of members prove one. This node has to know the same `members` as the leader, by the same `entry`.
+fn read_index_of(states: &BTreeMap<NodeId, GroupState>, members: &Members, entry: EntryId) -> Option<u64> {
     let leader = states.values().filter(|state| state.committed > 0).max_by_key(|state| state.term)?;
-    let knows_no_later = |voter: &&u64| states.get(&NodeId(**voter)).is_some_and(|state| state.term <= leader.term);
-    let is_leading = voters.iter().filter(knows_no_later).count() * 2 > voters.len();
-    (is_leading && leader.members == members).then_some(leader.committed)
+    let knows_no_later = |voter| states.get(&NodeId(voter)).is_some_and(|state| state.term <= leader.term);
+    (members.is_majority(knows_no_later) && leader.members == entry).then_some(leader.committed)
 }
 
 #[cfg(test)]
@@ -143,9 +141,13 @@ mod tests {
         GroupState { term, ..GroupState::default() }
     }
 
+    fn voters(sets: &[[u64; 3]]) -> Members {
+        Members { voter_sets: sets.iter().map(|set| (*set).into()).collect(), ..Members::default() }
+    }
+
     fn index(states: &[(u64, GroupState)]) -> Option<u64> {
         let states = states.iter().map(|(node, state)| (NodeId(*node), *state)).collect();
-        read_index_of(&states, &[1, 2, 3].into(), MEMBERS)
+        read_index_of(&states, &voters(&[[1, 2, 3]]), MEMBERS)
     }
 
     #[test]
@@ -163,7 +165,16 @@ mod tests {
     #[test]
     fn a_leader_with_other_members_proves_nothing() {
         let states = BTreeMap::from([(NodeId(1), leader(4, 70)), (NodeId(2), follower(4))]);
-        assert_eq!(read_index_of(&states, &[1, 2, 3].into(), EntryId { term: 4, index: 60 }), None);
+        assert_eq!(read_index_of(&states, &voters(&[[1, 2, 3]]), EntryId { term: 4, index: 60 }), None);
+    }
+
+    #[test]
+    fn while_voters_change_most_of_both_sets_are_needed() {
+        let mut states = BTreeMap::from([(NodeId(1), leader(4, 70)), (NodeId(2), follower(4))]);
+        let joint = voters(&[[1, 2, 3], [1, 3, 4]]);
+        assert_eq!(read_index_of(&states, &joint, MEMBERS), None);
+        states.insert(NodeId(4), follower(4));
+        assert_eq!(read_index_of(&states, &joint, MEMBERS), Some(70));
     }
 
     #[test]

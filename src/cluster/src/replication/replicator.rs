@@ -15,6 +15,7 @@ use crate::replication::leader_proposals::LeaderProposals;
 use crate::replication::pause_detector::PauseDetector;
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{CallError, ConnectionClass, RemoteError, RpcClient};
+use crate::safeguard::Safeguard;
 use bytes::Bytes;
 use nightjar_base::{IncarnationId, NodeId, ShardId, Tick};
 use nightjar_control::{Control, ControlEffect, ControlOp, Node};
@@ -212,7 +213,9 @@ impl ApplyHandler for ReplicatorState {
 
     fn snapshot_arrived(&self, _: ShardId) {
         // The node gets the next lease when it has applied all that is committed, the snapshot included.
-        self.lease.lock().lapse();
+        if Safeguard::LeaseForFollowers.is_on() {
+            self.lease.lock().lapse();
+        }
     }
 
     fn snapshot_installed(&self, group: ShardId, applied: &dyn Fn(u64) -> u64) {

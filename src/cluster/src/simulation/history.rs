@@ -81,6 +81,8 @@ pub(super) struct ClientRecord {
 #[derive(Default)]
 struct HistoryState {
     now: u64,
+    /// The simulated time in milliseconds.
+    elapsed: u64,
     published: BTreeMap<Publication, PublishedMessage>,
     clients: Vec<ClientRecord>,
     violations: Vec<String>,
@@ -108,7 +110,7 @@ impl HistoryState {
         if self.story.len() == MAX_STORY_LINES {
             self.story.pop_front();
         }
-        self.story.push_back(format!("{:6} {}", self.now, line()));
+        self.story.push_back(format!("{:6} {:6} ms  {}", self.now, self.elapsed, line()));
         self.now
     }
 }
@@ -117,6 +119,16 @@ impl History {
     pub(super) fn new(clients: usize) -> Self {
         let clients = (0..clients).map(|_| ClientRecord::default()).collect();
         Self(Mutex::new(HistoryState { clients, ..HistoryState::default() }))
+    }
+
+    /// The simulated time in milliseconds.
+    pub(super) fn elapsed(&self) -> u64 {
+        self.0.lock().elapsed
+    }
+
+    /// A millisecond has passed.
+    pub(super) fn advance(&self) {
+        self.0.lock().elapsed += 1;
     }
 
     /// Records a line for the report.

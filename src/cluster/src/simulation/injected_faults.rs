@@ -1,5 +1,5 @@
 //! Faults that are injected into the code itself. The checks must find them, or their silence would prove nothing. They sit at
-//! the borders of a node: its disk, its network, and the broker's handle for the cluster.
+//! the borders of a node (its disk, its network, and the broker's handle for the cluster), or switch a [`Safeguard`] off.
 
 use super::lasting_faults::LastingFault;
 use crate::member::Member;
@@ -9,6 +9,7 @@ use crate::rpc::{
     BoxFuture, CallError, ConnectionClass, Network, Peer, RemoteError, Request, RpcClient, RpcHandler, Security,
     SimEndpoint,
 };
+use crate::safeguard::{SWITCHED_OFF, Safeguard};
 use bytes::Bytes;
 use nightjar_base::{ClientId, IncarnationId, NodeId, ShardId};
 use nightjar_broker::{BoxFuture as Future, ClusterCounts, ClusterHandle, ClusterRoutes, Forwarded, SubscriptionScope};
@@ -52,18 +53,46 @@ pub(super) enum InjectedFault {
     /// The end of a connection detaches its session before everything that it submitted is applied. Only the scripted
     /// scenario does this.
     EarlyDetach,
+    /// A safeguard within the cluster is switched off.
+    Without(Safeguard),
 }
 
 impl InjectedFault {
     /// The lasting fault in which it shows.
     pub(super) fn shows_in(self) -> Option<LastingFault> {
-        (self == Self::OwnClock).then_some(LastingFault::WrongClock)
+        Some(match self {
+            Self::OwnClock => LastingFault::WrongClock,
+            Self::Without(Safeguard::LeaseForFollowers) => LastingFault::SlowLink,
+            Self::Without(Safeguard::SetAside) => LastingFault::MissEachOther,
+            Self::Without(Safeguard::FenceForwarded) => LastingFault::LateProcess,
+            Self::Without(Safeguard::KeepLog) => LastingFault::Comeback,
+            Self::Without(Safeguard::FinishJoint) => LastingFault::MovingVotes,
+            Self::Without(Safeguard::MoveVotes) => LastingFault::LostMinority,
+            Self::Without(Safeguard::FollowDisks) => LastingFault::SlowDisks,
+            _ => return None,
+        })
+    }
+
+    /// Switches off what this fault is without, for the nodes on this thread.
+    pub(super) fn switch_safeguards(self) {
+        SWITCHED_OFF.set(if let Self::Without(safeguard) = self { Some(safeguard) } else { None });
     }
 }
 
 /// Found within a few seeds.
-pub(super) const FOUND: [InjectedFault; 4] =
-    [InjectedFault::LyingDisk, InjectedFault::LostLog, InjectedFault::NoPublicationDedup, InjectedFault::OwnClock];
+pub(super) const FOUND: [InjectedFault; 11] = [
+    InjectedFault::LyingDisk,
+    InjectedFault::LostLog,
+    InjectedFault::NoPublicationDedup,
+    InjectedFault::OwnClock,
+    InjectedFault::Without(Safeguard::LeaseForFollowers),
+    InjectedFault::Without(Safeguard::SetAside),
+    InjectedFault::Without(Safeguard::FenceForwarded),
+    InjectedFault::Without(Safeguard::KeepLog),
+    InjectedFault::Without(Safeguard::FinishJoint),
+    InjectedFault::Without(Safeguard::MoveVotes),
+    InjectedFault::Without(Safeguard::FollowDisks),
+];
 /// Found rarely, because two events must coincide. The scripted scenarios force them.
 pub(super) const RARE: [InjectedFault; 6] = [
     InjectedFault::NoWillDedup,

@@ -1,6 +1,6 @@
 //! Faults that last while a majority of the nodes is well. Clients have to be served all the time, if not by every node.
 //!
-//! Half of all runs have one of those in [`BORNE`]. `NIGHTJAR_SIM_LASTING=WrongClock,SlowLink` gives one of these to each
+//! Half of all runs have one. `NIGHTJAR_SIM_LASTING=WrongClock,SlowLink` gives one of these to each
 //! run, `all` any, and `none` none.
 
 use super::load;
@@ -9,6 +9,7 @@ use super::service::{Service, is_served};
 use super::world::{FaultProfile, World};
 use crate::operator::commands::ClusterCommand;
 use crate::raft::RaftTiming;
+use crate::requests::ClusterRequest;
 use crate::rpc::LinkConditions;
 use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_platform::task;
@@ -36,9 +37,11 @@ pub(super) enum LastingFault {
     Comeback,
     /// The disks take a second for each sync.
     SlowDisks,
+    /// A node is cut off with messages for other nodes in hand, until it is fenced. It is heard again before it hears of that.
+    LateProcess,
 }
 
-const ALL: [LastingFault; 8] = [
+const ALL: [LastingFault; 9] = [
     LastingFault::MissEachOther,
     LastingFault::OneWay,
     LastingFault::LostMinority,
@@ -47,16 +50,7 @@ const ALL: [LastingFault; 8] = [
     LastingFault::SlowLink,
     LastingFault::Comeback,
     LastingFault::SlowDisks,
-];
-
-/// The faults that are a part of every test. With the other two, a seed in some dozens still fails.
-const BORNE: [LastingFault; 6] = [
-    LastingFault::MissEachOther,
-    LastingFault::OneWay,
-    LastingFault::LostMinority,
-    LastingFault::WrongClock,
-    LastingFault::MovingVotes,
-    LastingFault::Comeback,
+    LastingFault::LateProcess,
 ];
 
 /// A day in milliseconds.
@@ -75,8 +69,7 @@ impl LastingFault {
     pub(super) fn random(random: &mut Random) -> Option<Self> {
         let wanted = std::env::var("NIGHTJAR_SIM_LASTING").unwrap_or_default();
         let is_wanted = |fault: &Self| match &*wanted {
-            "" => BORNE.contains(fault),
-            "all" => true,
+            "" | "all" => true,
             names => names.split(',').any(|name| name == format!("{fault:?}")),
         };
         let faults: Vec<Self> = ALL.into_iter().filter(is_wanted).collect();
@@ -91,17 +84,16 @@ impl LastingFault {
         match self {
             Self::MovingVotes => (profile.nodes, profile.replicas) = (profile.nodes.max(4), 3),
             Self::LostMinority => profile.nodes = 5,
-            // An election takes a few syncs: who has such disks sets `cluster.election`.
+            // An election takes a few syncs.
             Self::SlowDisks => {
-                let (election_timeout, kept_entries) = (Duration::from_secs(8), profile.timing.kept_entries);
-                profile.timing = RaftTiming { election_timeout, kept_entries, ..RaftTiming::default() };
+                profile.timing = RaftTiming { kept_entries: profile.timing.kept_entries, ..RaftTiming::default() };
             }
             Self::WrongClock => profile.clocks_agree = false,
-            // The checkpoint's thread pauses by the real clock, and would hold up those who publish much.
-            Self::SlowLink | Self::Comeback => {
-                (profile.journal_budget, profile.checkpoint_overlay_bytes) = (16 << 20, 16 << 20);
-            }
             _ => {}
+        }
+        if matches!(self, Self::SlowLink | Self::Comeback | Self::SlowDisks) {
+            // A store of a few KB would hold publishers back for each checkpoint, whose thread also pauses by the real clock.
+            (profile.journal_budget, profile.checkpoint_overlay_bytes) = (16 << 20, 16 << 20);
         }
     }
 
@@ -136,10 +128,18 @@ impl LastingFault {
             Self::Comeback => come_back(world, random).await,
             Self::SlowDisks => {
                 let latency = 500 + random.below(1_000);
+                world.history.record(|| format!("a sync takes {latency} ms"));
                 (0..count).for_each(|number| world.set_disk_latency(number, latency));
                 service.patient().check(count).await;
+                service.check_takeover(random).await;
+                if random.below(2) == 0 {
+                    // Whatever it led gets new leaders, whose votes wait for the disks too.
+                    world.crash(random.below(count as u64) as usize, random).await;
+                    service.check(count - 1).await;
+                }
                 (0..count).for_each(|number| world.set_disk_latency(number, 0));
             }
+            Self::LateProcess => late_process(world, random, &mut service).await,
         }
         world.history.record(|| format!("{self:?} ends"));
         quiescence::wait_until_serving(world).await?;
@@ -172,6 +172,27 @@ fn one_way(world: &World, random: &mut Random) {
     for other in ids.into_iter().filter(|other| *other != of) {
         if is_reached { world.network.cut(of, other) } else { world.network.cut(other, of) }
     }
+}
+
+async fn late_process(world: &World, random: &mut Random, service: &mut Service) {
+    let ids = world.ids();
+    let late = ids[random.below(ids.len() as u64) as usize];
+    let others = || ids.iter().copied().filter(|other| *other != late);
+    world.history.record(|| format!("what {late} forwards is lost"));
+    let forward = ClusterRequest::Forward.number();
+    world.lost_requests.set(move |from, _, _, request| from == late && request.kind == forward);
+    task::sleep(Duration::from_millis(200 + random.below(1_000))).await;
+    world.history.record(|| format!("{late} is cut off"));
+    for other in others() {
+        world.network.cut(late, other);
+        world.network.cut(other, late);
+    }
+    world.lost_requests.clear();
+    service.check(ids.len() - 1).await;
+    task::sleep(Duration::from_millis(random.below(3_000))).await;
+    world.history.record(|| format!("{late} is heard again"));
+    others().for_each(|other| world.network.restore(late, other));
+    task::sleep(Duration::from_millis(1_000)).await;
 }
 
 /// With three voters for each shard, the votes of the first node have to move before the second one may die.

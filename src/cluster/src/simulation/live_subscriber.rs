@@ -9,14 +9,11 @@ use nightjar_store::simulated_disk::Random;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Whether every run has one. Otherwise, `NIGHTJAR_SIM_LIVE=1` switches it on.
-const IS_ON: bool = false;
 const SUBACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connects to one node after the other, until the world stops its clients. Each connection has a record of its own.
 pub(super) async fn run(world: Arc<World>, mut random: Random) {
-    let is_on = IS_ON || std::env::var_os("NIGHTJAR_SIM_LIVE").is_some();
-    while is_on && !world.clients_must_stop() {
+    while !world.clients_must_stop() {
         task::sleep(Duration::from_millis(5 + random.below(60))).await;
         let Some(node) = world.any_node(&mut random) else { continue };
         let Some(mut client) = Client::connect(&node, "live", without_session).await else { continue };

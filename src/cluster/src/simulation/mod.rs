@@ -4,7 +4,7 @@
 //! | file | what it does |
 //! | --- | --- |
 //! | `world` | nodes, disks, clocks and time |
-//! | `node` | a real broker and member, as `src/node` builds them |
+//! | `node`, `node_log` | a real broker and member, as `src/node` builds them; what they log |
 //! | `client`, `live_subscriber`, `mqtt_client` | random clients; their connections |
 //! | `faults` | random faults |
 //! | `lasting_faults`, `service`, `load` | faults during which a majority is well and has to serve |
@@ -31,6 +31,7 @@ mod live_subscriber;
 mod load;
 mod mqtt_client;
 mod node;
+mod node_log;
 mod quiescence;
 mod reachability;
 mod replicas;
@@ -87,12 +88,14 @@ fn simulate(seed: u64, fault: InjectedFault) -> Outcome {
 fn run(seed: u64, fault: InjectedFault) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(async {
+        fault.switch_safeguards();
         let mut random = Random(seed);
         let mut profile = FaultProfile::random(&mut random);
         if let Some(lasting_fault) = fault.shows_in() {
             lasting_fault.adapt(&mut profile);
         }
         let world = World::new(seed, profile, fault, &mut random);
+        let _log = node_log::record(&world);
         let _time = task::spawn_owned(Arc::clone(&world).run());
         let result = task::timeout(MAX_WORLD_TIME, run_world(&world, &mut random)).await;
         if let Err(missing) = result.unwrap_or_else(|_| Err("nor to an end".to_owned())) {

@@ -144,6 +144,11 @@ impl SimulatedNode {
         self.process.within(|| self.broker.replace_limits(Limits::of_queues(queue)));
     }
 
+    /// Whether the running task is one of this node.
+    pub(super) fn is_current(&self) -> bool {
+        Process::current().is_some_and(|current| Arc::ptr_eq(&current, &self.process))
+    }
+
     pub(super) fn incarnation(&self) -> IncarnationId {
         self.member.incarnation()
     }

@@ -57,16 +57,20 @@ async fn end_drains(world: &World) {
 }
 
 /// What a node knows of each group, for the report of a failure.
-fn describe_groups(node: &SimulatedNode) -> String {
-    let groups = node
-        .groups()
-        .into_iter()
-        .flat_map(|groups| groups.all().map(|group| (group.leadership(), group.progress())).collect::<Vec<_>>());
+pub(super) fn describe_groups(node: &SimulatedNode) -> String {
+    let groups = node.groups().into_iter().flat_map(|groups| {
+        groups
+            .all()
+            .map(|group| (group.leader().map(|leader| leader.to_string()), group.progress()))
+            .collect::<Vec<_>>()
+    });
     let suspected = node.member.failure_detector.suspected(node.member.clock.tick());
     format!(
-        "{}, lease {}, suspects {suspected:?}: {:?}",
+        "{}, lease {}, suspects {suspected:?}, {:?} of {:?} applied: {:?}",
         node.id,
         node.member.may_acknowledge(),
+        node.store.applied(),
+        node.store.submitted(),
         groups.collect::<Vec<_>>()
     )
 }

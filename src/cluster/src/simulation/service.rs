@@ -2,6 +2,7 @@
 //! that are away are still there afterwards, with their messages.
 
 use super::node::SimulatedNode;
+use super::quiescence::describe_groups;
 use super::scripted_client::{Client, with_session, with_session_for_hours};
 use super::world::World;
 use futures_util::future::join_all;
@@ -9,6 +10,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use nightjar_base::NodeId;
 use nightjar_mqtt::QoS;
 use nightjar_platform::task;
+use nightjar_store::simulated_disk::Random;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,16 +43,26 @@ fn mover(id: NodeId) -> String {
 /// Whether the node in this slot lets a client in, and acknowledges its subscription and its message in time.
 pub(super) async fn is_served(world: &World, slot: usize, limit: Duration) -> bool {
     match world.node(slot) {
-        Some(node) => serves(&node, &format!("asks {}", node.id), limit).await,
+        Some(node) => serves(world, &node, &format!("asks {}", node.id), limit).await,
         None => false,
     }
 }
 
-async fn serves(node: &SimulatedNode, client_id: &str, limit: Duration) -> bool {
-    let served = async {
-        let Some(mut client) = Client::connect_soon(node, client_id, with_session, limit).await else { return false };
-        client.subscribe(client_id, limit).await && client.publish(client_id, "served", QoS::AtLeastOnce).await
+async fn serves(world: &World, node: &SimulatedNode, client_id: &str, limit: Duration) -> bool {
+    let begin = world.elapsed();
+    let step = |name: &str, is_done: bool| {
+        let (not, after) = (if is_done { "" } else { "no " }, world.elapsed() - begin);
+        world.history.record(|| format!("'{client_id}' has {not}{name} of {} after {after} ms", node.id));
+        is_done
     };
+    let attempt = async || {
+        let Some(mut client) = Client::connect_soon(node, client_id, with_session, limit).await else { return false };
+        step("CONNACK", true)
+            && step("SUBACK", client.subscribe(client_id, limit).await)
+            && step("PUBACK", client.publish(client_id, "served", QoS::AtLeastOnce).await)
+    };
+    // Where an election takes many seconds, a node may send its clients away meanwhile. They come again.
+    let served = async { attempt().await || limit == PATIENT_LIMIT && attempt().await };
     task::timeout(limit, served).await == Ok(true)
 }
 
@@ -86,6 +98,25 @@ impl Service {
         self
     }
 
+    /// Checks that a client which is still connected to its node is served by another one.
+    pub(super) async fn check_takeover(&self, random: &mut Random) {
+        let (id, _) = &self.clients[random.below(self.clients.len() as u64) as usize];
+        if let Some(node) = self.world.nodes().iter().find(|node| node.id != *id) {
+            self.check_move(*id, node).await;
+        }
+    }
+
+    async fn check_move(&self, from: NodeId, to: &SimulatedNode) {
+        if !serves(&self.world, to, &mover(from), self.limit).await {
+            self.fail(format!("{} does not serve a client that was at {from}", to.id));
+        }
+    }
+
+    fn fail(&self, what: String) {
+        self.world.nodes().iter().for_each(|node| self.world.history.record(|| describe_groups(node)));
+        self.world.history.violation(what);
+    }
+
     /// When all nodes serve again: checks that the clients that were away have their sessions.
     pub(super) async fn end(self) {
         let Some(node) = self.world.nodes().into_iter().next() else { return };
@@ -108,7 +139,7 @@ impl Service {
     /// The first `least` nodes that serve a client in time, or all that do.
     async fn find_serving(&self, least: usize) -> Vec<Arc<SimulatedNode>> {
         let ask = |node: Arc<SimulatedNode>| async {
-            let is_served = serves(&node, &format!("asks {}", node.id), self.limit).await;
+            let is_served = serves(&self.world, &node, &format!("asks {}", node.id), self.limit).await;
             is_served.then_some(node)
         };
         let mut asked: FuturesUnordered<_> = self.world.nodes().into_iter().map(ask).collect();
@@ -136,21 +167,15 @@ impl Service {
             if serving.len() < least {
                 let ids: Vec<NodeId> = serving.iter().map(|node| node.id).collect();
                 let after = self.world.elapsed() - begin;
-                return self.world.history.violation(format!(
+                return self.fail(format!(
                     "after {after} ms only {ids:?} serve within {:?}, and {least} nodes have to",
                     self.limit
                 ));
             }
         }
         let others = self.clients.iter().filter(|(id, _)| serving.iter().all(|node| node.id != *id));
-        let (limit, serving) = (self.limit, &serving);
-        let moves = others.map(|(id, _)| async move {
-            let node = serving.first()?;
-            let is_served = serves(node, &mover(*id), limit).await;
-            (!is_served).then(|| format!("{} does not serve a client that was at {id}", node.id))
-        });
-        for violation in join_all(moves).await.into_iter().flatten() {
-            self.world.history.violation(violation);
+        if let Some(node) = serving.first() {
+            join_all(others.map(|(id, _)| self.check_move(*id, node))).await;
         }
     }
 }

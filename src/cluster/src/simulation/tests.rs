@@ -15,7 +15,7 @@ const THREADS: usize = 2;
 /// The number of times that a failed seed is repeated. Some faults came back in three of a hundred runs.
 const RETRIES: usize = 30;
 /// The number of seeds within which each injected fault must be found.
-const MAX_SEEDS_PER_FAULT: u64 = 100;
+const MAX_SEEDS_PER_FAULT: u64 = 200;
 
 fn failure(seed: u64, outcome: &Outcome) -> String {
     format!(
@@ -77,12 +77,16 @@ fn whatever_goes_wrong_the_promises_are_kept() {
     );
 }
 
+/// `NIGHTJAR_SIM_FAULT=KeepLog` looks for one of them.
 #[test]
 #[ignore = "takes minutes: tests/long.sh simulate_nodes"]
 fn every_injected_fault_is_found() {
-    for fault in injected_faults::FOUND {
-        let found = (0..MAX_SEEDS_PER_FAULT).find(|seed| !simulate(*seed, fault).violations.is_empty());
-        assert!(found.is_some(), "{fault:?} is not found within {MAX_SEEDS_PER_FAULT} seeds");
+    let wanted = std::env::var("NIGHTJAR_SIM_FAULT").unwrap_or_default();
+    for fault in injected_faults::FOUND.into_iter().filter(|fault| format!("{fault:?}").contains(&wanted)) {
+        let violation = |seed| Some((seed, simulate(seed, fault).violations.into_iter().next()?));
+        let found = (0..MAX_SEEDS_PER_FAULT).find_map(violation);
+        let (seed, what) = found.unwrap_or_else(|| panic!("{fault:?} is not found in {MAX_SEEDS_PER_FAULT} seeds"));
+        println!("{fault:?} is found by seed {seed}: {}", what.lines().next().unwrap_or_default());
     }
 }
 

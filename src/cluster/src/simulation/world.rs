@@ -20,7 +20,7 @@ use nightjar_store::{RecoveredStore, StoreConfig};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tempfile::TempDir;
 
@@ -64,7 +64,11 @@ impl FaultProfile {
             clients: 3 + random.below(4) as usize,
             timing: RaftTiming {
                 heartbeat: Duration::from_millis(heartbeat),
-                election_timeout: Duration::from_millis(3 * heartbeat + 50 * random.below(3)),
+                // With the default, the failure detector has to start nearly all elections.
+                election_timeout: match random.below(6) {
+                    short @ 0..3 => Duration::from_millis(3 * heartbeat + 50 * short),
+                    _ => RaftTiming::default().election_timeout,
+                },
                 kept_entries: [0, 5, 50][random.below(3) as usize],
             },
             max_cached_log_bytes: [0, 2_000, 1 << 20][random.below(3) as usize],
@@ -127,8 +131,6 @@ pub(super) struct World {
     /// The limits of queues in the configuration of all nodes.
     queue_limits: Mutex<QueueLimits>,
     stopping_clients: AtomicBool,
-    /// The simulated time in milliseconds.
-    elapsed: AtomicU64,
 }
 
 impl World {
@@ -161,13 +163,12 @@ impl World {
             slots: Mutex::new(slots),
             queue_limits: Mutex::new(profile.random_limits(random)),
             stopping_clients: AtomicBool::new(false),
-            elapsed: AtomicU64::new(0),
         })
     }
 
     /// The simulated time in milliseconds.
     pub(super) fn elapsed(&self) -> u64 {
-        self.elapsed.load(Ordering::SeqCst)
+        self.history.elapsed()
     }
 
     /// Tells the clients to stop.
@@ -195,6 +196,12 @@ impl World {
 
     pub(super) fn node(&self, slot: usize) -> Option<Arc<SimulatedNode>> {
         self.slots.lock()[slot].running.clone()
+    }
+
+    /// The node whose task is running, unless it is being started.
+    pub(super) fn current_node(&self) -> Option<NodeId> {
+        let slots = self.slots.try_lock()?;
+        slots.iter().filter_map(|slot| slot.running.as_ref()).find(|node| node.is_current()).map(|node| node.id)
     }
 
     pub(super) fn any_node(&self, random: &mut Random) -> Option<Arc<SimulatedNode>> {
@@ -391,7 +398,7 @@ impl World {
                     slot.clock.set_start_time(slot.clock.machine_start_time());
                 }
             }
-            self.elapsed.fetch_add(1, Ordering::SeqCst);
+            self.history.advance();
             let nodes = self.nodes();
             nodes.iter().for_each(|node| node.run_worker_tasks());
             replicas.compare(&nodes, &self.history);

@@ -1,0 +1,36 @@
+//! Safeguards that the simulation switches off, to show that its checks miss them. In the program all are on, always.
+
+/// A rule without which a cluster breaks its word while a fault lasts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Safeguard {
+    /// A node that lacks what was committed a while ago, or installs a snapshot, has no lease.
+    LeaseForFollowers,
+    /// Of two nodes that miss each other one has no lease.
+    SetAside,
+    /// Nothing is forwarded from a process that was fenced.
+    FenceForwarded,
+    /// The log behind a snapshot stays until the follower has caught up.
+    KeepLog,
+    /// A leader takes the second step of a change of voters that another one began.
+    FinishJoint,
+    /// The votes of nodes that stay away move to others.
+    MoveVotes,
+    /// Time-outs follow from what a sync takes, and a leader is confirmed without the disk.
+    FollowDisks,
+}
+
+#[cfg(test)]
+thread_local! {
+    /// A simulated cluster runs on one thread.
+    pub(crate) static SWITCHED_OFF: std::cell::Cell<Option<Safeguard>> = const { std::cell::Cell::new(None) };
+}
+
+impl Safeguard {
+    pub(crate) fn is_on(self) -> bool {
+        #[cfg(test)]
+        if SWITCHED_OFF.get() == Some(self) {
+            return false;
+        }
+        true
+    }
+}

@@ -1,0 +1,36 @@
+//! Puts the log lines of all nodes into the story of a run, between what the clients did.
+
+use super::world::World;
+use std::io;
+use std::sync::{Arc, Weak};
+use tracing::Level;
+use tracing::subscriber::DefaultGuard;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::SubscriberExt as _;
+
+/// Takes one line.
+struct StoryWriter(Weak<World>);
+
+impl io::Write for StoryWriter {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        if let Some(world) = self.0.upgrade() {
+            let node = world.current_node().map_or_else(|| "a node".to_owned(), |node| node.to_string());
+            world.history.record(|| format!("{node}: {}", String::from_utf8_lossy(line).trim()));
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Records what is logged on this thread, until the guard is dropped. `NIGHTJAR_SIM_LOG=openraft=info` chooses other lines.
+pub(super) fn record(world: &Arc<World>) -> DefaultGuard {
+    let usual = || Targets::new().with_target("nightjar_cluster", Level::DEBUG).with_target("nightjar", Level::WARN);
+    let targets = std::env::var("NIGHTJAR_SIM_LOG").map_or_else(|_| usual(), |targets| targets.parse().unwrap());
+    let world = Arc::downgrade(world);
+    let lines = tracing_subscriber::fmt::layer().without_time().with_target(false).with_ansi(false);
+    let lines = lines.with_writer(move || StoryWriter(Weak::clone(&world)));
+    tracing::subscriber::set_default(tracing_subscriber::registry().with(lines).with(targets))
+}
