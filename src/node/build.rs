@@ -92,9 +92,11 @@ pub fn build_parts(loaded: &Loaded, clock: &Clock, previous: Option<&Previous<'_
     let policy = read_policy(&config.access);
     let policy = policy.map_err(|(key, all)| all.into_iter().for_each(|wrong| mistake(key.to_owned(), wrong)));
     let (Ok(auth), Ok(policy), true) = (auth, policy, mistakes.is_empty()) else { return Err(ConfigErrors(mistakes)) };
+    let exempt = config.listeners.iter().filter(|listener| !listener.access_rules);
     let access = Access {
         auth,
         policy,
+        exempt_listeners: exempt.map(|listener| listener.name.as_str().into()).collect(),
         denied_publish: match config.access.denied_publish {
             nightjar_config::DeniedPublish::Drop => DeniedPublish::Drop,
             nightjar_config::DeniedPublish::Disconnect => DeniedPublish::Disconnect,
@@ -155,6 +157,7 @@ fn open_tls(
 fn tls_of(listener: &nightjar_config::Listener) -> TlsSettings {
     TlsSettings {
         pairs: listener.certificate.iter().cloned().zip(listener.key.iter().cloned()).collect(),
+        intermediates: listener.intermediates.clone(),
         client_ca: listener.client_ca.first().cloned(),
         client_required: listener.client_certificate_required,
         crl: listener.crl.first().cloned(),

@@ -61,6 +61,7 @@ impl FileContents {
             let lists = [
                 ("certificate", &listener.certificate),
                 ("key", &listener.key),
+                ("intermediates", &listener.intermediates),
                 ("client_ca", &listener.client_ca),
                 ("crl", &listener.crl),
             ];

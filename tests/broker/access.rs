@@ -1,9 +1,10 @@
 //! What a client may do, by rules or by mosquitto's ACL: publishing, subscribing, delivery, wills, and what was stored
 //! before the rule was there.
 
+use crate::support::broker::free_port;
 use crate::support::secrets::password_line;
 use crate::support::wire::PUBREC;
-use crate::support::{Broker, Connect, Publish, V5, V31, V311, VERSIONS, Will, prop};
+use crate::support::{Broker, Connect, Publish, Stream, V5, V31, V311, VERSIONS, Will, prop};
 
 const LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
 const AUTH: &str = "[auth]\npassword_file = \"{folder}/passwords\"\n";
@@ -364,4 +365,36 @@ fn messages_that_one_member_of_a_group_may_not_have_hold_up_no_others() {
     }
     let mut client = root.open(&broker);
     (0..5).for_each(|_| drop(client.expect_payload("secret")));
+}
+
+#[test]
+fn a_listener_can_do_without_the_rules() {
+    let port = free_port();
+    let config = |rules: bool| {
+        format!("{LISTENER}{ACL}[listeners.inner]\naddress = \"127.0.0.1:{port}\"\naccess_rules = {rules}\n")
+    };
+    let mut broker = Broker::configured(&config(false), &[("rules", "topic open/#\n")]);
+    let inner = |connect: Connect| connect.open_over(Stream::tcp(port));
+    let session = |id| Connect::v5(id).persistent().clean(false);
+    for mut client in [inner(session("inner")), session("outer").open(&broker)] {
+        client.subscribe("#", 1);
+        client.disconnect();
+    }
+    assert_eq!(broker.v5("outside").publish("closed", "denied", 1), 0x87);
+    // Neither a reload nor a restart knows by which listener the owner of a session comes back.
+    broker.reload();
+    assert_eq!(inner(Connect::v5("writer")).publish("closed", "one", 1), 0);
+    broker.crash();
+    assert_eq!(inner(Connect::v5("writer")).publish("closed", "two", 1), 0);
+    broker.v5("outside").publish("open/1", "for both", 1);
+    let (mut within, mut outside) = (inner(session("inner")), session("outer").open(&broker));
+    for text in ["one", "two", "for both"] {
+        within.expect_payload(text);
+    }
+    assert_eq!(outside.expect_publish().text(), "for both");
+    outside.expect_nothing();
+
+    broker.configure(&config(true));
+    broker.reload();
+    assert_eq!(within.publish("closed", "denied", 1), 0x87);
 }

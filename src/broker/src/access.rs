@@ -35,6 +35,8 @@ pub struct Access {
     pub auth: Auth,
     /// The access rules.
     pub policy: Policy,
+    /// The names of the listeners whose clients the rules do not apply to.
+    pub exempt_listeners: Vec<Arc<str>>,
     /// What happens when a client before MQTT 5 publishes without the right to.
     pub denied_publish: DeniedPublish,
     /// What happens to a session when another user connects with its client identifier.
@@ -44,10 +46,20 @@ pub struct Access {
 impl Access {
     /// The rights of a client.
     pub(crate) fn rights(&self, client_id: &str, identity: &Identity) -> Rights {
+        self.rights_by(&self.policy, client_id, identity)
+    }
+
+    /// The rights of a client of this listener.
+    pub(crate) fn rights_at(&self, listener: &Arc<str>, client_id: &str, identity: &Identity) -> Rights {
+        let policy = if self.exempt_listeners.contains(listener) { &Policy::Open } else { &self.policy };
+        self.rights_by(policy, client_id, identity)
+    }
+
+    fn rights_by(&self, policy: &Policy, client_id: &str, identity: &Identity) -> Rights {
         if identity.is_operator() {
             return Rights::open();
         }
-        let rest = self.policy.rights(&Subject {
+        let rest = policy.rights(&Subject {
             user: identity.user.as_deref(),
             is_claimed: identity.owner().is_none(),
             client_id,
@@ -79,10 +91,15 @@ impl Access {
     }
 
     /// Whether credentials may grant this user more than rules and roles do: a token, which it shows when it connects. Users
-    /// that are known by their roles have none.
+    /// that are known by their roles have none. A listener without rules may grant more, too.
     pub(crate) fn may_be_granted_more(&self, user: Option<&str>) -> bool {
         let is_unknown = |directory: &Directory| user.is_some_and(|user| directory.read().user(user).is_none());
-        self.auth.may_grant() && self.auth.directory().is_none_or(is_unknown)
+        self.exempts_some() || (self.auth.may_grant() && self.auth.directory().is_none_or(is_unknown))
+    }
+
+    /// Whether the rules deny to some clients what they are allowed at another listener. Beside roles, rules only allow.
+    fn exempts_some(&self) -> bool {
+        !self.exempt_listeners.is_empty() && self.auth.directory().is_none()
     }
 
     /// Warns if the rules distinguish users, and any client can claim to be any of them.
@@ -112,6 +129,9 @@ impl Broker {
             let all: Vec<_> = sessions.lock().values().cloned().collect();
             for subscriber in all {
                 let user = subscriber.user();
+                if access.exempts_some() {
+                    subscriber.expect_more_rights();
+                }
                 subscriber.set_rights_while_away(access.rights_of_absent(&subscriber.client_id, user.as_deref()));
             }
         }
@@ -190,7 +210,7 @@ pub(crate) fn hold_to(access: &Access, client: &ClientHandle) {
 
 /// Gives a connected client its present rights.
 pub(crate) fn set_rights(access: &Access, client: &ClientHandle) {
-    let rights = access.rights(&client.client_id, &client.info.identity);
+    let rights = access.rights_at(&client.info.ingress.listener.name, &client.client_id, &client.info.identity);
     if let Some(subscriber) = client.subscriber.upgrade() {
         client.lock().set_rights(&rights);
         subscriber.set_rights(rights);

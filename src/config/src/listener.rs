@@ -131,6 +131,9 @@ listener! {
     certificate: Vec<PathBuf> = Vec::new(), Paths;
     /// The private key (PEM).
     key: Vec<PathBuf> = Vec::new(), Paths;
+    /// Files or folders with authorities (PEM). If `certificate` has a single certificate, clients also get those of them
+    /// that stand between it and its root.
+    intermediates: Vec<PathBuf> = Vec::new(), Paths;
     /// The authorities (PEM) of client certificates.
     client_ca: Vec<PathBuf> = Vec::new(), Paths;
     /// Requires a client certificate if `client_ca` is set. Otherwise clients may have one.
@@ -153,6 +156,9 @@ listener! {
     /// The authentication methods of this listener. With an empty list and `anonymous = true`, names and passwords are
     /// ignored.
     authentication: Option<Vec<String>> = None, Or("default", METHODS);
+    /// Holds its clients to `access.rules` or `access.mosquitto_acl`. With `false` they have the rights that they would have
+    /// without that file.
+    access_rules: bool = true, Flag;
     /// The largest number of clients. Further ones are refused with 0x97 (0x03 before MQTT 5).
     max_connections: usize = 100_000, NUMBER;
     /// New connections a second. Further ones are closed. Those of one second may come at once.
@@ -237,8 +243,10 @@ impl Listener {
                 );
             }
         }
-        if !self.client_ca.is_empty() && !self.is_tls() {
-            reader.mistake(&key("client_ca"), "expected certificate and key to be set as well".to_owned());
+        for (field, list) in [("client_ca", &self.client_ca), ("intermediates", &self.intermediates)] {
+            if !list.is_empty() && !self.is_tls() {
+                reader.mistake(&key(field), "expected certificate and key to be set as well".to_owned());
+            }
         }
         if !self.crl.is_empty() && self.client_ca.is_empty() {
             reader.mistake(&key("crl"), "expected client_ca to be set as well".to_owned());

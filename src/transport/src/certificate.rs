@@ -55,6 +55,22 @@ pub(super) fn expiry_and_hosts(der: &CertificateDer<'_>) -> Result<(Wall, Vec<St
     Ok((until, names(&certificate).into_iter().map(|name| name.to_ascii_lowercase()).collect()))
 }
 
+/// Adds to a single certificate the `authorities` between it and its root, as OpenSSL does. A peer that knows only the root
+/// needs them.
+pub(super) fn complete_chain(chain: &mut Vec<CertificateDer<'static>>, authorities: &[CertificateDer<'static>]) {
+    let [leaf] = &chain[..] else { return };
+    let Ok(mut wanted) = parse(leaf).map(|leaf| leaf.issuer().as_raw().to_vec()) else { return };
+    let mut unused: Vec<_> = authorities.iter().filter_map(|der| Some((der, parse(der).ok()?))).collect();
+    unused.retain(|(_, authority)| authority.subject() != authority.issuer());
+    // Of an authority that was renewed, the newest comes first.
+    unused.sort_by_key(|(_, authority)| std::cmp::Reverse(authority.validity().not_after));
+    while let Some(at) = unused.iter().position(|(_, authority)| authority.subject().as_raw() == wanted) {
+        let (der, authority) = unused.remove(at);
+        chain.push(der.clone());
+        wanted = authority.issuer().as_raw().to_vec();
+    }
+}
+
 /// The names that a server certificate may have.
 pub(super) struct ServerNames {
     /// Whether it has alternative names, which then count alone.

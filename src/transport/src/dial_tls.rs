@@ -63,7 +63,9 @@ impl DialTls {
         let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
         let mut config = match &settings.pair {
             Some((chain_path, key_path)) => {
-                let certified = load_pair(chain_path, key_path, &nightjar_crypto::tls_provider())?;
+                let mut certified = load_pair(chain_path, key_path, &nightjar_crypto::tls_provider())?;
+                let authorities = settings.ca.as_deref().and_then(|ca| certificates("ca", ca).ok());
+                certificate::complete_chain(&mut certified.cert, &authorities.unwrap_or_default());
                 builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified)))
             }
             None => builder.with_no_client_auth(),

@@ -27,6 +27,8 @@ const RECORD_HEADER: usize = 5;
 pub struct TlsSettings {
     /// Certificate chains and their keys. A client that sends a host name gets the matching one, others the first.
     pub pairs: Vec<(PathBuf, PathBuf)>,
+    /// Files or folders with the authorities that a certificate without a chain is sent with.
+    pub intermediates: Vec<PathBuf>,
     /// File with the authorities of client certificates.
     pub client_ca: Option<PathBuf>,
     /// Whether clients must present a certificate.
@@ -223,7 +225,7 @@ impl Tls {
 
 fn paths(settings: &TlsSettings) -> impl Iterator<Item = &PathBuf> {
     let pairs = settings.pairs.iter().flat_map(|(chain, key)| [chain, key]);
-    pairs.chain(&settings.client_ca).chain(&settings.crl)
+    pairs.chain(&settings.intermediates).chain(&settings.client_ca).chain(&settings.crl)
 }
 
 fn file_versions(settings: &TlsSettings) -> Vec<FileVersion> {
@@ -280,8 +282,13 @@ fn load(settings: &TlsSettings) -> Result<LoadedTls, TlsProblem> {
     let mut expires: Option<Wall> = None;
     let mut hosts = CertificatesByHost::default();
     let provider = nightjar_crypto::tls_provider();
+    let mut intermediates = Vec::new();
+    for path in &settings.intermediates {
+        intermediates.extend(certificates("intermediates", path)?);
+    }
     for (chain_path, key_path) in &settings.pairs {
-        let certified = load_pair(chain_path, key_path, &provider)?;
+        let mut certified = load_pair(chain_path, key_path, &provider)?;
+        certificate::complete_chain(&mut certified.cert, &intermediates);
         let (until, names) =
             certificate::expiry_and_hosts(&certified.cert[0]).map_err(|why| problem("certificate", chain_path, why))?;
         if names.is_empty() {

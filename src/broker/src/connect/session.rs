@@ -84,7 +84,8 @@ impl Broker {
         let connect = &newcomer.connect;
         let assigned = connect.client_id.is_empty();
         let client_id: ClientId = if assigned { generated_id().into() } else { Arc::from(connect.client_id.as_str()) };
-        let rights = newcomer.access.rights(&client_id, &newcomer.authenticated.identity);
+        let listener = &newcomer.ingress.listener.name;
+        let rights = newcomer.access.rights_at(listener, &client_id, &newcomer.authenticated.identity);
         if let Some(will) = connect.will.as_ref().filter(|_| newcomer.access.refuses_wills() && !rights.has_roles())
             && !rights.publish(&will.topic, will.qos, will.retain)
         {

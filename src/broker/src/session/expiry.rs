@@ -181,6 +181,7 @@ pub(crate) mod tests {
         let access = Access {
             auth: Auth::new(&nightjar_config::Auth::default(), false, clock.clone(), None).unwrap(),
             policy: Policy::Open,
+            exempt_listeners: Vec::new(),
             denied_publish: DeniedPublish::Drop,
             other_user: ForeignSession::Refuse,
         };

@@ -126,6 +126,11 @@ impl Subscriber {
         self.session.is_some() && owner.granted && owner.rules_only
     }
 
+    /// The owner may come back by a listener without rules.
+    pub(crate) fn expect_more_rights(&self) {
+        self.owner.lock().granted = true;
+    }
+
     pub(crate) fn set_rights(&self, rights: Rights) {
         let mut owner = self.owner.lock();
         owner.rights = rights;

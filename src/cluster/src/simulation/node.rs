@@ -100,6 +100,7 @@ impl SimulatedNode {
         let access = Access {
             auth: Auth::new(&nightjar_config::Auth::default(), false, clock.clone(), None).unwrap(),
             policy: Policy::Open,
+            exempt_listeners: Vec::new(),
             denied_publish: DeniedPublish::Drop,
             other_user: ForeignSession::Refuse,
         };

@@ -81,6 +81,7 @@ impl RunningNode {
             auth: Auth::new(&config.auth, false, clock.clone(), None)
                 .unwrap_or_else(|_| panic!("nothing is asked for")),
             policy: Policy::Open,
+            exempt_listeners: Vec::new(),
             denied_publish: DeniedPublish::Drop,
             other_user: ForeignSession::Refuse,
         };

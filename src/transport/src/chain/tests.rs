@@ -86,3 +86,16 @@ fn signatures_are_checked_and_weak_ones_refused() {
     let longer = CertificateDer::from(longer);
     assert_eq!(verify_at(&longer, &[], &["ca"], Purpose::Server, NOW), Err(CertificateError::BadEncoding));
 }
+
+#[test]
+fn a_single_certificate_is_sent_with_the_authorities_below_its_root() {
+    let completed = |own: &[&str]| {
+        let mut chain: Vec<_> = own.iter().map(|name| certificate(name)).collect();
+        crate::certificate::complete_chain(&mut chain, &["ca", "other", "mid"].map(certificate));
+        chain
+    };
+    assert_eq!(completed(&["below"]), ["below", "mid"].map(certificate));
+    assert_eq!(completed(&["plain"]), ["plain"].map(certificate));
+    // Whoever has written a chain means it.
+    assert_eq!(completed(&["below", "other"]), ["below", "other"].map(certificate));
+}
