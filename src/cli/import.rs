@@ -23,8 +23,8 @@ const MOSQUITTO_EXAMPLES: &str = "\
 Examples:
   nightjar import mosquitto --conf /etc/mosquitto/mosquitto.conf --dry-run
   systemctl stop mosquitto
-  nightjar import mosquitto --conf /etc/mosquitto/mosquitto.conf --out /var/lib/nightjar
-  nightjar serve --config /var/lib/nightjar/nightjar.toml
+  nightjar import mosquitto --conf /etc/mosquitto/mosquitto.conf --out /srv/nightjar
+  nightjar serve --config /srv/nightjar/nightjar.toml
 
 For the service of the Debian package, in one step (its broker takes mosquitto's place, and its port):
   sudo nightjar import mosquitto --service --stop-mosquitto
@@ -50,9 +50,9 @@ pub(super) struct Mosquitto {
     /// Its database, if not where the config file says
     #[arg(long, value_name = "FILE")]
     db: Option<PathBuf>,
-    /// The folder for nightjar.toml and the data
-    #[arg(long, value_name = "DIR", default_value = "nightjar")]
-    out: PathBuf,
+    /// The folder for nightjar.toml and the data [default: nightjar, or nightjar-imported if that is a file]
+    #[arg(long, value_name = "DIR")]
+    out: Option<PathBuf>,
     /// Report, and write nothing
     #[arg(long)]
     dry_run: bool,
@@ -83,6 +83,9 @@ pub(super) fn run(command: Command) -> Result<(), Failure> {
     if service && !dry_run {
         return import_service::run(conf, db, force, stop_mosquitto);
     }
+    // Where an archive was unpacked, the program itself has the usual name.
+    let out =
+        out.unwrap_or_else(|| if Path::new("nightjar").is_file() { "nightjar-imported" } else { "nightjar" }.into());
     let request = match service {
         true => import_service::request(conf, db),
         false => Request { conf, db, out, data: None, force },

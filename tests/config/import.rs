@@ -228,3 +228,29 @@ fn the_debian_packages_configuration_is_imported() {
         assert!(report.contains(line), "{line}:\n{report}");
     }
 }
+
+#[test]
+fn the_port_of_the_admin_api_is_told_before_anything_is_written() {
+    let moving = Import::of("listener 9883\nallow_anonymous true\n");
+    let report = moving.report(&["--dry-run"]);
+    assert!(
+        report.contains("listener: changed: ") && report.contains("admin.address = \"127.0.0.1:9884\""),
+        "{report}"
+    );
+    assert!(!moving.report(&[]).contains("must be mended"));
+    assert_eq!(moving.config().admin.address.unwrap().port(), 9884);
+}
+
+/// As `./nightjar` is where an archive was unpacked.
+#[test]
+fn the_default_folder_makes_way_for_the_program() {
+    let moving = Import::of("listener 1883 127.0.0.1\nallow_anonymous true\n");
+    fs::write(moving.path("nightjar"), "the program").unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let done = command
+        .args(["import", "mosquitto", "--conf", "mosquitto.conf"])
+        .current_dir(moving.path(""))
+        .output()
+        .unwrap();
+    assert!(done.status.success() && moving.path("nightjar-imported/nightjar.toml").exists(), "{done:?}");
+}

@@ -151,6 +151,11 @@ impl ImportPlan {
         self.toml.replace_paths(place);
     }
 
+    /// Lets each listener on a Unix socket have another path, if `place` has one.
+    pub fn replace_sockets(&mut self, place: impl FnMut(&Path) -> Option<PathBuf>) {
+        self.toml.replace_sockets(place);
+    }
+
     /// The path of the config file.
     #[must_use]
     pub fn config_path(&self) -> PathBuf {

@@ -2,19 +2,27 @@
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-/// The process of the mosquitto on this machine that uses the config file `conf`.
+/// The process of the mosquitto on this machine that uses the config file `conf`, in a container too.
 #[must_use]
 pub fn process_of(conf: &Path) -> Option<u32> {
-    let conf = fs::canonicalize(conf).ok()?;
+    let identity = |path: &Path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
+    let conf = identity(conf)?;
     let processes = fs::read_dir("/proc").ok()?.flatten();
     processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).find(|process: &u32| {
-        let file = |name: &str| fs::read(format!("/proc/{process}/{name}")).unwrap_or_default();
+        let folder = Path::new("/proc").join(process.to_string());
+        let file = |name: &str| fs::read(folder.join(name)).unwrap_or_default();
         file("comm") == b"mosquitto\n"
             && file("cmdline").split(|byte| *byte == 0).any(|argument| {
                 let path = Path::new(std::ffi::OsStr::from_bytes(argument));
-                path.is_absolute() && fs::canonicalize(path).is_ok_and(|path| path == conf)
+                // The folders of another user's process are hidden: then the path is taken for one of ours.
+                let found = match path.strip_prefix("/") {
+                    Ok(below) => identity(&folder.join("root").join(below)).or_else(|| identity(path)),
+                    Err(_) => identity(&folder.join("cwd").join(path)),
+                };
+                found == Some(conf)
             })
     })
 }

@@ -4,7 +4,8 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 /// Settings that name a file.
-const FILE_KEYS: &[&str] = &["password_file", "mosquitto_acl", "certificate", "key", "client_ca", "crl", "ca"];
+const FILE_KEYS: &[&str] =
+    &["password_file", "mosquitto_acl", "certificate", "key", "intermediates", "client_ca", "crl", "ca"];
 
 /// The config file in progress.
 #[derive(Debug, Default)]
@@ -57,6 +58,16 @@ impl Toml {
             let path = unquote(value).filter(|path| FILE_KEYS.contains(&key.as_str()) && path.starts_with('/'));
             if let Some(new) = path.and_then(|path| place(Path::new(&path))) {
                 *value = quote(&new.to_string_lossy());
+            }
+        }
+    }
+
+    /// Replaces the path of each Unix socket for which `place` has another one.
+    pub(super) fn replace_sockets(&mut self, mut place: impl FnMut(&Path) -> Option<PathBuf>) {
+        for (_, value) in self.tables.iter_mut().flat_map(|(_, settings)| settings).filter(|(key, _)| key == "address")
+        {
+            if let Some(new) = unquote(value).and_then(|address| place(Path::new(address.strip_prefix("unix:")?))) {
+                *value = quote(&format!("unix:{}", new.display()));
             }
         }
     }

@@ -58,6 +58,8 @@ pub(crate) struct Conf {
 struct Current {
     listener: Option<usize>,
     bridge: Option<usize>,
+    /// Whether `port` or `bind_address` has followed a `listener`.
+    is_ambiguous: bool,
 }
 
 impl Conf {
@@ -109,7 +111,7 @@ impl Conf {
         };
         let group = match scope {
             Scope::Bridge => self.bridge_group(definition, &name, current)?,
-            Scope::Listener => self.listener_group(definition, current),
+            Scope::Listener => self.listener_group(definition, &name, current)?,
             Scope::Global | Scope::Security | Scope::Plugin => &mut self.global,
         };
         group.0.push(number);
@@ -131,7 +133,25 @@ impl Conf {
         Ok(&mut self.bridges[at])
     }
 
-    fn listener_group(&mut self, definition: &Definition, current: &mut Current) -> &mut Group {
+    fn listener_group(
+        &mut self,
+        definition: &Definition,
+        name: &str,
+        current: &mut Current,
+    ) -> Result<&mut Group, String> {
+        match definition.name {
+            "listener" => current.is_ambiguous = false,
+            "port" | "bind_address" => {
+                current.is_ambiguous |= current.listener.is_some() && current.listener != self.default_listener;
+            }
+            _ if current.is_ambiguous => {
+                return Err(format!(
+                    "{name}: mosquitto 2.0 takes it for the last `listener`, and 2.1 for `port`: expected `port` and \
+                     `bind_address` above the first `listener`"
+                ));
+            }
+            _ => {}
+        }
         let at = match (definition.name, current.listener) {
             ("listener", _) => {
                 self.listeners.push(Group::default());
@@ -144,13 +164,15 @@ impl Conf {
             (_, Some(at)) => at,
         };
         current.listener = Some(at);
-        &mut self.listeners[at]
+        Ok(&mut self.listeners[at])
     }
 
     /// Options above the first `listener` line are those of mosquitto's default listener. It opens that one only if they
-    /// say more than the defaults.
+    /// say more than the defaults, and only if some line names a port or an address.
     fn drop_unused_default_listener(&mut self) {
-        let Some(at) = self.default_listener.filter(|_| self.listeners.len() > 1) else { return };
+        let Some(at) = self.default_listener else { return };
+        let opens = |option: &ConfOption| matches!(option.definition.means, "listener" | "port" | "bind_address");
+        let is_local_only = !self.options.iter().any(opens);
         let is_default = |at: &usize| {
             let option = &self.options[*at];
             if option.definition.scope == Scope::Security {
@@ -165,7 +187,7 @@ impl Conf {
                 _ => option.value == Value::Flag(false),
             }
         };
-        if self.listeners[at].0.iter().all(is_default) {
+        if is_local_only || self.listeners[at].0.iter().all(is_default) {
             self.unused = self.listeners.remove(at);
             self.default_listener = None;
         }
@@ -237,23 +259,15 @@ fn parse_value(kind: ValueKind, rest: &str) -> Result<Value, String> {
     }
 }
 
-/// Parses a number like C: decimal, hexadecimal with `0x`, or octal with `0`. What stands behind the digits does not count, and
-/// without digits it is 0. `None` if it is too large.
+/// Parses a number like C's `atoi`, as mosquitto 2.0 does: decimal also behind a 0. What stands behind the digits does not count,
+/// and without digits it is 0. `None` if it is too large.
 pub(crate) fn parse_number(text: &str) -> Option<i64> {
-    let (sign, digits) = match text.strip_prefix('-') {
-        Some(digits) => (-1, digits),
+    let (sign, rest) = match text.strip_prefix('-') {
+        Some(rest) => (-1, rest),
         None => (1, text.strip_prefix('+').unwrap_or(text)),
     };
-    let radix = |text: &str, radix| {
-        let digits = text.find(|digit: char| !digit.is_digit(radix)).map_or(text, |end| &text[..end]);
-        if digits.is_empty() { Some(0) } else { i64::from_str_radix(digits, radix).ok() }
-    };
-    let number = match digits.strip_prefix("0x").or_else(|| digits.strip_prefix("0X")) {
-        Some(digits) => radix(digits, 16)?,
-        None if digits.len() > 1 && digits.starts_with('0') => radix(digits, 8)?,
-        None => radix(digits, 10)?,
-    };
-    number.checked_mul(sign)
+    let digits = rest.find(|digit: char| !digit.is_ascii_digit()).map_or(rest, |end| &rest[..end]);
+    if digits.is_empty() { Some(0) } else { digits.parse::<i64>().ok()?.checked_mul(sign) }
 }
 
 /// An invalid value for an error message. Secrets are not shown.
@@ -292,6 +306,13 @@ mod tests {
     }
 
     #[test]
+    fn an_option_that_versions_give_to_different_listeners_is_a_mistake() {
+        let wrong = conf("listener 8883\nport 1883\ncertfile /c\nlistener 8884\ncertfile /c\n").unwrap_err();
+        assert!(matches!(&wrong[..], [one] if one.starts_with("3: certfile: mosquitto 2.0 takes it")), "{wrong:?}");
+        assert!(conf("bind_address ::1\nport 1883\ncertfile /c\nlistener 8883\ncertfile /c\n").is_ok());
+    }
+
+    #[test]
     fn per_listener_settings_assign_security_options_to_listeners() {
         let conf =
             conf("per_listener_settings true\nlistener 1\npassword_file a\nlistener 2\npassword_file b\n").unwrap();
@@ -301,7 +322,7 @@ mod tests {
 
     #[test]
     fn all_errors_are_reported_with_their_lines() {
-        let text = "persistence maybe\nmax_qos 3\naddress h\nnonsense 1\nprotocol smtp\nuser\nsys_interval 70000\nport 0x75b # c\n";
+        let text = "persistence maybe\nmax_qos 3\naddress h\nnonsense 1\nprotocol smtp\nuser\nsys_interval 70000\nport 01883 # c\n";
         assert_eq!(
             conf(text).unwrap_err(),
             [
@@ -321,8 +342,8 @@ mod tests {
         for (text, value) in [
             ("10", Some(10)),
             ("-1", Some(-1)),
-            ("0x10", Some(16)),
-            ("010", Some(8)),
+            ("0x10", Some(0)),
+            ("010", Some(10)),
             ("0", Some(0)),
             ("+3", Some(3)),
             ("1a", Some(1)),

@@ -140,7 +140,7 @@ pub(crate) const TABLE: &[Definition] = &[
     option("cleansession", Bridge, Flag),
     option("clientid", Bridge, Text).means("remote_clientid"),
     option("clientid_prefixes", Global, Text)
-        .unsupported("client identifiers are not a door: let rules name them (`allow client NAME* to ...`)"),
+        .unsupported("all listeners are left out: let rules name the clients (`allow client NAME* to ...`)"),
     option("connection", Bridge, Text),
     option("connection_messages", Global, Flag),
     option("crlfile", Listener, Text),

@@ -50,11 +50,11 @@ impl Writer<'_> {
         }
         let passwords = self.use_file(passwords, "auth", "password_file");
         let acl = self.use_file(acls, "access", "mosquitto_acl");
-        if self.conf.per_listener && (passwords || acl) {
-            self.draft.note(
-                "users and rules hold for every listener that is kept, those that had none of their own included; what \
-                 differs from one to another can be told by `authentication` of a listener and by rules",
-            );
+        if acl {
+            let without = self.kept.iter().zip(&listeners).filter(|(_, one)| one.acls.is_empty());
+            for table in without.flat_map(|(kept, _)| &kept.tables) {
+                self.toml.set(&format!("listeners.{table}"), "access_rules", "false");
+            }
         }
         self.plugin_notes();
         AccessFiles { passwords, denies_all: closed }
@@ -75,6 +75,25 @@ impl Writer<'_> {
         if !closed {
             self.use_file(self.files_of(&conf.global, ACLS), "access", "mosquitto_acl");
         }
+    }
+
+    /// The group that has the files of a listener.
+    fn security_of<'g>(&'g self, listener: &'g Group) -> &'g Group {
+        if self.conf.per_listener { listener } else { &self.conf.global }
+    }
+
+    pub(super) fn has_passwords(&self, listener: &Group) -> bool {
+        !self.files_of(self.security_of(listener), PASSWORDS).is_empty()
+    }
+
+    /// Whether a listener has rules with this text, or has some that cannot be read here.
+    pub(super) fn rules_may_contain(&self, listener: &Group, text: &str) -> bool {
+        let group = self.security_of(listener);
+        let contains = |at| {
+            std::fs::read(self.file_path(at)).ok().is_none_or(|rules| String::from_utf8_lossy(&rules).contains(text))
+        };
+        self.conf.each(group).any(|at| may_decide(self.option(at)))
+            || self.files_of(group, ACLS).into_iter().any(contains)
     }
 
     fn listener_files(&self, location: usize) -> ListenerFiles {
@@ -131,7 +150,7 @@ impl Writer<'_> {
             let path = self.file_path(*at);
             let text = format!(
                 "a plugin or another file may have decided before it: access.rules denies everything; if this file alone \
-                 is to decide, put access.mosquitto_acl = {:?} in its location",
+                 is to decide, put access.mosquitto_acl = {:?} in its place",
                 path.display().to_string()
             );
             self.draft.replace_outcome(*at, OptionOutcome::Unsupported, text);
@@ -187,11 +206,10 @@ impl Writer<'_> {
         self.open_listeners(listeners);
         if let Some(used) = listeners.iter().find_map(|one| path(self, &one.acls)) {
             let why = format!(
-                "access.mosquitto_acl = {:?} would hold there in location of its own rules: write rules that are right for \
+                "access.mosquitto_acl = {:?} would hold there in place of its own rules: write rules that are right for \
                  all listeners, and add it",
                 used.display().to_string()
             );
-            // A listener without rules only becomes stricter.
             self.leave_out(listeners, &why, |writer, (_, one)| path(writer, &one.acls).is_some_and(|own| own != used));
         }
     }
@@ -205,8 +223,14 @@ impl Writer<'_> {
             return;
         }
         let open = self.kept.iter().zip(listeners).filter(|(kept, one)| kept.anonymous && !has_users((kept, one)));
-        let open: Vec<_> = open.map(|(kept, _)| (kept.port, kept.tables.clone())).collect();
-        for (port, tables) in open {
+        let open: Vec<_> = open.map(|(kept, _)| (kept.port, kept.group, kept.tables.clone())).collect();
+        for (port, group, tables) in open {
+            let names_users =
+                |at: &usize| ["user ", "%u"].iter().any(|text| self.rules_may_contain(&self.conf.listeners[*at], text));
+            if let Some(at) = self.line_of(group.filter(names_users)) {
+                let text = "names that clients give there prove nothing: all have the rights of clients without a name";
+                self.draft.replace_outcome(at, OptionOutcome::Changed, format!("listeners.{}: {text}", tables[0]));
+            }
             self.nameless_ports.push(port);
             tables.iter().for_each(|table| self.toml.set(&format!("listeners.{table}"), "authentication", "[]"));
         }

@@ -55,9 +55,11 @@ impl Writer<'_> {
         self.fixed_flag(global, "allow_duplicate_messages", false, several);
         if let Some(at) = self.conf.last(global, "per_listener_settings") {
             match self.conf.flag(global, "per_listener_settings") {
-                Some(true) => {
-                    self.changed(at, "users and rules are for all listeners, anonymous clients for each by itself")
-                }
+                Some(true) => self.changed(
+                    at,
+                    "one password file and one ACL file are for all listeners that had one; `authentication` and \
+                     `access_rules` of a listener do without",
+                ),
                 _ => self.honoured(at, "users and rules are for all listeners"),
             }
         }

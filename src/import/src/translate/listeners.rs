@@ -2,6 +2,7 @@
 
 use super::{KeptListener, Writer, absolute, table_name};
 use crate::conf::Group;
+use crate::report::OptionOutcome;
 use crate::toml::quote;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 
@@ -9,6 +10,8 @@ const PSK: &str =
     "TLS with pre-shared keys is not spoken: give it a certificate (`nightjar cert dev` makes one to try)";
 const MOUNT: &str = "no prefix is put before topics: let its clients use whole topics, with access rules for each, and \
     add the listener";
+const PREFIXES: &str = "clientid_prefixes keeps nobody out: write access rules that name the clients (`allow client NAME* to \
+    ...`), and add the listener";
 const LOOPBACK: &str = "it listens on this machine alone until its address is that of the interface";
 
 /// Port and host of a listener.
@@ -22,12 +25,53 @@ impl Writer<'_> {
         for at in 0..self.conf.listeners.len() {
             self.listener(at);
         }
-        if self.conf.listeners.is_empty() {
+        self.make_way_for_listeners();
+        let is_local_only = self.conf.listeners.is_empty();
+        if is_local_only && !self.has_prefixes() {
             self.default_listener();
         }
-        for option in self.conf.each(&self.conf.unused) {
-            self.honoured(option, "it belongs to a listener on port 1883 that mosquitto does not open");
+        for at in self.conf.each(&self.conf.unused) {
+            if is_local_only {
+                self.honoured(at, "without a `listener` line mosquitto does not use it, and serves this machine alone");
+            } else if self.option(at).name == "password_file" {
+                let text = "it stands outside all listeners, and none is opened for it, though mosquitto 2.0 opens port 1883: \
+                    to keep that one, write `listener 1883` above it";
+                self.unsupported(at, text);
+            } else {
+                self.honoured(at, "it belongs to a listener on port 1883 that mosquitto does not open");
+            }
         }
+    }
+
+    /// Moves the admin API if a listener has its port: clients know that one.
+    fn make_way_for_listeners(&mut self) {
+        let Some(usual) = nightjar_config::Config::default().admin.address else { return };
+        let Some(kept) = self.kept.iter().find(|kept| kept.port == usual.port()) else { return };
+        let Some(port) = (usual.port()..=u16::MAX).find(|port| self.kept.iter().all(|kept| kept.port != *port)) else {
+            return;
+        };
+        let address = SocketAddr::new(usual.ip(), port).to_string();
+        self.toml.text("admin", "address", &address);
+        let text = format!("listeners.{} keeps the port of the admin API: admin.address = {address:?}", kept.tables[0]);
+        if let Some(at) = self.line_of(kept.group) {
+            self.draft.replace_outcome(at, OptionOutcome::Changed, text);
+        }
+    }
+
+    /// The option that opens the listener with this index.
+    pub(super) fn line_of(&self, listener: Option<usize>) -> Option<usize> {
+        let group = &self.conf.listeners[listener?];
+        ["listener", "port", "bind_address"].iter().find_map(|name| self.conf.last(group, name))
+    }
+
+    fn has_prefixes(&self) -> bool {
+        self.conf.last(&self.conf.global, "clientid_prefixes").is_some()
+    }
+
+    /// Whether clients have the whole subject of their certificate as their user name. The common name goes first.
+    fn names_by_subject(&self, group: &Group) -> bool {
+        let is_on = |name| self.conf.flag(group, name) == Some(true);
+        is_on("use_subject_as_username") && !is_on("use_identity_as_username")
     }
 
     /// If every listener was left out, writes one that admits nobody. Otherwise Nightjar's default listener would be
@@ -93,7 +137,7 @@ impl Writer<'_> {
         self.kept.push(KeptListener { group: Some(at), tables, port: location.port, identity: false, anonymous });
         self.protocol(group);
         self.tls(group);
-        if self.conf.flag(group, "use_subject_as_username") == Some(true) {
+        if self.names_by_subject(group) {
             self.nameless_ports.push(location.port);
         }
         self.proxy(group);
@@ -130,6 +174,26 @@ impl Writer<'_> {
         }
         if has("psk_hint") || conf.last(group, "psk_file").is_some() {
             return Some(PSK);
+        }
+        if self.has_prefixes() {
+            return Some(PREFIXES);
+        }
+        let is_on = |name| conf.flag(group, name) == Some(true);
+        if (is_on("use_identity_as_username") || is_on("use_subject_as_username"))
+            && has("certfile")
+            && !wants_certificates
+        {
+            return Some("mosquitto lets nobody in there: names from certificates need require_certificate");
+        }
+        if self.names_by_subject(group) && self.rules_may_contain(group, "") {
+            return Some(
+                "its rules name whole subjects: change them to common names, and add it with identity = \"cn\"",
+            );
+        }
+        if is_on("use_username_as_clientid") && self.rules_may_contain(group, "%c") {
+            return Some(
+                "clients choose their identifiers, and so the rights of %c: write %u in the rules, and add it",
+            );
         }
         if wants_certificates && !has("cafile") && !has("capath") {
             return Some("require_certificate needs the authorities of the clients: cafile, or capath");
@@ -223,27 +287,28 @@ impl Writer<'_> {
         if let (Some(at), None) | (None, Some(at)) = (certificate, key) {
             return self.error(at, "expected certfile and keyfile, both or neither");
         }
-        let requires_certificate = ["require_certificate", "use_identity_as_username", "use_subject_as_username"];
-        let requires_certificate = requires_certificate.iter().any(|name| conf.flag(group, name) == Some(true));
+        let requires_certificate = conf.flag(group, "require_certificate") == Some(true);
         let is_tls = certificate.is_some();
         let authorities = if conf.last(group, "cafile").is_some() { "cafile" } else { "capath" };
-        for (name, key) in
-            [("certfile", "certificate"), ("keyfile", "key"), (authorities, "client_ca"), ("crlfile", "crl")]
-        {
-            let Some(at) = conf.last(group, name) else { continue };
-            let requested = matches!(name, "certfile" | "keyfile") || requires_certificate;
-            if is_tls && requested {
+        let files = [
+            ("certfile", "certificate", true),
+            ("keyfile", "key", true),
+            (authorities, "client_ca", requires_certificate),
+            // mosquitto completes the chain of its own certificate from them.
+            (authorities, "intermediates", true),
+            ("crlfile", "crl", requires_certificate),
+        ];
+        for (name, key, is_used) in files {
+            if let Some(at) = conf.last(group, name).filter(|_| is_tls && is_used) {
                 let path = quote(&absolute(self.option(at).text()).to_string_lossy());
                 self.set_in_tables(Some(at), key, &path);
-            } else {
-                self.changed(
-                    at,
-                    "not needed: no client certificate is asked for; `certificate` must hold the whole chain",
-                );
             }
         }
+        for at in [authorities, "crlfile"].into_iter().filter_map(|name| conf.last(group, name)) {
+            self.changed(at, "not needed: no client certificate is asked for");
+        }
         if let Some(at) = conf.last(group, "capath").filter(|_| authorities == "cafile") {
-            self.changed(at, "client_ca is one file or one folder: that of cafile counts");
+            self.changed(at, "one file or one folder has the authorities: that of cafile counts");
         }
         let requires_certificate = requires_certificate && is_tls && conf.last(group, authorities).is_some();
         if requires_certificate {

@@ -22,7 +22,9 @@ impl Writer<'_> {
             self.conf.flag(group, "listener_allow_anonymous").or_else(|| self.conf.flag(group, "allow_anonymous"));
         // With settings for each listener, mosquitto ignores the global ones.
         let everywhere = || self.conf.flag(&self.conf.global, "allow_anonymous").filter(|_| !self.conf.per_listener);
-        own.or_else(everywhere).unwrap_or(false)
+        // A client needs a name then, and a name needs its password.
+        let needs_name = self.conf.flag(group, "use_username_as_clientid") == Some(true) && self.has_passwords(group);
+        own.or_else(everywhere).unwrap_or(false) && !needs_name
     }
 
     pub(super) fn security(&mut self, out: &Path) -> Security {

@@ -91,7 +91,7 @@ fn listeners_with_tls_websockets_and_sockets() {
     came.is(1, Honoured, "listeners.tls-8883 at 127.0.0.1:8883");
     came.is(2, Honoured, "certificate = \"/c.pem\"");
     came.is(13, Honoured, "origins = [\"https://a\", \"https://b\"]");
-    came.is(19, Changed, "no client certificate is asked for");
+    came.is(19, Honoured, "intermediates = \"/ca.pem\"");
     came.is(21, Changed, "trusted_proxies");
 }
 
@@ -224,6 +224,7 @@ fn a_listener_with_another_acl_file_is_left_out() {
     let config = came.config();
     assert_eq!(config.access.mosquitto_acl.as_deref(), Some(Path::new("/all")));
     assert_eq!(names(&config), [("mqtt-1883", false), ("mqtt-1885", false)]);
+    assert!(config.listeners[0].access_rules && !config.listeners[1].access_rules, "it had none");
     came.is(3, Honoured, "access.mosquitto_acl");
     came.is(5, Unsupported, "left out: access.mosquitto_acl = \"/all\"");
     came.is(6, Unsupported, "left out");
@@ -311,7 +312,8 @@ fn limits_are_imported() {
          global_max_connections 10\nglobal_max_clients 5\npersistent_client_expiration 2m\nqueue_qos0_messages true\n\
          retain_available false\nmax_queued_bytes 4096\nmax_qos 1\nmax_topic_alias 3\nset_tcp_nodelay true\n\
          allow_duplicate_messages true\nsys_interval 0\nlog_type error\nlog_type warning\nlog_dest syslog\n\
-         accept_protocol_versions 4,5\nallow_zero_length_clientid false\nmax_inflight_bytes 1\nretain_expiry_interval 5\n",
+         accept_protocol_versions 4,5\nallow_zero_length_clientid false\nmax_inflight_bytes 1\nretain_expiry_interval 5\n\
+         port 1883\n",
     );
     let config = came.config();
     assert_eq!((config.session.max_inflight, config.mqtt.receive_maximum), (5, 5));

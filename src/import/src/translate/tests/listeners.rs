@@ -1,6 +1,7 @@
 //! What is said outside of a listener, or of another one.
 
 use super::import;
+use crate::report::OptionOutcome::{Changed, Honoured, Unsupported};
 use nightjar_config::Anonymous;
 use std::path::Path;
 
@@ -33,4 +34,50 @@ fn files_named_outside_all_listeners_count_nowhere() {
     let config =
         import("per_listener_settings true\nacl_file /acl\nlistener 1884 127.0.0.1\nallow_anonymous true\n").config();
     assert_eq!((config.listeners.len(), config.access.mosquitto_acl), (1, None));
+}
+
+#[test]
+fn a_password_file_outside_all_listeners_is_told_to_open_none() {
+    let came = import("per_listener_settings true\npassword_file /a\nlistener 1884 127.0.0.1\nallow_anonymous true\n");
+    assert_eq!((came.config().listeners.len(), came.config().auth.password_file), (1, None));
+    came.is(2, Unsupported, "write `listener 1883` above it");
+}
+
+#[test]
+fn without_a_port_or_an_address_only_this_machine_is_served() {
+    for options in ["allow_anonymous true\nmax_connections 10", "per_listener_settings true\nallow_anonymous true"] {
+        let came = import(&format!("{options}\n"));
+        let addresses: Vec<_> = came.config().listeners.iter().map(|listener| listener.address.to_string()).collect();
+        assert!(
+            addresses.iter().all(|address| ["127.0.0.1:1883", "[::1]:1883"].contains(&&**address)),
+            "{addresses:?}"
+        );
+        came.is(2, Honoured, "serves this machine alone");
+    }
+}
+
+#[test]
+fn what_kept_clients_out_or_apart_leaves_the_listener_out() {
+    const TLS: &str = "certfile /c\nkeyfile /k\ncafile /ca\n";
+    for (options, why) in [
+        ("clientid_prefixes secret-\n".to_owned(), "clientid_prefixes"),
+        (format!("{TLS}use_identity_as_username true\n"), "need require_certificate"),
+        (format!("{TLS}require_certificate true\nuse_subject_as_username true\nacl_file /acl\n"), "whole subjects"),
+        ("use_username_as_clientid true\nacl_file /acl\n".to_owned(), "%c"),
+    ] {
+        let came = import(&format!("listener 1884 127.0.0.1\nallow_anonymous true\n{options}"));
+        came.is(1, Unsupported, why);
+        assert_eq!(came.config().listeners.iter().map(|one| one.anonymous).collect::<Vec<_>>(), [Anonymous::No]);
+    }
+    assert_eq!(import("clientid_prefixes secret-\n").config().listeners[0].anonymous, Anonymous::No);
+}
+
+#[test]
+fn names_that_the_rules_of_an_open_listener_went_by_are_told_to_count_no_more() {
+    let came = import(
+        "per_listener_settings true\nlistener 1883 127.0.0.1\nallow_anonymous true\nacl_file /acl\n\
+         listener 1884 127.0.0.1\npassword_file /a\nacl_file /acl\n",
+    );
+    came.is(2, Changed, "the rights of clients without a name");
+    came.is(5, Honoured, "listeners.mqtt-1884");
 }
