@@ -18,6 +18,8 @@ const CONFIG_FOLDER: &str = "/etc/nightjar";
 const DATA_FOLDER: &str = "/var/lib/nightjar";
 /// Copies of mosquitto's files that the service could not read.
 const COPIES_FOLDER: &str = "/etc/nightjar/mosquitto";
+/// The only folder for sockets that the unit lets the broker write to.
+const SOCKET_FOLDER: &str = "/run/nightjar";
 const SERVICE: &str = "nightjar";
 /// Folders that the unit hides from the broker (`ProtectHome`, `PrivateTmp`).
 const HIDDEN_FOLDERS: &[&str] = &["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
@@ -40,10 +42,11 @@ pub(super) fn run(conf: PathBuf, db: Option<PathBuf>, force: bool, stop_mosquitt
         ));
     }
     let mut undo = Undo::default();
-    let nightjar_ran = systemctl(&["is-active", "--quiet", SERVICE]).is_ok();
-    if nightjar_ran {
-        systemctl(&["stop", SERVICE])?;
-        undo.commands.push(&["start", SERVICE]);
+    // One that waits for mosquitto's port is not active, and would take it with the configuration of the package.
+    let state = systemctl(&["show", "--property=ActiveState", "--value", SERVICE])?;
+    systemctl(&["stop", SERVICE])?;
+    if !matches!(&*state, "inactive" | "failed") {
+        undo.commands.push(&["--no-block", "start", SERVICE]);
     }
     let done = take_over(&request, &user, force, stop_mosquitto, &mut undo);
     if done.is_err() {
@@ -91,9 +94,19 @@ fn take_over(
     let mut plan = ImportPlan::new(request, Clock::machine().now())?;
     let mut copies = Copies { user, made: Vec::new() };
     plan.replace_paths(|path| copies.place(path));
+    let mut moved = Vec::new();
+    plan.replace_sockets(|path| {
+        let to = Path::new(SOCKET_FOLDER).join(path.file_name().filter(|_| !path.starts_with(SOCKET_FOLDER))?);
+        moved.push(format!("{} is {} now: tell its clients, and set its unix_mode", path.display(), to.display()));
+        Some(to)
+    });
     undo.set_aside(&plan.config_path())?;
     undo.set_aside(data)?;
     let copied = copies.made;
+    if !copied.is_empty() {
+        undo.set_aside(Path::new(COPIES_FOLDER))?;
+    }
+    undo.made.extend(plan.new_files().filter(|file| !file.exists()));
     for (from, to) in &copied {
         copy(from, to).map_err(|error| failed("copy", from, &error))?;
     }
@@ -111,17 +124,24 @@ fn take_over(
     if !mistakes.is_empty() {
         return refuse(mistakes);
     }
-    systemctl(&["enable", SERVICE])?;
+    if systemctl(&["is-enabled", "--quiet", SERVICE]).is_err() {
+        systemctl(&["enable", SERVICE])?;
+        undo.commands.push(&["disable", SERVICE]);
+    }
     systemctl(&["start", SERVICE])
         .map_err(|error| Failure::Other(format!("{error}: `journalctl -u {SERVICE}` says why").into()))?;
     print(&format!("\nThe service {SERVICE} runs with {} and {DATA_FOLDER}.\n", plan.config_path().display()))?;
     print(&undo.kept())?;
-    print(&left_to_do(&plan, &copied))
+    print(&left_to_do(&plan, &copied, &moved))
 }
 
 /// What the import could not do for the owner.
-fn left_to_do(plan: &ImportPlan, copied: &[(PathBuf, PathBuf)]) -> String {
+fn left_to_do(plan: &ImportPlan, copied: &[(PathBuf, PathBuf)], moved: &[String]) -> String {
     let mut text = "Left to do:\n".to_owned();
+    if systemctl(&["is-enabled", "--quiet", "mosquitto"]).is_ok() {
+        text += "- mosquitto starts at the next boot, and may take the ports: `systemctl disable mosquitto`\n";
+    }
+    moved.iter().for_each(|line| text += &format!("- {line}\n"));
     for (from, to) in copied {
         text += &format!(
             "- {} is a copy of {}, which the service may not read: what renews or changes the one must write to the other\n",
@@ -159,12 +179,13 @@ fn stored(folder: &Path) -> Result<Option<String>, Failure> {
     Ok((held != ShardTotals::default()).then(text))
 }
 
-fn systemctl(arguments: &[&str]) -> Result<(), Failure> {
+/// Runs `systemctl`, and returns what it has printed.
+fn systemctl(arguments: &[&str]) -> Result<String, Failure> {
     let line = format!("systemctl {}", arguments.join(" "));
     let done = Command::new("systemctl").args(arguments).output();
     let done = done.map_err(|error| Failure::Other(format!("{line}: {error}; without systemd, use --out").into()))?;
     if done.status.success() {
-        return Ok(());
+        return Ok(String::from_utf8_lossy(&done.stdout).trim().to_owned());
     }
     let why = String::from_utf8_lossy(&done.stderr).trim().to_owned();
     Err(Failure::Other(format!("{line} failed: {why}").into()))
@@ -270,18 +291,21 @@ struct Undo {
     commands: Vec<&'static [&'static str]>,
     /// Files and folders, and their names meanwhile.
     aside: Vec<(PathBuf, PathBuf)>,
+    /// Files and folders that the import makes.
+    made: Vec<PathBuf>,
 }
 
 impl Undo {
-    /// Renames `path`, if it is there.
+    /// Makes room at `path`: renames what is there.
     fn set_aside(&mut self, path: &Path) -> Result<(), Failure> {
-        if !path.exists() {
-            return Ok(());
+        if path.exists() {
+            let mut names =
+                (1..u32::MAX).map(|number| PathBuf::from(format!("{}.before-import-{number}", path.display())));
+            let Some(aside) = names.find(|name| !name.exists()) else { return Ok(()) };
+            fs::rename(path, &aside).map_err(|error| failed("rename", path, &error))?;
+            self.aside.push((path.to_owned(), aside));
         }
-        let names = (1..u32::MAX).map(|number| PathBuf::from(format!("{}.before-import-{number}", path.display())));
-        let Some(aside) = names.into_iter().find(|name| !name.exists()) else { return Ok(()) };
-        fs::rename(path, &aside).map_err(|error| failed("rename", path, &error))?;
-        self.aside.push((path.to_owned(), aside));
+        self.made.push(path.to_owned());
         Ok(())
     }
 
@@ -294,15 +318,18 @@ impl Undo {
     /// Makes everything as it was, as far as the system allows.
     fn run(self) {
         let _ = systemctl(&["stop", SERVICE]);
-        for (path, aside) in self.aside.iter().rev() {
+        for path in &self.made {
             let _ = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+        }
+        for (path, aside) in self.aside.iter().rev() {
             if let Err(error) = fs::rename(aside, path) {
                 eprintln!("{} stays as {}: {error}", path.display(), aside.display());
             }
         }
-        for arguments in self.commands {
+        // mosquitto first: it had the ports.
+        for arguments in self.commands.into_iter().rev() {
             match systemctl(arguments) {
-                Ok(()) => eprintln!("as before: systemctl {}", arguments.join(" ")),
+                Ok(_) => eprintln!("as before: systemctl {}", arguments.join(" ")),
                 Err(error) => eprintln!("not as before: {error}"),
             }
         }

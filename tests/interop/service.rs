@@ -21,7 +21,8 @@ cat >"$DIR/bin/systemctl" <<'END'
 #!/bin/sh
 echo "systemctl $*" >>"$DIR/calls"
 case "$*" in
-is-active*) exit 3 ;;
+show*) echo activating ;;
+"is-enabled --quiet nightjar") exit 1 ;;
 "disable --now mosquitto") kill "$(cat "$DIR/mosquitto.pid")"; while kill -0 "$(cat "$DIR/mosquitto.pid")" 2>/dev/null; do sleep 0.05; done ;;
 "start nightjar") [ ! -e "$DIR/fails" ] ;;
 esac
@@ -31,6 +32,7 @@ export PATH="$DIR/bin:$PATH"
 cat >/etc/mosquitto/mosquitto.conf <<END
 user root
 listener $PORT 127.0.0.1
+listener 0 /var/lib/mosquitto/socket
 allow_anonymous false
 password_file /etc/mosquitto/passwords
 persistence true
@@ -68,6 +70,7 @@ fn the_service_takes_the_place_of_mosquittos() {
         cat "$DIR/calls"
         stat -c '%n %u:%g %a' /var/lib/nightjar /etc/nightjar/nightjar.toml /etc/nightjar/mosquitto/passwords
         [ "$(cat /etc/nightjar/nightjar.toml.before-import-1)" = '# of the package' ]
+        mount -t tmpfs none /run && mkdir /run/nightjar
         "$NIGHTJAR" serve --config /etc/nightjar/nightjar.toml --set admin.address=off 2>"$DIR/log" &
         broker=$!
         for _ in $(seq 200); do
@@ -80,6 +83,7 @@ fn the_service_takes_the_place_of_mosquittos() {
     );
     for told in [
         "mosquitto runs (process ",
+        "systemctl stop nightjar",
         "systemctl disable --now mosquitto",
         "systemctl enable nightjar",
         "systemctl start nightjar",
@@ -87,6 +91,7 @@ fn the_service_takes_the_place_of_mosquittos() {
         "/etc/nightjar/nightjar.toml 0:4242 640",
         "/etc/nightjar/mosquitto/passwords 0:4242 640",
         "/etc/nightjar/mosquitto/passwords is a copy of /etc/mosquitto/passwords",
+        "/var/lib/mosquitto/socket is /run/nightjar/socket now",
         "retained: value",
     ] {
         assert!(said.contains(told), "{told}:\n{said}");
@@ -101,11 +106,11 @@ fn an_import_for_the_service_that_fails_leaves_everything_as_it_was() {
         ! "$NIGHTJAR" import mosquitto --service --stop-mosquitto 2>&1 || exit 1
         cat "$DIR/calls"
         cat /etc/nightjar/nightjar.toml
-        ls /etc/nightjar /var/lib
+        echo "there is:" $(ls /etc/nightjar) "and" $(ls /var/lib)
         "#,
     );
     for told in ["journalctl -u nightjar", "systemctl enable --now mosquitto", "# of the package"] {
         assert!(said.contains(told), "{told}:\n{said}");
     }
-    assert!(!said.contains("before-import"), "{said}");
+    assert!(said.contains("there is: nightjar.toml and mosquitto nightjar\n"), "{said}");
 }
