@@ -8,6 +8,7 @@ mod support;
 mod api;
 mod import;
 mod readme;
+mod same_meaning;
 mod service;
 mod transports;
 
