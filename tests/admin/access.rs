@@ -213,3 +213,38 @@ fn replacing_a_token_ends_its_sessions() {
     trace.read_to_string(&mut ended).unwrap();
     assert!(ended.starts_with("HTTP/1.1 200"), "{ended}");
 }
+
+#[test]
+fn a_probe_is_answered_beside_many_pages_that_keep_their_connections() {
+    let admin = AdminClient::open(&[]);
+    assert_eq!(admin.get("/livez").status, 200);
+    let page = |_| {
+        let mut stream = std::net::TcpStream::connect(("127.0.0.1", admin.port)).unwrap();
+        // Shorter than the time after which an idle connection is closed.
+        stream.set_read_timeout(Some(std::time::Duration::from_secs(10))).unwrap();
+        stream.write_all(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).unwrap();
+        assert_eq!(&status, b"HTTP/1.1 200");
+        stream
+    };
+    let _open: Vec<_> = (0..300).map(page).collect();
+    assert_eq!(admin.raw(b"GET /readyz HTTP/1.0\r\n\r\n").status, 200);
+}
+
+/// Browsers send the cookies of a host to all of its ports.
+#[test]
+fn dashboards_on_one_host_keep_their_logins() {
+    let nodes = [(); 3].map(|()| AdminClient::open(&[]));
+    let host = |admin: &AdminClient| format!("Host: localhost:{}", admin.port);
+    let mut jar = std::collections::BTreeMap::new();
+    for admin in &nodes {
+        let answer = admin.ask("POST", "/api/v1/login", &[host(admin)], Some(&json!({"token": TOKEN})));
+        let cookie = answer.header("set-cookie").unwrap().split(';').next().unwrap().to_owned();
+        jar.insert(cookie.split('=').next().unwrap().to_owned(), cookie);
+    }
+    let cookies = format!("Cookie: {}", jar.into_values().collect::<Vec<_>>().join("; "));
+    for admin in &nodes {
+        assert_eq!(admin.ask("GET", "/api/v1/status", &[host(admin), cookies.clone()], None).status, 200);
+    }
+}

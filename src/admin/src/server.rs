@@ -27,11 +27,16 @@ use tokio::runtime::Builder;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
 /// Maximum number of TCP connections, and of Unix socket connections. Others wait to be accepted.
-const MAX_CONNECTIONS: usize = 64;
+const MAX_CONNECTIONS: usize = 128;
+/// The last of them end after one request. Browsers keep connections open, and a probe must get through beside any number of
+/// pages.
+const BRIEF_CONNECTIONS: usize = 64;
 /// Length of the system's queue for them.
 const BACKLOG: i32 = 64;
 /// Time limit for the head of a request, counted from the connection or the previous request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(15);
+/// The same for a brief connection. Browsers open some before they have a request.
+const BRIEF_HEAD_TIMEOUT: Duration = Duration::from_secs(1);
 /// Size limit for the head of a request, and for buffered parts of a body.
 const BUFFER_BYTES: usize = 64 * 1024;
 /// Delay after accepting has failed, usually for lack of file descriptors.
@@ -207,7 +212,9 @@ where
         inner.call(request)
     });
     let mut server = http1::Builder::new();
-    server.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(BUFFER_BYTES);
+    let is_brief = permit.semaphore().available_permits() < BRIEF_CONNECTIONS;
+    let head_timeout = if is_brief { BRIEF_HEAD_TIMEOUT } else { HEAD_TIMEOUT };
+    server.timer(TokioTimer::new()).header_read_timeout(head_timeout).max_buf_size(BUFFER_BYTES).keep_alive(!is_brief);
     if let Err(error) = server.serve_connection(TimedWriter::new(io), service).with_upgrades().await {
         tracing::debug!(%error, %from, "an admin connection ended");
     }
