@@ -389,3 +389,46 @@ fn many_packets_come_in_one_frame() {
     }
     writer.ping();
 }
+
+#[test]
+fn a_websocket_opens_with_the_cookies_of_a_login() {
+    let broker = Broker::start();
+    let cookies: Vec<_> = (0..4).map(|number| format!("session{number}={}", "x".repeat(4_096))).collect();
+    let (stream, answer) = Stream::tcp(broker.port()).upgrade("/", &format!("Cookie: {}\r\n", cookies.join("; ")));
+    assert!(answer.starts_with("HTTP/1.1 101 "), "{answer}");
+    Connect::v5("page").open_over(stream).ping();
+}
+
+#[test]
+fn a_revocation_list_that_has_ended_is_told() {
+    let (mut broker, authority, _) = secured("client_ca = \"{folder}/ca.crt\"\ncrl = \"{folder}/crl\"\n");
+    broker.write("crl", &authority.revocations_until(2021, &[]));
+    broker.restart();
+    broker.wait_log(&["WARN", "a revocation list has ended", "listener=tls"]);
+}
+
+#[test]
+fn a_listener_for_ipv6_leaves_ipv4_to_another_one() {
+    need("IPv6", std::net::TcpListener::bind("[::1]:0").is_ok());
+    let port = free_port();
+    let _broker =
+        Broker::configured(&format!("{PLAIN}[listeners.six]\naddress = \"[::]:{port}\"\nanonymous = true\n"), &[]);
+    assert!(std::net::TcpStream::connect(("::1", port)).is_ok());
+    assert!(std::net::TcpStream::connect(("127.0.0.1", port)).is_err());
+}
+
+#[test]
+fn checks_of_a_load_balancer_fill_no_log() {
+    let broker = Broker::configured(&format!("{PLAIN}proxy_protocol = true\ntrusted_proxies = [\"127.0.0.1\"]\n"), &[]);
+    let local = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
+    let (itself, client) = (b"PROXY TCP4 127.0.0.1 127.0.0.1 1 2\r\n", b"PROXY TCP4 192.0.2.7 127.0.0.1 1 2\r\n");
+    for header in [&b""[..], local, itself] {
+        Client::over(Stream::tcp(broker.port()).after_sending(header), V311).rst();
+        let mut closing = Client::over(Stream::tcp(broker.port()).after_sending(header), V311);
+        closing.stream().socket().shutdown(std::net::Shutdown::Write).unwrap();
+        closing.expect_closed();
+    }
+    Client::over(Stream::tcp(broker.port()).after_sending(client), V311).fin();
+    broker.wait_log(&["refused", "closed before CONNECT"]);
+    assert_eq!(broker.log().matches(" refused ").count(), 1, "{}", broker.log());
+}

@@ -327,7 +327,16 @@ fn a_listener_moves_to_all_addresses_and_back() {
     let is_reached = |port: u16| TcpStream::connect(("127.0.0.2", port)).is_ok();
     for (config, expected) in [(local.replace("127.0.0.1", "0.0.0.0"), true), (local.to_owned(), false)] {
         broker.configure(&config);
-        let line = broker.reload();
+        let line = std::thread::scope(|scope| {
+            let reload = scope.spawn(|| broker.reload());
+            while !reload.is_finished() {
+                // One that waits at the old socket when that closes is reset: the system does not hand it over.
+                let knock = TcpStream::connect(("127.0.0.1", broker.port())).map_err(|error| error.kind());
+                assert_ne!(knock.err(), Some(std::io::ErrorKind::ConnectionRefused), "a moment without a listener");
+                std::thread::sleep(std::time::Duration::from_micros(200));
+            }
+            reload.join().unwrap()
+        });
         assert!(line.contains(" reloaded"), "{line}");
         wait_until("the listener has moved", WAIT_TIMEOUT, || is_reached(broker.port()) == expected);
         broker.v5("another").ping();

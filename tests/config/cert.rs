@@ -154,3 +154,12 @@ fn the_name_of_a_node_must_be_a_host() {
     assert_eq!(dev(dir, &["--node", "node1", "--client", "ann"]).status.code(), Some(2));
     assert!(super::names_in(dir).is_empty());
 }
+
+#[test]
+fn a_server_with_another_name_keeps_those_of_its_machine() {
+    let folder = tempfile::tempdir().unwrap();
+    assert!(dev(folder.path(), &["--name", "broker.example.org"]).status.success());
+    let server = CertificateDer::from_pem_file(folder.path().join("server.crt")).unwrap();
+    let names = nightjar_transport::certificate::summarize(&server).unwrap().names;
+    assert_eq!(names, ["broker.example.org", "localhost", "127.0.0.1", "::1"]);
+}

@@ -119,7 +119,12 @@ impl Authority {
 
     /// A list that revokes these.
     pub fn revocations(&self, revoked: &[&Signed]) -> String {
-        let (then, until) = (rcgen::date_time_ymd(2020, 1, 1), rcgen::date_time_ymd(2090, 1, 1));
+        self.revocations_until(2090, revoked)
+    }
+
+    /// The same in a list that ends when `year` begins.
+    pub fn revocations_until(&self, year: i32, revoked: &[&Signed]) -> String {
+        let (then, until) = (rcgen::date_time_ymd(2020, 1, 1), rcgen::date_time_ymd(year, 1, 1));
         let revoke = |signed: &&Signed| RevokedCertParams {
             serial_number: signed.serial.clone(),
             revocation_time: then,

@@ -133,6 +133,15 @@ impl AcceptError {
     pub fn is_quiet(&self) -> bool {
         matches!(self, Self::HealthCheck | Self::Full)
     }
+
+    /// The error of a balancer's connection for which it has named no client. A check ends with a close, or with a reset.
+    fn of_a_check(self) -> Self {
+        match self {
+            Self::Closed => Self::HealthCheck,
+            Self::Io(error) if error.kind() == io::ErrorKind::ConnectionReset => Self::HealthCheck,
+            other => other,
+        }
+    }
 }
 
 /// Runs all handshakes until MQTT begins. The caller limits the time, and by `may_hold` the memory.
@@ -158,8 +167,10 @@ pub async fn accept(new_socket: NewSocket, options: &Options, may_hold: MayHold<
         if !is_trusted(&direct, options) {
             return Err(AcceptError::Untrusted);
         }
-        match proxy::read_header(&raw).await? {
+        match proxy::read_header(&raw).await.map_err(AcceptError::of_a_check)? {
             ProxyHeader::Client { address, common_name: name } => {
+                // Version 1 has no word for a check: the balancer names itself.
+                is_check = direct.ip() == Some(address.ip());
                 remote = ClientAddress::Ip(address);
                 common_name = name.filter(|_| options.proxied_user);
             }
@@ -167,10 +178,7 @@ pub async fn accept(new_socket: NewSocket, options: &Options, may_hold: MayHold<
             ProxyHeader::Unknown => (is_check, is_relayed) = (true, true),
         }
     }
-    let first = match peek_first_byte(&raw).await {
-        Err(AcceptError::Closed) if is_check => return Err(AcceptError::HealthCheck),
-        first => first?,
-    };
+    let first = peek_first_byte(&raw).await.map_err(|error| if is_check { error.of_a_check() } else { error })?;
     let layered = LayeredHandshake::new(raw, may_hold);
     let mut pending = PendingConnection { layered, options, remote, direct, tls: None, is_relayed };
     if options.tls.is_some() {
