@@ -195,6 +195,7 @@ impl Checkpointer {
         });
         let (mut pause, rows) = (MIN_RETRY_DELAY, FetchedRows::default());
         loop {
+            self.go_on()?;
             let frozen = self.core.with_state(number, |state, _| {
                 let frozen = state.continue_freeze(&rows, FREEZE_WORK);
                 self.core.note_state(number, state);
@@ -218,6 +219,7 @@ impl Checkpointer {
     ) -> Result<(), CheckpointAborted> {
         let base = self.checkpointed(usize::from(shard.0));
         for payload in encode_parts(base, changes.iter().chain(ends.iter().map(Change::as_row)), MAX_PART_BYTES) {
+            self.go_on()?;
             let (done, written) = mpsc::sync_channel(1);
             {
                 let mut queue = self.core.queue.lock();
@@ -238,7 +240,9 @@ impl Checkpointer {
         loop {
             let engine = &self.core.engine;
             // What a power cut takes of them is in the journal. The last row says that the others are on disk.
-            let written = frozen_chunks(changes).try_for_each(|chunk| engine.write_unsynced(&chunk));
+            let mut chunks = frozen_chunks(changes).take_while(|_| self.go_on().is_ok());
+            let written = chunks.try_for_each(|chunk| engine.write_unsynced(&chunk));
+            self.go_on()?;
             let written = written.and_then(|()| engine.sync()).and_then(|()| engine.write(last));
             match written {
                 Ok(()) => return Ok(()),
@@ -269,6 +273,11 @@ impl Checkpointer {
                 Ok(())
             }
         }
+    }
+
+    /// Fails from the moment on at which a stop waits no longer. A start finds the same as after a crash at this point.
+    fn go_on(&self) -> Result<(), CheckpointAborted> {
+        if self.core.checkpoint_signal.lock().abandon { Err(CheckpointAborted) } else { Ok(()) }
     }
 
     fn fail(&self, why: &str) -> CheckpointAborted {

@@ -248,6 +248,8 @@ pub(crate) struct Queue {
 pub(crate) struct CheckpointSignal {
     pub(crate) requested: bool,
     pub(crate) stop: bool,
+    /// The stop waits no longer: what is not in the tables stays in the journal.
+    pub(crate) abandon: bool,
 }
 
 pub(crate) struct Core {

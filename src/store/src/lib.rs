@@ -381,6 +381,11 @@ impl Store {
     /// handles are dropped. If the disk is full, unwritten submissions are dropped; none of them was acknowledged. In a
     /// cluster uncommitted submissions are dropped too, and the groups must have stopped before.
     pub fn stop(self) {
+        self.stop_within(Duration::MAX);
+    }
+
+    /// The same, but checkpoints are given up after about `patience`. That loses nothing: the next start reads more of the journal.
+    pub fn stop_within(self, patience: Duration) {
         let core = &self.core;
         loop {
             let queue = core.queue.lock();
@@ -396,9 +401,21 @@ impl Store {
             }
             std::thread::sleep(Duration::from_millis(1));
         }
-        core.checkpoint_signal.lock().stop = true;
+        {
+            let mut signal = core.checkpoint_signal.lock();
+            (signal.stop, signal.abandon) = (true, patience.is_zero());
+        }
         core.checkpoint_wakeup.notify_all();
         let mut threads = std::mem::take(&mut *core.threads.lock());
+        let clock = nightjar_platform::clock::Clock::machine();
+        let begun = clock.tick();
+        while threads.last().is_some_and(|checkpoint| !checkpoint.is_finished()) {
+            if Duration::from_millis(clock.tick().since(begun)) >= patience {
+                core.checkpoint_signal.lock().abandon = true;
+                break;
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
         let join = |thread: Option<std::thread::JoinHandle<()>>| {
             // A panic was reported when it happened.
             let _ = thread.map(std::thread::JoinHandle::join);

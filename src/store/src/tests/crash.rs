@@ -256,3 +256,25 @@ fn a_clean_stop_checkpoints_everything() {
     assert_eq!(run.observed(opened.store()), run.model);
     assert!(opened.store().core.overlay_bytes.load(std::sync::atomic::Ordering::Relaxed) < 20_000);
 }
+
+#[test]
+fn a_stop_that_gives_up_its_checkpoint_loses_nothing() {
+    let (mut run, mut given_up) = (Run::new(7, Durability::Sync, 0), 0);
+    // Each at another point of the checkpoint.
+    for patience in [0, 1, 0, 1, 0, 1, 0, 2, 0, 3, 0] {
+        let store = run.open().start(Box::new(RecordingHandler::default())).unwrap();
+        for _ in 0..50 {
+            let ops = run.step(&store);
+            submit(&store, ops);
+        }
+        store.clone().stop_within(std::time::Duration::from_millis(patience));
+        let is_behind = |group: usize| {
+            let checkpointed = store.core.checkpointed[group].load(std::sync::atomic::Ordering::Acquire);
+            store.core.with_state(group, |state, _| state.applied()) > checkpointed
+        };
+        given_up += usize::from((0..store.core.groups()).any(is_behind));
+        drop(store);
+        assert_eq!(run.observed(run.open().store()), run.model);
+    }
+    assert!(given_up > 0, "every checkpoint was waited for");
+}
