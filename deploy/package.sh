@@ -3,8 +3,8 @@
 #
 #   deploy/package.sh [ARCH...]     amd64, arm64; this machine's if none is named
 #
-# PROFILE=release packs a build that takes less time, to try the packaging. Another architecture needs its cross compiler and Rust's
-# standard library for it (docs/releasing.md).
+# To try the packaging, PROFILE=release packs a build that takes less time, and PROGRAM=FILE one that is there. Another
+# architecture needs its cross compiler and Rust's standard library for it (docs/releasing.md).
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -44,6 +44,8 @@ build() {
         linker=CARGO_TARGET_$(echo "$target" | tr a-z- A-Z_)_LINKER
         export "$linker=${tools}gcc"
     fi
+    binary=${PROGRAM:-}
+    [ -z "$binary" ] || return 0
     PATH="$rust:$PATH" "$rust/cargo" build --locked --profile "$profile" --features post-quantum --bin nightjar "${cross[@]}"
     binary=${CARGO_TARGET_DIR:-target}/${cross[1]:+$target/}$profile/nightjar
 }

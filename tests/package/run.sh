@@ -3,9 +3,10 @@
 #
 #   tests/package/run.sh [archive|deb|container|arm64|git|crate]...     all of them if none is named
 #
-# PROFILE=release builds the packages quickly. `deb` needs root and a machine that it may install on, `container` needs
-# root for a Debian of its own; `arm64` needs Debian's cross compiler, qemu-user, and Rust's standard library for ARM64. The
-# container image has a test of its own (`make test-containers`).
+# PROFILE=release builds the packages quickly, PROGRAM=FILE not at all. `deb` needs root and a machine that it may install on.
+# `container` needs root for machines of its own with systemd; DEBIAN=FOLDER keeps their files for the next run. `arm64` needs
+# Debian's cross compiler, qemu-user, and Rust's standard library for ARM64. The container image has a test of its own
+# (`make test-containers`).
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -126,36 +127,20 @@ try_deb() {
     [ -z "$made_policy" ] || rm -f "$policy"
 }
 
-# A bare Debian, as a stranger has it.
+# A bare Debian, as a stranger has it, with the recipes of the manual.
 try_container() {
     [ -e "$packages/nightjar_$version-1_amd64.deb" ] || deploy/package.sh amd64
-    command -v debootstrap >/dev/null || apt-get install -y -qq debootstrap >/dev/null
-    root=$work/debian
-    debootstrap --variant=minbase --include=adduser bookworm "$root" >/dev/null
-    printf '#!/bin/sh\nexit 101\n' >"$root/usr/sbin/policy-rc.d"
-    chmod 755 "$root/usr/sbin/policy-rc.d"
-    cp "$packages/nightjar_$version-1_amd64.deb" "$root/tmp/nightjar.deb"
-    in_root() { chroot "$root" "$@"; }
-    in_root apt-get install -y -qq /tmp/nightjar.deb >/dev/null 2>&1
-    echo secret | in_root nightjar passwd add --stdin /etc/nightjar/passwords ann
-    sed -i 's/^# \[auth\]/[auth]/; s/^# password_file/password_file/' "$root/etc/nightjar/nightjar.toml"
-    for round in first upgraded; do
-        port=$((20000 + RANDOM % 10000))
-        chroot --userspec=nightjar:nightjar "$root" /usr/bin/nightjar serve --config /etc/nightjar/nightjar.toml \
-            --listen "127.0.0.1:$port" --set admin.address=off 2>"$work/log" &
-        broker=$!
-        for _ in $(seq 100); do
-            mosquitto_pub -p "$port" -u ann -P secret -q 1 -r -t "$round" -m hello 2>/dev/null && break
-            sleep 0.1
-        done
-        # What came before the upgrade is still there.
-        [ "$(mosquitto_sub -p "$port" -u ann -P secret -t first -C 1 -W 10)" = hello ] || { cat "$work/log"; return 1; }
-        kill "$broker" && wait "$broker"
-        broker=
-        in_root apt-get install -y -qq --reinstall /tmp/nightjar.deb >/dev/null 2>&1
-    done
-    in_root apt-get purge -y -qq nightjar >/dev/null 2>&1
-    test ! -e "$root/etc/nightjar" && test ! -e "$root/var/lib/nightjar"
+    command -v debootstrap >/dev/null && command -v systemd-nspawn >/dev/null && command -v ip >/dev/null ||
+        apt-get install -y -qq debootstrap systemd-container iproute2 >/dev/null
+    root=${DEBIAN:-$work/debian}
+    if [ ! -e "$root/usr/sbin/haproxy" ]; then
+        debootstrap --variant=minbase --include=adduser,systemd,systemd-sysv,dbus,sudo,iproute2,procps bookworm "$root" >/dev/null
+        printf '#!/bin/sh\nexit 101\n' >"$root/usr/sbin/policy-rc.d"
+        chmod 755 "$root/usr/sbin/policy-rc.d"
+        chroot "$root" apt-get install -y -qq --no-install-recommends mosquitto haproxy >/dev/null 2>&1
+        rm "$root/usr/sbin/policy-rc.d"
+    fi
+    python3 -B tests/package/manual.py "$root" "$packages/nightjar_$version-1_amd64.deb"
 }
 
 for way in "${@:-archive deb container arm64 git crate}"; do
