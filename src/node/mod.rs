@@ -51,6 +51,8 @@ use tokio::sync::watch;
 
 /// How often certificate files are checked for changes.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a stop waits for the last checkpoint. With the default of `node.shutdown_timeout` it ends within Docker's 10 s.
+const LAST_CHECKPOINT_TIME: Duration = Duration::from_secs(3);
 /// How long clients wait for the first administrator.
 const ADMINISTRATOR_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -359,7 +361,7 @@ impl Node {
             // A panic of the thread was already logged.
             let _ = membership.thread.join();
         }
-        self.store.stop();
+        self.store.stop_within(LAST_CHECKPOINT_TIME);
     }
 }
 
