@@ -333,6 +333,13 @@ async fn come_back(world: &Arc<World>, random: &mut Random) {
             task::sleep(Duration::from_millis(100)).await;
         }
     };
+    // The journals of the others are short of room all the time.
+    let short_of_room = Arc::clone(world);
+    let _compaction = task::spawn_owned(async move {
+        loop {
+            drop_logs(&short_of_room).await;
+        }
+    });
     if task::timeout(COMEBACK_TIMEOUT, serves).await.is_err() {
         let id = world.ids()[away];
         world.history.violation(format!("{id} is not back after {COMEBACK_TIMEOUT:?}, while others publish"));
