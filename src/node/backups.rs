@@ -9,9 +9,6 @@ use nightjar_store::Store;
 use std::io;
 use std::sync::{Arc, Weak};
 
-/// The folder in the data folder, unless another one is set.
-const FOLDER: &str = "backups";
-
 /// Makes backups of `store`, and of the settings that were changed at run time.
 pub(super) fn make(
     shared: &Weak<NodeShared>,
@@ -36,6 +33,7 @@ pub(super) fn schedule(shared: &NodeShared) -> Option<Schedule> {
     let state = shared.state.lock();
     let (backup, data) = (&state.loaded.config.backup, &state.loaded.config.node.data);
     let (every, keep, makes_folder) = (backup.every?, backup.keep, backup.folder.is_none());
-    let folder = backup.folder.clone().unwrap_or_else(|| data.join(FOLDER));
-    Some(Schedule { every, keep, folder, makes_folder })
+    let folder = backup.folder.clone().unwrap_or_else(|| data.join(Schedule::FOLDER));
+    let free_space_floor = state.loaded.config.store.free_space_floor;
+    Some(Schedule { every, keep, folder, makes_folder, free_space_floor })
 }

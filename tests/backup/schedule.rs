@@ -1,6 +1,6 @@
 //! Backups that the broker makes by itself.
 
-use crate::support::{Broker, files_of, secs, wait_until};
+use crate::support::{Broker, Disk, files_of, missing, secs, wait_until};
 use crate::{done, start_restored};
 use serde_json::Value;
 use std::fs;
@@ -46,4 +46,27 @@ fn a_failure_is_told() {
     let status = status(&broker);
     assert!(status["error"].as_str().unwrap().contains("/dev/null/backups"), "{status}");
     broker.wait_log(&["ERROR", "the backup that was due has failed", "/dev/null/backups"]);
+}
+
+#[test]
+fn the_files_of_another_broker_stay() {
+    let folder = tempfile::tempdir().unwrap();
+    let settings = ["backup.every=1h", "backup.keep=1", &format!("backup.folder={}", folder.path().display())];
+    for count in 1..=2 {
+        let broker = Broker::with(&settings);
+        broker.wait_log(&["a backup was made"]);
+        assert_eq!(files_of(folder.path()).len(), count);
+    }
+}
+
+#[test]
+fn backups_leave_the_store_its_free_space() {
+    let mut broker = Broker::prepare(&["backup.every=1h", "store.free_space_floor=100MiB"]);
+    let _disk = Disk::tmpfs(&broker.data(), 100).unwrap_or_else(|why| missing(&why));
+    broker.start_again();
+    wait_until("it has failed", secs(30), || status(&broker)["error"].is_string());
+    assert!(status(&broker)["last_at"].is_null() && files_of(&broker.data().join("backups")).is_empty());
+    let said = String::from_utf8(crate::run(&[&"ctl", &"--data", &broker.data(), &"status"]).stdout).unwrap();
+    assert!(said.contains("backups: it would leave less than store.free_space_floor"), "{said}");
+    broker.kill();
 }

@@ -1,6 +1,6 @@
 //! A file that appears under its name when it is whole and on the disk, and that only its owner can read.
 
-use nightjar_platform::atomic_file;
+use nightjar_platform::{atomic_file, entropy};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 /// broker on the same disk would wait for them.
 const SYNC_BYTES: u64 = 8 << 20;
 /// What the name of a file ends with until it is whole.
-pub(crate) const PART_SUFFIX: &str = ".part";
+const PART_SUFFIX: &str = ".part";
 
-/// A file that is being written. If it is dropped before [`Self::finish`], nothing is left of it.
+/// A file that is being written. If it is dropped before [`Self::finish`], nothing is left of it. What a killed
+/// process leaves is not locked any more, and goes when the file is written next.
 #[derive(Debug)]
 pub struct NewFile {
     path: PathBuf,
@@ -28,10 +29,14 @@ impl NewFile {
     pub fn create(path: &Path) -> io::Result<Self> {
         // A link stays one, and what it leads to is replaced.
         let path = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        remove_abandoned(folder, &|name| path.file_name() == Some(name.as_ref()));
         let mut part = path.as_os_str().to_owned();
-        part.push(format!(".{}{PART_SUFFIX}", std::process::id()));
+        part.push(format!(".{:08x}{PART_SUFFIX}", entropy::u64() >> 32));
         let part = PathBuf::from(part);
         let file = atomic_file::create_private(&part)?;
+        // On a file system without locks nobody else gets one either.
+        let _ = file.try_lock();
         Ok(Self { path, part, file, unsynced: 0 })
     }
 
@@ -47,6 +52,21 @@ impl NewFile {
     /// When the system refuses.
     pub fn finish(self) -> io::Result<()> {
         atomic_file::put_in_place(&self.file, &self.part, &self.path)
+    }
+}
+
+/// Removes the unfinished files in `folder` that nobody writes any more, if `is_meant` knows the name that they were to get.
+pub(crate) fn remove_abandoned(folder: &Path, is_meant: &dyn Fn(&str) -> bool) {
+    let is_part = |name: &str| {
+        let parts = name.strip_suffix(PART_SUFFIX).and_then(|name| name.rsplit_once('.'));
+        parts.is_some_and(|(name, tag)| tag.len() == 8 && u32::from_str_radix(tag, 16).is_ok() && is_meant(name))
+    };
+    // Whatever is wrong with the folder is told when the next file is written.
+    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+        let is_unlocked = || File::options().write(true).open(entry.path()).is_ok_and(|file| file.try_lock().is_ok());
+        if entry.file_name().to_str().is_some_and(is_part) && is_unlocked() {
+            let _ = fs::remove_file(entry.path());
+        }
     }
 }
 
@@ -85,7 +105,10 @@ mod tests {
         let path = folder.path().join("new");
         let names = || fs::read_dir(folder.path()).unwrap().count();
         fs::write(&path, "old").unwrap();
+        fs::write(folder.path().join("new.0badf00d.part"), "of a process that was killed").unwrap();
         let mut file = NewFile::create(&path).unwrap();
+        // One that is being written stays.
+        drop(NewFile::create(&path).unwrap());
         file.write_all(b"half").unwrap();
         assert_eq!((fs::read(&path).unwrap(), names()), (b"old".to_vec(), 2));
         drop(file);

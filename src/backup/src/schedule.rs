@@ -1,6 +1,9 @@
 //! Backups that the broker makes by itself: files by date in a folder, of which the newest are kept.
+//!
+//! Their names have the broker's id, and it touches no others: the folder may be another broker's too, and one that has lost its
+//! data must not replace the backups of it by empty ones.
 
-use crate::new_file::PART_SUFFIX;
+use crate::new_file::remove_abandoned;
 use crate::service::Backups;
 use crate::{BackupError, Summary};
 use nightjar_base::{Tick, Wall, millis};
@@ -20,9 +23,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 const PREFIX: &str = "nightjar-";
 const SUFFIX: &str = ".backup";
 
-/// An unfinished file that nobody has written to for so long was left by a crash. Other brokers may use the folder too.
-const LEFT_AFTER: Duration = Duration::from_secs(3600);
-
 /// When backups are made, and where.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schedule {
@@ -34,6 +34,13 @@ pub struct Schedule {
     pub folder: PathBuf,
     /// Whether the folder is made if it is not there. One that somebody has named may be that of a disk which is missing.
     pub makes_folder: bool,
+    /// Bytes that stay free if it is on the disk of the data folder.
+    pub free_space_floor: u64,
+}
+
+impl Schedule {
+    /// The folder in the data folder, unless another one is set.
+    pub const FOLDER: &str = "backups";
 }
 
 impl Backups {
@@ -64,8 +71,8 @@ impl Backups {
     /// Begins with another schedule. Returns when the first backup is due: files of an earlier run count.
     fn adopt(&self, schedule: Option<&Schedule>) -> Tick {
         let (now, tick) = (self.clock.now(), self.clock.tick());
-        // A clock that was ahead has left a file of the future.
-        let newest = schedule.and_then(|schedule| newest_in(&schedule.folder)).map(|at| at.min(now));
+        let broker = self.handle.broker_id_hex();
+        let newest = schedule.and_then(|schedule| newest_in(&schedule.folder, &broker, now));
         let mut status = self.status.lock();
         status.every_seconds = schedule.map(|schedule| schedule.every.as_secs());
         status.folder = schedule.map(|schedule| schedule.folder.display().to_string());
@@ -77,15 +84,21 @@ impl Backups {
 
     async fn make(self: &Arc<Self>, schedule: &Schedule) -> Result<(PathBuf, Summary), BackupError> {
         let backup = self.begin().await?;
-        let (path, schedule) = (schedule.folder.join(file_name(self.clock.now())), schedule.clone());
+        let (broker, now, schedule) = (self.handle.broker_id_hex(), self.clock.now(), schedule.clone());
         let work = move || {
-            let failed = |source| BackupError::io(&schedule.folder, source);
-            if schedule.makes_folder {
-                make_folder(&schedule.folder).map_err(failed)?;
-            }
-            let summary = backup.write_file(&path)?;
-            remove_old(&schedule).map_err(failed)?;
-            Ok((path, summary))
+            let (folder, name) = (&schedule.folder, file_name(now, &broker));
+            let write = || {
+                if schedule.makes_folder {
+                    make_folder(folder)?;
+                }
+                // Before, too: what is surplus anyway may be what fills the disk.
+                remove_old(&schedule, &broker, now)?;
+                let summary = backup.write_file(folder, &name, schedule.free_space_floor)?;
+                remove_old(&schedule, &broker, now)?;
+                Ok(summary)
+            };
+            let summary = write().map_err(|source| BackupError::io(folder, with_remedy(source)))?;
+            Ok((folder.join(name), summary))
         };
         task::blocking("backup", work).await.map_err(BackupError::Copy)?
     }
@@ -105,59 +118,59 @@ impl Backups {
     }
 }
 
-/// `nightjar-2026-12-23T07-00-00Z.backup`: names in the order of their dates.
-fn file_name(at: Wall) -> String {
+fn with_remedy(error: io::Error) -> io::Error {
+    if error.kind() != io::ErrorKind::ReadOnlyFilesystem {
+        return error;
+    }
+    io::Error::new(error.kind(), format!("{error}: under systemd, ReadWritePaths= of the service has to name it"))
+}
+
+/// `nightjar-2026-12-23T07-00-00Z-5f3a9c01d2e4b768.backup`: names in the order of their dates.
+fn file_name(at: Wall, broker: &str) -> String {
     let date = Time(at).to_string().replace(':', "-");
-    format!("{PREFIX}{}Z{SUFFIX}", date.split('.').next().unwrap_or_default())
+    format!("{PREFIX}{}Z-{broker}{SUFFIX}", date.split('.').next().unwrap_or_default())
 }
 
 fn make_folder(folder: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)
 }
 
-/// Whether a broker gives a file this name by itself, with `end` behind it. Other files belong to somebody else.
-fn is_own(name: &str, end: impl Fn(&str) -> bool) -> bool {
-    let is_date = |text: &str| {
-        let form = "0000-00-00T00-00-00Z".bytes();
-        text.len() == form.len()
-            && form
-                .zip(text.bytes())
-                .all(|(form, byte)| if form == b'0' { byte.is_ascii_digit() } else { byte == form })
-    };
-    let named = name.strip_prefix(PREFIX).and_then(|rest| rest.split_once(SUFFIX));
-    named.is_some_and(|(date, rest)| is_date(date) && end(rest))
+/// Whether this broker gives a file this name by itself.
+fn is_own(name: &str, broker: &str) -> bool {
+    let form = "0000-00-00T00-00-00Z-";
+    let fits = |(form, byte): (u8, u8)| if form == b'0' { byte.is_ascii_digit() } else { byte == form };
+    let date = name.strip_prefix(PREFIX).and_then(|rest| rest.strip_suffix(SUFFIX)?.strip_suffix(broker));
+    date.is_some_and(|date| date.len() == form.len() && form.bytes().zip(date.bytes()).all(fits))
 }
 
-/// The files in a folder that a broker has made by itself, oldest first: whole ones, or those that are not finished.
-fn files_in(folder: &Path, are_whole: bool) -> io::Result<Vec<PathBuf>> {
-    let end = |rest: &str| if are_whole { rest.is_empty() } else { rest.ends_with(PART_SUFFIX) };
-    let mut found = Vec::new();
+/// The names of the broker's own files in a folder, by date.
+fn own_files(folder: &Path, broker: &str) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
     for entry in fs::read_dir(folder)? {
-        let entry = entry?;
-        if entry.file_name().to_str().is_some_and(|name| is_own(name, end)) {
-            found.push(entry.path());
-        }
+        names.extend(entry?.file_name().into_string().ok().filter(|name| is_own(name, broker)));
     }
-    found.sort();
-    Ok(found)
+    names.sort();
+    Ok(names)
 }
 
-fn newest_in(folder: &Path) -> Option<Wall> {
-    let newest = files_in(folder, true).ok()?.pop()?;
-    let since = fs::metadata(newest).ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;
-    Some(Wall(millis(since)))
+/// When the newest was written. Of one that a clock has left which was ahead, that is unknown.
+fn newest_in(folder: &Path, broker: &str, now: Wall) -> Option<Wall> {
+    let written = |name: &String| {
+        let since = fs::metadata(folder.join(name)).ok()?.modified().ok()?.duration_since(UNIX_EPOCH).ok()?;
+        Some(Wall(millis(since)))
+    };
+    own_files(folder, broker).ok()?.iter().filter_map(written).filter(|at| *at <= now).max()
 }
 
 /// Removes all but the newest, and what a crash has left of unfinished ones.
-fn remove_old(schedule: &Schedule) -> io::Result<()> {
-    let backups = files_in(&schedule.folder, true)?;
-    let old = backups.len().saturating_sub(schedule.keep.max(1));
-    let is_left = |path: &PathBuf| {
-        let written = fs::metadata(path).and_then(|found| found.modified());
-        written.is_ok_and(|at| at.elapsed().is_ok_and(|since| since > LEFT_AFTER))
-    };
-    let unfinished = files_in(&schedule.folder, false)?.into_iter().filter(is_left);
-    unfinished.chain(backups[..old].iter().cloned()).try_for_each(fs::remove_file)
+fn remove_old(schedule: &Schedule, broker: &str, now: Wall) -> io::Result<()> {
+    remove_abandoned(&schedule.folder, &|name| is_own(name, broker));
+    let (mut names, present) = (own_files(&schedule.folder, broker)?, file_name(now, broker));
+    // Those with later dates were made before all the same, by another time of the clock.
+    let later = names.partition_point(|name| *name <= present);
+    names.rotate_left(later);
+    let old = names.len().saturating_sub(schedule.keep.max(1));
+    names[..old].iter().try_for_each(|name| fs::remove_file(schedule.folder.join(name)))
 }
 
 #[cfg(test)]
@@ -166,33 +179,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_are_kept() {
+    fn the_newest_of_its_own_are_kept() {
         let folder = tempfile::tempdir().unwrap();
-        let path = folder.path();
-        for day in 0..5 {
-            fs::write(path.join(file_name(Wall(day * 86_400_000))), "").unwrap();
-        }
-        let unfinished = path.join("nightjar-1970-01-09T00-00-00Z.backup.77.part");
-        let left = fs::File::create(&unfinished).unwrap();
-        left.set_modified(UNIX_EPOCH).unwrap();
-        // Another broker is writing the second, and people have their own copies here.
+        let (path, day) = (folder.path(), |day: u64| Wall(day * 86_400_000));
+        let own = |number| file_name(day(number), "0a");
         let others = [
-            "another file",
-            "nightjar-1970-01-09T00-00-00Z.backup.78.part",
-            "nightjar-before-upgrade.backup",
-            "nightjar-data.tar.part",
+            "another file".to_owned(),
+            "nightjar-before-upgrade.backup".to_owned(),
+            "nightjar-data.tar.part".to_owned(),
+            file_name(day(0), "0b"),
+            format!("{}.00000078.part", file_name(day(0), "0b")),
         ];
-        others.iter().for_each(|name| fs::write(path.join(name), "").unwrap());
-        let every = Duration::from_secs(1);
-        let schedule = Schedule { every, keep: 2, folder: path.to_owned(), makes_folder: false };
-        remove_old(&schedule).unwrap();
+        // The last two are of a clock that was ahead.
+        let all = [0, 1, 2, 3, 4, 900, 901].map(own).into_iter().chain([format!("{}.00000077.part", own(3))]);
+        all.chain(others.clone()).for_each(|name| fs::write(path.join(name), "").unwrap());
+        let (every, folder) = (Duration::from_secs(1), path.to_owned());
+        remove_old(&Schedule { every, keep: 2, folder, makes_folder: false, free_space_floor: 0 }, "0a", day(4))
+            .unwrap();
         let mut names: Vec<_> =
             fs::read_dir(path).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
-        let mut kept = vec!["nightjar-1970-01-04T00-00-00Z.backup", "nightjar-1970-01-05T00-00-00Z.backup"];
-        kept.extend(others);
-        kept.sort_unstable();
+        let mut kept: Vec<_> = [3, 4].map(own).into_iter().chain(others).collect();
+        kept.sort();
         assert_eq!(names, kept);
-        assert!(newest_in(path).is_some() && newest_in(&path.join("none")).is_none());
+        assert!(newest_in(path, "0a", Wall(u64::MAX)).is_some());
+        assert_eq!((newest_in(path, "0a", day(4)), newest_in(path, "0c", Wall(u64::MAX))), (None, None));
     }
 }

@@ -12,6 +12,7 @@ use nightjar_store::{ShardTotals, Store};
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -43,7 +44,7 @@ pub struct BackupStatus {
 /// Makes backups of the running broker.
 pub struct Backups {
     store: Store,
-    handle: Handle,
+    pub(crate) handle: Handle,
     cluster: Option<Arc<dyn ClusterHandle>>,
     pub(crate) clock: Clock,
     files: FileSource,
@@ -118,35 +119,42 @@ impl Backup {
     /// # Errors
     /// When the state cannot be copied, or `out` does not take it. What was written says so, if it can.
     pub fn write(&self, out: impl Write) -> Result<Summary, BackupError> {
+        let summary = self.copy(out).map_err(BackupError::Copy)?;
+        self.note_success();
+        Ok(summary)
+    }
+
+    /// Writes it to a file in `folder`, which appears when it is whole and on the disk. On the disk of the data folder it
+    /// leaves `floor` bytes free.
+    pub(crate) fn write_file(&self, folder: &Path, name: &str, floor: u64) -> io::Result<Summary> {
+        let store = &self.backups.store;
+        let device = |path: &Path| path.metadata().map(|found| found.dev());
+        let is_beside_data = Some(device(folder)?) == device(store.folder()).ok();
+        let floor = if is_beside_data { floor } else { 0 };
+        let mut out = AboveFloor { file: NewFile::create(&folder.join(name))?, store, floor };
+        out.check_room(self.expected_bytes())?;
+        let summary = self.copy(&mut out)?;
+        out.file.finish()?;
+        self.note_success();
+        Ok(summary)
+    }
+
+    fn copy(&self, out: impl Write) -> io::Result<Summary> {
         task::lower_priority();
         let Backups { store, handle, .. } = &*self.backups;
         let out = BufWriter::with_capacity(WRITE_BYTES, out);
-        let begun = Writer::begin(out, self.created, handle.broker_id_hex(), store.shard_count());
-        let mut writer = begun.map_err(BackupError::Copy)?;
+        let mut writer = Writer::begin(out, self.created, handle.broker_id_hex(), store.shard_count())?;
         match self.write_parts(&mut writer) {
             Ok((totals, files)) => {
-                let bytes = writer.finish().map_err(BackupError::Copy)?;
-                self.note_success();
-                let version = env!("CARGO_PKG_VERSION").to_owned();
+                let (bytes, version) = (writer.finish()?, env!("CARGO_PKG_VERSION").to_owned());
                 Ok(Summary { created: self.created, version, shards: store.shard_count(), totals, files, bytes })
             }
             Err(error) => {
                 // If it is `out` that has failed, nobody reads this.
                 let _ = writer.part(Kind::Failed, &[error.to_string().as_bytes()]).and_then(|()| writer.finish());
-                Err(BackupError::Copy(error))
+                Err(error)
             }
         }
-    }
-
-    /// Writes it to a file, which appears when it is whole and on the disk.
-    ///
-    /// # Errors
-    /// As [`Self::write`], and when the file cannot be written.
-    pub fn write_file(&self, path: &Path) -> Result<Summary, BackupError> {
-        let mut file = NewFile::create(path).map_err(|source| BackupError::io(path, source))?;
-        let summary = self.write(&mut file)?;
-        file.finish().map_err(|source| BackupError::io(path, source))?;
-        Ok(summary)
     }
 
     fn write_parts<W: Write>(&self, writer: &mut Writer<W>) -> io::Result<(ShardTotals, Vec<String>)> {
@@ -169,5 +177,34 @@ impl Backup {
 
     fn note_success(&self) {
         self.backups.status.lock().last_at = Some(Time(self.created));
+    }
+}
+
+/// A file that leaves the store so much of its disk; 0 if it is on another one.
+struct AboveFloor<'a> {
+    file: NewFile,
+    store: &'a Store,
+    floor: u64,
+}
+
+impl AboveFloor<'_> {
+    fn check_room(&self, bytes: u64) -> io::Result<()> {
+        if self.floor == 0 || self.store.free_space().is_none_or(|free| free >= self.floor.saturating_add(bytes)) {
+            return Ok(());
+        }
+        let what = "it would leave less than store.free_space_floor on the disk of the data: set backup.folder to another \
+            disk, or lower backup.keep";
+        Err(io::Error::new(io::ErrorKind::StorageFull, what))
+    }
+}
+
+impl Write for AboveFloor<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.check_room(bytes.len() as u64)?;
+        self.file.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
     }
 }

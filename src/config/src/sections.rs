@@ -325,7 +325,7 @@ section! {
         keep: usize = 7, Count(1..=100_000);
         /// Their folder, best on another disk: a backup does not outlive the disk that it is on. "data" is `backups` in the data
         /// folder, where a packaged broker may write in any case. Another folder has to exist: it may be on a disk that is missing.
-        /// Each broker needs one of its own.
+        /// On the disk of the data, backups leave `store.free_space_floor` free.
         folder: Option<PathBuf> = None, Or("data", FilePath);
     }
 }
