@@ -335,6 +335,12 @@ impl Session {
         }
     }
 
+    /// Whether a message in its queue may have expired at `now`.
+    #[must_use]
+    pub fn may_have_expired_messages(&self, now: Wall) -> bool {
+        self.queue.next_expiry(Wall(0)).is_some_and(|at| at <= now)
+    }
+
     /// Bytes of memory that its queue holds beside the messages.
     #[must_use]
     pub fn queue_memory(&self) -> usize {

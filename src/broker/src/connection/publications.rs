@@ -1,5 +1,6 @@
 //! QoS 2 messages of a client in a cluster. Each is remembered as a publication until its PUBREL, since the client may send it
-//! again through another node when only some shards have it.
+//! again through another node when only some shards have it. A standalone node that was restored from a cluster's backup ends
+//! the open ones in the same way.
 
 use crate::connection::{Connection, SessionBinding};
 use crate::publish::message_view::MessageView;
@@ -10,6 +11,11 @@ use nightjar_shard::{Op, PublicationId};
 use std::sync::Arc;
 
 impl Connection {
+    /// Whether its QoS 2 messages are remembered as publications.
+    fn has_publications(&self) -> bool {
+        self.broker.cluster.is_some() || self.unconfirmed_ids.is_some()
+    }
+
     /// Whether a QoS 2 message that an earlier connection brought is published once more: of several shards only some may
     /// have it, and those that do know it again.
     pub(super) fn repeats_publication(&mut self, packet_id: u16) -> bool {
@@ -18,8 +24,10 @@ impl Connection {
 
     /// The id of this publication, if the client may repeat it through another node.
     pub(super) fn publication(&self, publish: &PublishRef<'_>, source: &MessageView<'_>) -> Option<Publication> {
-        self.broker.cluster.as_ref()?;
-        let binding = self.binding.filter(|binding| binding.queue && publish.qos == QoS::ExactlyOnce)?;
+        if publish.qos != QoS::ExactlyOnce || !self.has_publications() {
+            return None;
+        }
+        let binding = self.binding.filter(|binding| binding.queue)?;
         let place = (binding.shard, binding.session);
         Some(Publication::new(place, publish.packet_id.into(), source.message(), publish.dup))
     }
@@ -36,7 +44,7 @@ impl Connection {
                     _ => false,
                 }
         };
-        if self.broker.cluster.is_some() && !self.ops.iter().rev().any(noted) {
+        if self.has_publications() && !self.ops.iter().rev().any(noted) {
             let message = Arc::new(Message::new("", &[], &[]));
             let (targets, variants) = (Vec::new(), Box::default());
             // Of no message: one that does have receivers here is another one.
@@ -47,7 +55,7 @@ impl Connection {
 
     /// A QoS 2 message is complete: its identifier stands for another one from now on.
     pub(super) fn forget_publication(&mut self, packet_id: u16, known: bool) {
-        let Some(binding) = self.binding.filter(|binding| binding.queue && self.broker.cluster.is_some()) else {
+        let Some(binding) = self.binding.filter(|binding| binding.queue && self.has_publications()) else {
             return;
         };
         // Of one that this connection brought, all that was made is in this node's store.

@@ -95,8 +95,11 @@ impl Broker {
     /// Removes deduplication entries of sessions that had already ended at the last sweep, and of wills due more than
     /// five minutes ago. The leader of such a session's shard does it.
     fn expire_deduplication(&self, ended: &mut Ended) {
-        let Some(cluster) = self.cluster.as_ref().filter(|cluster| cluster.may_acknowledge()) else { return };
+        if self.cluster.as_ref().is_some_and(|cluster| !cluster.may_acknowledge()) {
+            return;
+        }
         let (mut now, mut ops) = (Ended::default(), Vec::new());
+        let leads = |shard| self.cluster.as_ref().is_none_or(|cluster| cluster.leads(shard));
         let known_since = Wall(self.clock.now().0.saturating_sub(WILL_DEDUP_MS));
         for of in (0..self.store.shard_count()).map(ShardId) {
             let publishers: Vec<_> = {
@@ -107,7 +110,7 @@ impl Broker {
                         .filter(|number| is_will_before(*number, known_since))
                         .collect::<Vec<_>>()
                 };
-                let ours = state.publishers().filter(|(shard, _)| cluster.leads(*shard));
+                let ours = state.publishers().filter(|(shard, _)| leads(*shard));
                 ours.map(|session| (session, old(session))).collect()
             };
             for (session, numbers) in publishers {

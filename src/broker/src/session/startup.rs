@@ -40,6 +40,7 @@ impl Broker {
         if self.cluster.is_none() {
             for shard in (0..self.store.shard_count()).map(ShardId) {
                 self.update_queues(shard).await;
+                self.drop_expired(shard).await;
             }
         }
     }
@@ -69,6 +70,19 @@ impl Broker {
         }
         for session in shared {
             self.redistribute_queue(shard, session, false).await;
+        }
+    }
+
+    /// Drops the waiting messages that have expired while the broker was down. A client that came before the first tick
+    /// would get those of QoS 2 that it may have been sent.
+    async fn drop_expired(&self, shard: ShardId) {
+        let now = self.steps().expired_before();
+        let op = |session: &Session| (shard, Op::DropExpired { session: session.id(), now });
+        let has_some = |session: &&Session| session.may_have_expired_messages(now);
+        let mut ops: Vec<_> = self.store.lock(shard).sessions().filter(has_some).map(op).collect();
+        if !ops.is_empty() {
+            let position = self.store.submit(&mut ops, None);
+            self.store.wait(position).await;
         }
     }
 
