@@ -10,6 +10,7 @@ mod exit_code;
 mod health;
 mod import;
 mod import_service;
+mod interrupt;
 mod passwd;
 mod progress;
 mod serve;

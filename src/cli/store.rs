@@ -4,10 +4,15 @@ mod lines;
 mod restore;
 
 use super::Failure;
+use super::interrupt::on_interrupt;
 use clap::Subcommand;
+use nightjar_backup::Schedule;
 use nightjar_cluster::{RecoverError, Recovered};
 use nightjar_platform::clock::Clock;
-use nightjar_store::{RecoveredStore, Store, StoreConfig};
+use nightjar_store::{RecoveredStore, Store, StoreConfig, StoreError};
+use std::fs::{self, Metadata};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 
 const RECOVER_NOTES: &str = "\
@@ -53,7 +58,30 @@ pub(super) enum Command {
     },
 }
 
+impl Command {
+    /// The data folder that it opens.
+    fn folder(&self) -> Option<&Path> {
+        match self {
+            Self::Export(lines::Export { data, .. })
+            | Self::Import(lines::Import { data, .. })
+            | Self::Restore(restore::Restore { data, .. }) => data.as_deref(),
+            Self::SetAside { data, .. } | Self::Recover { data, .. } => Some(data),
+        }
+    }
+}
+
+/// Runs a command. However it ends, the folder stays one that its owner's broker starts with, also if root runs it.
 pub(super) fn run(command: &Command) -> Result<(), Failure> {
+    let Some(folder) = command.folder() else { return dispatch(command) };
+    let interrupted = folder.to_owned();
+    on_interrupt(move || drop(Store::give_to_owner(&interrupted)))?;
+    let done = dispatch(command);
+    let given = Store::give_to_owner(folder);
+    done?;
+    given.map_err(|source| StoreError::io("cannot give its owner the files in", folder, source).into())
+}
+
+fn dispatch(command: &Command) -> Result<(), Failure> {
     match command {
         Command::Export(export) => lines::export(export),
         Command::Import(import) => lines::import(import),
@@ -63,14 +91,42 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
     }
 }
 
+/// Says something on the standard error: the standard output may be in a file that nobody looks into.
+fn note(text: &str) {
+    // There is no other place to say it.
+    let _ = writeln!(io::stderr(), "{text}");
+}
+
 fn set_aside(folder: &Path, although_whole: bool) -> Result<(), Failure> {
-    if !although_whole && Store::open(StoreConfig::new(folder)).is_ok() {
+    // To open any other folder would make it a data folder.
+    if !although_whole && folder.join("lock").exists() && Store::open(StoreConfig::new(folder)).is_ok() {
         let folder = folder.display();
         let text = format!("{folder} is not damaged, and a broker starts with it. --yes renames it all the same.");
         return Err(Failure::Answered { code: 1, text });
     }
+    let failed = |source| StoreError::io("cannot set aside", folder, source);
+    let (place, before) = (folder.canonicalize().map_err(failed)?, folder.metadata().map_err(failed)?);
+    Store::give_to_owner(folder).map_err(failed)?;
     let aside = nightjar_store::set_aside(folder)?;
-    super::print(&format!("{} is now {}\n", folder.display(), aside.display()))
+    super::print(&format!("{} is now {}\n", folder.display(), aside.display()))?;
+    leave_empty_folder(&place, &before, &aside).map_err(|source| StoreError::io("cannot make", folder, source).into())
+}
+
+/// Makes the folder anew if the next command could not: it belongs to another user, or has the backups that are needed now.
+fn leave_empty_folder(folder: &Path, before: &Metadata, aside: &Path) -> io::Result<()> {
+    if folder.exists() {
+        return Ok(());
+    }
+    fs::create_dir(folder)?;
+    let (is_own, backups) = (folder.metadata()?.uid() == before.uid(), aside.join(Schedule::FOLDER));
+    if is_own && !backups.exists() {
+        return fs::remove_dir(folder);
+    }
+    fs::set_permissions(folder, before.permissions())?;
+    if !is_own {
+        chown(folder, Some(before.uid()), Some(before.gid()))?;
+    }
+    if backups.exists() { fs::rename(backups, folder.join(Schedule::FOLDER)) } else { Ok(()) }
 }
 
 /// The term and index of the log of each group, by which nodes are compared.

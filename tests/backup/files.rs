@@ -1,11 +1,13 @@
 //! The file of a backup: private, whole or refused; and what a restore makes of it.
 
-use crate::support::wire::{PUBCOMP, PUBREC, PUBREL};
-use crate::support::{Broker, Connect, Publish, files_of, secs, wait_until};
+use crate::support::broker::program;
+use crate::support::{Broker, Connect, files_of, secs, wait_until};
 use crate::{back_up, done, run, start_restored};
 use nightjar_backup::{BackupError, inspect};
+use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
+use std::process::{Command, Stdio};
 
 #[test]
 fn a_backup_is_private_and_whole_or_not_there() {
@@ -62,87 +64,27 @@ fn a_damaged_or_cut_file_is_refused_whole_with_the_place() {
 }
 
 #[test]
-fn a_folder_with_something_in_it_is_not_touched() {
-    let mut used = Broker::start();
-    used.v311("p").retain("a", "kept", 1);
-    let file = used.scratch().join("backup");
-    back_up(&used.data(), &file);
-    let in_use = run(&[&"store", &"restore", &file, &"--data", &used.data()]);
-    assert_eq!(in_use.status.code(), Some(4), "{in_use:?}");
-    used.terminate();
-    let refused = run(&[&"store", &"restore", &file, &"--data", &used.data()]);
-    let said = String::from_utf8(refused.stderr).unwrap();
-    assert!(refused.status.code() == Some(1) && said.contains("1 retained messages"), "{said}");
-    used.start_again();
-    // A broker that was only started has a folder too.
-    let mut unused = Broker::start();
-    unused.terminate();
-    done(&[&"store", &"restore", &file, &"--data", &unused.data()]);
-    unused.start_again();
-    for broker in [&used, &unused] {
-        let mut reader = broker.v311("r");
-        reader.subscribe("#", 0);
-        reader.expect_payload("kept");
-    }
-}
-
-#[test]
-fn an_interrupted_restore_looks_like_none() {
-    let mut broker = Broker::start();
-    broker.v311("p").retain("a", "kept", 1);
-    let file = broker.scratch().join("backup");
-    back_up(&broker.data(), &file);
-    let mut restored = Broker::prepare(&[]);
-    fs::create_dir_all(restored.data().join("restoring")).unwrap();
-    restored.launch();
-    assert_eq!(restored.wait_exit(secs(20)).code(), Some(1));
-    assert!(restored.log().contains("a restore was interrupted"), "{}", restored.log());
-    done(&[&"store", &"restore", &file, &"--data", &restored.data()]);
-    // The end of a restore that was interrupted is made up for by the start.
-    fs::create_dir(restored.data().join("restored")).unwrap();
-    fs::rename(restored.data().join("sled"), restored.data().join("restored/sled")).unwrap();
-    restored.start_again();
-    let mut reader = restored.v311("r");
-    reader.subscribe("#", 0);
-    reader.expect_payload("kept");
-    broker.kill();
-}
-
-#[test]
-fn exchanges_of_qos_2_go_on_after_a_restore() {
-    let mut broker = Broker::start();
-    let connect = Connect::v5("s").clean(false).expiry(3600).manual();
-    let mut client = connect.open(&broker);
-    client.subscribe("a", 2);
-    let mut publisher = Connect::v5("p").clean(false).expiry(3600).manual().open(&broker);
-    let pubrec = |publisher: &mut crate::support::Client, text: &str, id, dup| {
-        let message = Publish::new("a", text).qos(2).id(id);
-        publisher.send_publish(if dup { message.dup() } else { message });
-        assert_eq!(publisher.wait_ack(PUBREC, id), 0);
+fn an_interrupted_command_leaves_no_file() {
+    let broker = Broker::start();
+    let (folder, data) = (broker.scratch().join("copies"), broker.data());
+    fs::create_dir(&folder).unwrap();
+    let file = folder.join("backup");
+    (0..10).for_each(|n| assert_eq!(broker.v311("p").retain(&format!("a/{n}"), "x".repeat(50_000), 1), 0));
+    back_up(&data, &file);
+    let interrupt = |command: &mut Command| {
+        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        let threads = || fs::read_dir(format!("/proc/{}/task", child.id())).unwrap().flatten();
+        let waits = |thread: fs::DirEntry| fs::read(thread.path().join("comm")).is_ok_and(|name| name == b"signals\n");
+        wait_until("it has begun", secs(60), || threads().any(waits));
+        assert_eq!(fs::read_dir(&folder).unwrap().count(), 2);
+        kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
+        assert_eq!(child.wait().unwrap().code(), Some(143));
+        assert_eq!(fs::read_dir(&folder).unwrap().count(), 1);
     };
-    pubrec(&mut publisher, "first", 7, false);
-    pubrec(&mut publisher, "second", 8, false);
-    let (first, second) = (client.expect_publish(), client.expect_publish());
-    client.ack(PUBREC, first.id);
-    client.wait_ack(PUBREL, first.id);
-    let file = broker.scratch().join("backup");
-    back_up(&broker.data(), &file);
-    broker.kill();
-
-    let restored = start_restored(&file, &[]);
-    // A repetition is known, and another message with its identifier too.
-    let mut publisher = Connect::v5("p").clean(false).expiry(3600).manual().open(&restored);
-    pubrec(&mut publisher, "first", 7, true);
-    pubrec(&mut publisher, "third", 8, false);
-    let mut client = connect.open(&restored);
-    client.wait_ack(PUBREL, first.id);
-    client.ack(PUBCOMP, first.id);
-    let repeated = client.expect_publish();
-    assert_eq!((repeated.text().as_str(), repeated.id, repeated.dup), ("second", second.id, true));
-    let third = client.expect_publish();
-    assert_eq!((third.text().as_str(), third.dup), ("third", false));
-    let distance = third.id.abs_diff(second.id);
-    assert!(distance > 30_000 && distance < 35_000, "the client may still know identifiers near {}", second.id);
+    // Nobody reads the one, and nobody answers the other.
+    interrupt(Command::new(program()).env("TMPDIR", &folder).args(["store", "export", "--backup"]).arg(&file));
+    kill_process(Pid::from_raw(broker.pid() as i32).unwrap(), Signal::STOP).unwrap();
+    interrupt(Command::new(program()).args(["ctl", "--data"]).arg(&data).arg("backup").arg(&file));
 }
 
 #[test]
@@ -179,19 +121,31 @@ fn users_and_roles_are_restored() {
 }
 
 #[test]
-fn a_session_lives_on_as_long_as_it_had_left() {
+fn a_session_lives_on_from_the_start_as_long_as_it_had_left() {
     let mut broker = Broker::start();
-    let mut client = Connect::v5("s").clean(false).expiry(2).open(&broker);
-    client.subscribe("a", 1);
-    client.disconnect();
+    let leave = |broker: &Broker| {
+        let mut client = Connect::v5("s").clean(false).expiry(8).open(broker);
+        client.subscribe("a", 1);
+        client.disconnect();
+    };
+    let wait_for_end = |broker: &Broker| {
+        wait_until("it has ended", secs(60), || {
+            let sessions = done(&[&"ctl", &"--data", &broker.data(), &"--json", &"sessions", &"list"]);
+            !sessions.contains("\"client_id\":\"s\"")
+        });
+    };
+    leave(&broker);
     let file = broker.scratch().join("backup");
     back_up(&broker.data(), &file);
-    wait_until("it has ended", secs(20), || {
-        let sessions = done(&[&"ctl", &"--data", &broker.data(), &"--json", &"sessions", &"list"]);
-        !sessions.contains("\"client_id\":\"s\"")
-    });
+    let mut early = Broker::prepare(&[]);
+    done(&[&"store", &"restore", &file, &"--data", &early.data()]);
+    // It ends later than any that the restore has seen.
+    leave(&broker);
+    wait_for_end(&broker);
     broker.kill();
-    let restored = start_restored(&file, &[]);
-    let client = Connect::v5("s").clean(false).expiry(2).open(&restored);
-    assert!(client.session_present, "the time since the backup does not count");
+    early.start_again();
+    assert!(Connect::v5("s").clean(false).expiry(8).open(&early).session_present, "the time until the start counts");
+    let late = start_restored(&file, &[]);
+    assert!(Connect::v5("s").clean(false).expiry(8).open(&late).session_present, "the time until the restore counts");
+    assert!(!early.data().join("not-started-since").exists(), "each start would give sessions more time");
 }

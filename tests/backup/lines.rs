@@ -1,13 +1,13 @@
 //! Exports that people read, and what can be made of them.
 
-use crate::support::{Broker, Connect, Mosquitto, Packet, Publish, Read, prop, secs};
-use crate::{back_up, done, run};
-use serde_json::Value;
+use crate::support::{Broker, Connect, Packet, Publish, Read, Will, prop, secs};
+use crate::{back_up, done, failed, of_type, parse, run, start_imported, write_lines};
+use serde_json::json;
 use std::collections::BTreeMap;
 use std::fs;
 
 /// A stopped broker with a retained message of each kind, and two sessions.
-fn stopped() -> Broker {
+pub(crate) fn stopped() -> Broker {
     let mut broker = Broker::start();
     for (id, filter) in [("reader", "orders/#"), ("other", "other/#")] {
         let mut client = Connect::v5(id).clean(false).expiry(7200).open(&broker);
@@ -26,16 +26,8 @@ fn stopped() -> Broker {
     broker
 }
 
-fn parse(text: &str) -> Vec<Value> {
-    text.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"))).collect()
-}
-
-fn of_type<'a>(lines: &'a [Value], kind: &str) -> Vec<&'a Value> {
-    lines.iter().filter(|line| line["type"] == kind).collect()
-}
-
 /// The retained messages of a server.
-fn retained(mut reader: crate::support::Client) -> BTreeMap<String, Vec<u8>> {
+pub(crate) fn retained(mut reader: crate::support::Client) -> BTreeMap<String, Vec<u8>> {
     reader.subscribe("#", 0);
     let mut found = BTreeMap::new();
     while let Read::Packet(packet) = reader.read_packet(secs(1)) {
@@ -95,6 +87,13 @@ fn parts_of_a_backup_can_be_chosen() {
     assert_eq!(count(&["--retained", "sensors/#"]), [2, 0, 0, 0]);
     assert_eq!(count(&["--client", "reader"]), [0, 1, 1, 1]);
     assert_eq!(count(&["--client", "reader", "--retained", "doors/+"]), [1, 1, 1, 1]);
+    let lines = broker.scratch().join("lines");
+    fs::write(&lines, done(&[&"store", &"export", &"--backup", &file])).unwrap();
+    for option in ["--client", "--retained"] {
+        assert!(failed(2, &[&"store", &"export", &"--backup", &file, &option, &"typo"]).contains("\"typo\""));
+        let new = broker.scratch().join("new");
+        assert!(failed(2, &[&"store", &"import", &lines, &"--data", &new, &option, &"typo"]).contains("\"typo\""));
+    }
 }
 
 #[test]
@@ -102,65 +101,118 @@ fn a_mistake_is_refused_with_its_line() {
     let folder = tempfile::tempdir().unwrap();
     let (file, data) = (folder.path().join("lines"), folder.path().join("data"));
     let head = r#"{"type":"export","format":1,"version":"0.1.0","exported_at":"2026-12-23T07:00:00Z"}"#;
-    for (lines, line, what) in [
-        (
-            vec![
-                r#"{"type":"retained","topic":"a","payload":"x"}"#,
-                r#"{"type":"retained","topic":"a/#","payload":"x"}"#,
-            ],
-            2,
-            "topic",
-        ),
-        (vec![r#"{"type":"retained","topic":"a","paylod":"x"}"#], 1, "paylod"),
-        (vec![r#"{"type":"retained","topic":"a","payload":"x","qos":3}"#], 1, "qos"),
-        (vec![r#"{"type":"queued","topic":"a","payload":"x"}"#], 1, "client_id"),
-        (vec![head, r#"{"type":"retained","topic":"a","payload":"x"}"#], 3, "cut off"),
-        (vec![r#"{"type":"export","format":9,"version":"7.0.0","exported_at":"2026-12-23T07:00:00Z"}"#], 1, "7.0.0"),
+    let retained = |more: &str| format!(r#"{{"type":"retained","topic":"a","payload":"x"{more}}}"#);
+    let session = r#"{"type":"session","client_id":"c"}"#;
+    let queued = |more: &str| format!("{session}\n{{\"type\":\"queued\",\"client_id\":\"c\",\"topic\":\"a\"{more}}}");
+    let refuse = |content: &[u8], expected: &str| {
+        fs::write(&file, content).unwrap();
+        let said = failed(2, &[&"store", &"import", &file, &"--data", &data]);
+        assert!(said.contains(expected) && !said.contains("at line") && !data.exists(), "{expected}: {said}");
+    };
+    for (text, expected) in [
+        (retained("") + "\n" + &retained("").replace("\"a\"", "\"a/#\""), "lines:2: topic"),
+        (retained(r#","paylod":"x""#), "unknown field `paylod`"),
+        (retained(r#","qos":3"#), "lines:1: qos"),
+        (retained(r#","qos":"1""#), "lines:1: qos: invalid type"),
+        (retained("").replace("\"x\"", "21.5"), "lines:1: payload: invalid type"),
+        (retained(r#","expires_at":"soon""#), "lines:1: expires_at: expected a time"),
+        (retained(r#","content_type":"\u0000""#), "lines:1: content_type"),
+        (retained(r#","user_properties":[["k","\u0000"]]"#), "lines:1: user_properties"),
+        (queued(r#","subscription_identifiers":[0]"#), "lines:2: subscription_identifiers"),
+        (queued(r#","state":"sent""#), "lines:2: packet_id"),
+        (queued("") + "\n" + session, "lines:3: this line would remove"),
+        (queued("").replacen("\"c\"", "\"typo\"", 1), "lines:2: \"c\" has no session"),
+        (r#"{"type":"queued","topic":"a","payload":"x"}"#.to_owned(), "lines:1: its session"),
+        (session.replace("\"c\"", r#""\u0000""#), "lines:1: client_id"),
+        (session.replace('}', r#","expiry_seconds":0}"#), "lines:1: expiry_seconds"),
+        (format!("{head}\n{}", retained("")), "lines:3: expected the line of type \"end\""),
+        (format!("{head}\n{head}\n{{\"type\":\"end\"}}"), "lines:2: expected the line of type \"end\""),
+        (head.replace(":1,", ":9,").replace("0.1.0", "7.0.0"), "7.0.0"),
+        ("{\n  \"type\": \"end\"\n}".to_owned(), "jq -c"),
+        (String::new(), "lines: expected lines of JSON, found an empty file"),
     ] {
-        fs::write(&file, lines.join("\n")).unwrap();
-        let refused = run(&[&"store", &"import", &file, &"--data", &data]);
-        let said = String::from_utf8(refused.stderr).unwrap();
-        assert!(refused.status.code() == Some(2) && !data.exists(), "{said}");
-        assert!(said.contains(&format!("lines:{line}: ")) && said.contains(what), "{what}: {said}");
+        refuse(text.as_bytes(), expected);
     }
+    refuse(b"\xff\xfe{\0", "UTF-16");
+    refuse(b"{\"type\":\"\xe4\"}", "lines:1: column 10: expected UTF-8");
+    refuse(b"NIGHTJAR BACKUP\n", "this is a backup");
+    fs::write(&file, format!("\u{feff}{}\r\n", retained(r#","retained_at":"2026-12-23 08:00:00.123456+01:00""#)))
+        .unwrap();
+    done(&[&"store", &"import", &file, &"--data", &data]);
+    assert!(done(&[&"store", &"export", &"--data", &data]).contains("2026-12-23T07:00:00.123Z"));
 }
 
 #[test]
-fn retained_messages_are_published_to_any_server() {
-    let broker = stopped();
-    let file = broker.scratch().join("lines");
-    fs::write(&file, done(&[&"store", &"export", &"--data", &broker.data()])).unwrap();
-    let (nightjar, mosquitto) = (Broker::start(), Mosquitto::start());
-    for port in [nightjar.port(), mosquitto.port()] {
-        let address = format!("mqtt://127.0.0.1:{port}");
-        let said = done(&[&"store", &"import", &file, &"--to", &address, &"--retained", &"sensors/#"]);
-        assert!(said.contains("2 retained messages"), "{said}");
-        let found = retained(Connect::v311("r").try_open(port, secs(5)).unwrap());
-        assert_eq!(found["sensors/1"], "21.5 °C".as_bytes());
-        assert_eq!(found.len(), 2, "{found:?}");
-    }
-}
-
-#[test]
-fn a_session_with_exchanges_under_way_survives_a_move() {
-    let mut broker = Broker::start();
-    let connect = Connect::v311("s").clean(false).manual();
-    let mut client = connect.open(&broker);
-    client.subscribe("a", 2);
-    let mut publisher = broker.v311("p");
-    publisher.publish("a", "first", 2);
-    publisher.publish("a", "second", 1);
-    let (first, second) = (client.expect_publish(), client.expect_publish());
-    client.ack(crate::support::wire::PUBREC, first.id);
-    client.wait_ack(crate::support::wire::PUBREL, first.id);
+fn a_folder_gets_all_lines_or_none() {
+    let mut broker = stopped();
+    // The newest changes are in the journal alone.
+    broker.start_again();
+    broker.v5("p").retain("doors/2", "shut", 1);
     broker.kill();
-    let file = broker.scratch().join("lines");
-    fs::write(&file, done(&[&"store", &"export", &"--data", &broker.data(), &"--client", &"s"])).unwrap();
-    let mut new = Broker::prepare(&[]);
-    done(&[&"store", &"import", &file, &"--data", &new.data()]);
-    new.start_again();
-    let mut client = connect.open(&new);
-    client.wait_ack(crate::support::wire::PUBREL, first.id);
-    let again = client.expect_publish();
-    assert_eq!((again.text().as_str(), again.id, again.dup), ("second", second.id, true));
+    let (file, data) = (broker.scratch().join("lines"), broker.data());
+    let export = || parse(&done(&[&"store", &"export", &"--data", &data])).split_off(1);
+    let retain = |topic: &str, payload: &str| json!({"type": "retained", "topic": topic, "payload": payload});
+    let queue =
+        |client_id: &str| json!({"type": "queued", "client_id": client_id, "topic": "t", "payload": "more", "qos": 1});
+    let mut lines = vec![retain("doors/1", "shut"), retain("twice", "1"), retain("new", "x"), retain("twice", "2")];
+    // More than stays in memory.
+    lines.extend((0..100).map(|n| retain(&format!("large/{n}"), &"x".repeat(50_000))));
+    lines.extend([json!({"type": "session", "client_id": "reader"}), queue("other"), queue("typo")]);
+    write_lines(&file, lines.clone());
+    let before = export();
+    assert!(failed(2, &[&"store", &"import", &file, &"--data", &data]).contains("lines:107: \"typo\" has no session"));
+    assert_eq!(export(), before);
+
+    lines.pop();
+    write_lines(&file, lines);
+    done(&[&"store", &"import", &file, &"--data", &data]);
+    broker.start_again();
+    broker.v5("p").retain("new", "changed", 1);
+    broker.crash();
+    let found = retained(broker.v5("r"));
+    let text = |topic: &str| String::from_utf8(found[topic].clone()).unwrap();
+    assert_eq!(
+        ["doors/1", "doors/2", "twice", "new", "sensors/1"].map(text),
+        ["shut", "shut", "2", "changed", "21.5 °C"]
+    );
+    assert_eq!((found.len(), found["large/99"].len()), (106, 50_000));
+    Connect::v5("reader").clean(false).expiry(7200).open(&broker).expect_nothing();
+    let mut other = Connect::v5("other").clean(false).expiry(7200).open(&broker);
+    other.expect_payload("x");
+    other.expect_payload("more");
+}
+
+#[test]
+fn the_expiry_of_a_will_is_an_interval() {
+    let mut broker = Broker::start();
+    let will = Will::new("gone", "bye").qos(1).retain().prop(prop::message_expiry(600));
+    let _client = Connect::v5("s").will(will).open(&broker);
+    broker.kill();
+    let export = done(&[&"store", &"export", &"--data", &broker.data()]);
+    let will = of_type(&parse(&export), "session")[0]["will"].clone();
+    assert!(will["expiry_seconds"] == 600 && will["expires_at"].is_null(), "{will}");
+    let imported = start_imported(&export);
+    let mut reader = imported.v5("r");
+    reader.subscribe("gone", 1);
+    let left = reader.expect_payload("bye").number(prop::MESSAGE_EXPIRY).unwrap();
+    assert!((500..=600).contains(&left), "{left}");
+}
+
+#[test]
+fn an_export_says_what_it_lacks_and_a_bridge_that_is_not_there_gathers_nothing() {
+    let mut broker = Broker::start();
+    broker.write("password", "secret\n");
+    let (data, password) = (broker.data(), broker.scratch().join("password"));
+    crate::support::wait_until("the admin API is open", secs(10), || data.join("admin.sock").exists());
+    let address = format!("mqtt://127.0.0.1:{}", crate::support::broker::free_port());
+    done(&[&"ctl", &"--data", &data, &"bridge", &"add", &"hub", &"--address", &address, &"--topic", &"a/# out 1"]);
+    crate::support::wait_until("the bridge has a session", secs(30), || broker.v5("p").publish("a/1", "x", 1) == 0);
+    done(&[&"ctl", &"--data", &data, &"user", &"init", &"admin", &"--password-file", &password]);
+    broker.terminate();
+    let exported = run(&[&"store", &"export", &"--data", &data]);
+    let (export, said) = (String::from_utf8(exported.stdout).unwrap(), String::from_utf8(exported.stderr).unwrap());
+    assert!(said.contains("users, groups and roles are not") && said.contains("only the queues"), "{said}");
+    assert_eq!(of_type(&parse(&export), "queued")[0]["client_id"], "$bridge/hub");
+    let no_subscribers = 0x10;
+    assert_eq!(start_imported(&export).v5("p").publish("a/1", "x", 1), no_subscribers);
 }

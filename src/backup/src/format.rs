@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 /// The format of this version. A new kind of part raises it, and so does a change that an older reader would misunderstand.
 const FORMAT: u32 = 1;
-const MAGIC: &[u8; 16] = b"NIGHTJAR BACKUP\n";
+pub(crate) const MAGIC: &[u8; 16] = b"NIGHTJAR BACKUP\n";
 /// A longer part is damage, not a reason to take the memory.
 const MAX_PART_BYTES: u32 = 256 << 20;
 const READ_BYTES: usize = 256 << 10;

@@ -23,8 +23,8 @@ mod service;
 
 pub use error::BackupError;
 pub use format::Summary;
-pub use lines::export::export;
-pub use lines::import::import;
+pub use lines::export::{Exported, export};
+pub use lines::import::{Imported, import};
 pub use lines::publish::{Published, Server, publish};
 pub use lines::read::LineError;
 pub use lines::{Counts, ImportError, Selection};

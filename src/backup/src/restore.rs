@@ -3,9 +3,11 @@
 use crate::BackupError;
 use crate::format::{End, Kind, Reader, ShardEnd, Summary};
 use nightjar_base::{ShardId, Wall};
-use nightjar_broker::LASTING;
+use nightjar_broker::{BRIDGE_PREFIX, LASTING};
 use nightjar_platform::entropy;
+use nightjar_shard::Shard;
 use nightjar_store::{Restoration, RestoredShard, ShardTotals, StoreError};
+use std::collections::HashSet;
 use std::path::Path;
 
 /// Is told how many bytes of the file are done, and how many there are.
@@ -40,10 +42,13 @@ fn read_parts(
     loop {
         let part = match reader.next()? {
             Kind::Rows => reader.rows().map(|(shard, rows)| Part::Rows(ShardId(shard), rows))?,
-            Kind::Shard => {
-                shards += 1;
-                Part::Shard(reader.json()?)
-            }
+            Kind::Shard => match reader.json::<ShardEnd>()? {
+                end if end.shard == shards && shards < reader.begin.shards => {
+                    shards += 1;
+                    Part::Shard(end)
+                }
+                _ => return Err(reader.damaged(reader.position(), "the part before it ends another shard")),
+            },
             Kind::File => match reader.file()? {
                 (name, content) if KNOWN_FILES.contains(&name) => Part::File(name, content),
                 (name, _) => return Err(reader.newer(format!("the part {name:?} of it"))),
@@ -79,14 +84,13 @@ pub fn inspect(path: &Path, progress: Progress<'_>) -> Result<Summary, BackupErr
     })
 }
 
-/// Puts the backup at `path` into `folder`, which holds nothing yet, for a node that starts at `now`; without it, as if no time
-/// had passed since the backup.
+/// Puts the backup at `path` into `folder`, which holds nothing yet, for a node that starts at `now` or later; without it, as if
+/// no time had passed since the backup.
 ///
 /// # Errors
 /// When the folder is used or holds something, or the backup cannot be read. Then the folder is as it was.
 pub fn restore(path: &Path, folder: &Path, now: Option<Wall>, progress: Progress<'_>) -> Result<Restored, BackupError> {
     let mut reader = Reader::open(path)?;
-    let now = now.unwrap_or(Wall(reader.begin.created));
     let before = u64::from_str_radix(&reader.begin.broker, 16).unwrap_or_default();
     // The remotes of its bridges know it by this part, and keep their sessions.
     let node = before & LASTING | entropy::u64() & !LASTING;
@@ -96,18 +100,27 @@ pub fn restore(path: &Path, folder: &Path, now: Option<Wall>, progress: Progress
         match part {
             Part::Rows(shard, rows) => restoration.write_rows(shard, rows)?,
             Part::Shard(ShardEnd { shard, copied, .. }) => {
-                let finished = restoration.finish_shard(ShardId(shard), Wall(copied), now);
-                let RestoredShard { totals, subscriptions } = finished.map_err(|error| match error {
+                let loaded = restoration.load_shard(ShardId(shard));
+                let RestoredShard { totals, subscriptions } = loaded.map_err(|error| match error {
                     StoreError::NewerFormat { found, .. } => reader.newer(format!("rows of format {found}")),
                     error => error.into(),
                 })?;
                 restored.totals = restored.totals.plus(totals);
                 restored.subscriptions += subscriptions;
+                let state = &mut restoration.shards()[usize::from(shard)];
+                state.resume_copy(Wall(copied), now.unwrap_or(Wall(copied)));
+                state.widen_gaps(entropy::u64(), &|client_id| client_id.starts_with(BRIDGE_PREFIX));
+                restoration.save()?;
             }
             Part::File(name, content) => restoration.add_file(name, content)?,
         }
         Ok(())
     })?;
+    let open: HashSet<_> = restoration.shards().iter().flat_map(Shard::open_publications).collect();
+    restoration.shards().iter_mut().for_each(|shard| shard.keep_publications(&|id| open.contains(&id)));
+    if let Some(now) = now {
+        restoration.stop_time(now)?;
+    }
     restoration.finish()?;
     Ok(restored)
 }

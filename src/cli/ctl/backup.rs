@@ -1,12 +1,13 @@
 //! `nightjar ctl backup`: the whole state in one file.
 
+use super::super::interrupt::on_interrupt;
 use super::super::progress::Progress;
 use super::{AdminSession, Failure};
 use nightjar_backup::{BackupError, NewFile, Summary, inspect};
 use nightjar_broker::inspect::Time;
 use serde_json::{Value, json};
 use std::fs;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal as _, Write};
 use std::path::Path;
 
 const PATH: &str = "/api/v1/backup";
@@ -16,6 +17,11 @@ impl AdminSession {
     pub(super) fn backup(&self, path: &Path) -> Result<(), Failure> {
         let failed = |error: io::Error| Failure::Other(format!("{}: {error}", path.display()).into());
         if path == Path::new("-") {
+            if io::stdout().is_terminal() {
+                return Err(Failure::Input(
+                    "a backup is not for a terminal: name a file, or redirect the output".into(),
+                ));
+            }
             return self.stream_backup(&mut io::stdout().lock(), &failed);
         }
         if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
@@ -24,6 +30,8 @@ impl AdminSession {
             return self.stream_backup(&mut out, &failed);
         }
         let mut file = NewFile::create(path).map_err(failed)?;
+        let part = file.part().to_owned();
+        on_interrupt(move || drop(fs::remove_file(part)))?;
         let (progress, mut done) = (Progress::bytes("backup"), 0);
         let downloaded = self.client.download(PATH, EXPECTED_BYTES, |bytes, expected| {
             done += bytes.len() as u64;

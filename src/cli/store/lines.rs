@@ -1,16 +1,18 @@
 //! `nightjar store export` and `import`: what is stored, as lines that people read and edit.
 
+use super::super::interrupt::on_interrupt;
 use super::super::progress::Progress;
 use super::super::{Failure, print};
+use super::note;
 use clap::Args;
-use nightjar_backup::{Counts, Published, Selection, Server, restore};
+use nightjar_backup::{Counts, Exported, Imported, Published, Selection, Server, restore};
 use nightjar_config::Remote;
 use nightjar_platform::clock::Clock;
 use nightjar_platform::entropy;
 use nightjar_store::Contents;
 use nightjar_transport::{DialTls, DialTlsSettings};
 use std::fs::DirBuilder;
-use std::io::{BufWriter, Write as _};
+use std::io::{BufWriter, IsTerminal as _, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use tokio::runtime::Builder;
@@ -21,7 +23,8 @@ Examples:
   nightjar store export --data /var/lib/nightjar --retained 'sensors/#' > sensors.jsonl
   nightjar store export --backup nightjar.backup --client gateway-01 > gateway.jsonl
 
-The broker must be stopped, unless it is the export of a backup. What cannot be read is a line of type damage.";
+The broker must be stopped, unless it is the export of a backup. What cannot be read is a line of type damage.
+Users, roles and the settings of bridges are in no export: a backup has them.";
 
 pub(super) const IMPORT_EXAMPLES: &str = "\
 Examples:
@@ -29,8 +32,8 @@ Examples:
   nightjar store import everything.jsonl --data /srv/nightjar --client gateway-01
   nightjar store import sensors.jsonl --to mqtts://broker.example.org --user ann --password-file password
 
-Every line is checked before the first is used. A retained message replaces that of its topic, and a session the
-one that its client has.";
+A folder gets all lines or none. A retained message replaces that of its topic, and a session the one that its
+client has.";
 
 /// The parts of the state that are meant.
 #[derive(Debug, Args)]
@@ -55,7 +58,7 @@ impl Parts {
 pub(in crate::cli) struct Export {
     /// The data folder
     #[arg(long, value_name = "DIR", required_unless_present = "backup")]
-    data: Option<PathBuf>,
+    pub(super) data: Option<PathBuf>,
     /// A backup, in place of a data folder; it is unpacked in the system's folder for temporary files
     #[arg(long, value_name = "FILE", conflicts_with = "data")]
     backup: Option<PathBuf>,
@@ -72,9 +75,12 @@ pub(in crate::cli) struct Import {
     file: PathBuf,
     /// The data folder of a stopped broker; it is made if it is not there
     #[arg(long, value_name = "DIR", required_unless_present = "to")]
-    data: Option<PathBuf>,
+    pub(super) data: Option<PathBuf>,
+    /// The number of shards, as store.shards, if the folder is made
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
+    shards: Option<u16>,
     /// Publish the retained messages to this server
-    #[arg(long, value_name = "mqtt://HOST", conflicts_with = "data")]
+    #[arg(long, value_name = "mqtt://HOST", conflicts_with_all = ["data", "shards", "client"])]
     to: Option<Remote>,
     /// The user name at the server
     #[arg(long, value_name = "NAME", requires = "to")]
@@ -112,10 +118,33 @@ pub(super) fn export(export: &Export) -> Result<(), Failure> {
 
 fn write_lines(folder: &Path, selection: &Selection, out: &mut dyn std::io::Write) -> Result<(), Failure> {
     let contents = Contents::read(folder)?;
-    match nightjar_backup::export(&contents, selection, Clock::machine().now(), out) {
+    // Lines on a terminal are progress enough.
+    let progress = (!std::io::stdout().is_terminal()).then(|| Progress::count("export"));
+    let mut step = |done, all| progress.iter().for_each(|progress| progress.set(done, all));
+    let exported = nightjar_backup::export(&contents, selection, Clock::machine().now(), out, &mut step);
+    drop(progress);
+    let Exported { counts, lacks_users, lacks_bridges, unmatched } = match exported {
         // It is no failure if the reader has closed the pipe.
-        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(other(error)),
-        _ => Ok(()),
+        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => return Ok(()),
+        exported => exported.map_err(other)?,
+    };
+    note_damage(counts.damaged);
+    if lacks_users {
+        note(
+            "users, groups and roles are not in an export: `nightjar ctl user export` writes them, and a backup has them",
+        );
+    }
+    if lacks_bridges {
+        note("of bridges only the queues are in an export: each is sent where a bridge of its name is set up");
+    }
+    unmatched.map_or(Ok(()), |what| Err(Failure::Input(what.into())))
+}
+
+fn note_damage(places: u64) {
+    if places > 0 {
+        note(&format!(
+            "the export is of a damaged folder, and may lack something: see its {places} lines of type damage"
+        ));
     }
 }
 
@@ -128,7 +157,10 @@ impl Unpacked {
         let folder = std::env::temp_dir().join(format!("nightjar-export-{:016x}", entropy::u64()));
         let failed = |error| other(format!("cannot make {}: {error}", folder.display()));
         DirBuilder::new().mode(0o700).create(&folder).map_err(failed)?;
-        let unpacked = Self(folder);
+        let unpacked = Self(folder.clone());
+        // Moved first, so that no more files appear in it.
+        let gone = folder.with_extension("gone");
+        on_interrupt(move || drop(std::fs::rename(folder, &gone).and_then(|()| std::fs::remove_dir_all(gone))))?;
         let progress = Progress::bytes("unpack");
         restore(backup, &unpacked.0, None, &mut |done, all| progress.set(done, all))?;
         Ok(unpacked)
@@ -149,14 +181,15 @@ pub(super) fn import(import: &Import) -> Result<(), Failure> {
     }
     let data = import.data.as_deref().ok_or_else(|| Failure::Input("expected --data or --to".into()))?;
     let (progress, now) = (Progress::count("import"), Clock::machine().now());
-    let shards = nightjar_config::Store::default().shards;
+    let shards = import.shards.unwrap_or(nightjar_config::Store::default().shards);
     let mut step = |done, all| progress.set(done, all);
-    let counts = nightjar_backup::import(&import.file, &selection, (data, shards), now, &mut step)?;
+    let imported = nightjar_backup::import(&import.file, &selection, (data, shards), now, &mut step)?;
     drop(progress);
-    let Counts { retained, sessions, subscriptions, queued, .. } = counts;
+    let Imported { counts: Counts { retained, sessions, subscriptions, queued, damaged }, shards } = imported;
+    note_damage(damaged);
     print(&format!(
         "imported into {}: {sessions} sessions with {subscriptions} subscriptions, {queued} queued and {retained} retained \
-         messages\n",
+         messages\nnodes that join it as a cluster need store.shards = {shards}, from their first start on\n",
         data.display()
     ))
 }
@@ -184,9 +217,22 @@ fn publish(import: &Import, address: &Remote, selection: &Selection) -> Result<(
     let now = Clock::machine().now();
     let published = runtime.block_on(nightjar_backup::publish(&import.file, selection, &server, now, &mut step))?;
     drop(progress);
-    let Published { published, expired, refused, reasons } = published;
-    let expired = if expired > 0 { format!(", {expired} had expired") } else { String::new() };
-    print(&format!("published to {address}: {published} retained messages{expired}\n"))?;
+    let Published { published, unconfirmed, stripped, expired, reserved, refused, reasons, damaged } = published;
+    let mut text = format!("published to {address}: {published} retained messages\n");
+    for (count, what) in [
+        (stripped, "of them without expiry and properties, which the server does not know"),
+        (expired, "were left out, since they have expired"),
+        (reserved, "were left out, since their topics begin with $"),
+    ] {
+        if count > 0 {
+            text += &format!("{count} {what}\n");
+        }
+    }
+    if let Some(why) = unconfirmed {
+        text += &format!("look whether the server has them all: {why}\n");
+    }
+    note_damage(damaged);
+    print(&text)?;
     if refused > 0 {
         return Err(other(format!("{refused} were refused:\n{}", reasons.join("\n"))));
     }

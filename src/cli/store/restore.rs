@@ -5,12 +5,13 @@ use super::super::{Failure, print};
 use clap::Args;
 use nightjar_backup::{Restored, inspect, restore as put_back};
 use nightjar_platform::clock::Clock;
+use nightjar_store::Restoration;
 use std::path::PathBuf;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
   nightjar store restore nightjar.backup --data /var/lib/nightjar
-  nightjar store restore nightjar.backup --data /var/lib/nightjar --dry-run
+  nightjar store restore nightjar.backup --dry-run
 
 The file is checked to its end before anything is written. The folder may be that of a broker that nobody has
 used yet. Start the broker with it; or as the first node of a new cluster, the others with empty folders.";
@@ -20,9 +21,9 @@ pub(in crate::cli) struct Restore {
     /// The backup
     file: PathBuf,
     /// The data folder
-    #[arg(long, value_name = "DIR")]
-    data: PathBuf,
-    /// Check the backup, say what it holds, and write nothing
+    #[arg(long, value_name = "DIR", required_unless_present = "dry_run")]
+    pub(super) data: Option<PathBuf>,
+    /// Check the backup and the folder, say what the backup holds, and restore nothing
     #[arg(long)]
     dry_run: bool,
 }
@@ -33,9 +34,10 @@ pub(super) fn restore(restore: &Restore) -> Result<(), Failure> {
     let summary = inspect(file, &mut |done, all| progress.set(done, all))?;
     drop(progress);
     print(&format!("{}: a backup {summary}\n", file.display()))?;
-    if *dry_run {
-        return print("nothing was written (--dry-run)\n");
-    }
+    let (Some(data), false) = (data, dry_run) else {
+        data.as_deref().map(Restoration::check).transpose()?;
+        return print("nothing was restored (--dry-run)\n");
+    };
     let progress = Progress::bytes("restore");
     let restored = put_back(file, data, Some(Clock::machine().now()), &mut |done, all| progress.set(done, all))?;
     drop(progress);

@@ -16,6 +16,7 @@ mod dirty;
 mod effect;
 mod freeze;
 mod freezer;
+mod imported;
 mod keys;
 mod large_messages;
 mod load;

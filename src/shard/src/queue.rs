@@ -201,6 +201,15 @@ impl Queue {
         }
     }
 
+    /// The entries before `end` are in flight too.
+    pub(crate) fn extend_flight(&mut self, end: u64) {
+        let added = self.live_from(self.in_flight.end).take_while(|(at, _)| *at < end);
+        let (messages, bytes) = added.fold((0, 0), |(messages, bytes), (_, of)| (messages + 1, bytes + of.bytes()));
+        self.in_flight.messages += messages;
+        self.in_flight.bytes += bytes;
+        self.in_flight.end = self.in_flight.end.max(end);
+    }
+
     /// The number of waiting entries, and their bytes.
     pub(crate) fn waiting(&self) -> (u64, u64) {
         (self.len - self.in_flight.messages, self.bytes - self.in_flight.bytes)
@@ -411,16 +420,19 @@ impl Queue {
         shrink(&mut self.weights);
     }
 
-    /// Leaves out the next `count` sequences. All entries must be in pages.
+    /// Leaves out the next `count` sequences.
     pub(crate) fn skip(&mut self, count: u64) {
-        debug_assert!(self.tail.is_empty(), "the queue was just loaded");
         self.next += count;
-        self.tail_start = self.next;
         if self.dense_len() == 0 {
-            self.head = self.next;
+            (self.head, self.tail_start) = (self.next, self.next);
             self.weights.clear();
+            self.tail.clear();
             return;
         }
+        if self.tail.is_empty() {
+            self.tail_start = self.next;
+        }
+        self.tail.resize((self.next - self.tail_start) as usize, None);
         self.weights.resize((self.next - self.head) as usize, Weight::GONE);
         self.advance();
     }

@@ -3,6 +3,10 @@
 //! A whole folder is opened as a start does. Of a damaged one, each row and each entry of the journal counts that is whole: an
 //! operation on a session that is lost does nothing, and its messages are listed as [strays](Contents::strays).
 
+mod gaps;
+
+pub(crate) use gaps::range_with_gaps;
+
 use crate::config::StoreConfig;
 use crate::export::{Found, lock_data_folder, read_segment};
 use crate::files::{DiskFiles, Files, FolderLock};
@@ -18,6 +22,7 @@ use nightjar_base::{Change, ChangedRows, SessionId, ShardId};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_proposals::{decode_batches, decode_ops};
 use nightjar_shard::{Op, RowVisitor, Shard, Tables, TablesError, Target};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::{Bound, ControlFlow};
@@ -68,7 +73,7 @@ impl Contents {
         drop(lock_data_folder(folder)?);
         match RecoveredStore::open(StoreConfig::new(folder)) {
             Ok(opened) => Ok(Self::of_whole(opened)),
-            Err(error) if error.is_damage() => Self::of_damaged(folder),
+            Err(error) if error.is_damage() => Self::of_damaged(folder, &error),
             Err(error) => Err(error),
         }
     }
@@ -110,23 +115,19 @@ impl Contents {
                 damage.push(Damage { file: core.files.folder().to_owned(), offset: 0, what: error.to_string() });
             }
         }
-        let tables = Overlay { below: Arc::clone(&core.engine), rows: ChangedRows::new() };
+        let tables = Overlay::new(Arc::clone(&core.engine), ChangedRows::new());
         Self { shards, tables, damage, strays: Vec::new(), _open: (Some(opened.store), None) }
     }
 
-    fn of_damaged(folder: &Path) -> Result<Self, StoreError> {
+    /// `refusal` is why no broker starts with it.
+    fn of_damaged(folder: &Path, refusal: &StoreError) -> Result<Self, StoreError> {
         let (files, lock) = lock_data_folder(folder)?;
         let mut rescue = Rescue::default();
-        let mut tables = Overlay { below: rescue.open_tables(folder), rows: ChangedRows::new() };
+        let below = rescue.open_tables(folder);
         let segments = list_segments(&files)?;
-        rescue.read_journal(&files, &segments, &mut |rescue, entry| {
-            let at = usize::from(entry.shard.0);
-            if entry.kind == EntryKind::Checkpoint {
-                rescue.groups.resize_with(rescue.groups.len().max(at + 1), GroupScan::default);
-                // A part that does not fit is followed by another checkpoint.
-                let _ = rescue.groups[at].add_checkpoint_part(entry);
-            }
-        });
+        rescue.read_journal(&files, &segments, &mut Rescue::note_checkpoint);
+        let checkpoints = std::mem::take(&mut rescue.groups).into_iter().flat_map(|group| group.rows);
+        let tables = Overlay::new(below, checkpoints.collect());
         if let Ok(Some(identity)) = FolderIdentity::read(&*tables.below) {
             rescue.shards = identity.shards;
         }
@@ -134,15 +135,14 @@ impl Contents {
             |error: TablesError| Damage { file: folder.join("sled"), offset: 0, what: error.to_string() };
         let mut shards = Vec::new();
         for number in 0..rescue.shards {
-            let newest = rescue.groups.get_mut(usize::from(number)).and_then(|group| group.checkpoint.take());
-            for payload in newest.iter().flat_map(|checkpoint| &checkpoint.payloads) {
-                let mut changes = Vec::new();
-                let _ = Part::parse(payload).and_then(|part| part.changes(&mut changes));
-                tables.rows.extend(changes.into_iter().map(|Change { key, value }| (key, value)));
-            }
             let damage = &mut rescue.damage;
             let mut damaged = |error| damage.push(damage_of_tables(error));
             shards.push(Shard::load_readable(ShardId(number), &tables, &mut damaged));
+        }
+        rescue.damage.extend(tables.gaps.take().into_iter().map(damage_of_tables));
+        if rescue.damage.is_empty() {
+            // All that is there can be read, but not all is there.
+            rescue.damage.push(Damage { file: folder.to_owned(), offset: 0, what: refusal.to_string() });
         }
         let known = rescue.damage.len();
         let (mut strays, mut logs) = (Vec::new(), vec![BTreeMap::new(); shards.len()]);
@@ -189,21 +189,54 @@ fn apply_log(files: &dyn Files, shard: &mut Shard, log: &Log) -> io::Result<()> 
 #[derive(Default)]
 struct Rescue {
     shards: u16,
-    groups: Vec<GroupScan>,
+    groups: Vec<Checkpoints>,
     damage: Vec<Damage>,
 }
 
+/// What the checkpoints of a group have written: the journal has it too, when the tables have lost it.
+#[derive(Default)]
+struct Checkpoints {
+    scan: GroupScan,
+    /// Of all that follow each other without a gap, up to the one with `index`.
+    rows: ChangedRows,
+    index: u64,
+}
+
 impl Rescue {
+    fn note_checkpoint(&mut self, entry: &Entry<'_>) {
+        if entry.kind != EntryKind::Checkpoint {
+            return;
+        }
+        let at = usize::from(entry.shard.0);
+        self.groups.resize_with(self.groups.len().max(at + 1), Checkpoints::default);
+        let group = &mut self.groups[at];
+        // A part that does not fit is followed by another checkpoint.
+        let _ = group.scan.add_checkpoint_part(entry);
+        let Some(checkpoint) = group.scan.checkpoint.take() else { return };
+        let mut changes = Vec::new();
+        for part in checkpoint.payloads.iter().filter_map(|payload| Part::parse(payload)) {
+            // What lies in between may have changed the rows of the earlier ones.
+            if part.base > group.index {
+                group.rows.clear();
+            }
+            let _ = part.changes(&mut changes);
+        }
+        group.rows.extend(changes.into_iter().map(|Change { key, value }| (key, value)));
+        group.index = checkpoint.index;
+    }
+
     fn open_tables(&mut self, folder: &Path) -> Arc<dyn TableEngine> {
         // The first attempt may not have ended wholly. If it never does, opening fails and says so.
         let _ = wait_until_closed(folder);
         let path = folder.join("sled");
-        match SledEngine::open(&path, StoreConfig::new(folder).sled_cache_bytes) {
+        let cache_bytes = StoreConfig::new(folder).sled_cache_bytes;
+        let opened = SledEngine::open(&path, cache_bytes).or_else(|error| {
+            self.damage.push(Damage { file: path.clone(), offset: 0, what: error.to_string() });
+            SledEngine::open_before_damage(&path, cache_bytes)
+        });
+        match opened {
             Ok(engine) => Arc::new(engine),
-            Err(error) => {
-                self.damage.push(Damage { file: path, offset: 0, what: error.to_string() });
-                Arc::new(MemoryEngine::default())
-            }
+            Err(_) => Arc::new(MemoryEngine::default()),
         }
     }
 
@@ -285,6 +318,14 @@ fn note_strays(shard: &Shard, op: &Op, strays: &mut Vec<Stray>) {
 struct Overlay {
     below: Arc<dyn TableEngine>,
     rows: ChangedRows,
+    /// What a scan has passed over, since it cannot be read.
+    gaps: RefCell<Vec<TablesError>>,
+}
+
+impl Overlay {
+    fn new(below: Arc<dyn TableEngine>, rows: ChangedRows) -> Self {
+        Self { below, rows, gaps: RefCell::default() }
+    }
 }
 
 impl Tables for Overlay {
@@ -295,7 +336,7 @@ impl Tables for Overlay {
     fn range(&self, from: &[u8], to: &[u8], each: RowVisitor<'_>) -> Result<(), TablesError> {
         let mut newer = self.rows.range::<[u8], _>((Bound::Included(from), Bound::Excluded(to))).peekable();
         let mut has_ended = false;
-        self.below.range(from, to, &mut |key, value| {
+        let mut with_newer = |key: &[u8], value: &[u8]| {
             let mut is_replaced = false;
             while let Some((changed, now)) = newer.next_if(|(changed, _)| changed.as_slice() <= key) {
                 is_replaced = changed == key;
@@ -309,7 +350,8 @@ impl Tables for Overlay {
             }
             has_ended = each(key, value).is_break();
             if has_ended { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })?;
+        };
+        range_with_gaps(&*self.below, (from, to), &mut with_newer, &mut |error| self.gaps.borrow_mut().push(error));
         while !has_ended && let Some((changed, now)) = newer.next() {
             has_ended = now.as_ref().is_some_and(|now| each(changed, now).is_break());
         }
@@ -329,7 +371,7 @@ mod tests {
         below.write(&[put(b"b", b"1"), put(b"c", b"1"), put(b"d", b"1"), put(b"x", b"1")]).unwrap();
         let rows = [("a", Some("2")), ("c", None), ("d", Some("2")), ("e", Some("2"))];
         let rows = rows.map(|(key, value)| (key.as_bytes().to_vec(), value.map(|value| value.as_bytes().to_vec())));
-        let tables = Overlay { below, rows: rows.into() };
+        let tables = Overlay::new(below, rows.into());
         let read = |most: usize| {
             let mut found = String::new();
             let mut each = |key: &[u8], value: &[u8]| {

@@ -2,14 +2,15 @@
 //! broker can start with an empty folder.
 
 use super::StoreError;
-use super::contents::Damage;
+use super::contents::{Damage, range_with_gaps};
 use super::files::{DiskFiles, Files, FolderLock, make_folder, sync_folder};
 use super::record::{EntryKind, Record};
 use super::recovery::list_segments;
 use super::segment::{self, HEADER_BLOCK, Header};
 use super::sled::SledEngine;
-use nightjar_base::hex;
-use nightjar_shard::Tables;
+use super::snapshot;
+use nightjar_base::{ShardId, hex};
+use std::fs::DirEntry;
 use std::io::{self, Write};
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -100,9 +101,16 @@ pub fn set_aside_within(folder: &Path, free_space_floor: u64) -> Result<PathBuf,
     Ok(aside)
 }
 
-/// Whether this is the name of something in a data folder that holds state.
-pub(crate) fn is_data(name: &str) -> bool {
-    name.starts_with("journal-") || name.starts_with("snapshot-") || ["sled", CLUSTER_NOTE].contains(&name)
+/// Whether this holds state in a data folder. The names are exact, since people keep files of their own there.
+pub(crate) fn is_data(entry: &DirEntry) -> bool {
+    let name = entry.file_name();
+    let Some(name) = name.to_str() else { return false };
+    let group = name.strip_prefix("snapshot-").and_then(|number| u16::from_str_radix(number, 16).ok());
+    let is_snapshot = group.is_some_and(|group| snapshot::file_name(ShardId(group)) == name);
+    match entry.path().is_dir() {
+        true => name == "sled",
+        false => is_snapshot || segment::parse_name(name).is_some() || name == CLUSTER_NOTE,
+    }
 }
 
 /// Completes an interrupted [`set_aside_within`]. The caller has locked the folder.
@@ -113,9 +121,8 @@ pub(crate) fn finish_setting_aside(files: &DiskFiles) -> Result<(), StoreError> 
     }
     let failed = |source| StoreError::io("cannot set aside", folder, source);
     for entry in std::fs::read_dir(folder).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(failed)? {
-        let name = entry.file_name();
-        if name.to_str().is_some_and(is_data) {
-            std::fs::rename(entry.path(), unfinished.join(name)).map_err(failed)?;
+        if is_data(&entry) {
+            std::fs::rename(entry.path(), unfinished.join(entry.file_name())).map_err(failed)?;
         }
     }
     // The lock file marks it as a data folder.
@@ -150,22 +157,20 @@ fn write_line(out: &mut dyn Write, text: &str) -> io::Result<()> {
 }
 
 fn export_rows(folder: &Path, out: &mut dyn Write) -> io::Result<()> {
-    let mut failed = None;
-    let read = SledEngine::open(folder, 16 << 20).and_then(|tables| {
-        let mut each = |key: &[u8], value: &[u8]| match write_line(out, &format!("row {} {}", hex(key), hex(value))) {
-            Ok(()) => ControlFlow::Continue(()),
-            Err(error) => {
-                failed = Some(error);
-                ControlFlow::Break(())
-            }
-        };
-        // Above every key, since key prefixes are far below the highest byte.
-        Ok(tables.range(&[], &[0xff; 64], &mut each)?)
-    });
-    if let Some(error) = failed {
-        return Err(error);
+    let (mut written, mut damage) = (Ok(()), Vec::new());
+    match SledEngine::open(folder, 16 << 20) {
+        Ok(tables) => {
+            let mut each = |key: &[u8], value: &[u8]| {
+                written = write_line(out, &format!("row {} {}", hex(key), hex(value)));
+                if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            };
+            // Above every key, since key prefixes are far below the highest byte.
+            range_with_gaps(&tables, (&[], &[0xff; 64]), &mut each, &mut |error| damage.push(error.to_string()));
+        }
+        Err(error) => damage.push(error.to_string()),
     }
-    read.or_else(|error| writeln!(out, "damage {} 0 {error}", folder.display()))
+    written?;
+    damage.iter().try_for_each(|error| writeln!(out, "damage {} 0 {error}", folder.display()))
 }
 
 /// What is found in a segment of the journal.

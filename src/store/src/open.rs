@@ -9,7 +9,7 @@ use super::journal::{AppendError, Journal, SegmentList};
 use super::log_writer;
 use super::record::{EntryKind, RecordBuilder};
 use super::recovery::{Recovered, recover, tables_error};
-use super::restore::finish_restoring;
+use super::restore::{delay_sessions, finish_restoring, note_started};
 use super::sled::{OpenError, SledEngine};
 use super::stats::{Counters, HealthCell};
 use super::writer::{STANDALONE_TERM, Writer};
@@ -89,21 +89,22 @@ impl RecoveredStore {
         let lock = FolderLock::take(&config.folder)?;
         finish_setting_aside(files)?;
         finish_restoring(files)?;
-        Self::open_locked(config.clone(), files, lock)
+        Self::open_locked(config.clone(), files, Some(lock))
     }
 
-    /// Opens a folder that is locked.
+    /// Opens a folder that is locked: by `lock`, or else by the caller.
     pub(crate) fn open_locked(
         config: StoreConfig,
         files: &Arc<DiskFiles>,
-        lock: FolderLock,
+        lock: Option<FolderLock>,
     ) -> Result<Self, StoreError> {
         let folder = config.folder.join("sled");
         let engine = SledEngine::open(&folder, config.sled_cache_bytes).map_err(|error| match error {
             OpenError::Full(source) => StoreError::io("cannot open the tables in", folder, source),
             OpenError::Tables(error) => tables_error(&**files, error),
         })?;
-        Self::open_with(config, Arc::clone(files) as _, Arc::new(engine), Some(lock))
+        delay_sessions(&**files, &engine, config.clock.now())?;
+        Self::open_with(config, Arc::clone(files) as _, Arc::new(engine), lock)
     }
 
     /// Like `open`, with any disk and tables.
@@ -188,6 +189,9 @@ impl RecoveredStore {
         let core = &self.store.core;
         let failed = |source| StoreError::io("cannot start a thread for", core.config.folder.clone(), source);
         let has_journal = self.journal.is_some();
+        if has_journal {
+            note_started(&core.config.folder)?;
+        }
         let segment_pool = Arc::clone(&core.segment_pool);
         let writer = Writer::new(Arc::clone(core), handler, self.journal);
         let checkpointer = Checkpointer::new(Arc::clone(core));

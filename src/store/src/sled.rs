@@ -8,6 +8,7 @@
 
 use super::files::{drop_cached_pages, is_full, sync_folder};
 use crate::table_engine::{EngineError, TableEngine, file_error};
+use nightjar_platform::entropy;
 use nightjar_shard::{Change, Tables, TablesError};
 use parking_lot::RwLock;
 use rustix::fs::{FallocateFlags, fallocate};
@@ -32,6 +33,12 @@ const ROW_COST: usize = 1024;
 /// Bytes that sled may have written before they are synced. With what it writes until the next flush, that is less than a
 /// segment.
 const MAX_UNSYNCED_BYTES: u64 = 2 << 20;
+
+/// A cache for rows that are written once and read once, in order. With it the memory does not grow with the tables.
+pub(crate) const STREAMING_CACHE_BYTES: u64 = 256 << 10;
+/// sled evicts pages only after some 16,000 accesses, and a scan makes one a page: it would keep a gigabyte. With that cache a
+/// row is therefore asked for once more for each so many of its bytes.
+const BYTES_PER_ACCESS: usize = 1024;
 
 /// sled's default tree in its own folder.
 pub(crate) struct SledEngine {
@@ -78,6 +85,18 @@ impl SledEngine {
         let open = open(folder, cache_bytes)?;
         let (unflushed, unsynced) = Default::default();
         Ok(Self { folder: folder.to_owned(), cache_bytes, open: RwLock::new(Some(open)), unflushed, unsynced })
+    }
+
+    /// Opens the tables as they were before a damage in their newest segment. sled refuses them then, since its snapshot is of
+    /// a later time; so this is a copy without snapshots, which has no name any more once it is open.
+    pub(crate) fn open_before_damage(folder: &Path, cache_bytes: u64) -> Result<Self, OpenError> {
+        let copy = std::env::temp_dir().join(format!("nightjar-tables-{:016x}", entropy::u64()));
+        DirBuilder::new().mode(0o700).create(&copy)?;
+        let copied =
+            ["conf", "db"].iter().try_for_each(|name| std::fs::copy(folder.join(name), copy.join(name)).map(drop));
+        let opened = copied.map_err(OpenError::from).and_then(|()| Self::open(&copy, cache_bytes));
+        std::fs::remove_dir_all(&copy)?;
+        opened
     }
 
     fn apply(&self, chunk: &[Change]) -> Result<(), EngineError> {
@@ -235,6 +254,11 @@ impl Tables for SledEngine {
         self.read(|open| {
             for row in open.database.range(from..to) {
                 let (key, value) = row?;
+                if self.cache_bytes == STREAMING_CACHE_BYTES {
+                    for _ in 0..value.len() / BYTES_PER_ACCESS {
+                        open.database.contains_key(&key)?;
+                    }
+                }
                 if each(&key, &value).is_break() {
                     break;
                 }

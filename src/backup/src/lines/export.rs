@@ -1,70 +1,98 @@
 //! Writes what a data folder holds as lines.
 
+use crate::lines::Selector;
 use crate::lines::line::{
-    DamageLine, DeliveryState, End, FORMAT, Head, Line, MessageLine, SessionLine, SubscriptionLine, Unreleased,
+    DamageLine, DeliveryState, End, FORMAT, GroupLine, Head, Line, MessageLine, SessionLine, SubscriptionLine,
+    Unreleased,
 };
+use crate::lines::moment::Moment;
 use crate::{Counts, Selection};
-use nightjar_base::Wall;
-use nightjar_broker::inspect::Time;
+use nightjar_base::{SessionId, ShardId, Wall};
+use nightjar_broker::BRIDGE_PREFIX;
 use nightjar_flow::packet_id;
-use nightjar_shard::{Entry, NEVER, RetainedMessage, Session, Shard, TablesError};
+use nightjar_mqtt::QoS;
+use nightjar_shard::{Entry, Holder, NEVER, RetainedMessage, Session, Shard, TablesError};
 use nightjar_store::{Contents, Damage};
+use std::collections::HashMap;
 use std::io::{self, Write};
 
 /// Queued messages that are read at a time, and their bytes.
 const PAGE: usize = 500;
 const PAGE_BYTES: usize = 1 << 20;
 
+/// What an export has, and has not.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Exported {
+    /// Its lines.
+    pub counts: Counts,
+    /// Whether there are users, groups or roles, which no export has.
+    pub lacks_users: bool,
+    /// Whether it has the queue of a bridge, whose settings no export has.
+    pub lacks_bridges: bool,
+    /// What was asked for and is not there.
+    pub unmatched: Option<String>,
+}
+
 /// Writes the selected parts of `contents` to `out`, one line each: first retained messages, then each session with its
-/// subscriptions and its queue.
+/// subscriptions and its queue, then the queues of shared subscriptions. `progress` is told how many messages are done, and how
+/// many there are.
 ///
 /// # Errors
 /// When `out` does not take more. What cannot be read is a line of its own.
-pub fn export(contents: &Contents, selection: &Selection, now: Wall, out: &mut dyn Write) -> io::Result<Counts> {
-    let mut exporter = Exporter { contents, selection, out, counts: Counts::default() };
+pub fn export(
+    contents: &Contents,
+    selection: &Selection,
+    now: Wall,
+    out: &mut dyn Write,
+    progress: &mut dyn FnMut(u64, u64),
+) -> io::Result<Exported> {
+    let all = contents.shards().iter().map(|shard| shard.retained_count() as u64 + shard.queued_messages()).sum();
+    let progress = &mut |done| progress(done, all);
+    let (selector, exported) = (Selector::new(selection), Exported::default());
+    let mut exporter = Exporter { contents, selector, out, progress, exported };
     let (format, version) = (FORMAT, env!("CARGO_PKG_VERSION").to_owned());
-    exporter.write(&Line::Export(Head { format, version, exported_at: Time(now) }))?;
+    exporter.write(&Line::Export(Head { format, version, exported_at: Moment(now) }))?;
     contents.damage().iter().try_for_each(|damage| exporter.write_damage(damage))?;
+    contents.shards().iter().try_for_each(|shard| exporter.write_retained(shard))?;
     for shard in contents.shards() {
-        exporter.write_retained(shard)?;
+        shard.sessions().try_for_each(|session| exporter.write_session(shard, session))?;
     }
     for shard in contents.shards() {
-        for session in shard.sessions().filter(|session| selection.has_client(session.client_id())) {
-            exporter.write_session(shard, session)?;
-        }
-        for (share, queue) in shard.groups().filter(|_| selection.is_all()) {
-            exporter.write_queue(shard, queue, Some(share))?;
-        }
+        shard.groups().try_for_each(|(share, queue)| exporter.write_group(shard, share, queue))?;
     }
     for stray in contents.strays().iter().filter(|_| selection.is_all()) {
         let (shard, session) = stray.session;
         let lost_session = Some(format!("{session} of shard {shard}"));
         exporter.write(&Line::Queued(MessageLine { lost_session, ..MessageLine::new(&stray.message, stray.qos) }))?;
     }
-    let Counts { retained, sessions, queued, damaged, .. } = exporter.counts;
+    let Counts { retained, sessions, queued, damaged, .. } = exporter.exported.counts;
     exporter.write(&Line::End(End { retained, sessions, queued, damaged }))?;
-    let counts = exporter.counts;
-    out.flush()?;
-    Ok(counts)
+    exporter.out.flush()?;
+    let has_users = |shard: &Shard| shard.directory().read().counts() != (0, 0, 0);
+    let lacks_users = selection.is_all() && contents.shards().iter().any(has_users);
+    Ok(Exported { lacks_users, unmatched: exporter.selector.unmatched(), ..exporter.exported })
 }
 
 struct Exporter<'a> {
     contents: &'a Contents,
-    selection: &'a Selection,
+    selector: Selector<'a>,
     out: &'a mut dyn Write,
-    counts: Counts,
+    progress: &'a mut dyn FnMut(u64),
+    exported: Exported,
 }
 
 impl Exporter<'_> {
     fn write(&mut self, line: &Line) -> io::Result<()> {
+        let counts = &mut self.exported.counts;
         match line {
-            Line::Retained(_) => self.counts.retained += 1,
-            Line::Session(_) => self.counts.sessions += 1,
-            Line::Subscription(_) => self.counts.subscriptions += 1,
-            Line::Queued(_) => self.counts.queued += 1,
-            Line::Damage(_) => self.counts.damaged += 1,
-            Line::Export(_) | Line::End(_) => {}
+            Line::Retained(_) => counts.retained += 1,
+            Line::Session(_) => counts.sessions += 1,
+            Line::Subscription(_) => counts.subscriptions += 1,
+            Line::Queued(_) => counts.queued += 1,
+            Line::Damage(_) => counts.damaged += 1,
+            Line::Export(_) | Line::Group(_) | Line::End(_) => {}
         }
+        (self.progress)(counts.retained + counts.queued);
         serde_json::to_writer(&mut *self.out, line)?;
         self.out.write_all(b"\n")
     }
@@ -79,14 +107,17 @@ impl Exporter<'_> {
     }
 
     fn write_retained(&mut self, shard: &Shard) -> io::Result<()> {
-        for topic in shard.retained_topics().filter(|topic| self.selection.has_topic(topic)) {
+        for topic in shard.retained_topics() {
+            if !self.selector.takes_topic(topic) {
+                continue;
+            }
             let mut found = Vec::new();
             if let Err(error) = shard.retained_page(self.contents.tables(), topic, None, 1, 1, &mut found) {
                 self.write_unreadable(&format!("the retained message of {topic}"), &error)?;
             }
             for RetainedMessage { message, at, .. } in found {
                 let line = MessageLine::new(&message, message.qos);
-                self.write(&Line::Retained(MessageLine { retained_at: Some(Time(at)), ..line }))?;
+                self.write(&Line::Retained(MessageLine { retained_at: Some(Moment(at)), ..line }))?;
             }
         }
         Ok(())
@@ -94,31 +125,88 @@ impl Exporter<'_> {
 
     fn write_session(&mut self, shard: &Shard, session: &Session) -> io::Result<()> {
         let client_id = session.client_id();
+        if !outlives_connection(session) || !self.selector.takes_client(client_id) {
+            return Ok(());
+        }
         let unreleased = session.inbound().iter().zip(session.inbound_digests());
         let unreleased = unreleased.map(|(&packet_id, &digest)| Unreleased {
             packet_id,
             digest: (digest != 0).then(|| format!("{digest:016x}")),
         });
-        let will = session.will().map(|will| {
-            let message = MessageLine::new(&will.message, will.message.qos);
-            Box::new(MessageLine { retain: will.message.retain, delay_seconds: Some(will.delay), ..message })
-        });
+        // What a connection was sent is known when it has ended.
+        let first_unsent = if session.attached() { session.next_sequence() } else { session.first_unsent() };
+        let next = session.entries_from(first_unsent).next().unwrap_or(session.next_sequence());
         self.write(&Line::Session(SessionLine {
             client_id: client_id.to_string(),
             user: session.user().map(ToString::to_string),
             expiry_seconds: Some(session.expiry()).filter(|expiry| *expiry != NEVER),
+            next_packet_id: Some(packet_id(next)).filter(|id| *id != 1),
             unreleased: unreleased.collect(),
-            will,
+            will: session.will().map(|will| Box::new(MessageLine::of_will(will))),
         }))?;
-        for (filter, subscribed) in session.subscriptions() {
+        // A bridge makes its subscriptions from its rules. Without it they would fill a queue that nobody empties.
+        let is_bridge = client_id.starts_with(BRIDGE_PREFIX);
+        self.exported.lacks_bridges |= is_bridge;
+        for (filter, subscribed) in session.subscriptions().filter(|_| !is_bridge) {
             let line = SubscriptionLine::new(client_id, filter, subscribed.options, subscribed.replay.is_some());
             self.write(&Line::Subscription(line))?;
         }
-        self.write_queue(shard, session, None)
+        let renamed: HashMap<u64, u16> = session.packet_ids().collect();
+        let in_flight_end = session.in_flight_end().min(first_unsent).max(session.certainly_sent());
+        self.write_queue(shard, session, &|entry| {
+            let state = match entry.sequence {
+                _ if entry.pubrec_received => Some(DeliveryState::Received),
+                sequence if sequence < in_flight_end => Some(DeliveryState::Sent),
+                sequence => (sequence < first_unsent).then_some(DeliveryState::MaybeSent),
+            };
+            let packet_id = state.map(|_| renamed.get(&entry.sequence).copied().unwrap_or(packet_id(entry.sequence)));
+            Some(MessageLine {
+                client_id: Some(client_id.to_string()),
+                state,
+                packet_id,
+                ..queued_line(entry, entry.qos)
+            })
+        })
     }
 
-    /// Writes the queue of a session, or of a shared subscription.
-    fn write_queue(&mut self, shard: &Shard, session: &Session, share: Option<&str>) -> io::Result<()> {
+    /// Writes the queue of a shared subscription: all of it, or what the selected sessions hold.
+    fn write_group(&mut self, shard: &Shard, share: &str, queue: &Session) -> io::Result<()> {
+        let (contents, takes_all) = (self.contents, self.selector.takes_all());
+        let client_of = |place: (ShardId, SessionId)| {
+            let session = contents.shards().get(usize::from(place.0.0))?.session(place.1)?;
+            outlives_connection(session).then(|| (place, session.client_id()))
+        };
+        let members = queue.holders().filter_map(client_of);
+        let members: HashMap<_, _> = members.filter(|(_, client_id)| self.selector.takes_client(client_id)).collect();
+        if takes_all {
+            self.write(&Line::Group(GroupLine { share: share.to_owned() }))?;
+        } else if members.is_empty() {
+            return Ok(());
+        }
+        let held: HashMap<u64, &Holder> = queue.held().collect();
+        self.write_queue(shard, queue, &|entry| {
+            let (holder, share) = (held.get(&entry.sequence), Some(share.to_owned()));
+            let member = holder.and_then(|holder| Some((holder, members.get(&holder.session?)?)));
+            if let Some((holder, client_id)) = member.filter(|(holder, _)| holder.qos > QoS::AtMostOnce) {
+                let state = Some(if entry.pubrec_received { DeliveryState::Received } else { DeliveryState::Sent });
+                let (client_id, packet_id) = (Some(client_id.to_string()), Some(holder.packet_id));
+                return Some(MessageLine { client_id, share, state, packet_id, ..queued_line(entry, holder.qos) });
+            }
+            // What a member without a session may have of QoS 2 is for no other one [MQTT-4.8.2-5].
+            let is_over = |holder: &&Holder| holder.session.is_none() && holder.qos == QoS::ExactlyOnce;
+            let waits = takes_all && !entry.pubrec_received && !holder.is_some_and(is_over);
+            let state = (holder.is_some() || entry.sequence < queue.first_unsent()).then_some(DeliveryState::MaybeSent);
+            waits.then(|| MessageLine { share, state, ..queued_line(entry, entry.qos) })
+        })
+    }
+
+    /// Writes the lines that `line_of` makes of the entries in a queue.
+    fn write_queue(
+        &mut self,
+        shard: &Shard,
+        session: &Session,
+        line_of: &dyn Fn(&Entry) -> Option<MessageLine>,
+    ) -> io::Result<()> {
         let (mut from, end) = (0, session.next_sequence());
         while from < end {
             let mut entries = Vec::new();
@@ -133,10 +221,7 @@ impl Exporter<'_> {
                 let unreadable = session.entries_from(from).next().unwrap_or(end);
                 Ok::<_, io::Error>(unreadable + 1)
             })?;
-            for entry in entries {
-                let line = queued_line(session, &entry, share);
-                self.write(&Line::Queued(line))?;
-            }
+            entries.iter().filter_map(line_of).try_for_each(|line| self.write(&Line::Queued(line)))?;
             // A queue always goes on behind what was read.
             from = next.max(from + 1);
         }
@@ -144,24 +229,17 @@ impl Exporter<'_> {
     }
 }
 
-fn queued_line(session: &Session, entry: &Entry, share: Option<&str>) -> MessageLine {
-    let line = MessageLine {
-        client_id: share.is_none().then(|| session.client_id().to_string()),
-        share: share.map(str::to_owned),
+/// Whether anything of a session is left when its connection has ended. In a cluster every connection has one.
+fn outlives_connection(session: &Session) -> bool {
+    session.expiry() != 0 || session.will().is_some()
+}
+
+fn queued_line(entry: &Entry, qos: QoS) -> MessageLine {
+    let line = MessageLine::new(&entry.message, qos);
+    MessageLine {
+        payload: line.payload.filter(|_| !entry.pubrec_received),
         retain: entry.retain,
         subscription_identifiers: entry.identifiers.iter().flat_map(|ids| ids.iter().copied()).collect(),
-        ..MessageLine::new(&entry.message, entry.qos)
-    };
-    if share.is_some() {
-        return line;
+        ..line
     }
-    let own = || session.packet_ids().find(|(sequence, _)| *sequence == entry.sequence).map(|(_, packet_id)| packet_id);
-    let packet_id = || Some(own().unwrap_or_else(|| packet_id(entry.sequence)));
-    if entry.pubrec_received {
-        return MessageLine { payload: None, state: Some(DeliveryState::Received), packet_id: packet_id(), ..line };
-    }
-    // What a connection was sent is known when it has ended.
-    let is_sent =
-        entry.sequence < session.first_unsent() || (session.attached() && entry.sequence < session.in_flight_end());
-    if is_sent { MessageLine { state: Some(DeliveryState::Sent), packet_id: packet_id(), ..line } } else { line }
 }

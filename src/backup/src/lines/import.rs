@@ -1,240 +1,309 @@
-//! Puts lines into the data folder of a stopped broker, by ordinary operations.
+//! Puts lines into the data folder of a stopped broker: all of them, or none.
 //!
-//! A session and what follows it are one after the other, so that no more than one is in memory.
+//! They are applied to a copy of the folder's state, which takes its place in the end. Messages leave memory as they come.
 
-use crate::lines::line::{DeliveryState, Line, MessageLine, SessionLine, SubscriptionLine};
+use crate::lines::Selector;
+use crate::lines::line::{DeliveryState, Line, MessageLine, SessionLine, SubscriptionLine, qos};
 use crate::lines::read::{Lines, check, is_selected};
 use crate::{Counts, ImportError, Selection};
-use nightjar_base::{SessionId, ShardId, Wall};
-use nightjar_flow::packet_id;
-use nightjar_mqtt::{Message, QoS};
+use nightjar_base::{SessionId, ShardId, Wall, fnv1a};
+use nightjar_broker::{BRIDGE_PREFIX, Limits};
+use nightjar_config::Config;
+use nightjar_flow::sequence_of;
+use nightjar_mqtt::Message;
 use nightjar_shard::{
-    FIRST_UNSENT_IS_EXACT, GroupTarget, NEVER, Op, PublishDetails, QueueLimits, Subscription, Target, Will,
+    GroupTarget, Holder, NEVER, Op, PublishDetails, QueueLimits, STANDALONE, Session, Shard, Subscription, Target,
 };
-use nightjar_store::{DiscardEffects, Durability, Store, StoreConfig};
+use nightjar_store::{Restoration, StoreError};
+use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
-/// Limits for one batch.
-const BATCH_OPS: usize = 1024;
-const BATCH_BYTES: usize = 1 << 20;
-/// What a crash may lose of an import that is not done. Its end syncs everything.
-const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+/// So much is in memory before it is written, and so much a line counts beside its message.
+const SAVE_BYTES: usize = 4 << 20;
+const LINE_BYTES: usize = 256;
+
+/// What was imported.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Imported {
+    /// The lines that were taken.
+    pub counts: Counts,
+    /// How many shards the folder has.
+    pub shards: u16,
+}
 
 /// Puts what `selection` takes of the export at `path` into `folder`, which is made with so many shards if it is not there. A
-/// retained message replaces that of its topic, and a session the one that its client has. `progress` is told how many lines are
-/// done, and how many there are.
+/// retained message replaces that of its topic, a session the one that its client has, and a group its queue. `progress` is told
+/// how many lines are done, and how many there are.
 ///
 /// # Errors
-/// When the file has a mistake, and nothing was done then; or when the folder cannot be used or written.
+/// When the file has a mistake, or the folder cannot be used or written. It is as it was then.
 pub fn import(
     path: &Path,
     selection: &Selection,
     (folder, shards): (&Path, u16),
     now: Wall,
     progress: &mut dyn FnMut(u64, u64),
-) -> Result<Counts, ImportError> {
-    let counts = check(path, selection)?;
+) -> Result<Imported, ImportError> {
+    let mut topics = Vec::new();
+    let counts = check(path, selection, &mut |topic| topics.push(fnv1a(topic.as_bytes())))?;
+    let repeated_topics = repeated(topics);
     let all = counts.retained + counts.sessions + counts.subscriptions + counts.queued;
-    let durability = Durability::Interval(SYNC_INTERVAL);
-    let store =
-        Store::open(StoreConfig { shards, durability, ..StoreConfig::new(folder) })?.start(Box::new(DiscardEffects))?;
+    let mut state = Restoration::begin_with_present(folder, shards)?;
+    let retained = vec![Vec::new(); state.shards().len()];
+    let shards = u16::try_from(retained.len()).unwrap_or(u16::MAX);
+    // Until a broker gives them its own.
+    let limits = Limits::new(&Config::default(), None).queue();
     let mut importer =
-        Importer { store: store.clone(), ops: Vec::new(), bytes: 0, current: None, epoch: now.0 << 16, now };
-    let done = importer.take_all(path, selection, &mut |done| progress(done, all.max(done)));
-    store.stop();
-    done.map(|()| counts)
+        Importer { state, now, limits, queues: HashMap::new(), repeated_topics, retained, unsaved_bytes: 0 };
+    let (mut lines, mut selector, mut done) = (Lines::open(path)?, Selector::new(selection), 0);
+    while let Some(line) = lines.next()? {
+        if is_selected(&line, &mut selector) {
+            importer.take(&line).map_err(|what| lines.wrong(what))?;
+            if importer.unsaved_bytes >= SAVE_BYTES {
+                importer.save()?;
+            }
+            done += 1;
+            progress(done, all.max(done));
+        }
+    }
+    importer.finish()?;
+    Ok(Imported { counts, shards })
 }
 
-/// Makes an error of what is wrong with the present line.
-type Wrong<'a> = &'a dyn Fn(String) -> ImportError;
+fn repeated(mut hashes: Vec<u64>) -> HashSet<u64> {
+    hashes.sort_unstable();
+    hashes.windows(2).filter(|pair| pair[0] == pair[1]).map(|pair| pair[0]).collect()
+}
 
-/// The session that the lines belong to.
-struct Current {
-    client_id: Arc<str>,
-    shard: ShardId,
-    id: SessionId,
-    /// The sequence of the next message.
-    next: u64,
-    /// The first sequence that was never sent.
+/// A session, or the queue of a shared subscription.
+type Place = (ShardId, SessionId);
+
+/// A queue that lines were about. It has no limits until the end: an import drops nothing.
+#[derive(Clone, Copy)]
+struct Filling {
+    /// Those that it gets then.
+    limits: QueueLimits,
+    /// For the first message that was never sent.
+    next_packet_id: Option<u16>,
+    /// The sequences behind the last one that is in flight, and behind the last one that may have been sent.
+    in_flight_end: u64,
     first_unsent: u64,
-    received: Vec<u64>,
-    packet_ids: Vec<(u64, u16)>,
+}
+
+impl Filling {
+    fn new(limits: QueueLimits) -> Self {
+        Self { limits, next_packet_id: None, in_flight_end: 0, first_unsent: 0 }
+    }
+
+    fn note(&mut self, sequence: u64, state: Option<DeliveryState>) {
+        if state.is_some() {
+            self.first_unsent = sequence + 1;
+        }
+        if state == Some(DeliveryState::Sent) {
+            self.in_flight_end = sequence + 1;
+        }
+    }
 }
 
 struct Importer {
-    store: Store,
-    ops: Vec<(ShardId, Op)>,
-    bytes: usize,
-    current: Option<Current>,
-    /// Of the connection by which the present session is filled.
-    epoch: u64,
+    state: Restoration,
     now: Wall,
+    /// Of new queues.
+    limits: QueueLimits,
+    queues: HashMap<Place, Filling>,
+    /// The hashes of topics that may have several lines.
+    repeated_topics: HashSet<u64>,
+    /// By shard: retained messages on new topics that have no other line. No shard needs to know them.
+    retained: Vec<Vec<(Arc<Message>, Wall)>>,
+    unsaved_bytes: usize,
 }
 
 impl Importer {
-    fn take_all(
-        &mut self,
-        path: &Path,
-        selection: &Selection,
-        progress: &mut dyn FnMut(u64),
-    ) -> Result<(), ImportError> {
-        let mut lines = Lines::open(path)?;
-        let mut done = 0;
-        while let Some(line) = lines.next()? {
-            // The file was checked, but it may be another one by now.
-            let wrong = |what: String| ImportError::from(lines.wrong(what));
-            match line {
-                Line::Retained(line) if selection.has_topic(&line.topic) => {
-                    let mut message = line.message().map_err(wrong)?;
-                    message.retain = true;
-                    self.retain(message, line.retained_at.map_or(self.now, |at| at.0))?;
-                }
-                Line::Session(line) if selection.has_client(&line.client_id) => self.begin_session(&line, &wrong)?,
-                Line::Subscription(line) if selection.has_client(&line.client_id) => self.subscribe(&line, &wrong)?,
-                Line::Queued(line) if is_selected(&line, selection) => self.enqueue(&line, &wrong)?,
-                _ => {}
-            }
-            done += 1;
-            progress(done);
+    fn take(&mut self, line: &Line) -> Result<(), String> {
+        self.unsaved_bytes += LINE_BYTES;
+        match line {
+            Line::Retained(line) => self.retain(line),
+            Line::Session(line) => self.replace_session(line),
+            Line::Subscription(line) => self.subscribe(line),
+            Line::Group(line) => self.replace_group(&line.share),
+            Line::Queued(line) => match &line.share {
+                Some(share) => self.enqueue_for_group(share, line),
+                None => self.enqueue(line),
+            },
+            Line::Export(_) | Line::Damage(_) | Line::End(_) => Ok(()),
         }
-        self.end_session()?;
-        self.flush()
     }
 
-    fn retain(&mut self, message: Message, at: Wall) -> Result<(), ImportError> {
-        let (shard, bytes) = (self.store.shard_of(message.topic()), message.size());
-        self.add(shard, Op::Retain { message: Arc::new(message), now: at }, bytes)
+    fn shard(&mut self, shard: ShardId) -> &mut Shard {
+        &mut self.state.shards()[usize::from(shard.0)]
     }
 
-    /// Begins a session anew.
-    fn begin_session(&mut self, line: &SessionLine, wrong: Wrong<'_>) -> Result<(), ImportError> {
-        let will = match &line.will {
-            Some(will) => {
-                let message = Arc::new(will.message().map_err(wrong)?);
-                Some(Will { message, delay: will.delay_seconds.unwrap_or_default() })
-            }
-            None => None,
-        };
-        let expiry = line.expiry_seconds.unwrap_or(NEVER);
-        let user = line.user.as_deref().map(Arc::from);
-        self.attach(line.client_id.as_str().into(), (user, expiry, will), true)?;
+    /// The message of a line. Nothing but the identifier is left of one that was received.
+    fn message(&mut self, line: &MessageLine) -> Result<Message, String> {
+        let is_received = line.state == Some(DeliveryState::Received);
+        let message = if is_received { Message::new("", &[], &[]) } else { line.message()? };
+        self.unsaved_bytes += message.size();
+        Ok(message)
+    }
+
+    fn retain(&mut self, line: &MessageLine) -> Result<(), String> {
+        let mut message = line.message()?;
+        message.retain = true;
+        self.unsaved_bytes += message.size();
+        let (message, now) = (Arc::new(message), line.retained_at.map_or(self.now, |at| at.0));
+        let shard = self.state.shard_of(&line.topic);
+        if shard.has_retained(&line.topic) || self.repeated_topics.contains(&fnv1a(line.topic.as_bytes())) {
+            apply(shard, Op::Retain { message, now });
+        } else {
+            self.retained[usize::from(shard.id().0)].push((message, now));
+        }
+        Ok(())
+    }
+
+    fn replace_session(&mut self, line: &SessionLine) -> Result<(), String> {
+        let will = line.will.as_ref().map(|will| will.will()).transpose()?;
+        let (client_id, now) = (line.client_id.as_str(), self.now);
+        let shard = self.state.shard_of(client_id);
+        if let Some(old) = shard.session_id_by_client(client_id).map(|old| (shard.id(), old)) {
+            self.check_untouched(old, client_id)?;
+            self.state.shards().iter_mut().for_each(|shard| remove_held(shard, old));
+        }
+        let shard = self.state.shard_of(client_id);
+        let (user, expiry) = (line.user.as_deref().map(Arc::from), line.expiry_seconds.unwrap_or(NEVER));
+        let (epoch, limits, client) = (now.0 << 16, QueueLimits::UNLIMITED, client_id.into());
+        apply(shard, Op::Attach { client_id: client, user, clean_start: true, expiry, epoch, will, limits, now });
+        let session = shard.session_id_by_client(client_id).expect("the attachment has made it");
         for of in &line.unreleased {
             let digest = of.digest.as_ref().and_then(|digest| u64::from_str_radix(digest, 16).ok()).unwrap_or_default();
-            let (shard, session) = self.place();
-            self.add(shard, Op::InboundAccepted { session, packet_id: of.packet_id, digest }, 0)?;
+            apply(shard, Op::InboundAccepted { session, packet_id: of.packet_id, digest });
+        }
+        apply(shard, Op::Detach { session, epoch, expiry: None, discard_will: false, first_unsent: 0, now });
+        let filling = Filling { next_packet_id: line.next_packet_id, ..Filling::new(self.limits) };
+        self.queues.insert((shard.id(), session), filling);
+        Ok(())
+    }
+
+    fn replace_group(&mut self, share: &str) -> Result<(), String> {
+        let shard = self.state.shard_of(share);
+        let Some(old) = shard.group(share).map(|old| (shard.id(), old.id())) else { return Ok(()) };
+        self.check_untouched(old, share)?;
+        apply(self.shard(old.0), Op::End { session: old.1 });
+        Ok(())
+    }
+
+    fn check_untouched(&self, place: Place, name: &str) -> Result<(), String> {
+        if self.queues.contains_key(&place) {
+            return Err(format!(
+                "this line would remove what earlier ones have given to {name:?}: expected it before them"
+            ));
         }
         Ok(())
     }
 
-    /// Goes on with the session of a client, which was imported before or is in the folder.
-    fn resume_session(&mut self, client_id: &str, wrong: Wrong<'_>) -> Result<(), ImportError> {
-        if self.current.as_ref().is_some_and(|current| &*current.client_id == client_id) {
-            return Ok(());
-        }
-        self.end_session()?;
-        self.flush()?;
-        let known = self.store.lock(self.store.shard_of(client_id)).session_by_client(client_id).map(|session| {
-            let will = session.will().cloned();
-            (session.client_id().clone(), (session.user().cloned(), session.expiry(), will))
+    /// The session of a client, which was imported before or is in the folder.
+    fn session(&mut self, client_id: &str) -> Result<Place, String> {
+        let shard = self.state.shard_of(client_id);
+        let missing = || format!("{client_id:?} has no session: expected a line of type \"session\" before this one");
+        let session = shard.session_by_client(client_id).ok_or_else(missing)?;
+        let (place, limits) = ((shard.id(), session.id()), *session.limits());
+        self.queues.entry(place).or_insert_with(|| {
+            apply(shard, Op::SetLimits { sessions: vec![place.1], limits: QueueLimits::UNLIMITED });
+            Filling::new(limits)
         });
-        let missing =
-            || wrong(format!("{client_id:?} has no session: expected a line of type \"session\" before this one"));
-        let (client_id, attributes) = known.ok_or_else(missing)?;
-        self.attach(client_id, attributes, false)
+        Ok(place)
     }
 
-    fn attach(
-        &mut self,
-        client_id: Arc<str>,
-        (user, expiry, will): (Option<Arc<str>>, u32, Option<Will>),
-        clean_start: bool,
-    ) -> Result<(), ImportError> {
-        self.end_session()?;
-        self.epoch += 1;
-        let (shard, epoch, now) = (self.store.shard_of(&client_id), self.epoch, self.now);
-        // The broker gives all sessions its own limits when it starts.
-        let (client, limits) = (Arc::clone(&client_id), QueueLimits::UNLIMITED);
-        self.add(shard, Op::Attach { client_id: client, user, clean_start, expiry, epoch, will, limits, now }, 0)?;
-        self.flush()?;
-        let state = self.store.lock(shard);
-        let session = state.session_by_client(&client_id).expect("an attachment has made it, and it is applied");
-        let (id, next, first_unsent) = (session.id(), session.next_sequence(), session.first_unsent().max(1));
-        drop(state);
-        let (received, packet_ids) = Default::default();
-        self.current = Some(Current { client_id, shard, id, next, first_unsent, received, packet_ids });
+    fn subscribe(&mut self, line: &SubscriptionLine) -> Result<(), String> {
+        if line.client_id.starts_with(BRIDGE_PREFIX) {
+            return Err("a bridge has the subscriptions of its rules: expected no line for them".to_owned());
+        }
+        let ((shard, session), now) = (self.session(&line.client_id)?, self.now);
+        let (filter, options) = (line.filter.as_str().into(), line.options()?);
+        let subscriptions = vec![Subscription { filter, options, replay: line.retained_pending }];
+        apply(self.shard(shard), Op::Subscribe { session, subscriptions, now });
         Ok(())
     }
 
-    /// Where the present session is.
-    fn place(&self) -> (ShardId, SessionId) {
-        let current = self.current.as_ref().expect("`attach` has set it");
-        (current.shard, current.id)
-    }
-
-    fn end_session(&mut self) -> Result<(), ImportError> {
-        let Some(Current { shard, id: session, first_unsent, received, packet_ids, .. }) = self.current.take() else {
-            return Ok(());
-        };
-        if !packet_ids.is_empty() {
-            self.add(shard, Op::SetPacketIds { session, packet_ids }, 0)?;
+    fn enqueue(&mut self, line: &MessageLine) -> Result<(), String> {
+        let place = self.session(line.client_id.as_deref().unwrap_or_default())?;
+        let (message, session) = (Arc::new(self.message(line)?), place.1);
+        let filling = self.queues.get_mut(&place).expect("`session` has noted it");
+        let shard = &mut self.state.shards()[usize::from(place.0.0)];
+        let packet_id = if line.state.is_some() { line.packet_id } else { filling.next_packet_id.take() };
+        let sequence = skip_to(shard, session, packet_id);
+        filling.note(sequence, line.state);
+        let (retain, identifiers) = (line.retain, line.subscription_identifiers.clone());
+        let targets = vec![Target { session, qos: qos(line.qos)?, retain, identifiers, share: None }];
+        apply(shard, Op::Enqueue { message, targets, now: self.now });
+        if line.state == Some(DeliveryState::Received) {
+            apply(shard, Op::PubrecReceived { session, sequences: vec![sequence] });
         }
-        if !received.is_empty() {
-            self.add(shard, Op::PubrecReceived { session, sequences: received }, 0)?;
+        Ok(())
+    }
+
+    fn enqueue_for_group(&mut self, share: &str, line: &MessageLine) -> Result<(), String> {
+        let (message, qos) = (Arc::new(self.message(line)?), qos(line.qos)?);
+        let mut holder = None;
+        if let Some(client_id) = &line.client_id {
+            let member = self.session(client_id)?;
+            let left = self.shard(member.0).session(member.1).is_some_and(|of| of.subscription(share).is_none());
+            let (session, packet_id) = (Some(member), line.packet_id.unwrap_or_default());
+            holder = Some(Holder { incarnation: STANDALONE, connection: 0, session, packet_id, qos, left });
         }
-        let (epoch, now, first_unsent) = (self.epoch, self.now, first_unsent | FIRST_UNSENT_IS_EXACT);
-        self.add(shard, Op::Detach { session, epoch, expiry: None, discard_will: false, first_unsent, now }, 0)
-    }
-
-    fn subscribe(&mut self, line: &SubscriptionLine, wrong: Wrong<'_>) -> Result<(), ImportError> {
-        self.resume_session(&line.client_id, wrong)?;
-        let (filter, options) = (line.filter.as_str().into(), line.options().map_err(wrong)?);
-        let subscriptions = vec![Subscription { filter, options, replay: line.retained_pending }];
-        let (shard, session) = self.place();
-        self.add(shard, Op::Subscribe { session, subscriptions, now: self.now }, line.filter.len())
-    }
-
-    fn enqueue(&mut self, line: &MessageLine, wrong: Wrong<'_>) -> Result<(), ImportError> {
-        let is_received = line.state == Some(DeliveryState::Received);
-        // Nothing but the identifier is left of one that was received.
-        let message = if is_received { Ok(Message::new("", &[], &[])) } else { line.message() };
-        let message = Arc::new(message.map_err(wrong)?);
-        let (bytes, now) = (message.size(), self.now);
-        let qos = QoS::from_bits(line.qos).unwrap_or_default();
-        let Some(client_id) = &line.client_id else {
-            let share: Arc<str> = line.share.as_deref().unwrap_or_default().into();
-            let shard = self.store.shard_of(&share);
-            let limits = QueueLimits::UNLIMITED;
-            let groups = vec![GroupTarget { share, qos, limits, holder: None, incarnation: 0 }];
-            let details = Box::new(PublishDetails { groups, ..PublishDetails::default() });
-            return self.add(shard, Op::Publish { message, targets: Vec::new(), details, now }, bytes);
-        };
-        self.resume_session(client_id, wrong)?;
-        let current = self.current.as_mut().expect("`resume_session` has set it");
-        let (shard, session, sequence) = (current.shard, current.id, current.next);
-        current.next += 1;
-        if line.state.is_some() {
-            current.first_unsent = sequence + 1;
-            current.packet_ids.extend(line.packet_id.filter(|id| *id != packet_id(sequence)).map(|id| (sequence, id)));
+        let shard = self.state.shard_of(share);
+        let limits = shard.group(share).map_or(self.limits, |queue| *queue.limits());
+        let group = GroupTarget { share: share.into(), qos, limits: QueueLimits::UNLIMITED, holder, incarnation: 0 };
+        let details = Box::new(PublishDetails { groups: vec![group], ..PublishDetails::default() });
+        apply(shard, Op::Publish { message, targets: Vec::new(), details, now: self.now });
+        let queue = shard.group(share).expect("the message has made it");
+        let (session, sequence) = (queue.id(), queue.next_sequence() - 1);
+        let filling = self.queues.entry((shard.id(), session)).or_insert(Filling::new(limits));
+        filling.note(sequence, line.state.filter(|_| holder.is_none()));
+        if line.state == Some(DeliveryState::Received) {
+            apply(shard, Op::PubrecReceived { session, sequences: vec![sequence] });
         }
-        if is_received {
-            current.received.push(sequence);
+        Ok(())
+    }
+
+    fn save(&mut self) -> Result<(), StoreError> {
+        for (number, messages) in self.retained.iter_mut().enumerate() {
+            let rows = self.state.shards()[number].pack_retained(std::mem::take(messages));
+            self.state.write(&rows)?;
         }
-        let identifiers = line.subscription_identifiers.clone();
-        let targets = vec![Target { session, qos, retain: line.retain, identifiers, share: None }];
-        self.add(shard, Op::Enqueue { message, targets, now }, bytes)
+        self.unsaved_bytes = 0;
+        self.state.save()
     }
 
-    fn add(&mut self, shard: ShardId, op: Op, bytes: usize) -> Result<(), ImportError> {
-        self.ops.push((shard, op));
-        self.bytes += bytes;
-        if self.ops.len() >= BATCH_OPS || self.bytes >= BATCH_BYTES { self.flush() } else { Ok(()) }
+    fn finish(mut self) -> Result<(), StoreError> {
+        for ((shard, session), filling) in std::mem::take(&mut self.queues) {
+            let shard = self.shard(shard);
+            skip_to(shard, session, filling.next_packet_id);
+            shard.record_sent(session, filling.in_flight_end, filling.first_unsent);
+            apply(shard, Op::SetLimits { sessions: vec![session], limits: filling.limits });
+        }
+        self.save()?;
+        self.state.finish()
     }
+}
 
-    /// Writes the present batch and waits until it is applied.
-    fn flush(&mut self) -> Result<(), ImportError> {
-        self.bytes = 0;
-        self.store.apply_blocking(&mut self.ops).map_err(ImportError::Stalled)
+fn apply(shard: &mut Shard, op: Op) {
+    shard.apply(shard.applied() + 1, op, &mut Vec::new());
+}
+
+/// Lets a queue go on at the next sequence that has this packet identifier, if there is one. Returns the sequence.
+fn skip_to(shard: &mut Shard, session: SessionId, packet_id: Option<u16>) -> u64 {
+    let next = shard.session(session).map_or(0, Session::next_sequence);
+    let sequence = packet_id.and_then(|packet_id| sequence_of(packet_id, next)).unwrap_or(next);
+    shard.skip_sequences(session, sequence - next);
+    sequence
+}
+
+/// Removes the messages of shared subscriptions that a session holds: they go with it, as its queue does.
+fn remove_held(shard: &mut Shard, holder: Place) {
+    let held = |queue: &Session| (queue.id(), queue.held_by(holder).map(|(sequence, _)| sequence).collect());
+    let queues: Vec<(SessionId, Vec<u64>)> = shard.groups().map(|(_, queue)| held(queue)).collect();
+    for (session, sequences) in queues.into_iter().filter(|(_, sequences)| !sequences.is_empty()) {
+        apply(shard, Op::RemoveEntries { session, sequences });
     }
 }

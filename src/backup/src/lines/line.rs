@@ -1,16 +1,21 @@
 //! The lines, and how messages and times are written in them.
 
+use crate::lines::moment::Moment;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use nightjar_broker::inspect::Time;
+use nightjar_base::Wall;
 use nightjar_mqtt::property::{Forwarded, forwarded_in};
-use nightjar_mqtt::{Message, QoS, RetainHandling, SubscriptionOptions, topic};
+use nightjar_mqtt::{MAX_PACKET_SIZE, Message, QoS, RetainHandling, SubscriptionOptions, topic};
+use nightjar_shard::Will;
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 
 /// The format of this version; a newer one is refused.
 pub(crate) const FORMAT: u32 = 1;
-/// The longest text that a property can hold.
+/// The longest string of MQTT.
 const MAX_TEXT_BYTES: usize = 65_535;
+/// The highest subscription identifier.
+const MAX_IDENTIFIER: u32 = 268_435_455;
 
 /// One line. Fields are only added.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -24,6 +29,8 @@ pub(crate) enum Line {
     Session(SessionLine),
     /// One of its subscriptions.
     Subscription(SubscriptionLine),
+    /// The queue of a shared subscription. Its messages follow.
+    Group(GroupLine),
     /// A message in a queue, in order.
     Queued(MessageLine),
     /// Something that could not be read.
@@ -37,7 +44,7 @@ pub(crate) struct Head {
     pub(crate) format: u32,
     /// The version of Nightjar.
     pub(crate) version: String,
-    pub(crate) exported_at: Time,
+    pub(crate) exported_at: Moment,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -67,6 +74,9 @@ pub(crate) struct SessionLine {
     /// How long it is kept without a connection; `null` is for ever.
     #[serde(default)]
     pub(crate) expiry_seconds: Option<u32>,
+    /// The packet identifier of the first message that was never sent, or is still to come.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) next_packet_id: Option<u16>,
     /// QoS 2 messages of the client that it has not released yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) unreleased: Vec<Unreleased>,
@@ -104,11 +114,18 @@ pub(crate) struct SubscriptionLine {
     pub(crate) retained_pending: bool,
 }
 
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct GroupLine {
+    /// `$share/group/filter`.
+    pub(crate) share: String,
+}
+
 /// A message, retained, queued, or a will.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct MessageLine {
-    /// Whose queue it is in.
+    /// Whose queue it is in; with `share`, the member that holds it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) client_id: Option<String>,
     /// `$share/group/filter`, if it is in the queue of a shared subscription.
@@ -126,9 +143,9 @@ pub(crate) struct MessageLine {
     #[serde(skip_serializing_if = "is_false")]
     pub(crate) retain: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) retained_at: Option<Time>,
+    pub(crate) retained_at: Option<Moment>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) expires_at: Option<Time>,
+    pub(crate) expires_at: Option<Moment>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) payload_is_utf8: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -151,13 +168,18 @@ pub(crate) struct MessageLine {
     /// The delay of a will.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) delay_seconds: Option<u32>,
+    /// For how long a will counts, from its publication on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) expiry_seconds: Option<u32>,
 }
 
 /// How far the delivery of a queued message is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum DeliveryState {
-    /// The client may have it.
+    /// It was waiting, as far as is known, but may have been sent since: it carries DUP, and expires.
+    MaybeSent,
+    /// It is in flight, so it is sent again even if it has expired.
     Sent,
     /// The client has it, and waits for the end of the exchange (QoS 2). The message itself is gone.
     Received,
@@ -194,6 +216,21 @@ fn to_bytes(key: &str, text: Option<&String>, base64: Option<&String>) -> Result
     }
 }
 
+/// Checks what the codec checks of a string in a packet.
+pub(crate) fn check_text(field: &str, text: &str) -> Result<(), String> {
+    if text.len() > MAX_TEXT_BYTES {
+        return Err(format!("{field}: expected at most {MAX_TEXT_BYTES} bytes, found {}", text.len()));
+    }
+    if text.contains('\0') { Err(format!("{field}: MQTT forbids U+0000 in it")) } else { Ok(()) }
+}
+
+fn check_identifier(field: &str, identifier: u32) -> Result<(), String> {
+    match identifier {
+        1..=MAX_IDENTIFIER => Ok(()),
+        other => Err(format!("{field}: expected 1 to {MAX_IDENTIFIER}, found {other}")),
+    }
+}
+
 pub(crate) fn qos(number: u8) -> Result<QoS, String> {
     QoS::from_bits(number).filter(|_| number < 3).ok_or_else(|| format!("qos: expected 0, 1 or 2, found {number}"))
 }
@@ -206,7 +243,7 @@ impl MessageLine {
             payload,
             payload_base64,
             qos: qos as u8,
-            expires_at: message.expires.map(Time),
+            expires_at: message.expires.map(Moment),
             ..Self::default()
         };
         for property in forwarded_in(message.properties()) {
@@ -232,11 +269,14 @@ impl MessageLine {
         if let Some(name) = &self.response_topic {
             topic::validate_name(name.as_bytes()).map_err(|error| format!("response_topic {name:?}: {error}"))?;
         }
-        let user = || self.user_properties.iter().flat_map(|(name, value)| [name.len(), value.len()]);
-        let lengths = [self.content_type.as_ref().map(String::len), data.as_ref().map(Vec::len)];
-        if lengths.into_iter().flatten().chain(user()).any(|length| length > MAX_TEXT_BYTES) {
-            return Err(format!("expected at most {MAX_TEXT_BYTES} bytes in a property"));
+        if data.as_ref().is_some_and(|data| data.len() > MAX_TEXT_BYTES) {
+            return Err(format!("{correlation}: expected at most {MAX_TEXT_BYTES} bytes"));
         }
+        self.content_type.iter().try_for_each(|text| check_text("content_type", text))?;
+        let mut user = self.user_properties.iter().flat_map(|(name, value)| [name, value]);
+        user.try_for_each(|text| check_text("user_properties", text))?;
+        self.subscription_identifiers.iter().try_for_each(|id| check_identifier("subscription_identifiers", *id))?;
+        let payload = payload.unwrap_or_default();
         let mut properties = Vec::new();
         let all = [
             self.payload_is_utf8.map(Forwarded::PayloadFormat),
@@ -246,11 +286,36 @@ impl MessageLine {
         ];
         all.into_iter().flatten().for_each(|property| property.encode(&mut properties));
         self.user_properties.iter().for_each(|(name, value)| Forwarded::User(name, value).encode(&mut properties));
-        let mut message = Message::new(&self.topic, &properties, &payload.unwrap_or_default());
+        if self.topic.len() + properties.len() + payload.len() > MAX_PACKET_SIZE {
+            return Err("the message is larger than a packet of MQTT, 256 MiB".to_owned());
+        }
+        let mut message = Message::new(&self.topic, &properties, &payload);
         message.qos = qos(self.qos)?;
         message.retain = self.retain;
         message.expires = self.expires_at.map(|at| at.0);
         Ok(message)
+    }
+
+    /// Until a will is published, its expiry is an interval that counts from 0.
+    pub(crate) fn of_will(will: &Will) -> Self {
+        let seconds = |at: Wall| u32::try_from(Wall::default().seconds_until(at)).unwrap_or(u32::MAX);
+        Self {
+            retain: will.message.retain,
+            delay_seconds: Some(will.delay),
+            expiry_seconds: will.message.expires.map(seconds),
+            expires_at: None,
+            ..Self::new(&will.message, will.message.qos)
+        }
+    }
+
+    /// The inverse of [`Self::of_will`].
+    pub(crate) fn will(&self) -> Result<Will, String> {
+        if self.expires_at.is_some() {
+            return Err("will: expected expiry_seconds, which count from its publication, found expires_at".to_owned());
+        }
+        let mut message = self.message().map_err(|what| format!("will: {what}"))?;
+        message.expires = self.expiry_seconds.map(|seconds| Wall::default().plus_seconds(seconds.into()));
+        Ok(Will { message: Arc::new(message), delay: self.delay_seconds.unwrap_or_default() })
     }
 }
 
@@ -278,8 +343,9 @@ impl SubscriptionLine {
             other => return Err(format!("retain_handling: expected 0, 1 or 2, found {other}")),
         };
         let identifier = self.identifier;
-        if identifier.is_some_and(|identifier| !(1..=268_435_455).contains(&identifier)) {
-            return Err("identifier: expected 1 to 268435455".to_owned());
+        identifier.map_or(Ok(()), |identifier| check_identifier("identifier", identifier))?;
+        if self.no_local && topic::is_shared(&self.filter) {
+            return Err("no_local: MQTT forbids it for a shared subscription".to_owned());
         }
         let (no_local, retain_as_published) = (self.no_local, self.retain_as_published);
         Ok(SubscriptionOptions { qos: qos(self.qos)?, no_local, retain_as_published, retain_handling, identifier })
@@ -290,7 +356,6 @@ impl SubscriptionLine {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use nightjar_base::Wall;
 
     #[test]
     fn a_message_comes_back_as_it_was() {

@@ -1,10 +1,11 @@
 //! Exports: a line of JSON for each thing, to read, to edit and to move.
 //!
-//! `docs/export-format.md` has the fields. Text is text, and what is not text is base64.
+//! `docs/backup-format.md` has the fields. Text is text, and what is not text is base64.
 
 pub(crate) mod export;
 pub(crate) mod import;
 pub(crate) mod line;
+pub(crate) mod moment;
 pub(crate) mod publish;
 pub(crate) mod read;
 
@@ -35,13 +36,41 @@ impl Selection {
     pub(crate) fn is_all(&self) -> bool {
         self.retained.is_empty() && self.clients.is_empty()
     }
+}
 
-    pub(crate) fn has_topic(&self, name: &str) -> bool {
-        self.is_all() || self.retained.iter().any(|filter| topic::matches(filter, name))
+/// Takes what a selection asks for, and knows what it has asked for in vain.
+pub(crate) struct Selector<'a> {
+    selection: &'a Selection,
+    unmatched_filters: Vec<&'a str>,
+    unmatched_clients: Vec<&'a str>,
+}
+
+impl<'a> Selector<'a> {
+    pub(crate) fn new(selection: &'a Selection) -> Self {
+        let all = |names: &'a [String]| names.iter().map(String::as_str).collect();
+        Self { selection, unmatched_filters: all(&selection.retained), unmatched_clients: all(&selection.clients) }
     }
 
-    pub(crate) fn has_client(&self, client_id: &str) -> bool {
-        self.is_all() || self.clients.iter().any(|client| client == client_id)
+    pub(crate) fn takes_all(&self) -> bool {
+        self.selection.is_all()
+    }
+
+    pub(crate) fn takes_topic(&mut self, name: &str) -> bool {
+        self.unmatched_filters.retain(|filter| !topic::matches(filter, name));
+        self.takes_all() || self.selection.retained.iter().any(|filter| topic::matches(filter, name))
+    }
+
+    pub(crate) fn takes_client(&mut self, client_id: &str) -> bool {
+        self.unmatched_clients.retain(|client| *client != client_id);
+        self.takes_all() || self.selection.clients.iter().any(|client| client == client_id)
+    }
+
+    /// The first thing that was asked for and did not come.
+    pub(crate) fn unmatched(&self) -> Option<String> {
+        let client =
+            self.unmatched_clients.first().map(|client| format!("there is no session of the client {client:?}"));
+        client
+            .or_else(|| self.unmatched_filters.first().map(|filter| format!("no retained message matches {filter:?}")))
     }
 }
 
@@ -69,9 +98,6 @@ pub enum ImportError {
     /// The data folder cannot be used.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The store does not write.
-    #[error("the store cannot write: {0}")]
-    Stalled(String),
     /// The server cannot be reached, or refuses something.
     #[error("{server}: {what}")]
     Server {

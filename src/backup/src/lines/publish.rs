@@ -1,17 +1,18 @@
 //! Publishes the retained messages of an export to any MQTT server, which retains them.
 
+use crate::lines::Selector;
 use crate::lines::line::Line;
 use crate::lines::read::{Lines, check};
 use crate::{ImportError, Selection};
 use nightjar_base::Wall;
 use nightjar_config::Remote;
 use nightjar_mqtt::{
-    Ack, ConnAck, Connect, Delivery, Disconnect, Message, Packet, PublishParts, QoS, ReasonCode, Version, decode,
+    Ack, ConnAck, Connect, Delivery, Disconnect, Frame, Message, Packet, PacketType, QoS, ReasonCode, Version, decode,
     encode, encode_publish, frame, publish_size,
 };
 use nightjar_platform::{entropy, task};
 use nightjar_transport::{DialTls, Socket, Target, dial};
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
@@ -20,8 +21,10 @@ use std::time::Duration;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Messages that wait for an acknowledgement at a time, if the server takes so many.
 const WINDOW: u16 = 100;
-/// Bytes that are written at a time.
-const WRITE_BYTES: usize = 64 << 10;
+/// Their bytes.
+const WINDOW_BYTES: usize = 16 << 20;
+/// If the server closes at so many messages in a row, the messages are not the reason.
+const MAX_CLOSINGS: u32 = 10;
 const READ_BYTES: usize = 16 << 10;
 /// Servers answer with short packets.
 const MAX_ANSWER_BYTES: usize = 1 << 20;
@@ -46,12 +49,20 @@ pub struct Server {
 pub struct Published {
     /// How many the server has taken.
     pub published: u64,
+    /// Why it may have thrown some of them away all the same.
+    pub unconfirmed: Option<&'static str>,
+    /// How many of them went without their expiry and properties, which MQTT 3.1.1 does not have.
+    pub stripped: u64,
     /// How many had expired.
     pub expired: u64,
+    /// How many have topics that begin with `$`, which belong to each server.
+    pub reserved: u64,
     /// How many it has refused, or cannot take.
     pub refused: u64,
-    /// Some of them: the topic, and why.
+    /// Some of them: the line, the topic, and why.
     pub reasons: Vec<String>,
+    /// Lines that say that the export lacks something.
+    pub damaged: u64,
 }
 
 /// Why a server cannot be used.
@@ -73,11 +84,21 @@ enum ServerError {
     Unexpected(&'static str, &'static str),
 }
 
+impl ServerError {
+    /// Whether the server has ended the connection, perhaps because of a message.
+    fn is_closing(&self) -> bool {
+        match self {
+            Self::Io(error) => matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset),
+            other => matches!(other, Self::Closed | Self::Refused(_)),
+        }
+    }
+}
+
 /// Publishes the retained messages that `selection` takes of the export at `path`. `progress` is told how many the server has
 /// taken, and how many there are.
 ///
 /// # Errors
-/// When the file has a mistake, and nothing was published then; or when the server cannot be reached, or closes.
+/// When the file has a mistake, and nothing was published then; or when the server cannot be used, with how far it came.
 pub async fn publish(
     path: &Path,
     selection: &Selection,
@@ -85,54 +106,220 @@ pub async fn publish(
     now: Wall,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Published, ImportError> {
-    let all = check(path, selection)?.retained;
-    let mut lines = Lines::open(path)?;
-    let failed =
-        |error: ServerError| ImportError::Server { server: server.address.to_string(), what: error.to_string() };
-    let mut publisher = Publisher::connect(server).await.map_err(failed)?;
+    let counts = check(path, selection, &mut |_| {})?;
+    let (mut lines, mut selector) = (Lines::open(path)?, Selector::new(selection));
+    let failed = |what: String| ImportError::Server { server: server.address.to_string(), what };
+    let connection = Connection::open(server).await.map_err(|error| failed(error.to_string()))?;
+    let result = Published { damaged: counts.damaged, ..Published::default() };
+    let mut publisher =
+        Publisher { server, now, connection, in_flight: VecDeque::new(), last_id: 0, closings: 0, result };
     while let Some(line) = lines.next()? {
         let Line::Retained(line) = line else { continue };
-        // Topics that begin with `$` belong to each server.
-        if !selection.has_topic(&line.topic) || line.topic.starts_with('$') {
+        if !selector.takes_topic(&line.topic) {
             continue;
         }
         let message = line.message().map_err(|what| lines.wrong(what))?;
-        if message.is_expired(now) {
+        if line.topic.starts_with('$') {
+            publisher.result.reserved += 1;
+        } else if message.is_expired(now) {
             publisher.result.expired += 1;
-            continue;
+        } else if let Err(error) = publisher.publish(lines.number(), message).await {
+            return Err(failed(publisher.explain(&error, counts.retained)));
         }
-        publisher.publish(&message, now).await.map_err(failed)?;
-        progress(publisher.result.published, all);
+        progress(publisher.result.published, counts.retained);
     }
-    publisher.finish().await.map_err(failed)
+    match publisher.finish().await {
+        Ok(()) => Ok(publisher.result),
+        Err(error) => Err(failed(publisher.explain(&error, counts.retained))),
+    }
 }
 
-struct Publisher {
+/// A message that the server has not answered.
+struct Unanswered {
+    line: u64,
+    message: Message,
+    packet_id: u16,
+}
+
+impl Unanswered {
+    fn name(&self) -> String {
+        format!("line {}, {}", self.line, nightjar_telemetry::escape(self.message.topic()))
+    }
+}
+
+struct Publisher<'a> {
+    server: &'a Server,
+    now: Wall,
     connection: Connection,
-    /// The highest quality of service that the server takes.
-    max_qos: QoS,
-    max_packet: usize,
-    window: usize,
-    next_id: u16,
-    /// The topics of messages that are not acknowledged, by packet identifier.
-    in_flight: BTreeMap<u16, String>,
+    /// In the order of their lines.
+    in_flight: VecDeque<Unanswered>,
+    last_id: u16,
+    /// At how many messages in a row the server has closed.
+    closings: u32,
     result: Published,
 }
 
-impl Publisher {
+impl Publisher<'_> {
+    async fn publish(&mut self, line: u64, message: Message) -> Result<(), ServerError> {
+        self.last_id = self.last_id.checked_add(1).unwrap_or(1);
+        let next = Unanswered { line, message, packet_id: self.last_id };
+        if !self.connection.send(&next, self.now) {
+            self.note_answer(&next, Err("it is larger than the server takes"));
+            return Ok(());
+        }
+        self.in_flight.push_back(next);
+        let bytes: usize = self.in_flight.iter().map(|of| of.message.size()).sum();
+        if self.in_flight.len() >= self.connection.window || bytes >= WINDOW_BYTES {
+            self.settle().await
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Waits until nothing is in flight. If the server closes, these messages are sent again one by one: the one at which it
+    /// closes again is refused, and keeps no other from being taken.
+    async fn settle(&mut self) -> Result<(), ServerError> {
+        match self.wait_for_answers(0).await {
+            Err(error) if error.is_closing() => self.connection = Connection::open(self.server).await?,
+            done => return done,
+        }
+        while let Some(first) = self.in_flight.front() {
+            let answered = match self.connection.send(first, self.now) {
+                true => self.wait_for_answers(self.in_flight.len() - 1).await,
+                false => Err(ServerError::Refused(ReasonCode::PacketTooLarge)),
+            };
+            match answered {
+                Err(error) if error.is_closing() && self.closings < MAX_CLOSINGS => {
+                    self.connection = Connection::open(self.server).await?;
+                    self.closings += 1;
+                    if let Some(first) = self.in_flight.pop_front() {
+                        self.note_answer(&first, Err(&error.to_string()));
+                    }
+                }
+                other => other?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes the server's answers until so many messages are `left` in flight.
+    async fn wait_for_answers(&mut self, left: usize) -> Result<(), ServerError> {
+        let is_acknowledged = self.connection.max_qos > QoS::AtMostOnce;
+        if !is_acknowledged {
+            // Packets are handled in order, so its answer stands for theirs.
+            self.connection.add(&Packet::PingReq);
+        }
+        while self.in_flight.len() > left {
+            self.connection.flush().await?;
+            let (packet_id, outcome) = match self.connection.receive().await? {
+                Answer::Refusal { packet_id, why } => (packet_id, Err(why)),
+                Answer::Packet(Packet::PubAck(ack) | Packet::PubComp(ack)) => (ack.packet_id, Ok(())),
+                Answer::Packet(Packet::PubRec(ack)) => {
+                    self.connection.add(&Packet::PubRel(Ack::new(ack.packet_id, ReasonCode::Success)));
+                    continue;
+                }
+                Answer::Packet(Packet::PingResp) if !is_acknowledged => {
+                    let sent: Vec<_> = self.in_flight.drain(..self.in_flight.len() - left).collect();
+                    sent.iter().for_each(|sent| self.note_answer(sent, Ok(())));
+                    continue;
+                }
+                Answer::Packet(Packet::Disconnect(disconnect)) => return Err(ServerError::Refused(disconnect.reason)),
+                Answer::Packet(other) => return Err(ServerError::Unexpected("PUBLISH", other.kind().name())),
+            };
+            let place = self.in_flight.iter().position(|of| of.packet_id == packet_id);
+            if let Some(answered) = place.and_then(|place| self.in_flight.remove(place)) {
+                self.note_answer(&answered, outcome);
+            }
+        }
+        self.closings = 0;
+        Ok(())
+    }
+
+    fn note_answer(&mut self, of: &Unanswered, outcome: Result<(), &str>) {
+        let (result, Connection { version, max_qos, .. }) = (&mut self.result, &self.connection);
+        if let Err(why) = outcome {
+            result.refused += 1;
+            if result.reasons.len() < NAMED {
+                result.reasons.push(format!("{}: {why}", of.name()));
+            }
+            return;
+        }
+        result.published += 1;
+        if *version != Version::V5 {
+            result.unconfirmed = Some("it speaks MQTT 3.1.1, which cannot say that a message is refused");
+            result.stripped += u64::from(of.message.expires.is_some() || !of.message.properties().is_empty());
+        } else if *max_qos == QoS::AtMostOnce {
+            result.unconfirmed = Some("it takes QoS 0 only, which is not acknowledged");
+        }
+    }
+
+    /// An error, and how far it came of `all` messages.
+    fn explain(&self, error: &ServerError, all: u64) -> String {
+        let Published { published, refused, .. } = self.result;
+        let first = self.in_flight.front().map(|first| format!("; the first without an answer is {}", first.name()));
+        format!(
+            "{error}: of {all} messages it has taken {published} and refused {refused}{}",
+            first.unwrap_or_default()
+        )
+    }
+
+    /// Waits until the server has answered everything, and disconnects.
+    async fn finish(&mut self) -> Result<(), ServerError> {
+        self.settle().await?;
+        self.connection.add(&Packet::Disconnect(Disconnect::new(ReasonCode::Success)));
+        self.connection.flush().await?;
+        self.connection.socket.finish();
+        Ok(())
+    }
+}
+
+/// A packet of the server.
+enum Answer {
+    /// An acknowledgement with a reason code from 0x80 on. Some servers use codes that MQTT does not allow there.
+    Refusal {
+        packet_id: u16,
+        why: &'static str,
+    },
+    Packet(Packet),
+}
+
+impl Answer {
+    fn decode(frame: &Frame<'_>, version: Version) -> Result<Self, ServerError> {
+        match (frame.kind, frame.body) {
+            (PacketType::PubAck | PacketType::PubRec | PacketType::PubComp, &[high, low, code @ 0x80..=0xff, ..]) => {
+                let why = ReasonCode::from_u8(code).unwrap_or(ReasonCode::UnspecifiedError).text();
+                Ok(Self::Refusal { packet_id: u16::from_be_bytes([high, low]), why })
+            }
+            _ => Ok(Self::Packet(decode(frame, version)?)),
+        }
+    }
+}
+
+struct Connection {
+    socket: Socket,
+    version: Version,
+    input: Vec<u8>,
+    output: Vec<u8>,
+    /// What the server takes.
+    max_qos: QoS,
+    max_packet: usize,
+    window: usize,
+}
+
+impl Connection {
     /// Connects by MQTT 5, or 3.1.1 if the server does not speak that.
-    async fn connect(server: &Server) -> Result<Self, ServerError> {
-        match Self::connect_as(Version::V5, server).await {
+    async fn open(server: &Server) -> Result<Self, ServerError> {
+        match Self::open_as(Version::V5, server).await {
             Err(
                 ServerError::Closed
                 | ServerError::Decode(_)
                 | ServerError::Refused(ReasonCode::UnsupportedProtocolVersion | ReasonCode::MalformedPacket),
-            ) => Self::connect_as(Version::V311, server).await,
+            ) => Self::open_as(Version::V311, server).await,
             connected => connected,
         }
     }
 
-    async fn connect_as(version: Version, server: &Server) -> Result<Self, ServerError> {
+    async fn open_as(version: Version, server: &Server) -> Result<Self, ServerError> {
         let address = &server.address;
         let target = Target {
             authority: address.authority(),
@@ -143,15 +330,18 @@ impl Publisher {
             max_frame: MAX_ANSWER_BYTES,
         };
         let socket = task::timeout(ANSWER_TIMEOUT, dial(&target)).await??;
-        let mut connection = Connection { socket, version, input: Vec::new(), output: Vec::new() };
+        let (input, output) = Default::default();
+        let (max_qos, max_packet, window) = (QoS::ExactlyOnce, usize::MAX, WINDOW.into());
+        let mut connection = Self { socket, version, input, output, max_qos, max_packet, window };
         let mut connect = Connect::new(version, format!("nightjar-import-{:08x}", entropy::u64() >> 32));
         connect.username.clone_from(&server.username);
         connect.password.clone_from(&server.password);
-        encode(&Packet::Connect(Box::new(connect)), version, &mut connection.output);
+        connection.add(&Packet::Connect(Box::new(connect)));
         connection.flush().await?;
         let connack: ConnAck = match connection.receive().await? {
-            Packet::ConnAck(connack) => *connack,
-            other => return Err(ServerError::Unexpected("CONNECT", other.kind().name())),
+            Answer::Packet(Packet::ConnAck(connack)) => *connack,
+            Answer::Packet(other) => return Err(ServerError::Unexpected("CONNECT", other.kind().name())),
+            Answer::Refusal { .. } => return Err(ServerError::Unexpected("CONNECT", "an acknowledgement")),
         };
         if connack.reason != ReasonCode::Success {
             return Err(ServerError::Refused(connack.reason));
@@ -160,110 +350,29 @@ impl Publisher {
         if properties.retain_available == Some(false) {
             return Err(ServerError::Refused(ReasonCode::RetainNotSupported));
         }
-        Ok(Self {
-            connection,
-            max_qos: properties.maximum_qos.unwrap_or(QoS::ExactlyOnce),
-            max_packet: properties.maximum_packet_size.map_or(usize::MAX, |size| size as usize),
-            window: usize::from(properties.receive_maximum.unwrap_or(WINDOW).min(WINDOW)),
-            next_id: 0,
-            in_flight: BTreeMap::new(),
-            result: Published::default(),
-        })
+        connection.max_qos = properties.maximum_qos.unwrap_or(max_qos);
+        connection.max_packet = properties.maximum_packet_size.map_or(max_packet, |size| size as usize);
+        connection.window = properties.receive_maximum.map_or(window, |most| window.min(most.into()));
+        Ok(connection)
     }
 
-    async fn publish(&mut self, message: &Message, now: Wall) -> Result<(), ServerError> {
-        while self.in_flight.len() >= self.window {
-            self.connection.flush().await?;
-            self.take_answer().await?;
-        }
-        let qos = message.qos.min(self.max_qos);
-        let packet_id = if qos == QoS::AtMostOnce { 0 } else { self.free_id() };
-        let parts: PublishParts<'_> = message.parts(now);
-        let delivery = Delivery { qos, retain: true, packet_id, ..Delivery::default() };
-        let Connection { version, output, .. } = &mut self.connection;
-        if publish_size(*version, &parts, &delivery) > self.max_packet {
-            self.note_refused(message.topic(), "it is larger than the server takes");
-            return Ok(());
-        }
-        encode_publish(*version, &parts, &delivery, output);
-        if qos == QoS::AtMostOnce {
-            self.result.published += 1;
-        } else {
-            self.in_flight.insert(packet_id, message.topic().to_owned());
-        }
-        if self.connection.output.len() >= WRITE_BYTES { self.connection.flush().await } else { Ok(()) }
+    fn add(&mut self, packet: &Packet) {
+        encode(packet, self.version, &mut self.output);
     }
 
-    /// A packet identifier that no message in flight has.
-    fn free_id(&mut self) -> u16 {
-        loop {
-            self.next_id = self.next_id.checked_add(1).unwrap_or(1);
-            if !self.in_flight.contains_key(&self.next_id) {
-                return self.next_id;
-            }
+    /// Adds a message to the output, unless it is too large for the server. At QoS 0 it could be thrown away without a word.
+    fn send(&mut self, of: &Unanswered, now: Wall) -> bool {
+        let qos = of.message.qos.max(QoS::AtLeastOnce).min(self.max_qos);
+        let packet_id = if qos == QoS::AtMostOnce { 0 } else { of.packet_id };
+        let (parts, delivery) =
+            (of.message.parts(now), Delivery { qos, retain: true, packet_id, ..Delivery::default() });
+        let fits = publish_size(self.version, &parts, &delivery) <= self.max_packet;
+        if fits {
+            encode_publish(self.version, &parts, &delivery, &mut self.output);
         }
+        fits
     }
 
-    fn note_refused(&mut self, topic: &str, why: &str) {
-        self.result.refused += 1;
-        if self.result.reasons.len() < NAMED {
-            self.result.reasons.push(format!("{}: {why}", nightjar_telemetry::escape(topic)));
-        }
-    }
-
-    /// Waits for the next packet of the server.
-    async fn take_answer(&mut self) -> Result<(), ServerError> {
-        match self.connection.receive().await? {
-            Packet::PubRec(ack) if !ack.reason.is_error() => {
-                let release = Packet::PubRel(Ack::new(ack.packet_id, ReasonCode::Success));
-                encode(&release, self.connection.version, &mut self.connection.output);
-                self.connection.flush().await
-            }
-            Packet::PubAck(ack) | Packet::PubRec(ack) | Packet::PubComp(ack) => {
-                if let Some(topic) = self.in_flight.remove(&ack.packet_id) {
-                    if ack.reason.is_error() {
-                        self.note_refused(&topic, ack.reason.text());
-                    } else {
-                        self.result.published += 1;
-                    }
-                }
-                Ok(())
-            }
-            Packet::Disconnect(disconnect) => Err(ServerError::Refused(disconnect.reason)),
-            other => Err(ServerError::Unexpected("PUBLISH", other.kind().name())),
-        }
-    }
-
-    /// Waits until the server has taken everything, and disconnects.
-    async fn finish(mut self) -> Result<Published, ServerError> {
-        self.connection.flush().await?;
-        while !self.in_flight.is_empty() {
-            self.take_answer().await?;
-        }
-        // QoS 0 is not acknowledged, but packets are handled in order.
-        encode(&Packet::PingReq, self.connection.version, &mut self.connection.output);
-        self.connection.flush().await?;
-        match self.connection.receive().await? {
-            Packet::PingResp => {}
-            Packet::Disconnect(disconnect) => return Err(ServerError::Refused(disconnect.reason)),
-            other => return Err(ServerError::Unexpected("PINGREQ", other.kind().name())),
-        }
-        let end = Disconnect { reason: ReasonCode::Success, properties: Default::default() };
-        encode(&Packet::Disconnect(end), self.connection.version, &mut self.connection.output);
-        self.connection.flush().await?;
-        self.connection.socket.finish();
-        Ok(self.result)
-    }
-}
-
-struct Connection {
-    socket: Socket,
-    version: Version,
-    input: Vec<u8>,
-    output: Vec<u8>,
-}
-
-impl Connection {
     /// Writes all output.
     async fn flush(&mut self) -> Result<(), ServerError> {
         let mut sent = 0;
@@ -285,10 +394,10 @@ impl Connection {
     }
 
     /// Waits for the next packet.
-    async fn receive(&mut self) -> Result<Packet, ServerError> {
+    async fn receive(&mut self) -> Result<Answer, ServerError> {
         loop {
             if let Some(frame) = frame::peek(&self.input, MAX_ANSWER_BYTES, self.version)? {
-                let (packet, size) = (decode(&frame, self.version)?, frame.size);
+                let (packet, size) = (Answer::decode(&frame, self.version)?, frame.size);
                 self.input.drain(..size);
                 return Ok(packet);
             }

@@ -1,68 +1,92 @@
 //! Reads exports. A file is checked to its end before anything of it is used.
 
-use crate::lines::line::{DeliveryState, FORMAT, Line, MessageLine, qos};
+use crate::format::MAGIC;
+use crate::lines::Selector;
+use crate::lines::line::{DeliveryState, FORMAT, Line, MessageLine, SessionLine, check_text};
 use crate::{Counts, Selection};
 use nightjar_mqtt::topic;
+use serde_json::error::Category;
+use serde_json::{Map, Value, json};
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 
+/// What some editors put in front of UTF-8.
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+
 /// A mistake in an export, and where it is.
 #[derive(Debug, thiserror::Error)]
-#[error("{}:{line}: {what}", path.display())]
+#[error("{}{}: {what}", path.display(), line.map(|line| format!(":{line}")).unwrap_or_default())]
 pub struct LineError {
     /// The file.
     pub path: PathBuf,
-    /// The line, counted from 1.
-    pub line: u64,
+    /// The line, counted from 1, if it is that of one.
+    pub line: Option<u64>,
     /// What was found, and what was expected.
     pub what: String,
 }
 
-/// Checks every line of an export, and counts what `selection` takes of it.
+/// Checks every line of an export, and counts what `selection` takes of it. `retained` is told these topics.
 ///
 /// # Errors
 /// With the first mistake.
-pub(crate) fn check(path: &Path, selection: &Selection) -> Result<Counts, LineError> {
-    let mut lines = Lines::open(path)?;
-    let (mut counts, mut is_whole, mut client) = (Counts::default(), None, None::<String>);
+pub(crate) fn check(path: &Path, selection: &Selection, retained: &mut dyn FnMut(&str)) -> Result<Counts, LineError> {
+    let (mut lines, mut selector) = (Lines::open(path)?, Selector::new(selection));
+    let (mut counts, mut is_open, mut is_empty) = (Counts::default(), false, true);
+    let cut_off = |found: &str| format!("expected the line of type \"end\", found {found}: the export was cut off");
     while let Some(line) = lines.next()? {
-        let wrong = |what: String| lines.wrong(what);
-        check_line(&line, client.as_deref()).map_err(wrong)?;
-        match line {
-            Line::Export(_) => is_whole = Some(false),
-            Line::End(_) => is_whole = is_whole.map(|_| true),
+        check_line(&line).map_err(|what| lines.wrong(what))?;
+        is_empty = false;
+        match &line {
+            Line::Export(_) if is_open => return Err(lines.wrong(cut_off("another export"))),
+            Line::Export(_) => is_open = true,
+            Line::End(_) => is_open = false,
             Line::Damage(_) => counts.damaged += 1,
-            Line::Session(session) => {
-                counts.sessions += u64::from(selection.has_client(&session.client_id));
-                client = Some(session.client_id);
+            line if !is_selected(line, &mut selector) => {}
+            Line::Session(_) => counts.sessions += 1,
+            Line::Subscription(_) => counts.subscriptions += 1,
+            Line::Group(_) => {}
+            Line::Queued(_) => counts.queued += 1,
+            Line::Retained(message) => {
+                counts.retained += 1;
+                retained(&message.topic);
             }
-            Line::Subscription(of) => counts.subscriptions += u64::from(selection.has_client(&of.client_id)),
-            Line::Retained(message) => counts.retained += u64::from(selection.has_topic(&message.topic)),
-            Line::Queued(message) => counts.queued += u64::from(is_selected(&message, selection)),
         }
     }
-    match is_whole {
-        Some(false) => {
-            Err(lines.wrong("expected the line of type \"end\", found the end: the file was cut off".to_owned()))
-        }
-        _ => Ok(counts),
+    if is_open {
+        return Err(lines.wrong(cut_off("the end")));
+    }
+    let lacks = is_empty.then(|| "expected lines of JSON, found an empty file".to_owned());
+    match lacks.or_else(|| selector.unmatched()) {
+        Some(what) => Err(LineError { path: path.to_owned(), line: None, what }),
+        None => Ok(counts),
     }
 }
 
-/// Whether a queued message belongs to a selected session.
-pub(crate) fn is_selected(message: &MessageLine, selection: &Selection) -> bool {
-    message.client_id.as_ref().map_or(selection.is_all(), |client_id| selection.has_client(client_id))
+/// Whether a line has something that is asked for.
+pub(crate) fn is_selected(line: &Line, selector: &mut Selector<'_>) -> bool {
+    match line {
+        Line::Retained(message) => selector.takes_topic(&message.topic),
+        Line::Session(session) => selector.takes_client(&session.client_id),
+        Line::Subscription(subscription) => selector.takes_client(&subscription.client_id),
+        Line::Queued(MessageLine { client_id: Some(client_id), .. }) => selector.takes_client(client_id),
+        Line::Queued(_) | Line::Group(_) => selector.takes_all(),
+        Line::Export(_) | Line::Damage(_) | Line::End(_) => false,
+    }
 }
 
-/// Checks a line that follows the session of `client`.
-fn check_line(line: &Line, client: Option<&str>) -> Result<(), String> {
+fn check_line(line: &Line) -> Result<(), String> {
     match line {
         Line::Export(head) if head.format > FORMAT => {
             let (format, version) = (head.format, &head.version);
             Err(format!("format {format} was written by Nightjar {version}: use that version or a later one"))
         }
         Line::Export(_) | Line::Damage(_) | Line::End(_) => Ok(()),
+        Line::Retained(message) | Line::Queued(message)
+            if message.delay_seconds.or(message.expiry_seconds).is_some() =>
+        {
+            Err("delay_seconds and expiry_seconds are for wills: a message has expires_at".to_owned())
+        }
         Line::Retained(message) if message.client_id.is_some() || message.share.is_some() => {
             Err("a retained message is in no queue: expected no client_id and no share".to_owned())
         }
@@ -70,52 +94,61 @@ fn check_line(line: &Line, client: Option<&str>) -> Result<(), String> {
             true => Err("expected a payload: an empty one removes a retained message".to_owned()),
             false => Ok(()),
         },
-        Line::Session(session) => {
-            if session.client_id.is_empty() {
-                return Err("client_id: expected one".to_owned());
-            }
-            for of in &session.unreleased {
-                let is_digest = |digest: &String| u64::from_str_radix(digest, 16).is_ok();
-                if of.packet_id == 0 || !of.digest.as_ref().is_none_or(is_digest) {
-                    return Err("unreleased: expected a packet_id, and a digest of 16 hexadecimal digits".to_owned());
-                }
-            }
-            session.will.as_ref().map_or(Ok(()), |will| will.message().map(drop))
-        }
+        Line::Session(session) => check_session(session),
         Line::Subscription(subscription) => subscription.options().map(drop),
-        Line::Queued(message) => check_queued(message, client),
+        Line::Group(group) => check_share(&group.share),
+        Line::Queued(message) => check_queued(message),
     }
 }
 
-fn check_queued(message: &MessageLine, client: Option<&str>) -> Result<(), String> {
-    match (&message.client_id, &message.share) {
-        (Some(_), Some(_)) => return Err("expected one of client_id and share, found both".to_owned()),
-        (None, None) => {
-            return Err(
-                "its session could not be read: write the client_id that gets it, or remove the line".to_owned()
-            );
+fn check_session(session: &SessionLine) -> Result<(), String> {
+    if session.client_id.is_empty() {
+        return Err("client_id: expected one".to_owned());
+    }
+    check_text("client_id", &session.client_id)?;
+    session.user.iter().try_for_each(|user| check_text("user", user))?;
+    if session.expiry_seconds == Some(0) && session.will.is_none() {
+        return Err("expiry_seconds: with 0 the session ends at once: expected more, or null for ever".to_owned());
+    }
+    if session.next_packet_id == Some(0) {
+        return Err("next_packet_id: expected 1 to 65535".to_owned());
+    }
+    for of in &session.unreleased {
+        let is_digest = |digest: &String| u64::from_str_radix(digest, 16).is_ok();
+        if of.packet_id == 0 || !of.digest.as_ref().is_none_or(is_digest) {
+            return Err("unreleased: expected a packet_id, and a digest of 16 hexadecimal digits".to_owned());
         }
-        (None, Some(share)) => {
-            let parsed = topic::parse_filter(share).map_err(|error| format!("share {share:?}: {error}"))?;
-            if parsed.share.is_none() {
-                return Err(format!("share: expected $share/group/filter, found {share:?}"));
-            }
-        }
-        (Some(_), None) => {}
     }
-    if message.packet_id == Some(0) {
-        return Err("packet_id: expected 1 to 65535".to_owned());
-    }
-    if message.state == Some(DeliveryState::Received) {
-        // Nothing but the identifier is needed, and it belongs to the exchange of this very session.
-        let is_its_own = message.client_id.as_deref() == client && message.packet_id.is_some();
-        return if is_its_own {
-            qos(message.qos).map(drop)
-        } else {
-            Err("state: what a client has received follows its session, and has a packet_id".to_owned())
-        };
-    }
-    message.message().map(drop)
+    session.will.as_ref().map_or(Ok(()), |will| will.will().map(drop))
+}
+
+fn check_share(share: &str) -> Result<(), String> {
+    let parsed = topic::parse_filter(share).map_err(|error| format!("share {share:?}: {error}"))?;
+    parsed.share.map(drop).ok_or_else(|| format!("share: expected $share/group/filter, found {share:?}"))
+}
+
+fn check_queued(message: &MessageLine) -> Result<(), String> {
+    let MessageLine { client_id, share, state, packet_id, .. } = message;
+    share.iter().try_for_each(|share| check_share(share))?;
+    let is_in_flight = matches!(state, Some(DeliveryState::Sent | DeliveryState::Received));
+    let is_received = *state == Some(DeliveryState::Received);
+    let what = if client_id.is_none() && share.is_none() {
+        "its session could not be read: write the client_id that gets it, or remove the line"
+    } else if *packet_id == Some(0) {
+        "packet_id: expected 1 to 65535"
+    } else if share.is_some() && client_id.is_some() != is_in_flight {
+        "a message of a shared subscription has a client_id if its state is sent or received, and only then"
+    } else if is_in_flight && packet_id.is_none() {
+        "packet_id: expected one for a message that is sent or received"
+    } else if is_received && message.qos != 2 {
+        "qos: expected 2 for a message that is received"
+    } else if is_in_flight && share.is_some() && message.qos == 0 {
+        "qos: expected 1 or 2 for a message that a member holds"
+    } else {
+        // Of one that is received, nothing but the identifier is needed.
+        return if is_received { Ok(()) } else { message.message().map(drop) };
+    };
+    Err(what.to_owned())
 }
 
 /// The lines of a file.
@@ -128,12 +161,19 @@ pub(crate) struct Lines {
 
 impl Lines {
     pub(crate) fn open(path: &Path) -> Result<Self, LineError> {
-        let failed = |what: String| LineError { path: path.to_owned(), line: 0, what };
-        let file = File::open(path).map_err(|error| failed(error.to_string()))?;
+        let failed = |what: &dyn ToString| LineError { path: path.to_owned(), line: None, what: what.to_string() };
+        let file = File::open(path).map_err(|error| failed(&error))?;
         if !file.metadata().is_ok_and(|of| of.is_file()) {
-            return Err(failed("expected a plain file: it is read twice".to_owned()));
+            return Err(failed(&"expected a plain file: it is read twice"));
         }
-        Ok(Self { path: path.to_owned(), input: BufReader::new(file), text: Vec::new(), number: 0 })
+        let mut input = BufReader::new(file);
+        match input.fill_buf().map_err(|error| failed(&error))? {
+            [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [b'{', 0, ..] => Err(failed(&"expected UTF-8, found UTF-16")),
+            begin if begin.starts_with(MAGIC) => Err(failed(
+                &"this is a backup: `nightjar store restore` takes it, and `store export --backup` makes lines of it",
+            )),
+            _ => Ok(Self { path: path.to_owned(), input, text: Vec::new(), number: 0 }),
+        }
     }
 
     /// The next line that is not empty.
@@ -145,14 +185,46 @@ impl Lines {
             if read.map_err(|error| self.wrong(error.to_string()))? == 0 {
                 return Ok(None);
             }
-            let text = self.text.trim_ascii();
+            let text = self.text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&self.text).trim_ascii_end();
             if !text.is_empty() {
-                return serde_json::from_slice(text).map(Some).map_err(|error| self.wrong(error.to_string()));
+                return parse(text).map(Some).map_err(|what| self.wrong(what));
             }
         }
     }
 
-    pub(crate) fn wrong(&self, what: String) -> LineError {
-        LineError { path: self.path.clone(), line: self.number, what }
+    /// The number of the last line.
+    pub(crate) fn number(&self) -> u64 {
+        self.number
     }
+
+    pub(crate) fn wrong(&self, what: String) -> LineError {
+        LineError { path: self.path.clone(), line: Some(self.number), what }
+    }
+}
+
+fn parse(bytes: &[u8]) -> Result<Line, String> {
+    let not_text = |error: std::str::Utf8Error| format!("column {}: expected UTF-8", error.valid_up_to() + 1);
+    let text = std::str::from_utf8(bytes).map_err(not_text)?;
+    serde_json::from_str(text).map_err(|error| {
+        let what = error.to_string();
+        let what = what.strip_suffix(&format!(" at line 1 column {}", error.column())).unwrap_or(&what);
+        match error.classify() {
+            Category::Eof => {
+                "the line ends within its object: expected a whole one on each, as `jq -c` writes".to_owned()
+            }
+            Category::Data => wrong_field(text, what).map_or_else(|| what.to_owned(), |name| format!("{name}: {what}")),
+            Category::Syntax | Category::Io => format!("column {}: {what}", error.column()),
+        }
+    })
+}
+
+/// The field that has this mistake by itself. serde does not say which it is.
+fn wrong_field(text: &str, what: &str) -> Option<String> {
+    let mut fields: Map<String, Value> = serde_json::from_str(text).ok()?;
+    let kind = fields.remove("type")?;
+    let has_it = |line: Value| serde_json::from_value::<Line>(line).is_err_and(|error| error.to_string() == what);
+    if has_it(json!({ "type": kind })) {
+        return None;
+    }
+    fields.into_iter().find(|(name, value)| has_it(json!({ "type": kind, name: value }))).map(|(name, _)| name)
 }

@@ -9,7 +9,7 @@ use crate::keys;
 use crate::loaded::LoadedMessages;
 use crate::rows::RowReader;
 use matching::Verdict;
-use nightjar_base::{ShardId, TablesError, Wall, parts};
+use nightjar_base::{Change, ShardId, TablesError, Wall, parts};
 use nightjar_mqtt::Message;
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -321,6 +321,25 @@ impl RetainedStore {
             packed.push(RetainedV1 { index: retained.index, at: retained.at, message });
         }
         row.parts = freezer.write_retained(number, &packed, row.parts);
+    }
+
+    /// New rows for messages that are not kept in memory, so that this store knows nothing of them but that the rows' numbers
+    /// are taken.
+    pub(crate) fn pack_apart(&mut self, shard: ShardId, mut messages: &[RetainedV1]) -> Vec<Change> {
+        let mut changes = Vec::new();
+        while !messages.is_empty() {
+            let mut bytes = 0_u32;
+            let fits = |retained: &&RetainedV1| {
+                let size = size_of_message(&retained.message);
+                bytes = bytes.saturating_add(size);
+                !is_large(size) && bytes <= ROW
+            };
+            let (row, rest) = messages.split_at(messages.iter().take_while(fits).count().max(1));
+            self.last_row += 1;
+            parts::put(&mut changes, &keys::retained(shard, self.last_row), codec::encode(&row), 0);
+            messages = rest;
+        }
+        changes
     }
 
     /// During a load: one row. Returns its topics and when they expire.

@@ -28,7 +28,8 @@ fn copy(store: &Store, folder: &Path) -> RestoredShard {
         restoration.write_rows(ShardId(0), rows).unwrap();
         Ok(())
     });
-    let restored = restoration.finish_shard(ShardId(0), Wall(5), Wall(5)).unwrap();
+    let restored = restoration.load_shard(ShardId(0)).unwrap();
+    restoration.shards()[0].resume_copy(Wall(5), Wall(5));
     assert_eq!(restored.totals, copied.unwrap(), "what was said to be copied is there");
     restoration.finish().unwrap();
     restored

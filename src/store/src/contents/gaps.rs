@@ -1,0 +1,119 @@
+//! Reads tables of which some pages are damaged. A scan ends at such a page, and nothing says where the next one begins: that is
+//! searched for, by trying keys.
+
+use nightjar_shard::{RowVisitor, Tables, TablesError};
+use std::ops::ControlFlow;
+
+/// No key is longer. Shorter ones are filled up with zeros, to be counted with.
+const KEY_BYTES: usize = 24;
+
+/// As [`Tables::range`], but goes on behind what cannot be read, of which `damaged` is told.
+pub(crate) fn range_with_gaps(
+    tables: &dyn Tables,
+    (from, to): (&[u8], &[u8]),
+    each: RowVisitor<'_>,
+    damaged: &mut dyn FnMut(TablesError),
+) {
+    let mut from = from.to_vec();
+    loop {
+        let mut last = from.clone();
+        let read = tables.range(&from, to, &mut |key, value| {
+            last.clear();
+            last.extend_from_slice(key);
+            each(key, value)
+        });
+        let Err(error) = read else { return };
+        damaged(error);
+        let is_readable = |key: &[u8]| key >= to || tables.range(key, to, &mut |_, _| ControlFlow::Break(())).is_ok();
+        match next_readable(&last, &is_readable) {
+            Some(next) if next > from && next.as_slice() < to => from = next,
+            _ => return,
+        }
+    }
+}
+
+/// The first key behind `last` at which a scan can begin.
+fn next_readable(last: &[u8], is_readable: &dyn Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
+    let mask = |bit: usize| 0x80 >> (bit % 8);
+    let with_bit = |mut key: Vec<u8>, bit: usize| {
+        key[bit / 8] |= mask(bit);
+        key
+    };
+    let mut base = last.to_vec();
+    base.resize(KEY_BYTES, 0);
+    let (mut bad, mut found) = (base.clone(), None);
+    // Ever larger steps: `last` up to a bit that it lacks, that bit, and zeros.
+    for bit in (0..KEY_BYTES * 8).rev() {
+        if base[bit / 8] & mask(bit) != 0 {
+            base[bit / 8] &= !mask(bit);
+            continue;
+        }
+        let key = with_bit(base.clone(), bit);
+        if is_readable(&key) {
+            found = Some((key, bit));
+            break;
+        }
+        bad = key;
+    }
+    // Then ever smaller ones, from the last bad key on.
+    let (mut good, step) = found?;
+    for bit in step + 1..KEY_BYTES * 8 {
+        let key = with_bit(bad.clone(), bit);
+        if key != bad && is_readable(&key) {
+            good = key;
+        } else {
+            bad = key;
+        }
+    }
+    // The first row may have this key without some of its zeros.
+    let shortest = good.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
+    (shortest..=KEY_BYTES).map(|length| good[..length].to_vec()).find(|key| is_readable(key))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeMap;
+
+    /// Rows in pages of ten, of which some cannot be read.
+    struct Pages {
+        rows: BTreeMap<Vec<u8>, Vec<u8>>,
+        bad: Vec<usize>,
+    }
+
+    impl Tables for Pages {
+        fn get(&self, _: &[u8]) -> Result<Option<Vec<u8>>, TablesError> {
+            Ok(None)
+        }
+
+        fn range(&self, from: &[u8], to: &[u8], each: RowVisitor<'_>) -> Result<(), TablesError> {
+            let first = self.rows.keys().rposition(|key| key.as_slice() <= from).unwrap_or(0);
+            for (at, (key, value)) in self.rows.iter().enumerate().skip(first) {
+                if self.bad.contains(&(at / 10)) {
+                    return Err(TablesError::Damaged("a page".to_owned()));
+                }
+                if key.as_slice() >= to || (key.as_slice() >= from && each(key, value).is_break()) {
+                    break;
+                }
+            }
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn only_the_rows_of_damaged_pages_are_missing() {
+        let key = |n: u64| [&[0, 0, 4 + (n / 500) as u8][..], &n.to_be_bytes(), &[0, 0]].concat();
+        for bad in [vec![], vec![0], vec![3], vec![49, 50], vec![7, 30, 99]] {
+            let pages = Pages { rows: (0..1000).map(|n| (key(n), Vec::new())).collect(), bad: bad.clone() };
+            let (mut found, mut gaps) = (Vec::new(), 0);
+            let mut each = |key: &[u8], _: &[u8]| {
+                found.push(key.to_vec());
+                ControlFlow::Continue(())
+            };
+            range_with_gaps(&pages, (&[0, 0], &[0, 0, 255]), &mut each, &mut |_| gaps += 1);
+            let expected: Vec<_> = (0..1000).filter(|n| !bad.contains(&(*n as usize / 10))).map(key).collect();
+            assert!(found == expected, "{bad:?}: {} of {}", found.len(), expected.len());
+            assert_eq!(gaps == 0, bad.is_empty());
+        }
+    }
+}
