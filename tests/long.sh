@@ -27,6 +27,7 @@ keep_leaders() { NIGHTJAR_BUSY_SECONDS=600 cargo_test --test cluster busy -- --i
 part_networks() { NIGHTJAR_NODES_ROUNDS=30 cargo_test --test cluster in_namespaces -- --ignored; }
 break_machines() { NIGHTJAR_MACHINE_ROUNDS=30 cargo_test --test cluster machines --; }
 attack() { NIGHTJAR_ATTACK_SECONDS=15 cargo_test --test attack -- --test-threads 1; }
+back_up() { cargo_test --test backup measure -- --ignored --test-threads 1; }
 build_clients() { cargo_test --test interop rumqttc -- --ignored; }
 # Other seeds every day. Lasting faults are a run of their own: one of some hundred seeds may fail by a time limit.
 simulate_nodes() {
@@ -35,7 +36,7 @@ simulate_nodes() {
 }
 
 parts=(build_clients kill_a_process cut_the_power fail_disks kill_at_start fill_the_disk kill_bridges kill_nodes keep_leaders
-    part_networks break_machines attack simulate_nodes)
+    part_networks break_machines attack simulate_nodes back_up)
 [ $# -gt 0 ] || set -- "${parts[@]}"
 for part in "$@"; do
     [ "$part" != today ] || part=${parts[day % ${#parts[@]}]}

@@ -1,14 +1,12 @@
-//! What backups cost, to be run by hand:
-//!
-//! ```sh
-//! NIGHTJAR_BIN=target/release/nightjar cargo test --workspace --test backup -- --ignored --nocapture
-//! ```
+//! What backups cost. These are long runs: `make test-long PART=back_up`, best with `CARGOFLAGS=--release`.
 
 use crate::support::broker::program;
-use crate::support::{Broker, Connect, burst, ms, secs};
+use crate::support::{Broker, Connect, burst, ms, secs, wait_until};
+use crate::{back_up, write_lines};
+use serde_json::json;
 use std::io::{Read as _, Write as _};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -45,13 +43,10 @@ fn peak_memory(pid: u32) -> u64 {
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap_or_default() / 1024
 }
 
-fn start(arguments: &[&str]) -> Child {
-    Command::new(program()).args(arguments).stdout(Stdio::null()).spawn().unwrap()
-}
-
 /// Runs a command. Returns how long it took, and the most memory that it used.
 fn measure(arguments: &[&str]) -> (Duration, u64) {
-    let (begin, mut child, mut memory) = (Instant::now(), start(arguments), 0);
+    let (begin, mut memory) = (Instant::now(), 0);
+    let mut child = Command::new(program()).args(arguments).stdout(Stdio::null()).spawn().unwrap();
     loop {
         memory = memory.max(peak_memory(child.id()));
         if let Some(status) = child.try_wait().unwrap() {
@@ -66,42 +61,55 @@ fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-#[test]
-#[ignore = "a measurement"]
-fn a_million_retained_and_a_million_queued_messages() {
-    let count = std::env::var("MESSAGES").map_or(1_000_000, |count| count.parse().unwrap());
-    let mut broker =
-        Broker::with(&["store.shards=1", "session.queue_messages=unlimited", "session.queue_bytes=unlimited"]);
-    let begin = Instant::now();
-    fill(broker.port(), count);
-    println!("{count} messages published in {:.1?}", begin.elapsed());
-    let (data, file) = (broker.data(), broker.scratch().join("backup"));
+/// Imports so many retained and as many queued messages, backs them up and restores them. Returns how much memory each of
+/// these took, in MiB: for the backup, what the broker took more and what `ctl` did.
+fn round_trip(count: u32) -> [(&'static str, u64); 3] {
+    let settings = ["store.shards=1", "session.queue_messages=unlimited", "session.queue_bytes=unlimited"];
+    let mut broker = Broker::prepare(&settings);
+    let [lines, file, new] = ["lines", "backup", "new"].map(|name| broker.scratch().join(name));
+    let (data, payload) = (broker.data(), "x".repeat(120));
+    let retained = |n| json!({"type": "retained", "topic": format!("kept/{n:07}"), "payload": payload});
+    let queued =
+        |n| json!({"type": "queued", "client_id": "s", "topic": format!("kept/{n:07}"), "payload": payload, "qos": 1});
+    let session = json!({"type": "session", "client_id": "s"});
+    write_lines(&lines, (0..count).map(retained).chain([session]).chain((0..count).map(queued)));
+    let step = |what: &'static str, arguments: &[&str]| {
+        let (time, memory) = measure(arguments);
+        println!("{what} of {count} and {count} messages: {time:.1?}, {memory} MiB");
+        assert!(time < secs(600), "{what} takes more than minutes");
+        (what, memory)
+    };
+    let import = step("import", &["store", "import", text(&lines), "--data", text(&data)]);
+    broker.start_again();
+    wait_until("the admin API is open", secs(60), || data.join("admin.sock").exists());
     let before = peak_memory(broker.pid());
-    let (time, memory) = measure(&["ctl", "--data", text(&data), "backup", text(&file)]);
-    let (size, after) = (file.metadata().unwrap().len() >> 20, peak_memory(broker.pid()));
-    println!("backup: {time:.1?}, {size} MiB; memory: broker {before} to {after} MiB, ctl {memory} MiB");
+    let (what, of_ctl) = step("backup", &["ctl", "--data", text(&data), "backup", text(&file)]);
+    let after = peak_memory(broker.pid());
+    println!("the file has {} MiB; the broker had {before} MiB, then {after}", file.metadata().unwrap().len() >> 20);
     broker.kill();
-    let new = broker.scratch().join("new");
-    let (time, memory) = measure(&["store", "restore", text(&file), "--data", text(&new)]);
-    println!("restore: {time:.1?}, {memory} MiB of memory");
-    let begin = Instant::now();
-    let mut restored = Broker::prepare(&["store.shards=1"]);
-    std::fs::rename(new, restored.data()).unwrap();
-    restored.start_again();
-    println!("start: {:.1?}, {} MiB of memory", begin.elapsed(), peak_memory(restored.pid()));
-    restored.terminate();
-    let lines = Command::new("sh")
-        .args(["-c", &format!("{} store export --data {} | wc -l", program(), text(&restored.data()))])
-        .output()
-        .unwrap();
-    let lines: u32 = String::from_utf8(lines.stdout).unwrap().trim().parse().unwrap();
-    // The first and the last line, the session and its subscription.
-    assert_eq!(lines, 2 * count + 4);
+    let restore = step("restore", &["store", "restore", text(&file), "--data", text(&new)]);
+    let last = Command::new("sh")
+        .args(["-c", &format!("{} store export --data {} | tail -1", program(), text(&new))])
+        .output();
+    let end: serde_json::Value = serde_json::from_slice(&last.unwrap().stdout).unwrap();
+    assert_eq!(end, json!({"type": "end", "retained": count, "sessions": 1, "queued": count, "damaged": 0}));
+    [import, (what, of_ctl + after - before), restore]
 }
 
 #[test]
-#[ignore = "a measurement"]
-fn acknowledgements_beside_a_backup() {
+#[ignore = "a long run"]
+fn a_million_retained_and_a_million_queued_messages_take_minutes_and_no_more_memory() {
+    let count = std::env::var("MESSAGES").map_or(1_000_000, |count| count.parse().unwrap());
+    // The caches take a while to fill. Three quarters of the messages are 200 MiB.
+    for ((what, of_quarter), (_, of_all)) in round_trip(count / 4).into_iter().zip(round_trip(count)) {
+        assert!(of_all <= of_quarter + 64, "{what}: {of_quarter} MiB, and {of_all} for four times as many");
+    }
+}
+
+#[test]
+#[ignore = "a long run"]
+fn acknowledgements_take_at_most_twice_as_long_beside_a_backup() {
+    const ROUNDS: usize = 7;
     let broker = Broker::start();
     fill(broker.port(), 200_000);
     let (data, file) = (broker.data(), broker.scratch().join("backup"));
@@ -115,21 +123,23 @@ fn acknowledgements_beside_a_backup() {
     let mut session = Connect::v311("away").clean(false).open(&broker);
     session.subscribe("t/#", 1);
     session.disconnect();
-    for _ in 0..3 {
-        p99("alone");
-        let is_over = AtomicBool::new(false);
-        std::thread::scope(|scope| {
-            let backups = scope.spawn(|| {
-                let mut made = 0;
+    let round = |_| {
+        let (alone, is_over) = (p99("alone"), AtomicBool::new(false));
+        let beside = std::thread::scope(|scope| {
+            scope.spawn(|| {
                 while !is_over.load(Ordering::Relaxed) {
-                    measure(&["ctl", "--data", text(&data), "backup", text(&file)]);
-                    made += 1;
+                    back_up(&data, &file);
                 }
-                made
             });
-            p99("beside backups, one after the other");
+            let beside = p99("beside backups, one after the other");
             is_over.store(true, Ordering::Relaxed);
-            println!("{} backups of {} MiB", backups.join().unwrap(), file.metadata().unwrap().len() >> 20);
+            beside
         });
-    }
+        beside.div_duration_f64(alone)
+    };
+    // The middle one: whatever else the machine does hits single rounds.
+    let mut factors: Vec<f64> = (0..ROUNDS).map(round).collect();
+    factors.sort_by(f64::total_cmp);
+    println!("the 99th percentile is {:.2} times as long; all rounds: {factors:.2?}", factors[ROUNDS / 2]);
+    assert!(factors[ROUNDS / 2] <= 2.0);
 }

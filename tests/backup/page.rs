@@ -1,16 +1,20 @@
-//! The commands of the manual's page about backups do what it says.
+//! The commands of the manual's page about backups do what it says, pasted as they are.
 
 use crate::support::broker::{free_port, program};
 use crate::support::{Connect, secs, wait_until};
+use crate::{done, write_lines};
+use rustix::process::{Pid, Signal, kill_process_group};
+use serde_json::json;
+use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command};
 
-/// A broker in a shell, as the page starts it.
-struct Started(Child);
+/// A shell, and the brokers that it starts.
+struct Shell(Child);
 
-impl Drop for Started {
+impl Drop for Shell {
     fn drop(&mut self) {
-        // It may have ended.
-        let _ = self.0.kill();
+        // They may have ended.
+        let _ = kill_process_group(Pid::from_child(&self.0), Signal::KILL);
         let _ = self.0.wait();
     }
 }
@@ -19,36 +23,24 @@ impl Drop for Started {
 fn five_commands_lead_to_a_restored_broker() {
     let page = std::fs::read_to_string("docs/backup-and-upgrade.md").unwrap();
     let block = page.split("```sh\n").nth(1).unwrap().split("```").next().unwrap();
-    let commands: Vec<&str> = block.lines().map(|line| line.split(" #").next().unwrap().trim()).collect();
-    let [first, back_up, kill, restore, second] = commands[..] else { panic!("these are not five: {commands:?}") };
-    let folder = tempfile::tempdir().unwrap();
-    let port = free_port();
-    let shell = |command: &str| {
-        // As it is there, but on a port that nobody else uses, and with the program that is tested.
-        let command = command.replace("nightjar serve", &format!("nightjar serve --listen 127.0.0.1:{port}"));
-        let command = command.replace("nightjar ", &format!("{} ", program()));
-        let mut shell = Command::new("sh");
-        shell.current_dir(&folder).args(["-c", &format!("exec {command}")]);
-        shell
-    };
-    let serve = |command: &str| {
-        let broker = Started(shell(command).spawn().unwrap());
-        let connect = Connect::v311("probe");
-        wait_until("it serves", secs(30), || connect.try_open(port, secs(2)).is_some());
-        broker
-    };
-    let mut broker = serve(first.strip_suffix('&').unwrap().trim());
-    let mut client = Connect::v311("s").clean(false).try_open(port, secs(5)).unwrap();
-    client.subscribe("a", 1);
-    client.disconnect();
-    Connect::v311("p").try_open(port, secs(5)).unwrap().publish("a", "queued", 1);
-    assert!(shell(back_up).status().unwrap().success());
-    assert_eq!(kill, "kill %1");
-    broker.0.kill().unwrap();
-    broker.0.wait().unwrap();
-    assert!(shell(restore).status().unwrap().success());
-    let _restored = serve(second);
-    let mut client = Connect::v311("s").clean(false).try_open(port, secs(5)).unwrap();
-    assert!(client.session_present);
-    client.expect_payload("queued");
+    assert_eq!(block.lines().count(), 5, "{block}");
+    let (folder, port) = (tempfile::tempdir().unwrap(), free_port());
+    let lines = folder.path().join("lines");
+    let queued = json!({"type": "queued", "client_id": "s", "topic": "a", "payload": "queued", "qos": 1});
+    write_lines(&lines, [json!({"type": "session", "client_id": "s"}), queued]);
+    done(&[&"store", &"import", &lines, &"--data", &folder.path().join("first")]);
+    // With the program that is tested, on a port that nobody else uses.
+    let script = block.replace("nightjar ", &format!("{} ", program()));
+    let script = script.replace(" serve ", &format!(" serve --listen 127.0.0.1:{port} --set admin.address=off "));
+    let mut shell =
+        Shell(Command::new("sh").current_dir(&folder).args(["-ec", &script]).process_group(0).spawn().unwrap());
+    let mut client = None;
+    wait_until("the second broker serves", secs(90), || {
+        assert_eq!(shell.0.try_wait().unwrap(), None, "a command has failed");
+        if folder.path().join("second/admin.sock").exists() {
+            client = Connect::v311("s").clean(false).try_open(port, secs(5));
+        }
+        client.is_some()
+    });
+    assert!(client.unwrap().expect_payload("queued").dup);
 }
