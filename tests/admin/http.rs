@@ -58,7 +58,10 @@ impl AdminClient {
     /// Starts a broker with this config file.
     #[track_caller]
     pub(crate) fn configured(config: &str) -> Self {
-        Self::of(&[], |settings| Broker::configured_with(config, &[], settings))
+        let admin = Self::of(&[], |settings| Broker::configured_with(config, &[], settings));
+        // The admin API opens first, and changes nothing before the listeners are open. A file may name none to wait for.
+        wait_until("the listeners are open", WAIT_TIMEOUT, || admin.get("/startupz").status == 200);
+        admin
     }
 
     #[track_caller]
