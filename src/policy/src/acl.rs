@@ -94,6 +94,15 @@ impl Acl {
         }
     }
 
+    /// The filters of the deny lines for a client.
+    pub(crate) fn denials(&self, subject: &Subject<'_>) -> Vec<Arc<str>> {
+        let list = subject.user.map_or(Some(&self.anonymous), |user| self.users.get(user));
+        let denies = |line: &&Line| line.access == Access::Deny;
+        let own = list.into_iter().flatten().filter(denies).map(|line| Arc::clone(&line.filter));
+        let patterns = self.patterns.iter().filter(denies).filter_map(|line| fill_in(&line.filter, subject));
+        own.chain(patterns.map(Arc::from)).collect()
+    }
+
     pub(crate) fn rights(&self, subject: &Subject<'_>) -> Rights {
         let list = match subject.user {
             Some(user) => self.users.get(user).map_or(&[][..], Vec::as_slice),
@@ -110,7 +119,7 @@ impl Acl {
 
 /// The filter of a `pattern` line for a client. As in mosquitto 2.0, `%u` and `%c` may stand anywhere, and a name with a slash
 /// for all of its levels.
-fn fill_in(filter: &str, subject: &Subject<'_>) -> Option<String> {
+pub(crate) fn fill_in(filter: &str, subject: &Subject<'_>) -> Option<String> {
     let mut parts = filter.split('%');
     let mut filled = parts.next().unwrap_or_default().to_owned();
     for part in parts {

@@ -8,6 +8,7 @@
 //! | `grants` | rights from a token or an HTTP service |
 //! | `rights` | all of these for one client, with the reason of each verdict |
 //! | `roles` | its roles, if users, groups and roles are on, before all others |
+//! | `withheld` | which messages of a subscription the rights keep back |
 //! | `bridge` | topic rules of a bridge |
 //! | `stamps` | where and when a message was published |
 //! | `loops` | messages that go around between bridged brokers |
@@ -26,6 +27,7 @@ mod roles;
 mod rules;
 mod stamps;
 mod tokens;
+mod withheld;
 
 pub use crate::filter_sets::{covers, overlaps};
 pub use acl::Acl;
@@ -36,6 +38,7 @@ pub use loops::{LoopGuard, PublisherKind, Quality};
 pub use rights::{Action, Rights, RuleRef, Verdict};
 pub use rules::Rules;
 pub use stamps::{Published, Stamp};
+pub use withheld::receive_denials_of_roles;
 
 use nightjar_mqtt::QoS;
 use std::fmt;
