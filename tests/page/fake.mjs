@@ -16,6 +16,8 @@ export const ODD = {
   long: 'sensor-' + 'x'.repeat(293),
   control: 'bell\u0007tab\tnewline\nend',
   path: 'a/b?c#d%2F e&f=g',
+  dots: '..',
+  spaced: 'la\u00admp ',
   quote: '"\'`;--</script>',
 };
 
@@ -70,7 +72,7 @@ function makeBridges() {
 
 /** The server; `state` may be changed while it runs. `broker` is the port of a WebSocket listener. */
 export function fake(broker, many = 120) {
-  const state = { clients: makeClients(many), bridges: makeBridges(), retained: makeRetained(), mode: 'good', level: 'info', drops: 120, gone: false };
+  const state = { clients: makeClients(many), bridges: makeBridges(), retained: makeRetained(), mode: 'good', level: 'info', drops: 120, refusals: 0, gone: false };
 
   const CHECKS = {
     good: [['journal', true, 'written 12 ms ago'], ['disk', true, '61 GB free'], ['listeners', true, '3 open'], ['loops', true, '2 of 2 answer']],
@@ -107,9 +109,10 @@ export function fake(broker, many = 120) {
 
   /** What the broker says of all that needs attention. */
   function attention() {
-    const alert = (kind, severity, text, next, more) => ({ kind, severity, text, next, command: null, link: null, subject: null, node: 'n1', since: at(-60_000), manual: `docs/alerts.md#${kind}`, ...more });
-    const missing = alert('node_missing', 'critical', 'n3 does not answer.', 'Start it. If it is lost for good, let another one replace it.', { command: 'nightjar ctl cluster replace n3', link: '#/nodes', subject: 'n3', node: null });
-    const refused = alert('client_refused', 'warning', `${ODD.markup} is refused what it publishes, 71 times.`, 'Let it, by the access rules.', { link: `#/clients/${encodeURIComponent(ODD.markup)}`, subject: ODD.markup });
+    const alert = (kind, severity, text, next, more) => ({ kind, severity, text, next, command: null, link: null, subject: null, others: [], node: 'n1', since: at(-60_000), manual: `docs/alerts.md#${kind}`, ...more });
+    const missing = alert('node_missing', 'critical', 'n3 does not answer.', 'Start it. Only if it is lost for good: nightjar ctl cluster replace n3.', { command: 'nightjar ctl cluster status', link: '#/nodes', subject: 'n3', node: null });
+    const refused = alert('client_refused', 'warning', `${ODD.markup} was refused ${(state.refusals += 1)} times to publish.`, 'Let it, by the access rules.', {
+      others: [{ name: 'plant-003', link: '#/clients/plant-003' }], link: `#/clients/${encodeURIComponent(ODD.markup)}`, subject: ODD.markup });
     const alerts = {
       good: [], down: [missing, refused], memory: [alert('acknowledged_early', 'warning', 'Acknowledgements are not durable: everything is in memory only.', 'Set store.durability.', {})],
       bad: [alert('not_durable', 'critical', 'Nothing is acknowledged: the journal could not be written (No space left on device).', 'Mend the disk, then restart the broker.', { command: 'nightjar health' })],
@@ -133,7 +136,8 @@ export function fake(broker, many = 120) {
     const wave = (size) => Array.from({ length }, (_, i) => (i % 97 === 50 ? null : Math.round(size * (1 + 0.5 * Math.sin(i / 17)))));
     const names = ['publish_received', 'publish_sent', 'bytes_received', 'bytes_sent', 'dropped', 'connected', 'queued', 'memory_bytes', 'disk_free_bytes', 'processors'];
     return { step_seconds: step, since: at(-span * 1000), series: Object.fromEntries(names.map((name, i) => [name, wave(10 ** (i % 5))])),
-      marks: [{ at: at(-span * 400), what: 'started', node: 'n2' }, { at: at(-span * 200), what: `changed ${ODD.markup}`, node: 'n1' }], missing: [] };
+      marks: [{ at: at(-span * 400), what: 'started', node: 'n2' }, { at: at(-span * 200), what: `changed ${ODD.markup}`, node: 'n1' }],
+      gaps: [{ node: 'n2', since: at(-span * 500), until: at(-span * 400) }], missing: [] };
   }
 
   const moving = ['plant/1/temperature', 'plant/1/speed', 'plant/2/temperature', `${ODD.markup}/x`, '/home/light', 'yard'];
@@ -149,10 +153,10 @@ export function fake(broker, many = 120) {
       const of = found.get(level) || { topic: level, topics: 0, messages: 0, since_ms: looks * 2000, last_at: at(-500), node: 'n1', message: null };
       of.topics += 1;
       of.messages += looks * 14;
-      if (end < 0) of.message = { client_id: ODD.markup, qos: 1, retain: false, bytes: 4, payload_preview: topic === 'yard' ? ODD.markup : '21.5', receivers: 2 };
+      if (end < 0) of.message = { client_id: ODD.markup, is_will: false, qos: 1, retain: false, bytes: 8, payload_preview: topic === 'yard' ? ODD.markup : '21.5 °C', receivers: 2 };
       found.set(level, of);
     }
-    return { items: [...found.values()], next: null, missing: [] };
+    return { items: [...found.values()], next: null, too_many: false, missing: [] };
   }
 
   /** What is known of a name. */
@@ -221,7 +225,8 @@ export function fake(broker, many = 120) {
 
   /** The answer to one question, as a value. */
   function answer(method, parts, query, body) {
-    const [what, id] = parts;
+    const [what] = parts;
+    const id = query.get('name') ?? parts[1];
     switch (`${method} ${what}${id === undefined ? '' : '/:id'}`) {
       case 'GET status': return status();
       case 'GET alerts': return attention();
@@ -241,7 +246,7 @@ export function fake(broker, many = 120) {
         state.clients = state.clients.filter((c) => c.client_id !== id);
         return {};
       case 'GET subscriptions': return paged(state.clients.flatMap(subscriptionsOf), query);
-      case 'GET retained': return paged(state.retained.map(preview), query);
+      case 'GET retained': return paged(state.retained.filter((m) => m.topic.startsWith((query.get('filter') || '').replace(/#$/, ''))).map(preview), query);
       case 'GET retained/:id': {
         const m = state.retained.find((r) => r.topic === id);
         if (!m) return none;
@@ -267,7 +272,7 @@ export function fake(broker, many = 120) {
           steps: [{ what: 'client', ok: true, detail: 'connected' }, { what: 'subscription', ok: true, detail: 'plant/# at QoS 1' }, { what: 'publishers', ok: null, detail: 'press-1 was refused' }],
         };
         const [kind, subject] = ['client', 'topic', 'about'].map((name) => [name, query.get(name)]).find(([, value]) => value);
-        return subject === 'nobody' ? none : stories(kind === 'about' ? 'client' : kind, subject);
+        return subject === 'nobody' ? { ...none, missing: attention().missing } : stories(kind === 'about' ? 'client' : kind, subject);
       }
       case 'GET config': return { toml: `data = "/var/lib/nightjar"\ndurability = "sync"\n\n[admin]\naddress = "127.0.0.1:9883"\ntoken = "***"\n# ${ODD.markup}\n${'origins = ["' + 'x'.repeat(160) + '"]'}\n` };
       case 'GET log': return { level: state.level };

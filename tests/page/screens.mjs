@@ -66,8 +66,16 @@ async function headlines() {
   check('with its next step', (await alerts.innerText()).includes('nightjar ctl cluster replace n3'));
   check('and is seen on every screen', (await page.locator('#health').innerText()).includes('2 things'));
   await row('n3').getByText('✕ does not answer').waitFor();
-  await alerts.getByRole('link', { name: 'Show' }).last().click();
+  await alerts.getByRole('link', { name: 'plant-003' }).waitFor();
+  // By keyboard alone, while the counts change.
+  await alerts.getByRole('link', { name: 'Show' }).last().focus();
+  const refusal = alerts.getByText(/refused \d+ times/);
+  await refusal.filter({ hasNotText: await refusal.innerText() }).waitFor();
+  await page.keyboard.press('Enter');
   await page.getByText('Keep alive').waitFor();
+  await page.getByText('n3 does not answer: what is known only there is not shown.').waitFor();
+  await visit(page, '#/explain?about=nobody');
+  await page.getByText('Not all is known: n3 does not answer.').waitFor();
   state.mode = 'good';
 }
 
@@ -83,6 +91,10 @@ async function explained() {
   await visit(page, '#/');
   await page.getByLabel('Time').selectOption('86400');
   await page.getByText('changed <img').waitFor();
+  await page.getByText('No figures of n2 from').waitFor();
+  await page.getByLabel('Read the figures at').focus();
+  await page.keyboard.press('PageDown');
+  await page.locator('[aria-valuetext^="20"][aria-valuetext*="Connections"]').waitFor();
 }
 
 async function liveTopics() {
@@ -92,7 +104,7 @@ async function liveTopics() {
   await page.keyboard.press('Enter');
   await page.getByRole('button', { name: 'Open plant/1' }).focus();
   await page.keyboard.press('Enter');
-  await row('temperature').getByText('21.5').waitFor();
+  await row('temperature').getByText('21.5 °C', { exact: true }).waitFor();
   await picture('topics-open');
   await page.getByRole('button', { name: 'Close plant', exact: true }).click();
   await row('temperature').waitFor({ state: 'detached' });
@@ -105,9 +117,14 @@ async function clientsScreen() {
   await row('plant-000').waitFor();
   check('what cannot be seen is made plain', (await page.locator('main').innerText()).includes('bell<U+0007>tab<U+0009>newline<U+000A>end'));
   check('text that turns around is made plain', (await page.locator('main').innerText()).includes('<U+202E>'));
-  await page.getByRole('button', { name: 'More' }).click();
+  check('so is what makes two names look the same', (await page.locator('main').innerText()).includes('la<U+00AD>mp<U+0020>'));
+  await page.getByRole('button', { name: 'More' }).evaluate((more) => { more.click(); more.click(); });
   await row('plant-044').waitFor();
-  equal('the second page', await page.locator('.pages .place').innerText(), '51 to 100');
+  equal('the second page, after two clicks too', await page.locator('.pages .place').innerText(), '51 to 100');
+  await row('plant-044').getByRole('link').click();
+  await page.getByText('Keep alive').waitFor();
+  await page.goBack();
+  await page.locator('.pages .place').filter({ hasText: '51 to 100' }).waitFor();
   await page.getByRole('button', { name: 'Back' }).click();
   await row('plant-000').waitFor();
   for (const [order, first] of [['ascending', '0'], ['descending', '1,204']]) {
@@ -122,16 +139,28 @@ async function clientsScreen() {
   check('no row has a dangerous button', (await page.locator('table .danger').count()) === 0);
   const { csv } = await page.evaluate(async () => {
     const module = await import(new URL('page/csv.js', document.baseURI));
-    return { csv: module.csv(['a', 'b'], [{ a: '=1+1', b: -3 }, { a: 'x,"y"', b: '@SUM' }, { a: '+49', b: null }]) };
+    return { csv: module.csv(['a', 'b'], [{ a: '=1+1', b: -3 }, { a: 'x,"y"', b: '@SUM' }, { a: '+49', b: null }, { a: 'x;=1', b: ' =1' }]) };
   });
-  equal('names are no formulas', csv, "a,b\r\n'=1+1,-3\r\n\"x,\"\"y\"\"\",'@SUM\r\n'+49,\r\n");
+  equal('names are no formulas', csv, "a,b\r\n'=1+1,-3\r\n\"x,\"\"y\"\"\",'@SUM\r\n'+49,\r\n\"x;'=1\",' =1\r\n");
   await context.grantPermissions(['clipboard-read', 'clipboard-write']);
   await page.getByRole('button', { name: 'Copy as CSV' }).click();
   await page.getByText('Copied 10 rows.').waitFor();
+  equal('the button keeps the focus', await page.evaluate(() => document.activeElement.textContent), 'Copy as CSV');
+  await page.setViewportSize({ width: 360, height: 740 });
+  await visit(page, '#/sessions');
+  await page.getByLabel('Sort by').selectOption('queued');
+  await page.getByLabel('Order').selectOption('desc');
+  await page.locator('tbody tr').first().getByText('1,204').waitFor();
+  equal('a phone has no buttons that are not seen', await page.locator('thead').getByRole('button').count(), 0);
+  await page.setViewportSize({ width: 1280, height: 900 });
+  await visit(page, '#/bridges?sort=queued&order=desc');
+  await page.locator('tbody tr').first().getByText('120,331').waitFor();
+  await visit(page, '#/nodes?match=n2');
+  await page.locator('.pages .place').filter({ hasText: '1 to 1' }).waitFor();
 }
 
 async function oneClient() {
-  for (const odd of [ODD.path, ODD.rtl, ODD.control, ODD.quote]) {
+  for (const odd of [ODD.path, ODD.rtl, ODD.control, ODD.quote, ODD.dots]) {
     await visit(page, `#/clients/${id(odd)}`);
     await page.getByText('Keep alive').waitFor();
   }
@@ -159,6 +188,19 @@ async function oneClient() {
 }
 
 async function retainedScreen() {
+  const [json, ...edited] = await page.evaluate(async () => {
+    const { readings, asItWas } = await import(new URL('page/retained.js', document.baseURI));
+    const [[, shown]] = readings(new TextEncoder().encode('{"a":12345678901234567890, "a":[1e400,{ },"x, \\"{"]}'));
+    return [shown, asItWas('a\nb\n', 'a\rb\r\n'), asItWas('a\nc\n', 'a\r\nb\r\n'), asItWas('a\nc', 'a\nb')];
+  });
+  equal('JSON is shown as it is', json, '{\n  "a": 12345678901234567890,\n  "a": [\n    1e400,\n    {},\n    "x, \\"{"\n  ]\n}');
+  equal('an edit keeps the line ends', edited.join('|'), 'a\rb\r\n|a\r\nc\r\n|a\nc');
+  const long = state.retained.find((m) => m.topic === 'a//b');
+  for (const end of ['one', 'two']) {
+    long.data = Buffer.from('x'.repeat(5000) + end);
+    await visit(page, `#/retained/${id(long.topic)}`);
+    await page.locator('.payload').filter({ hasText: `x${end}` }).waitFor();
+  }
   await visit(page, `#/retained/${id(ODD.markup)}`);
   await page.locator('.payload').filter({ hasText: '  "celsius": 21.5' }).waitFor();
   await page.getByRole('button', { name: 'Hex' }).click();
@@ -176,6 +218,7 @@ async function retainedScreen() {
   await visit(page, '#/retained?filter=plant/%23');
   await page.getByRole('button', { name: 'Delete all that match' }).click();
   await page.getByRole('dialog').getByText('plant/#').waitFor();
+  await page.getByRole('dialog').getByText('70 messages are lost for good.').waitFor();
   await page.getByRole('dialog').getByLabel('Tell connected subscribers').check();
   await page.getByRole('dialog').getByRole('button', { name: 'Delete them all' }).click();
   await page.getByText('Deleted 70 messages.').waitFor();

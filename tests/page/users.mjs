@@ -33,6 +33,11 @@ async function makeRole() {
   await send('Add', { Decision: 'allow', Action: 'publishClientSend', 'Topic filter': 'plant/%u/#' }, 'Add');
   await main.getByRole('cell', { name: 'plant/%u/#' }).waitFor();
   await wellFormed(page, 'a role');
+  await send('Add', { Decision: 'allow', Action: 'publishClientSend', 'Topic filter': 'plant/other' }, 'Add');
+  await main.getByRole('row').filter({ hasText: 'plant/other' }).getByRole('button', { name: 'Remove' }).click();
+  await page.getByRole('dialog').getByText('It no longer allows its users to publish there.').waitFor();
+  await page.getByRole('dialog').getByRole('button', { name: 'Remove' }).click();
+  await main.getByRole('cell', { name: 'plant/other' }).waitFor({ state: 'detached' });
 }
 
 async function makeUser() {
@@ -61,6 +66,12 @@ async function makeGroup() {
   await main.getByRole('cell', { name: 'plant7' }).waitFor();
   await send('Add or change a group', { Group: 'plant8', 'Roles of the group': 'nobody made it' }, 'Save');
   await main.getByText('Failed: ').waitFor();
+  await main.getByRole('link', { name: 'plant7' }).click();
+  await button('Delete the group').click();
+  await page.getByRole('dialog').getByRole('button', { name: 'Delete' }).click();
+  await main.getByText('There is no group.').waitFor();
+  await visit(page, '#/users?sort=username&order=desc');
+  await main.locator('tbody tr').first().getByRole('link', { name: 'pump' }).waitFor();
 }
 
 try {

@@ -20,14 +20,19 @@ export function address(path) {
   return new URL(path, document.baseURI);
 }
 
-function query(parameters) {
+function query(path, parameters) {
   const pairs = Object.entries(parameters).filter(([, value]) => value !== '' && value !== null && value !== undefined);
-  return pairs.length ? '?' + new URLSearchParams(pairs) : '';
+  return pairs.length ? (path.includes('?') ? '&' : '?') + new URLSearchParams(pairs) : '';
 }
 
 /** A path's last segment: a client identifier or a topic, slashes and all. */
 export function segment(text) {
   return encodeURIComponent(text);
+}
+
+/** The path of a client, a session or a retained message. A browser takes `.` and `..` out of a path, so they go beside it. */
+export function item(kind, name) {
+  return /^\.\.?$/.test(name) ? `${kind}/-?name=${name}` : `${kind}/${segment(name)}`;
 }
 
 /** Asks and gives back the open answer; throws for anything but success. */
@@ -39,7 +44,7 @@ export async function open(path, { method = 'GET', parameters = {}, body, signal
   }
   let answer;
   try {
-    answer = await fetch(address('api/v1/' + path + query(parameters)), options);
+    answer = await fetch(address('api/v1/' + path + query(path, parameters)), options);
   } catch (error) {
     if (error.name === 'AbortError') throw error;
     throw new ApiError(0, 'the broker does not answer');
@@ -64,4 +69,12 @@ export async function api(path, options = {}) {
   } finally {
     clearTimeout(timer);
   }
+}
+
+let own = null;
+
+/** The name of the node that serves the page; `null` if it is standalone. */
+export function ownNode() {
+  own ||= api('nodes').then((all) => all.find((node) => node.this)?.name ?? null, (error) => { own = null; throw error; });
+  return own;
 }

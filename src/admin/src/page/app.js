@@ -1,11 +1,12 @@
 // Which screen is shown, how often it asks, and who may see it.
 
-import { api, whenLoggedOut } from './api.js';
+import { api, ownNode, whenLoggedOut } from './api.js';
 import { sign, verdict } from './attention.js';
 import { bridge, bridges } from './bridges.js';
 import { client } from './client.js';
 import { config } from './config.js';
 import { console_ } from './console.js';
+import { visible } from './format.js';
 import { clients, sessions, subscriptions } from './lists.js';
 import { node, nodes } from './nodes.js';
 import { overview } from './overview.js';
@@ -14,7 +15,7 @@ import { explain } from './story.js';
 import { topic, topics } from './topics.js';
 import { trace } from './trace.js';
 import { field, h, outcome, run, say } from './ui.js';
-import { role, roles, user, users } from './users.js';
+import { group, role, roles, user, users } from './users.js';
 
 const EVERY = 2000;
 const SLOWEST = 30_000;
@@ -34,11 +35,14 @@ const SCREENS = [
   ['console', 'Console', console_],
   ['trace', 'Trace', trace],
   ['config', 'Config', config],
+  ['groups', null, users, group],
 ];
 
 const main = document.getElementById('main');
 const nav = document.getElementById('nav');
 const health = document.getElementById('health');
+const where = document.getElementById('where');
+const unheard = document.getElementById('unheard');
 const trouble = document.getElementById('trouble');
 
 let screen = null;
@@ -47,7 +51,7 @@ let failures = 0;
 // Counts the screens, so that an answer for one that was left is not shown on the next.
 let turn = 0;
 
-const links = SCREENS.map(([path, title]) => h('a', { href: `#/${path}` }, title));
+const links = SCREENS.filter(([, title]) => title).map(([path, title]) => h('a', { href: `#/${path}` }, title));
 nav.append(...links);
 
 function show(make, index) {
@@ -131,6 +135,12 @@ function showHealth(attention) {
   health.hidden = false;
   health.className = `health ${now.mark}`;
   say(health, `${sign(now.mark)} ${now.short}`);
+  health.setAttribute('aria-label', now.short + now.rest);
+  // Whatever a screen does not find may be there. The overview says so in its headline.
+  const silent = attention.missing.map((node) => `${node.node} ${node.why}`).join(', ');
+  unheard.hidden = !silent || screen.title === 'Overview';
+  say(unheard, unheard.hidden ? '' : visible(`${silent}: what is known only there is not shown.`));
+  ownNode().then((node) => say(where, node ? `at ${visible(node)}` : ''), () => {});
 }
 
 function login(root) {
@@ -159,7 +169,7 @@ function login(root) {
 whenLoggedOut(() => {
   if (screen?.login) return;
   document.body.classList.add('out');
-  health.hidden = trouble.hidden = true;
+  health.hidden = trouble.hidden = unheard.hidden = true;
   show(login, -1);
 });
 

@@ -1,7 +1,7 @@
 // The headline: what needs attention in the whole cluster, worst first, each with its next step.
 
-import { ago, clockTime, visible } from './format.js';
-import { announce, h, say } from './ui.js';
+import { ago, clockTime, told, visible } from './format.js';
+import { announce, h, keyed, name, say, setLink, setName } from './ui.js';
 
 const SIGNS = { good: '✓', warn: '!', bad: '✕' };
 
@@ -12,20 +12,50 @@ export function sign(mark) {
 /** How it is meant, good, warn or bad, and in how few words it fits. */
 export function verdict(attention) {
   const { alerts } = attention;
-  if (!alerts.length) return { mark: 'good', short: 'All is well' };
+  if (!alerts.length) return { mark: 'good', short: 'All is well', rest: '' };
   const mark = alerts.some((alert) => alert.severity === 'critical') ? 'bad' : 'warn';
-  return { mark, short: alerts.length === 1 ? '1 thing' : `${alerts.length} things` };
+  return { mark, short: alerts.length === 1 ? '1 thing' : `${alerts.length} things`, rest: alerts.length === 1 ? ' needs attention' : ' need attention' };
 }
 
-function line(alert) {
-  const critical = alert.severity === 'critical';
-  const node = alert.node ? [h('strong', {}, visible(alert.node)), ': '] : [];
-  return h('li', { class: critical ? 'is-critical' : '' },
-    h('span', { class: 'mark', role: 'img', 'aria-label': critical ? 'critical' : 'warning' }, critical ? '✕' : '!'),
-    h('div', {},
-      h('p', { class: 'what' }, node, visible(alert.text), alert.since ? h('small', {}, ` ${ago(alert.since)}`) : ''),
-      h('p', {}, visible(alert.next), ' ', alert.link && alert.link !== '#/' ? h('a', { href: alert.link }, 'Show') : ''),
-      alert.command ? h('code', { tabindex: '0' }, visible(alert.command)) : ''));
+function otherLink() {
+  const inner = name('');
+  const element = h('a', {}, inner);
+  return {
+    element,
+    update(other) {
+      setLink(element, other.link);
+      setName(inner, other.name);
+    },
+  };
+}
+
+function line() {
+  const mark = h('span', { class: 'mark', role: 'img' });
+  const [node, text, since, next] = [h('strong'), h('span'), h('small'), h('span')];
+  const show = h('a', {}, 'Show');
+  const command = h('code', { tabindex: '0' });
+  const links = h('span', { class: 'others' });
+  const others = keyed(links, (other) => other.link, otherLink);
+  const also = h('p', {}, 'Also: ', links);
+  const element = h('li', {}, mark, h('div', {}, h('p', { class: 'what' }, node, text, since), h('p', {}, next, ' ', show), also, command));
+  return {
+    element,
+    update(alert) {
+      const critical = alert.severity === 'critical';
+      element.classList.toggle('is-critical', critical);
+      mark.setAttribute('aria-label', alert.severity);
+      say(mark, critical ? '✕' : '!');
+      say(node, alert.node ? `${visible(alert.node)}: ` : '');
+      say(text, told(alert.text));
+      say(since, alert.since ? ` It began ${ago(alert.since)}.` : '');
+      say(next, visible(alert.next));
+      setLink(show, alert.link === '#/' ? null : alert.link);
+      others(alert.others || []);
+      also.hidden = !alert.others?.length;
+      command.hidden = !alert.command;
+      say(command, visible(alert.command || ''));
+    },
+  };
 }
 
 /** The part of a screen that shows it. */
@@ -36,7 +66,7 @@ export function headline() {
   const list = h('ol', { class: 'alerts', 'aria-label': 'What needs attention' });
   const element = h('section', { class: 'headline', 'aria-label': 'State' }, mark, h('div', {}, text, detail, list));
   let said = '';
-  let shown = '';
+  const lines = keyed(list, (alert) => `${alert.kind} ${alert.node} ${alert.subject} ${alert.next.replace(/\d/g, '')}`, line);
   let last = '';
   return {
     element,
@@ -44,18 +74,14 @@ export function headline() {
       const now = verdict(attention);
       element.className = `headline ${now.mark}`;
       say(mark, sign(now.mark));
-      say(text, visible(attention.headline));
+      say(text, told(attention.headline));
       const silent = attention.missing.map((node) => `${node.node} ${node.why}`);
       say(detail, silent.length ? visible(`${silent.join(', ')}: the rest is shown.`) : '');
-      last = `At ${clockTime(Date.now())}: ${attention.headline}`;
-      const wanted = JSON.stringify(attention.alerts);
-      if (wanted !== shown) {
-        shown = wanted;
-        list.replaceChildren(...attention.alerts.map(line));
-      }
+      last = `At ${clockTime(Date.now())}: ${told(attention.headline)}`;
+      lines(attention.alerts);
       // Told aloud when it turns, not whenever a figure in it changes.
       const kinds = attention.alerts.map((alert) => `${alert.kind} ${alert.subject}`).join();
-      if (said !== `${now.mark} ${kinds}`) announce(attention.headline);
+      if (said !== `${now.mark} ${kinds}`) announce(told(attention.headline));
       said = `${now.mark} ${kinds}`;
     },
     /** What was true is not what is: without an answer nothing is green. */
@@ -64,8 +90,8 @@ export function headline() {
       say(mark, '?');
       say(text, `Not known: ${why}.`);
       say(detail, last);
-      list.replaceChildren();
-      said = shown = '';
+      lines([]);
+      said = '';
     },
   };
 }

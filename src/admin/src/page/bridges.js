@@ -2,11 +2,12 @@
 
 import { api, segment } from './api.js';
 import { ago, bytes, count, duration, fullTime, perSecond, visible, words } from './format.js';
+import { inBrowser, list } from './lists.js';
 import { confirm, facts, field, h, name, outcome, panel, run, say, table } from './ui.js';
 
 const STATES = {
   connecting: ['…', 'is-warn'], connected: ['✓', 'is-good'], waiting: ['✕', 'is-bad'], idle: ['–', ''], paused: ['!', 'is-warn'],
-  draining: ['!', 'is-warn'], drained: ['–', ''], ended: ['–', ''], elsewhere: ['–', ''],
+  draining: ['!', 'is-warn'], drained: ['–', ''], ended: ['✕', 'is-bad'], elsewhere: ['–', ''],
 };
 
 /** A state as a word with its sign. */
@@ -56,29 +57,25 @@ const oldest = (queue) => (queue.oldest_ms === null ? '–' : duration(queue.old
 /** All bridges, each as the node tells it that runs it. */
 const ask = () => api('bridges', { parameters: { nodes: 'all' } });
 
-export function bridges(root) {
-  const rows = table('Bridges', [
-    { title: 'Bridge', value: bridgeLink },
-    { title: 'State', value: stateOf },
-    { title: 'Remote', value: (row) => ({ name: row.address || row.addresses[0] }) },
-    { title: 'Queued', number: true, value: (row) => ({ text: count(row.queue.messages), mark: row.queue.messages ? 'is-warn' : '' }) },
-    { title: 'Oldest', number: true, value: (row) => oldest(row.queue) },
-    { title: 'Out', number: true, value: (row) => rate(row.rates.sent) },
-    { title: 'In', number: true, value: (row) => rate(row.rates.received) },
-    { title: 'Node', value: (row) => (row.node ? { name: row.node } : '–') },
-    { title: 'Last error', value: reason },
-  ], { key: (row) => row.name, empty: 'There is no bridge. One is added by [bridges.NAME] in the config file, or by nightjar ctl bridge add.' });
-  root.append(
-    h('h1', {}, 'Bridges'),
-    h('p', { class: 'note' }, 'Connections to other brokers. What waits for a remote that is away is on the disk.'),
-    h('section', { class: 'panel' }, rows.element));
-  return {
-    title: 'Bridges',
-    async refresh() {
-      const all = await ask();
-      rows.update(all.map((bridge) => ({ ...bridge, rates: rates(bridge) })));
-    },
-  };
+export function bridges(root, _rest, parameters) {
+  const flat = (one) => ({ ...one, ...rates(one), remote: one.address || one.addresses[0], queued: one.queue.messages, oldest_ms: one.queue.oldest_ms });
+  return list(root, {
+    title: 'Bridges', parameters, key: (row) => row.name, ask: inBrowser(async () => (await ask()).map(flat), (row) => row.name),
+    note: 'Connections to other brokers. What waits for a remote that is away is on the disk.',
+    empty: 'There is no bridge like that. One is added by [bridges.NAME] in the config file, or by nightjar ctl bridge add.',
+    filters: [{ name: 'match', label: 'Name', placeholder: 'any part of it' }],
+    columns: [
+      { title: 'Bridge', sort: 'name', value: bridgeLink },
+      { title: 'State', sort: 'state', value: stateOf },
+      { title: 'Remote', sort: 'remote', value: (row) => ({ name: row.remote }) },
+      { title: 'Queued', sort: 'queued', number: true, value: (row) => ({ text: count(row.queued), mark: row.queued ? 'is-warn' : '' }) },
+      { title: 'Oldest', sort: 'oldest_ms', number: true, value: (row) => oldest(row.queue) },
+      { title: 'Out', sort: 'sent', number: true, value: (row) => rate(row.sent) },
+      { title: 'In', sort: 'received', number: true, value: (row) => rate(row.received) },
+      { title: 'Node', sort: 'node', value: (row) => (row.node ? { name: row.node } : '–') },
+      { title: 'Last error', sort: 'last_error', value: reason },
+    ],
+  });
 }
 
 /** Asks what becomes of a topic. */
@@ -136,7 +133,7 @@ function showBridge(bridge, connection, queue, losses) {
   connection.update([
     ['State', { ...stateOf(bridge) }],
     ...(bridge.node ? [['Node', { name: bridge.node, href: `#/nodes/${segment(bridge.node)}` }]] : []),
-    ['Since', { text: ago(bridge.since), title: fullTime(bridge.since) }],
+    ['In this state since', { text: ago(bridge.since), title: fullTime(bridge.since) }],
     ['Set to', words(bridge.mode)],
     ['Address', { name: bridge.address }],
     ['Addresses', { name: bridge.addresses.join(', ') }],

@@ -19,20 +19,22 @@ function ceiling(value) {
   return [1, 2, 5, 10].map((n) => n * power).find((n) => n >= value * 0.999);
 }
 
-/** A line over a span of time, its latest value in figures beside it, and marks where something happened. */
+/** A line over a span of time, its value at `readAt` or its latest beside it, and marks where something happened. */
 export function chart(title, format) {
   const drawing = svg('svg', { viewBox: `0 0 ${W} ${H}`, preserveAspectRatio: 'none', class: 'spark', 'aria-hidden': 'true' });
   const area = svg('path', { class: 'area' });
   const line = svg('path', { class: 'line', 'vector-effect': 'non-scaling-stroke' });
   const marked = svg('path', { class: 'marked', 'vector-effect': 'non-scaling-stroke' });
-  drawing.append(svg('path', { class: 'base', d: `M0 ${H - 0.5}H${W}`, 'vector-effect': 'non-scaling-stroke' }), marked, area, line);
+  const cursor = svg('path', { class: 'cursor', 'vector-effect': 'non-scaling-stroke' });
+  drawing.append(svg('path', { class: 'base', d: `M0 ${H - 0.5}H${W}`, 'vector-effect': 'non-scaling-stroke' }), marked, area, line, cursor);
   const value = h('strong', {}, '–');
   const scale = h('small', { class: 'scale' });
   const element = h('figure', { class: 'chart' },
     h('figcaption', {}, h('span', {}, title), value), h('div', { class: 'plot' }, drawing, scale));
   return {
     element,
-    update(points, { span, step, marks = [], now = Date.now() }) {
+    /** Returns the value with its title, for those who listen. */
+    update(points, { span, step, marks = [], now = Date.now(), readAt = null }) {
       const top = ceiling(Math.max(0, ...points.map(([, v]) => v)));
       const x = (at) => (W * (1 - (now - at) / span)).toFixed(1);
       const y = (v) => (H - 1 - (v / top) * (H - 3)).toFixed(1);
@@ -56,8 +58,11 @@ export function chart(title, format) {
       line.setAttribute('d', strokes);
       area.setAttribute('d', fills);
       marked.setAttribute('d', marks.map((mark) => `M${x(Date.parse(mark.at))} 0V${H}`).join(''));
-      say(value, points.length ? format(points.at(-1)[1]) : '–');
+      cursor.setAttribute('d', readAt ? `M${x(readAt)} 0V${H}` : '');
+      const read = readAt ? points.find(([at]) => Math.abs(at - readAt) <= step / 2) : points.at(-1);
+      say(value, read ? format(read[1]) : '–');
       say(scale, format(top));
+      return `${title} ${value.textContent}`;
     },
   };
 }
@@ -65,4 +70,10 @@ export function chart(title, format) {
 /** What the marks in the charts mean. */
 export function legend(marks) {
   return marks.map((mark) => `${fullTime(mark.at)} ${mark.node ? `${visible(mark.node)} ` : ''}${visible(mark.what)}`);
+}
+
+/** Whose share the charts lack, and when. */
+export function gaps(all) {
+  const told = all.slice(-6).map((gap) => `${visible(gap.node)} from ${fullTime(gap.since)} to ${fullTime(gap.until)}`);
+  return told.length ? `No figures of ${told.join(', of ')}.` : '';
 }

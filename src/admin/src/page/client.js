@@ -1,8 +1,8 @@
 // One client: its connection, its session, what it did not get and why.
 
-import { ApiError, api, segment } from './api.js';
+import { ApiError, api, item, segment } from './api.js';
 import { ago, bound, bytes, count, duration, fullTime, visible, words } from './format.js';
-import { endSession, ends, kick, options } from './lists.js';
+import { bridgeOf, endSession, ends, kick, options } from './lists.js';
 import { steps, storyPanel } from './story.js';
 import { facts, field, h, name, outcome, panel, run, say, table } from './ui.js';
 
@@ -65,11 +65,12 @@ export function client(root, id) {
     { title: 'Topic', value: (row) => ({ name: row.topic }) },
     { title: 'Reason', value: (row) => words(row.reason) },
     { title: 'Messages', number: true, value: (row) => count(row.count) },
-  ], { key: (row) => `${row.at}${row.topic}${row.reason}`, empty: 'Nothing was dropped for it lately.' });
+  ], { key: (row) => `${row.at}${row.topic}${row.reason}`, empty: 'Nothing that was on its way to it was dropped on this connection.' });
   const about = { id, user: '' };
   // What would be lost by an action.
   let its = null;
   const story = storyPanel('client', id);
+  const bridge = bridgeOf(id);
   const limitsPanel = panel('Limits', limits.element);
   const connected = h('div', { class: 'stack' },
     h('div', { class: 'columns' }, panel('Connection', connection.element), panel('Under way', flow.element)), limitsPanel);
@@ -77,10 +78,11 @@ export function client(root, id) {
   const known = h('div', { class: 'stack' }, connected,
     h('div', { class: 'columns' }, panel('Session', session.element), panel('Will', will.element)),
     panel('Subscriptions', subscriptions.element), dropsPanel, explainer(about));
-  const unknown = h('p', { class: 'panel empty', hidden: true }, 'No client and no persistent session has this identifier.');
+  const unknown = h('p', { class: 'panel empty', hidden: true }, 'No client and no persistent session has this identifier.', h('span', {}));
   root.append(
     h('p', { class: 'path' }, h('a', { href: '#/clients' }, 'Clients'), ' / ', state),
     h('div', { class: 'heading' }, h('h1', {}, name(id, { class: 'whole' })), h('div', { class: 'row' }, disconnect, end)),
+    bridge === null ? '' : h('p', { class: 'note' }, 'This is the session of ', h('a', { href: `#/bridges/${segment(bridge)}` }, 'the bridge ', name(bridge)), '.'),
     // Somebody who was never let in has a story too.
     result.element, unknown, story.element, known);
 
@@ -115,11 +117,17 @@ export function client(root, id) {
   }
 
   async function refresh() {
-    const c = await api(`clients/${segment(id)}`).catch(answerOf);
-    const s = c ? null : await api(`sessions/${segment(id)}`).catch(answerOf);
+    let elsewhere = '';
+    const c = await api(item('clients', id)).catch((error) => {
+      const silent = error.status === 502 ? error.message : (error.body?.missing || []).map((node) => `${node.node} ${node.why}`).join(', ');
+      if (silent) elsewhere = visible(` It may be connected where nobody can look: ${silent}.`);
+      return error.status === 502 ? null : answerOf(error);
+    });
+    const s = c ? null : await api(item('sessions', id)).catch(answerOf);
     unknown.hidden = Boolean(c || s);
     known.hidden = !unknown.hidden;
-    const told = story.refresh();
+    say(unknown.lastChild, elsewhere);
+    const told = story.refresh(`${c?.connected_at} ${Boolean(s)}`);
     connected.hidden = dropsPanel.hidden = !c;
     disconnect.hidden = !c;
     say(state, c ? 'connected' : s ? 'not connected' : 'unknown');
@@ -127,7 +135,7 @@ export function client(root, id) {
     its = c ? { connected: true, queued: c.queued, will: c.will, subscriptions: c.subscriptions.length, ...c.session }
       : s && { present: true, persistent: true, ...s, subscriptions: s.subscriptions.length };
     about.user = (c || s)?.user || '';
-    end.hidden = !its?.persistent;
+    end.hidden = !its?.persistent || bridge !== null;
     if (!its) return told;
     session.update([
       ['Kind', its.persistent ? 'persistent: survives a restart of either side' : 'ends with the connection'],

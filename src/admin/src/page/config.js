@@ -1,6 +1,7 @@
 // The configuration in effect, reload, log level.
 
-import { api } from './api.js';
+import { api, ownNode } from './api.js';
+import { visible } from './format.js';
 import { field, h, outcome, panel, run, say } from './ui.js';
 
 const LEVELS = ['error', 'warn', 'info', 'debug', 'trace'];
@@ -19,10 +20,11 @@ export function config(root) {
   const scope = h('p', { class: 'note' });
   const leave = h('button', { type: 'button' }, 'Log out');
   const left = outcome();
+  const heading = h('h1', {}, 'Configuration');
   root.append(
-    h('h1', {}, 'Configuration'),
+    heading,
     h('div', { class: 'columns' },
-      panel('Reload', h('p', { class: 'note' }, 'Reads the configuration and the files it names again. One mistake, and nothing changes.'),
+      panel('Reload', h('p', { class: 'note' }, 'This node reads its configuration and the files it names again. One mistake, and nothing changes.'),
         reload, reloaded.element, mistakes),
       panel('Log', level.element, set.element),
       panel('This page', scope, leave, left.element)),
@@ -44,7 +46,7 @@ export function config(root) {
   }));
   // An answer asked for before a choice does not undo it.
   let choices = 0;
-  level.input.addEventListener('change', () => run(level.input, set, async () => {
+  level.input.addEventListener('change', () => run(level.element, set, async () => {
     choices += 1;
     const wanted = level.input.value;
     await api('log', { method: 'PUT', body: { level: wanted } });
@@ -61,6 +63,7 @@ export function config(root) {
     const [effective, log, who] = await Promise.all([api('config'), api('log'), api('login')]);
     say(scope, who.scope === 'read' ? 'You may look at everything and change nothing.' : 'You may look and change.');
     say(text, effective.toml);
+    ownNode().then((node) => node && say(heading, `Configuration of ${visible(node)}`), () => {});
     const now = String(log.level).toLowerCase();
     if (!LEVELS.includes(now) && ![...level.input.options].some((o) => o.value === now)) level.input.append(h('option', { value: now }, now));
     if (before === choices && document.activeElement !== level.input) level.input.value = now;

@@ -1,16 +1,17 @@
 // A list as CSV, for a spreadsheet in which no name becomes a formula.
 
+import { without } from './format.js';
 import { h, outcome, run } from './ui.js';
 
 const MOST = 10_000;
 
-/** One value. What a spreadsheet would take for a formula is marked as text. */
+/** One value. What a spreadsheet would take for a formula is marked as text: also if it trims, or splits at `;` or a tab. */
 export function cell(value) {
   if (value === null || value === undefined) return '';
   if (typeof value === 'number') return String(value);
   const text = Array.isArray(value) ? value.join(' ') : String(value);
-  const safe = /^[=+\-@\t\r]/.test(text) ? `'${text}` : text;
-  return /[",\r\n]/.test(safe) ? `"${safe.replaceAll('"', '""')}"` : safe;
+  const safe = text.replace(/(^|[;\t\r\n])(?=[ "]*[=+\-@])|^(?=[\t\r])/g, "$1'");
+  return /[",;\t\r\n]|^ | $/.test(safe) ? `"${safe.replaceAll('"', '""')}"` : safe;
 }
 
 /** Lines of these fields, with their names first. */
@@ -43,13 +44,17 @@ export function copyButton(ask) {
   button.addEventListener('click', () => run(button, told, async () => {
     const items = [];
     let cursor = null;
+    let missing = '';
     do {
       const page = await ask(cursor);
       items.push(...page.items);
+      missing ||= without(page.missing);
       cursor = page.next ?? null;
     } while (cursor !== null && items.length < MOST);
-    const fields = [...new Set(items.flatMap((item) => Object.keys(item)))];
-    const rest = cursor === null ? '' : ` There are more than ${MOST.toLocaleString('en')}: filter them.`;
+    const isPlain = (value) => value === null || [value].flat().every((one) => typeof one !== 'object');
+    const fields = [...new Set(items.flatMap((item) => Object.keys(item)))].filter((field) => items.every((item) => isPlain(item[field])));
+    const more = cursor === null ? '' : ` There are more than ${MOST.toLocaleString('en')}: filter them.`;
+    const rest = more + (missing && ` ${missing}`);
     if (await copy(csv(fields, items))) return `Copied ${items.length} rows.${rest}`;
     told.show(rest);
     return '';

@@ -85,11 +85,43 @@ export function ago(value) {
   return seconds < 0 ? `in ${duration(-seconds)}` : `${duration(seconds)} ago`;
 }
 
-const UNSEEN = /[\u0000-\u001f\u007f-\u009f\u061c\u200b-\u200f\u2028-\u202e\u2060-\u2069\ufeff]/g;
+/** Control and format characters, fillers, and every space but the usual one. */
+const UNSEEN = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}\u034f\u115f\u1160\u3164\uffa0]|(?! )\p{Zs}/gu;
 
-/** A name that a client chose, with everything in it that would not be seen or would turn the text around made plain. */
+const code = (c) => `<U+${c.codePointAt(0).toString(16).toUpperCase().padStart(4, '0')}>`;
+
+/** A text of others, with everything in it that would not be seen or would turn the text around made plain. */
 export function visible(text) {
-  return String(text).replace(UNSEEN, (c) => `<U+${c.charCodeAt(0).toString(16).toUpperCase().padStart(4, '0')}>`);
+  return String(text).replace(UNSEEN, code);
+}
+
+/** The same for a name, of which a space at either end is a part. */
+export function visibleName(text) {
+  return visible(text).replace(/^ | $/g, code);
+}
+
+/** A sentence of the broker, with its moments by the clock of whoever reads it. */
+export function told(text) {
+  return visible(text).replace(/\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z/g, fullTime);
+}
+
+/** Which nodes are not in an answer; empty if all are. */
+export function without(missing = []) {
+  return visible(missing.map((node) => `Without those of ${node.node}, which ${node.why}.`).join(' '));
+}
+
+/** JSON with a value on each line. Only white space changes: a number keeps its digits, and a key may be there twice. */
+export function indented(json) {
+  let depth = 0;
+  const line = () => `\n${'  '.repeat(Math.min(depth, 40))}`;
+  return json.replace(/"(?:[^"\\]+|\\.)*"|[[{]\s*[\]}]|[[\]{},:]|\s+/g, (token) => {
+    if (token[0] === '"') return token;
+    if (token === '{' || token === '[') depth += 1;
+    if (token === '}' || token === ']') depth -= 1;
+    if ('{[,'.includes(token)) return token + line();
+    if ('}]'.includes(token)) return line() + token;
+    return token === ':' ? ': ' : token.replace(/\s/g, '');
+  });
 }
 
 /** The text of these bytes, or null when they are none. */

@@ -1,9 +1,9 @@
 // The screens that are one list: clients, sessions, subscriptions.
 
-import { api, segment } from './api.js';
+import { api, item, segment } from './api.js';
 import { copyButton } from './csv.js';
-import { ago, bytes, count, duration, fullTime } from './format.js';
-import { confirm, field, h, outcome, run, table } from './ui.js';
+import { ago, bytes, count, duration, fullTime, without } from './format.js';
+import { confirm, field, h, outcome, rescueFocus, run, table } from './ui.js';
 
 const PAGE = 50;
 
@@ -12,34 +12,60 @@ export function clientLink(id) {
   return { name: id, href: `#/clients/${segment(id)}` };
 }
 
+/** The name of the bridge whose session has this identifier, if it is one. */
+export function bridgeOf(id) {
+  return id.startsWith('$bridge/') ? id.slice('$bridge/'.length) : null;
+}
+
+/**
+ * Sorts, filters and pages in the browser what `all()` gives: the `ask` of a list that is short. A column's `sort` is a name of
+ * the row, or of `values`; the filter `match` looks into `text(row)`.
+ */
+export function inBrowser(all, text, values = {}) {
+  return async ({ match = '', sort, order, limit, cursor }) => {
+    const rows = (await all()).filter((row) => text(row).includes(match));
+    const value = values[sort] || ((row) => row[sort]);
+    const compare = (a, b) => (typeof a === 'number' || typeof b === 'number' ? (a ?? -1) - (b ?? -1) : String(a ?? '').localeCompare(b ?? ''));
+    if (sort) rows.sort((a, b) => compare(value(a), value(b)));
+    if (order === 'desc') rows.reverse();
+    const end = Number(cursor || 0) + limit;
+    return { items: rows.slice(end - limit, end), next: end < rows.length ? String(end) : null };
+  };
+}
+
 /**
  * A list with filters, an order and pages. All of it is kept in the address of the screen, so that it can be sent to
  * somebody. `filters`: `{ name, label, placeholder }`; `fixed` are parameters that are always sent; `tools` are buttons
- * beside the pages. `usual` is the column that the list is sorted by unless somebody chooses another one.
+ * beside the pages. `usual` is the column that the list is sorted by unless somebody chooses another one. `ask(parameters)` gives a
+ * page, if that is not what `path` answers.
  */
-export function list(root, { title, note, path, filters, columns, key, empty, parameters, fixed = {}, tools = () => [], usual = columns.find((c) => c.sort)?.sort }) {
+export function list(root, { title, note, path, filters, columns, key, empty, parameters, fixed = {}, tools = () => [], usual = columns.find((c) => c.sort)?.sort,
+  ask = (wanted) => api(path, { parameters: wanted }) }) {
   const result = outcome();
   const order = { sort: parameters.get('sort') || '', order: parameters.get('order') || '' };
   const rows = table(title, columns, { key, empty, onSort: (wanted) => {
     order.order = (order.sort || usual) === wanted && order.order !== 'desc' ? 'desc' : '';
     order.sort = wanted;
     by.input.value = wanted;
+    way.input.value = order.order;
     filtered();
   } });
   // The headings are not there on a narrow screen.
   const by = field('Sort by', {}, [['', 'as they come'], ...columns.filter((c) => c.sort).map((c) => [c.sort, c.title])]);
   by.element.classList.add('narrow');
   by.input.value = order.sort;
+  const way = field('Order', {}, [['', 'ascending'], ['desc', 'descending']]);
+  way.element.classList.add('narrow');
+  way.input.value = order.order;
   const inputs = filters.map((f) => [f, field(f.label, { value: parameters.get(f.name) || '', placeholder: f.placeholder, type: 'search' })]);
   const back = h('button', { type: 'button', class: 'small' }, 'Back');
   const more = h('button', { type: 'button', class: 'small' }, 'More');
   const place = h('span', { class: 'place' });
   const missing = h('p', { class: 'note', role: 'status', hidden: true });
-  // The cursors of the pages before this one, and where each page began.
-  const before = [];
-  let first = 0;
+  // The cursors of the pages before this one, and where each page began. The browser keeps them for whoever comes back.
+  const { before = [] } = history.state || {};
+  let { first = 0, cursor = null } = history.state || {};
   let shown = 0;
-  let cursor = null;
   let next = null;
   let asked = 0;
 
@@ -49,7 +75,7 @@ export function list(root, { title, note, path, filters, columns, key, empty, pa
 
   async function refresh() {
     const question = (asked += 1);
-    const answer = await api(path, { parameters: { ...fixed, ...wanted(), limit: PAGE, cursor } });
+    const answer = await ask({ ...fixed, ...wanted(), limit: PAGE, cursor });
     // An answer to what was typed before must not overwrite the one to what was typed since.
     if (question !== asked) return;
     next = answer.next ?? null;
@@ -61,7 +87,7 @@ export function list(root, { title, note, path, filters, columns, key, empty, pa
     // The broker looks at so much for one page; what fits may come later.
     place.textContent = shown ? `${count(first + 1)} to ${count(first + shown)}` : next === null ? '' : 'none so far';
     missing.hidden = !answer.missing?.length;
-    missing.textContent = (answer.missing || []).map((node) => `Without those of ${node.node}, which ${node.why}.`).join(' ');
+    missing.textContent = without(answer.missing);
   }
 
   const now = () => refresh().catch((error) => result.show(error.message, true));
@@ -79,22 +105,35 @@ export function list(root, { title, note, path, filters, columns, key, empty, pa
 
   let timer;
   const form = h('form', { class: 'filters', role: 'search', onsubmit: (event) => { event.preventDefault(); filtered(); } },
-    inputs.map(([, i]) => i.element), columns.some((c) => c.sort) ? by.element : '');
+    inputs.map(([, i]) => i.element), columns.some((c) => c.sort) ? [by.element, way.element] : '');
   form.addEventListener('input', (event) => {
-    if (event.target === by.input) {
-      [order.sort, order.order] = [by.input.value, ''];
-    }
+    if (event.target === by.input || event.target === way.input) [order.sort, order.order] = [by.input.value, way.input.value];
     clearTimeout(timer);
     timer = setTimeout(filtered, 250);
   });
-  back.addEventListener('click', () => { [cursor, first] = before.pop(); now(); });
-  more.addEventListener('click', () => {
+  /** Goes to another page. Until it is there a second click does nothing. */
+  const turn = (button, other, step) => button.addEventListener('click', () => run(button, result, async () => {
+    const then = [[...before], cursor, first];
+    step();
+    try {
+      await refresh();
+    } catch (error) {
+      [, cursor, first] = then;
+      before.splice(0, before.length, ...then[0]);
+      throw error;
+    }
+    if (!button.isConnected) return;
+    history.replaceState({ before, cursor, first }, '');
+    rescueFocus(button, other);
+    rows.element.scrollIntoView({ block: 'start' });
+  }));
+  turn(back, more, () => { [cursor, first] = before.pop(); });
+  turn(more, back, () => {
     before.push([cursor, first]);
     first += shown;
     cursor = next;
-    now();
   });
-  const copy = copyButton((from) => api(path, { parameters: { ...fixed, ...wanted(), limit: 1000, cursor: from } }));
+  const copy = copyButton((from) => ask({ ...fixed, ...wanted(), limit: 1000, cursor: from }));
 
   root.append(
     h('h1', {}, title), note ? h('p', { class: 'note' }, note) : '',
@@ -114,7 +153,7 @@ export async function kick(id, its, button, result) {
     : `Its subscriptions end, and ${messages(its?.queued || 0)} that wait are lost.${will} It may connect again at once.`;
   if (!(await confirm('Disconnect this client?', 'Disconnect', id, { lost }))) return false;
   return run(button, result, async () => {
-    await api(`clients/${segment(id)}`, { method: 'DELETE' });
+    await api(item('clients', id), { method: 'DELETE' });
     return 'Disconnected. A client that connects again by itself may be back already.';
   });
 }
@@ -125,7 +164,7 @@ export async function endSession(id, its, button, result) {
   const lost = `${messages(its?.queued || 0)} that wait and ${subscriptions} are lost for good.`;
   if (!(await confirm('Delete this session?', 'Delete', id, { lost }))) return false;
   return run(button, result, async () => {
-    await api(`sessions/${segment(id)}`, { method: 'DELETE' });
+    await api(item('sessions', id), { method: 'DELETE' });
     return 'Deleted.';
   });
 }

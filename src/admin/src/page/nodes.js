@@ -3,6 +3,7 @@
 import { api, segment } from './api.js';
 import { ago, bound, bytes, count, duration, fullTime, milliseconds, moment, perSecond, visible, words } from './format.js';
 import { recent } from './history.js';
+import { inBrowser, list } from './lists.js';
 import { facts, h, name, panel, say, table } from './ui.js';
 
 const DAY = 86_400_000;
@@ -15,31 +16,36 @@ function state(node) {
 
 const figure = (read) => (node) => (node.figures ? read(node.figures) : '–');
 
+const COLUMNS = [
+  { title: 'Node', sort: 'name', value: (node) => (node.name ? { name: node.name, href: `#/nodes/${segment(node.name)}` } : 'this one') },
+  { title: 'State', sort: 'ready', value: state },
+  { title: 'Version', sort: 'version', value: figure((of) => of.version) },
+  { title: 'Busy CPUs', sort: 'processors', number: true, value: figure((of) => of.processors.toFixed(2)) },
+  { title: 'Messages in, out', sort: 'messages_in', number: true, value: figure((of) => `${perSecond(of.messages_in)}, ${perSecond(of.messages_out)}`) },
+  { title: 'Clients', sort: 'clients', number: true, value: (node) => (node.figures && node.name
+    ? { text: count(node.figures.clients), href: `#/clients?node=${encodeURIComponent(node.name)}` } : figure((of) => count(of.clients))(node)) },
+  { title: 'Sessions', sort: 'sessions', number: true, value: figure((of) => count(of.sessions)) },
+  { title: 'Subscriptions', sort: 'subscriptions', number: true, value: figure((of) => count(of.subscriptions)) },
+  { title: 'Retained', sort: 'retained', number: true, value: figure((of) => count(of.retained)) },
+  { title: 'Bridges', sort: 'bridges', value: figure((of) => visible(of.bridges.join(', ')) || '–') },
+  { title: 'Memory', sort: 'memory_bytes', number: true, value: figure((of) => bytes(of.memory_bytes)) },
+  { title: 'Disk free', sort: 'disk_free_bytes', number: true, value: figure((of) => bytes(of.disk_free_bytes)) },
+];
+
+const key = (node) => node.name || 'this';
+
 /** All nodes in a table. */
 export function nodeTable() {
-  return table('Nodes', [
-    { title: 'Node', value: (node) => (node.name ? { name: node.name, href: `#/nodes/${segment(node.name)}` } : 'this one') },
-    { title: 'State', value: state },
-    { title: 'Version', value: figure((of) => of.version) },
-    { title: 'Busy CPUs', number: true, value: figure((of) => of.processors.toFixed(2)) },
-    { title: 'Messages in, out', number: true, value: figure((of) => `${perSecond(of.messages_in)}, ${perSecond(of.messages_out)}`) },
-    { title: 'Clients', number: true, value: (node) => (node.figures && node.name
-      ? { text: count(node.figures.clients), href: `#/clients?node=${encodeURIComponent(node.name)}` } : figure((of) => count(of.clients))(node)) },
-    { title: 'Sessions', number: true, value: figure((of) => count(of.sessions)) },
-    { title: 'Subscriptions', number: true, value: figure((of) => count(of.subscriptions)) },
-    { title: 'Retained', number: true, value: figure((of) => count(of.retained)) },
-    { title: 'Bridges', value: figure((of) => visible(of.bridges.join(', ')) || '–') },
-    { title: 'Memory', number: true, value: figure((of) => bytes(of.memory_bytes)) },
-    { title: 'Disk free', number: true, value: figure((of) => bytes(of.disk_free_bytes)) },
-  ], { key: (node) => node.name || 'this', empty: 'No node has answered.' });
+  return table('Nodes', COLUMNS, { key, empty: 'No node has answered.' });
 }
 
-export function nodes(root) {
-  const rows = nodeTable();
-  root.append(h('h1', {}, 'Nodes'),
-    h('p', { class: 'note' }, 'Each node has all sessions and retained messages, and the connections of its own clients.'),
-    h('section', { class: 'panel' }, rows.element));
-  return { title: 'Nodes', refresh: async () => rows.update(await api('nodes')) };
+export function nodes(root, _rest, parameters) {
+  const all = async () => (await api('nodes')).map((node) => ({ ...node, ...node.figures }));
+  return list(root, {
+    title: 'Nodes', parameters, columns: COLUMNS, key, empty: 'No node like that.', ask: inBrowser(all, key),
+    note: 'Each node has all sessions and retained messages, and the connections of its own clients.',
+    filters: [{ name: 'match', label: 'Name', placeholder: 'any part of it' }],
+  });
 }
 
 function certificate(listener) {
@@ -82,15 +88,21 @@ function reasonTable(title, empty) {
   ], { key: (row) => row.key, compact: true, empty });
 }
 
+/** A node with an expired certificate is ready as long as another listener serves. */
+function checked(check) {
+  if (!check.ok) return { text: '✕ failed', mark: 'is-bad' };
+  return check.detail.startsWith('expired') ? { text: '! others serve', mark: 'is-warn' } : { text: '✓ ok', mark: 'is-good' };
+}
+
 /** What one node drops and refuses, its listeners, checks and disk; `of` names another node than the one that is asked. */
 export function nodeDetails(of) {
   const parameters = of ? { node: of } : {};
   const rates = recent();
-  const drops = reasonTable('Dropped messages by reason', 'Nothing has been dropped since the start.');
-  const refusals = reasonTable('Refusals by reason', 'Nobody has been refused anything since the start.');
+  const drops = reasonTable('Dropped messages by reason', 'This node has dropped nothing since its start.');
+  const refusals = reasonTable('Refusals by reason', 'This node has refused nothing since its start.');
   const checks = table('Readiness', [
     { title: 'Check', value: (row) => words(row.name) },
-    { title: 'State', value: (row) => ({ text: row.ok ? '✓ ok' : '✕ failed', mark: row.ok ? 'is-good' : 'is-bad' }) },
+    { title: 'State', value: checked },
     { title: 'Detail', value: (row) => visible(row.detail) || '–' },
   ], { key: (row) => row.name, compact: true, empty: 'The broker names no checks.' });
   const listeners = table('Listeners', [

@@ -2,8 +2,8 @@
 
 import { api } from './api.js';
 import { headline } from './attention.js';
-import { chart, legend } from './chart.js';
-import { bytes, count, perSecond, short } from './format.js';
+import { chart, gaps, legend } from './chart.js';
+import { bytes, count, fullTime, perSecond, short } from './format.js';
 import { SPANS, figures, series } from './history.js';
 import { nodeDetails, nodeTable } from './nodes.js';
 import { field, h, panel, say } from './ui.js';
@@ -36,22 +36,34 @@ function charts() {
     [chart('Busy CPUs', (v) => v.toFixed(2)), 'processors'],
   ];
   const marks = h('ul', { class: 'marks', 'aria-label': 'Marks in the charts' });
+  const lacking = h('p', { class: 'note' });
+  const [begin, end] = [h('span'), h('span', {}, 'now')];
+  // One moment for all charts, by mouse, finger or keyboard.
+  const reader = field('Read the figures at', { type: 'range', min: 0, max: 360, value: 360 });
   const source = figures();
   async function refresh() {
     const seconds = Number(span.input.value);
     const answer = await source.get(seconds);
-    const now = Date.now();
+    const [now, step] = [Date.now(), answer.step_seconds * 1000];
     const shown = answer.marks.filter((mark) => Date.parse(mark.at) > now - seconds * 1000);
-    for (const [c, name] of all) c.update(series(answer, name), { span: seconds * 1000, step: answer.step_seconds * 1000, marks: shown, now });
+    const back = 1 - reader.input.value / reader.input.max;
+    const readAt = back ? now - back * seconds * 1000 : null;
+    const values = all.map(([c, name]) => c.update(series(answer, name), { span: seconds * 1000, step, marks: shown, now, readAt }));
+    const moment = readAt ? fullTime(readAt) : 'now';
+    say(reader.element.firstChild, `Read the figures at: ${moment}`);
+    reader.input.setAttribute('aria-valuetext', `${moment}: ${values.join(', ')}`);
+    say(begin, fullTime(now - seconds * 1000));
+    say(lacking, gaps(answer.gaps || []));
     const lines = legend(shown.slice(-6));
     if (marks.textContent !== lines.join('')) marks.replaceChildren(...lines.map((text) => h('li', {}, text)));
   }
+  reader.input.addEventListener('input', () => refresh().catch(() => {}));
   span.input.addEventListener('change', () => {
     sessionStorage.setItem('span', span.input.value);
     refresh().catch(() => {});
   });
   const element = panel('Over time, all nodes together', h('div', { class: 'filters' }, span.element),
-    h('div', { class: 'charts' }, all.map(([c]) => c.element)), marks);
+    h('div', { class: 'charts' }, all.map(([c]) => c.element)), h('div', { class: 'reader' }, reader.element, h('div', { class: 'axis' }, begin, end)), marks, lacking);
   return { element, refresh };
 }
 
@@ -61,7 +73,7 @@ export function overview(root) {
   const search = h('form', { class: 'panel filters wide', role: 'search' }, about.element, h('button', {}, 'Explain'));
   search.addEventListener('submit', (event) => {
     event.preventDefault();
-    if (about.input.value.trim()) location.hash = `#/explain?${new URLSearchParams({ about: about.input.value.trim() })}`;
+    if (about.input.value.trim()) location.hash = `#/explain?${new URLSearchParams({ about: about.input.value })}`;
   });
   const tiles = {
     connected: tile('Connected', '#/clients'),
@@ -92,14 +104,14 @@ export function overview(root) {
       nodes.update(all);
       nodesPanel.hidden = all.length < 2;
       own.hidden = all.length < 2;
-      say(own, `This node: ${all.find((node) => node.this)?.name || ''}`);
+      say(own, `This node alone: ${all.find((node) => node.this)?.name || ''}`);
       const of = all.map((node) => node.figures).filter(Boolean);
       const sum = (read) => of.reduce((total, node) => total + read(node), 0);
       const most = (read) => Math.max(0, ...of.map(read));
       const { clients = {}, retained = {}, queued = {}, shared_subscriptions: shared } = status;
       tiles.connected.update(count(sum((node) => node.clients)), of.length > 1 ? `at ${of.length} nodes` : `at most ${count(clients.maximum)} so far`);
       tiles.sessions.update(count(most((node) => node.sessions)), `${count(clients.disconnected)} not connected`);
-      tiles.subscriptions.update(count(most((node) => node.subscriptions)), `${count(shared)} shared`);
+      tiles.subscriptions.update(count(most((node) => node.subscriptions)), of.length > 1 ? 'most at one node' : `${count(shared)} shared`);
       tiles.retained.update(count(most((node) => node.retained)), bytes(retained.bytes));
       tiles.queued.update(count(queued.messages), bytes(queued.bytes));
       tiles.memory.update(bytes(sum((node) => node.memory_bytes)), of.length > 1 ? 'all nodes together' : '');

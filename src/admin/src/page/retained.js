@@ -1,7 +1,7 @@
 // Retained messages: find, read, delete.
 
-import { api, segment } from './api.js';
-import { ago, bytes, count, fromBase64, fullTime, hex, utf8, visible, words } from './format.js';
+import { api, item, segment } from './api.js';
+import { ago, bytes, count, fromBase64, fullTime, hex, indented, utf8, visible, words } from './format.js';
 import { list } from './lists.js';
 import { confirm, facts, field, h, name, outcome, panel, run } from './ui.js';
 
@@ -11,14 +11,21 @@ async function remove(topic, button, result) {
   const { yes, chosen } = await confirm('Delete this retained message?', 'Delete', topic, { lost: 'New subscribers get nothing from then on.', choice: NOTIFY });
   if (!yes) return false;
   return run(button, result, async () => {
-    await api(`retained/${segment(topic)}`, { method: 'DELETE', parameters: { notify: chosen } });
+    await api(item('retained', topic), { method: 'DELETE', parameters: { notify: chosen } });
     return 'Deleted.';
   });
 }
 
 /** Deletes all messages below a filter after a question. */
 async function removeAll(filter, button, result) {
-  const { yes, chosen } = await confirm('Delete every retained message that this filter matches?', 'Delete them all', filter, { lost: 'They cannot be had back.', choice: NOTIFY });
+  let many = '';
+  const isKnown = await run(button, result, async () => {
+    const page = await api('retained', { parameters: { filter, limit: 1000 } });
+    many = `${page.next ? 'At least ' : ''}${page.items.length === 1 ? '1 message is' : `${count(page.items.length)} messages are`}`;
+  });
+  if (!isKnown) return;
+  const question = filter === '#' ? 'Delete every retained message of the broker?' : 'Delete every retained message that this filter matches?';
+  const { yes, chosen } = await confirm(question, 'Delete them all', filter, { lost: `${many} lost for good.`, choice: NOTIFY });
   if (!yes) return;
   await run(button, result, async () => {
     let total = 0;
@@ -63,7 +70,7 @@ export function readings(data) {
   if (text !== null) {
     try {
       const value = JSON.parse(text);
-      if (value !== null && typeof value === 'object') ways.push(['JSON', JSON.stringify(value, null, 2)]);
+      if (value !== null && typeof value === 'object') ways.push(['JSON', indented(text)]);
     } catch { /* not JSON, then as text */ }
     ways.push(['Text', text]);
   }
@@ -81,10 +88,9 @@ export function payload() {
   return {
     element,
     update(data) {
+      if (shown?.length === data.length && data.every((byte, i) => byte === shown[i])) return;
+      shown = data;
       const ways = readings(data);
-      const fingerprint = ways.at(-1)[1] + data.length;
-      if (fingerprint === shown) return;
-      shown = fingerprint;
       const show = (way) => {
         chosen = way;
         const [, text] = ways.find(([title]) => title === way) || ways[0];
@@ -105,6 +111,12 @@ function plainly(value) {
   return String(value);
 }
 
+/** An edited text with the line ends that it had: a field of a browser has line feeds only. */
+export function asItWas(edited, before) {
+  if (edited === before.replace(/\r\n?/g, '\n')) return before;
+  return before.includes('\r\n') && !/(^|[^\r])\n/.test(before) ? edited.replaceAll('\n', '\r\n') : edited;
+}
+
 const SHOWN = ['topic', 'payload_base64', 'payload_text', 'payload_preview', 'qos', 'bytes', 'retained_at', 'expires_at'];
 
 export function message(root, topic) {
@@ -119,6 +131,7 @@ export function message(root, topic) {
   const form = h('form', { hidden: true }, text.element, h('div', { class: 'row' }, save, leave));
   const there = h('div', { class: 'stack' }, panel('Payload', body.element, form), panel('Message', about.element));
   let present = new Uint8Array();
+  let begun = '';
   const gone = h('p', { class: 'panel empty', hidden: true }, 'This topic has no retained message.');
   root.append(
     h('p', { class: 'path' }, h('a', { href: '#/retained' }, 'Retained messages'), ' / ', h('a', { href: `#/topics/${segment(topic)}` }, 'who publishes, who receives')),
@@ -126,7 +139,8 @@ export function message(root, topic) {
   button.addEventListener('click', async () => { if (await remove(topic, button, result)) refresh().catch(() => {}); });
   const close = () => { form.hidden = true; edit.focus(); };
   edit.addEventListener('click', () => {
-    text.input.value = utf8(present);
+    begun = utf8(present);
+    text.input.value = begun;
     form.hidden = false;
     text.input.focus();
   });
@@ -134,24 +148,26 @@ export function message(root, topic) {
   form.addEventListener('submit', (event) => {
     event.preventDefault();
     run(save, result, async () => {
-      await api(`retained/${segment(topic)}`, { method: 'PUT', body: { payload: text.input.value } });
+      await api(item('retained', topic), { method: 'PUT', body: { payload: asItWas(text.input.value, begun) } });
       close();
       await refresh();
-      return 'Published: it is the retained message now, and subscribers have it.';
+      return 'Published: it is the retained message now, and on its way to the subscribers.';
     });
   });
 
   async function refresh() {
     let found = null;
     try {
-      found = await api(`retained/${segment(topic)}`);
+      found = await api(item('retained', topic));
     } catch (error) {
       if (error.status !== 404) throw error;
     }
     gone.hidden = found !== null;
     there.hidden = button.hidden = found === null;
-    edit.hidden = true;
-    if (!found) return;
+    if (!found) {
+      edit.hidden = true;
+      return;
+    }
     const data = fromBase64(found.payload_base64 || '');
     present = data;
     // What is no text cannot be edited as text, and what the broker says of itself not at all.

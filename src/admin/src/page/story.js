@@ -1,44 +1,61 @@
 // What is known of a client, a user, an address or a topic, in sentences, in the order in which things happen.
 
 import { api, segment } from './api.js';
-import { ago, fullTime, visible, words } from './format.js';
-import { field, h, name, outcome, panel } from './ui.js';
+import { ago, fullTime, told, visible, words } from './format.js';
+import { field, h, keyed, name, outcome, panel, run, say, setLink, setName } from './ui.js';
 
-const MARKS = { true: ['✓', 'is-good', 'fine'], false: ['✕', 'is-bad', 'in the way'], null: ['·', '', ''] };
+const MARKS = { true: ['✓', 'is-good', 'fine'], false: ['✕', 'is-bad', 'in the way'], null: ['·', '', 'note'] };
 
-/** Moments in a sentence, by the clock of whoever reads it. */
-const told = (text) => visible(text).replace(/\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z/g, fullTime);
-
-function sentence(one, ownClient) {
-  const [mark, kind, meaning] = MARKS[String(one.ok)] || MARKS.null;
-  const when = one.at ? h('time', { datetime: one.at, title: fullTime(one.at) }, ago(one.at)) : null;
-  const more = one.client_id && one.client_id !== ownClient
-    ? h('a', { href: `#/clients/${segment(one.client_id)}` }, 'More of ', name(one.client_id)) : null;
-  return h('li', { class: kind }, h('span', { class: 'mark', role: 'img', 'aria-label': meaning || 'note' }, mark),
-    h('div', {}, h('span', { class: 'said' }, told(one.text)), ' ',
-      h('small', {}, [when, one.node ? ` at ${visible(one.node)}` : '', more ? ' · ' : '', more].filter(Boolean))));
+function sentence() {
+  const mark = h('span', { class: 'mark', role: 'img' });
+  const [text, when, node, client] = [h('span', { class: 'said' }), h('time'), h('span'), name('')];
+  const more = h('a', { class: 'behind' }, 'More of ', client);
+  const element = h('li', {}, mark, h('div', {}, text, ' ', h('small', {}, when, node, more)));
+  return {
+    element,
+    update(one) {
+      const [sign, kind, meaning] = MARKS[String(one.ok)] || MARKS.null;
+      element.className = kind;
+      mark.setAttribute('aria-label', meaning);
+      say(mark, sign);
+      say(text, told(one.text));
+      say(when, one.at ? ago(one.at) : '');
+      [when.dateTime, when.title] = one.at ? [one.at, fullTime(one.at)] : ['', ''];
+      say(node, one.node ? ` at ${visible(one.node)}` : '');
+      setLink(more, one.client_id && `#/clients/${segment(one.client_id)}`);
+      setName(client, one.client_id || '');
+    },
+  };
 }
 
 /** A list of sentences. */
 export function sentences(label) {
   const element = h('ol', { class: 'story', 'aria-label': label });
-  let shown = '';
-  return {
-    element,
-    update(all, ownClient) {
-      // Redrawn only when something is new, so that whoever reads it keeps their place.
-      const now = JSON.stringify(all);
-      if (now === shown) return;
-      shown = now;
-      element.replaceChildren(...all.map((one) => sentence(one, ownClient)));
-    },
-  };
+  const update = keyed(element, (one) => `${one.about} ${one.node} ${one.client_id}`, sentence);
+  return { element, update: (all, ownClient) => update(all.map((one) => (one.client_id === ownClient ? { ...one, client_id: null } : one))) };
 }
 
-const KINDS = { client: 'Client', user: 'User', address: 'Address', topic: 'Topic' };
+/** The nodes that have not said what they know. */
+function lacking(found) {
+  const missing = (found.missing || []).map((node) => `${node.node} ${node.why}`).join(', ');
+  return missing ? visible(`Not all is known: ${missing}.`) : '';
+}
+
+/** What the broker knows; no answers if it knows nothing. */
+async function known(parameters) {
+  try {
+    return await api('explain', { parameters });
+  } catch (error) {
+    if (error.status !== 404) throw error;
+    return { answers: [], missing: error.body?.missing };
+  }
+}
+
+const KINDS = { client: 'Client', user: 'User', address: 'Address', topic: 'Topic', share: 'Shared subscription' };
 
 function links(answer) {
   if (answer.kind === 'client') return h('a', { href: `#/clients/${segment(answer.name)}` }, 'All about this client');
+  if (answer.kind === 'share') return h('a', { href: '#/subscriptions?sort=filter' }, 'The subscriptions');
   if (answer.kind === 'topic') return h('a', { href: `#/topics/${segment(answer.name)}` }, 'All about this topic');
   return h('a', { href: `#/clients?${answer.kind}=${encodeURIComponent(answer.name)}` }, 'Its clients');
 }
@@ -49,35 +66,32 @@ export function explain(root, _rest, parameters) {
     value: parameters.get('about') || '', required: true, type: 'search', placeholder: 'gateway-01 or hall/press/temp' });
   const button = h('button', {}, 'Explain');
   const result = outcome();
+  const note = h('p', { class: 'note', role: 'status' });
   const answers = h('div', { class: 'stack' });
   const form = h('form', { class: 'filters', role: 'search' }, about.element, button);
 
-  async function ask() {
-    const wanted = about.input.value.trim();
+  const ask = () => run(button, result, async () => {
+    const wanted = about.input.value;
     if (!wanted) return;
-    button.disabled = true;
-    try {
-      const found = await api('explain', { parameters: { about: wanted } });
-      const missing = found.missing.map((node) => `${node.node} ${node.why}`).join(', ');
-      result.show(missing ? `Not all is known: ${missing}.` : '', Boolean(missing));
-      answers.replaceChildren(...found.answers.map((answer) => {
-        const list = sentences(`What is known of ${answer.name}`);
-        list.update(answer.sentences, answer.kind === 'client' ? answer.name : null);
-        return h('section', { class: 'panel' }, h('h2', {}, `${KINDS[answer.kind]} `, name(answer.name)), list.element, h('p', { class: 'more' }, links(answer)));
-      }));
-    } catch (error) {
-      answers.replaceChildren();
-      result.show(error.status === 404 ? 'nothing of that name is connected, has a session or was heard of lately' : error.message, true);
-    } finally {
-      button.disabled = false;
-    }
-  }
+    result.show('');
+    answers.replaceChildren();
+    let found = await known({ about: wanted });
+    // A space at the end may be a part of the name, or have been copied with it.
+    if (!found.answers.length && wanted.trim() && wanted.trim() !== wanted) found = await known({ about: wanted.trim() });
+    say(note, lacking(found));
+    if (!found.answers.length) result.show('nothing of that name is connected, has a session or was heard of lately', true);
+    answers.replaceChildren(...found.answers.map((answer) => {
+      const list = sentences(`What is known of ${answer.name}`);
+      list.update(answer.sentences, answer.kind === 'client' ? answer.name : null);
+      return h('section', { class: 'panel' }, h('h2', {}, `${KINDS[answer.kind]} `, name(answer.name)), list.element, h('p', { class: 'more' }, links(answer)));
+    }));
+  });
   form.addEventListener('submit', (event) => {
     event.preventDefault();
-    history.replaceState(null, '', `#/explain?${new URLSearchParams({ about: about.input.value.trim() })}`);
+    history.replaceState(null, '', `#/explain?${new URLSearchParams({ about: about.input.value })}`);
     ask();
   });
-  root.append(h('h1', {}, 'Why does a device get nothing, or get nothing through?'), form, result.element, answers);
+  root.append(h('h1', {}, 'Why does a device get nothing, or get nothing through?'), form, result.element, note, answers);
   ask();
   return { title: 'Explain' };
 }
@@ -98,21 +112,19 @@ export function steps(explanation) {
 export function storyPanel(kind, subject) {
   const list = sentences(`What is known of ${subject}`);
   const none = h('p', { class: 'empty' }, 'Nothing is known yet.');
+  const note = h('p', { class: 'note' });
   let asked = 0;
+  let seen;
   return {
-    element: panel(kind === 'topic' ? 'Who publishes, who receives' : 'What happens to it', list.element, none),
-    async refresh(now = Date.now()) {
-      // Each look asks all nodes, and a story changes slowly.
-      if (now - asked < 8000) return;
-      asked = now;
-      let found = { answers: [] };
-      try {
-        found = await api('explain', { parameters: { [kind]: subject } });
-      } catch (error) {
-        if (error.status !== 404) throw error;
-      }
+    element: panel(kind === 'topic' ? 'Who publishes, who receives' : 'What happens to it', note, list.element, none),
+    /** Each look asks all nodes, and a story changes slowly: unless `state`, which is shown beside it, has changed. */
+    async refresh(state, now = Date.now()) {
+      if (now - asked < 8000 && state === seen) return;
+      [asked, seen] = [now, state];
+      const found = await known({ [kind]: subject });
       const answer = found.answers.find((one) => one.kind === kind);
       none.hidden = Boolean(answer);
+      say(note, lacking(found));
       list.update(answer ? answer.sentences : [], kind === 'client' ? subject : null);
     },
   };

@@ -1,7 +1,7 @@
 // Live topics: a tree of what moves, and one topic with all that is known of it.
 
 import { api, segment } from './api.js';
-import { ago, count, fullTime, perSecond, visible } from './format.js';
+import { ago, count, fullTime, perSecond, visible, visibleName, without } from './format.js';
 import { clientLink } from './lists.js';
 import { storyPanel } from './story.js';
 import { h, name, panel, say, table } from './ui.js';
@@ -20,12 +20,19 @@ function last(level) {
   const { message } = level;
   if (!message) return '';
   if (message.payload_preview === null) return `${count(message.bytes)} bytes that are no text`;
-  return message.bytes > message.payload_preview.length ? `${visible(message.payload_preview)} …` : visible(message.payload_preview);
+  return message.bytes > new TextEncoder().encode(message.payload_preview).length ? `${visible(message.payload_preview)} …` : visible(message.payload_preview);
+}
+
+function publisher({ message }) {
+  if (!message) return '';
+  return visibleName(message.client_id) || (message.is_will ? '(a will)' : '(the API)');
 }
 
 export function topics(root) {
   const open = new Set();
   const before = new Map();
+  // Where the page of each long branch begins.
+  const cursors = new Map();
   const body = h('tbody');
   const none = h('p', { class: 'empty' }, 'Nothing has moved since you look.');
   const heads = ['Topic', 'Last value', 'Rate', 'Last message', 'Published by', 'Receivers'];
@@ -47,6 +54,17 @@ export function topics(root) {
     return { row: h('tr', {}, branch, cells), button, more: branch.lastChild, cells };
   }
 
+  /** The last row of a branch that has more than a page. */
+  function makeTurner(under) {
+    const button = h('button', { type: 'button', class: 'small' });
+    const made = { row: h('tr', {}, h('td', { class: 'branch', colspan: heads.length }, button)), button, next: null };
+    button.addEventListener('click', () => {
+      cursors.set(under, made.next);
+      refresh().catch(() => {});
+    });
+    return made;
+  }
+
   function fill(made, level, depth) {
     const { button, more, cells, row } = made;
     const isBranch = level.topics > (level.message ? 1 : 0);
@@ -56,28 +74,41 @@ export function topics(root) {
     button.setAttribute('aria-label', `${open.has(level.topic) ? 'Close' : 'Open'} ${visible(level.topic)}`);
     say(button, open.has(level.topic) ? '▾' : '▸');
     say(more, isBranch ? ` ${count(level.topics)} topics` : '');
-    const values = [last(level), perSecond(rate(level, before.get(level.topic))), ago(level.last_at), level.message?.client_id ?? '', level.message ? count(level.message.receivers) : ''];
-    values.forEach((value, i) => say(cells[i], i === 3 ? visible(value) : value));
+    const values = [last(level), perSecond(rate(level, before.get(level.topic))), ago(level.last_at), publisher(level), level.message ? count(level.message.receivers) : ''];
+    values.forEach((value, i) => say(cells[i], value));
     cells[2].title = fullTime(level.last_at);
   }
 
   async function refresh() {
     // The first levels are those below nothing; a topic that begins with a slash lies below an empty one.
     const asked = [null, ...open];
-    const answers = await Promise.all(asked.map((under) => api(`topics?limit=${LIMIT}${under === null ? '' : `&under=${segment(under)}`}`)));
+    const answers = await Promise.all(asked.map((under) => api(`topics?limit=${LIMIT}${under === null ? '' : `&under=${segment(under)}`}`,
+      { parameters: { cursor: cursors.get(under) } })));
     const below = new Map(asked.map((under, i) => [under, answers[i]]));
     const next = new Map();
     let place = null;
+    const put = (key, made) => {
+      const wanted = place ? place.nextSibling : body.firstChild;
+      if (wanted !== made.row) body.insertBefore(made.row, wanted);
+      place = made.row;
+      next.set(key, made);
+    };
     const add = (under, depth) => {
-      for (const level of below.get(under)?.items || []) {
+      const page = below.get(under) || { items: [] };
+      for (const level of page.items) {
         const made = rows.get(level.topic) || makeRow(level.topic);
         fill(made, level, depth);
-        const wanted = place ? place.nextSibling : body.firstChild;
-        if (wanted !== made.row) body.insertBefore(made.row, wanted);
-        place = made.row;
-        next.set(level.topic, made);
+        put(level.topic, made);
         if (open.has(level.topic)) add(level.topic, depth + 1);
       }
+      if (!page.next && !cursors.get(under)) return;
+      // No topic has a wildcard.
+      const key = `${under ?? '+'}/#`;
+      const turner = rows.get(key) || makeTurner(under);
+      turner.next = page.next;
+      turner.row.style.setProperty('--depth', depth);
+      say(turner.button, page.next ? `The next ${LIMIT} of this branch` : 'To the beginning of this branch');
+      put(key, turner);
     };
     add(null, 0);
     for (const [topic, made] of rows) if (!next.has(topic)) made.row.remove();
@@ -85,8 +116,8 @@ export function topics(root) {
     for (const { items } of answers) for (const level of items) before.set(level.topic, { messages: level.messages, since_ms: level.since_ms });
     grid.hidden = rows.size === 0;
     none.hidden = rows.size > 0;
-    const cut = answers.some((answer) => answer.next) ? `Only the first ${LIMIT} of a branch are shown. ` : '';
-    const silent = (answers[0].missing || []).map((node) => `Without those of ${node.node}, which ${node.why}.`).join(' ');
+    const cut = answers[0].too_many ? 'More topics move than are followed: those that were quiet longest are left out. ' : '';
+    const silent = without(answers[0].missing);
     if (cut + silent || open.size < MOST_OPEN) say(note, cut + silent);
   }
 

@@ -1,6 +1,6 @@
 // What the broker does for one client, topic or address, as it happens.
 
-import { open } from './api.js';
+import { open, ownNode } from './api.js';
 import { clockTime, visible, words } from './format.js';
 import { field, h, outcome, panel, say } from './ui.js';
 
@@ -103,8 +103,10 @@ export function trace(root, _rest, parameters) {
     say(button, 'Start');
   });
 
+  const where = h('span');
+  ownNode().then((node) => node && say(where, ` Only what happens at ${visible(node)} is seen: open the page of the node that the client is connected to.`), () => {});
   root.append(h('h1', {}, 'Trace'),
-    h('p', { class: 'note' }, 'What the broker does for one client, topic or address, as it happens. Payloads are never part of it.'),
+    h('p', { class: 'note' }, 'What the broker does for one client, topic or address, as it happens. Payloads are never part of it.', where),
     form, result.element, panel('Events', number, log.element));
   return { title: 'Trace', close: () => running?.abort() };
 }

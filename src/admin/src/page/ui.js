@@ -1,6 +1,6 @@
 // Pieces of a screen. Whatever a client chose to call itself goes in as text, never as markup.
 
-import { visible } from './format.js';
+import { visibleName } from './format.js';
 
 /** An element: `h('a', { href: '#/', class: 'x', onclick: f }, 'text', element)`. */
 export function h(tag, properties = {}, ...children) {
@@ -28,11 +28,43 @@ export function name(text, properties = {}) {
   return element;
 }
 
-function setName(element, text) {
+export function setName(element, text) {
   const none = text === '' || text === null || text === undefined;
   element.classList.toggle('none', none);
-  say(element, none ? (text === '' ? '(empty)' : '(none)') : visible(text));
-  if (!none && text.length > 40) element.title = visible(text);
+  say(element, none ? (text === '' ? '(empty)' : '(none)') : visibleName(text));
+  if (!none && text.length > 40) element.title = visibleName(text);
+}
+
+/**
+ * Keeps the children of `parent` as the items are: `update(items)`. An item stays the same element while its values change, so
+ * that focus and selection stay too. `make()` gives `{ element, update(item) }`.
+ */
+export function keyed(parent, key, make) {
+  let rows = new Map();
+  return (items) => {
+    const next = new Map();
+    for (const item of items) {
+      let id = key(item);
+      while (next.has(id)) id += '\u0000';
+      const row = rows.get(id) || make();
+      row.update(item);
+      next.set(id, row);
+    }
+    // What is gone goes first: an element that is moved loses the focus.
+    for (const [id, row] of rows) if (!next.has(id)) row.element.remove();
+    let place = parent.firstChild;
+    for (const { element } of next.values()) {
+      if (element === place) place = place.nextSibling;
+      else parent.insertBefore(element, place);
+    }
+    rows = next;
+  };
+}
+
+/** A link that may be there or not. */
+export function setLink(link, href) {
+  link.hidden = !href;
+  if (href && link.getAttribute('href') !== href) link.setAttribute('href', href);
 }
 
 /** Tells those who do not see the screen. */
@@ -104,9 +136,17 @@ export function outcome() {
   };
 }
 
+/** If an element has gone that had the focus, the screen takes it. */
+export function rescueFocus(element, heir = document.getElementById('main')) {
+  const had = document.activeElement === element || document.activeElement === document.body;
+  if (had && !element.offsetParent) heir.focus({ preventScroll: true });
+}
+
 /** Runs an action of a button: once at a time, with its failure shown. Returns whether it went well. */
 export async function run(button, result, action) {
-  button.disabled = true;
+  // Not `disabled`, which takes the focus away.
+  if (button.getAttribute('aria-disabled')) return false;
+  button.setAttribute('aria-disabled', 'true');
   try {
     const text = await action();
     if (text) result.show(text);
@@ -115,7 +155,8 @@ export async function run(button, result, action) {
     result.show(error.message, true);
     return false;
   } finally {
-    button.disabled = false;
+    button.removeAttribute('aria-disabled');
+    rescueFocus(button);
   }
 }
 
@@ -186,8 +227,9 @@ function fill(cell, value) {
  */
 export function table(caption, columns, { key, actions = [], empty = 'Nothing here.', compact = false, onSort }) {
   const heads = columns.map((c) => {
-    const title = onSort && c.sort ? h('button', { type: 'button', class: 'sort', onclick: () => onSort(c.sort) }, c.title) : c.title;
-    return h('th', { role: 'columnheader', scope: 'col', class: c.number ? 'number' : '' }, title);
+    // On a narrow screen the headings are only heard, and are no buttons.
+    const title = onSort && c.sort ? h('button', { type: 'button', class: 'sort', onclick: () => onSort(c.sort) }, c.title) : null;
+    return h('th', { role: 'columnheader', scope: 'col', class: c.number ? 'number' : '' }, title, h('span', {}, c.title));
   });
   const head = h('tr', { role: 'row' }, heads);
   if (actions.length) head.append(h('th', { role: 'columnheader', scope: 'col' }, h('span', { class: 'unseen' }, 'Actions')));
@@ -195,11 +237,11 @@ export function table(caption, columns, { key, actions = [], empty = 'Nothing he
   const none = h('p', { class: 'empty', hidden: true }, empty);
   const grid = h('table', { role: 'table', 'aria-label': caption, class: compact ? 'compact' : 'cards' }, h('thead', { role: 'rowgroup' }, head), body);
   const element = h('div', { class: 'table' }, grid, none);
-  let rows = new Map();
+  const update = keyed(body, key, makeRow);
 
   function makeRow() {
     const row = h('tr', { role: 'row' });
-    row.cells_ = columns.map((c) => {
+    const cells = columns.map((c) => {
       const inner = h('span', { class: 'cell' });
       row.append(h('td', { role: 'cell', 'data-label': c.title, class: c.number ? 'number' : '' }, inner));
       return inner;
@@ -211,7 +253,13 @@ export function table(caption, columns, { key, actions = [], empty = 'Nothing he
         return button;
       })));
     }
-    return row;
+    return {
+      element: row,
+      update(item) {
+        row.item = item;
+        columns.forEach((c, i) => fill(cells[i], c.value(item)));
+      },
+    };
   }
 
   return {
@@ -224,21 +272,7 @@ export function table(caption, columns, { key, actions = [], empty = 'Nothing he
       });
     },
     update(items) {
-      const next = new Map();
-      let last = null;
-      for (const item of items) {
-        let id = key(item);
-        while (next.has(id)) id += '\u0000';
-        const row = rows.get(id) || makeRow();
-        row.item = item;
-        columns.forEach((c, i) => fill(row.cells_[i], c.value(item)));
-        const place = last ? last.nextSibling : body.firstChild;
-        if (place !== row) body.insertBefore(row, place);
-        next.set(id, row);
-        last = row;
-      }
-      for (const [id, row] of rows) if (!next.has(id)) row.remove();
-      rows = next;
+      update(items);
       grid.hidden = items.length === 0;
       none.hidden = items.length > 0;
     },

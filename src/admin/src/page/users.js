@@ -1,8 +1,8 @@
 // Users, groups and roles that change while the broker runs: who there is, and what each may do.
 
 import { api, segment } from './api.js';
-import { count } from './format.js';
-import { list } from './lists.js';
+import { count, visible, visibleName } from './format.js';
+import { inBrowser, list } from './lists.js';
 import { confirm, facts, field, h, outcome, panel, run, table } from './ui.js';
 
 const KINDS = {
@@ -87,17 +87,38 @@ function beginning(result, refresh) {
   return element;
 }
 
+/** The `ask` of a list that the broker has by name. For another order, or a filter, all of it is read. */
+function byName(kind, values) {
+  const { path, title } = KINDS[kind];
+  const sorted = inBrowser(async () => {
+    const items = [];
+    for (let cursor = ''; cursor !== null;) {
+      const page = await api(path, { parameters: { limit: 1000, cursor } });
+      items.push(...page.items);
+      cursor = page.next ?? null;
+    }
+    return items;
+  }, (row) => row[title], values);
+  return (wanted) => (wanted.match || wanted.sort || wanted.order ? sorted(wanted) : api(path, { parameters: wanted }));
+}
+
+const NAME_FILTER = [{ name: 'match', label: 'Name', placeholder: 'any part of it' }];
+
 export function users(root, _rest, parameters) {
   const result = outcome();
   const all = list(root, {
-    title: 'Users', path: 'users', parameters, filters: [], key: (row) => row.username, empty: 'There is no user yet.',
+    ask: byName('user', {
+      roles: (row) => held(row.roles, 'role'), groups: (row) => held(row.groups, 'group'),
+      disabled: (row) => `${Boolean(row.disabled)} ${row.expires || 'never'}`, connections: (row) => (row.connections || []).length,
+    }),
+    title: 'Users', parameters, filters: NAME_FILTER, key: (row) => row.username, empty: 'There is no user yet.',
     note: 'Users, groups and roles that change while the broker runs. Those of a password file are not among them.',
     columns: [
-      { title: 'User', value: (row) => link('user', row.username) },
-      { title: 'Roles', value: (row) => ({ name: held(row.roles, 'role') || null }) },
-      { title: 'Groups', value: (row) => ({ name: held(row.groups, 'group') || null }) },
-      { title: 'Comes in', value: (row) => (row.disabled ? { text: '✕ disabled', mark: 'is-bad' } : { text: row.expires ? `until ${row.expires}` : 'yes' }) },
-      { title: 'Connections', number: true, value: (row) => count((row.connections || []).length) },
+      { title: 'User', sort: 'username', value: (row) => link('user', row.username) },
+      { title: 'Roles', sort: 'roles', value: (row) => ({ name: held(row.roles, 'role') || null }) },
+      { title: 'Groups', sort: 'groups', value: (row) => ({ name: held(row.groups, 'group') || null }) },
+      { title: 'Comes in', sort: 'disabled', value: (row) => (row.disabled ? { text: '✕ disabled', mark: 'is-bad' } : { text: row.expires ? `until ${row.expires}` : 'yes' }) },
+      { title: 'Connections', sort: 'connections', number: true, value: (row) => count((row.connections || []).length) },
     ],
   });
   const begin = beginning(result, () => refresh());
@@ -110,13 +131,10 @@ export function users(root, _rest, parameters) {
     return 'Added.';
   });
   const groups = table('Groups', [
-    { title: 'Group', value: (row) => ({ name: row.groupname }) },
+    { title: 'Group', value: (row) => link('group', row.groupname) },
     { title: 'Roles', value: (row) => ({ name: held(row.roles, 'role') || null }) },
     { title: 'Users', number: true, value: (row) => count((row.clients || []).length) },
-  ], {
-    key: (row) => row.groupname, empty: 'There is no group.',
-    actions: [{ title: 'Delete', danger: true, run: async (row, button) => { if (await remove('group', row.groupname, button, result)) await refresh(); } }],
-  });
+  ], { key: (row) => row.groupname, empty: 'There is no group.' });
   const group = field('Group', { required: true });
   const groupRoles = field('Roles of the group', LISTS);
   const addGroup = form('Add or change a group', [group, groupRoles], 'Save', result, async () => {
@@ -148,7 +166,7 @@ export function user(root, name) {
     return now.disabled ? 'Disabled, and disconnected.' : 'Comes in again.';
   }));
   gone.addEventListener('click', async () => { if (await remove('user', name, gone, result)) location.hash = '#/users'; });
-  root.append(h('h1', {}, `User ${name}`), panel('Now', shown.element, h('div', { class: 'row' }, disable, gone)), place, result.element);
+  root.append(h('h1', {}, `User ${visibleName(name)}`), panel('Now', shown.element, h('div', { class: 'row' }, disable, gone)), place, result.element);
 
   function change() {
     const fields = userFields(now);
@@ -174,17 +192,33 @@ export function user(root, name) {
     // Made once, so that what is being typed stays.
     if (first) place.append(change());
   }
-  return { title: name, refresh };
+  return { title: visible(name), refresh };
+}
+
+export function group(root, name) {
+  const result = outcome();
+  const shown = facts();
+  const gone = h('button', { type: 'button', class: 'danger' }, 'Delete the group');
+  gone.addEventListener('click', async () => { if (await remove('group', name, gone, result)) location.hash = '#/users'; });
+  root.append(h('h1', {}, `Group ${visibleName(name)}`), panel('Now', shown.element, h('div', { class: 'row' }, gone)), result.element);
+  return {
+    title: visible(name),
+    async refresh() {
+      const now = await api(address('group', name));
+      shown.update([['Roles', { name: held(now.roles, 'role') || null }], ['Users', count((now.clients || []).length)]]);
+    },
+  };
 }
 
 export function roles(root, _rest, parameters) {
   const result = outcome();
   const all = list(root, {
-    title: 'Roles', path: 'roles', parameters, filters: [], key: (row) => row.rolename, empty: 'There is no role yet.',
+    ask: byName('role', { acls: (row) => (row.acls || []).length }),
+    title: 'Roles', parameters, filters: NAME_FILTER, key: (row) => row.rolename, empty: 'There is no role yet.',
     note: 'A role allows and denies topics to the users and groups that have it.',
     columns: [
-      { title: 'Role', value: (row) => link('role', row.rolename) },
-      { title: 'ACLs', number: true, value: (row) => count((row.acls || []).length) },
+      { title: 'Role', sort: 'rolename', value: (row) => link('role', row.rolename) },
+      { title: 'ACLs', sort: 'acls', number: true, value: (row) => count((row.acls || []).length) },
     ],
   });
   const name = field('Role', { required: true });
@@ -205,6 +239,10 @@ export function role(root, name) {
     if (error) throw new Error(error);
     await refresh();
   };
+  async function removeAcl({ allow, acltype, topic }, button) {
+    const lost = `It no longer ${allow ? 'allows' : 'denies'} its users to ${words(acltype)} there.`;
+    if (await confirm('Remove this ACL from the role?', 'Remove', topic, { lost })) run(button, result, () => send({ command: 'removeRoleACL', acltype, topic }));
+  }
   const rows = table('ACLs', [
     { title: 'Decision', value: (row) => (row.allow ? { text: '✓ allow', mark: 'is-good' } : { text: '✕ deny', mark: 'is-bad' }) },
     { title: 'Action', value: (row) => words(row.acltype) },
@@ -212,7 +250,7 @@ export function role(root, name) {
     { title: 'Priority', number: true, value: (row) => row.priority },
   ], {
     key: (row) => `${row.acltype}\u0001${row.topic}`, empty: 'It allows nothing yet.',
-    actions: [{ title: 'Remove', danger: true, run: (row, button) => run(button, result, () => send({ command: 'removeRoleACL', acltype: row.acltype, topic: row.topic })) }],
+    actions: [{ title: 'Remove', danger: true, run: removeAcl }],
   });
   const decision = field('Decision', {}, ['allow', 'deny']);
   const action = field('Action', {}, ACTIONS);
@@ -221,7 +259,7 @@ export function role(root, name) {
   const gone = h('button', { type: 'button', class: 'danger' }, 'Delete the role');
   gone.addEventListener('click', async () => { if (await remove('role', name, gone, result)) location.hash = '#/roles'; });
   root.append(
-    h('h1', {}, `Role ${name}`),
+    h('h1', {}, `Role ${visibleName(name)}`),
     h('p', { class: 'note' }, '%u and %c stand for user name and client identifier, as a whole level of a filter.'),
     panel('What it allows', rows.element, h('div', { class: 'row' }, gone)),
     form('Add', [decision, action, topic, priority], 'Add', result, async () => {
@@ -238,5 +276,5 @@ export function role(root, name) {
     ({ acls = [] } = await api(address('role', name)));
     rows.update(acls);
   }
-  return { title: name, refresh };
+  return { title: visible(name), refresh };
 }
