@@ -111,6 +111,10 @@ impl NodeApi for NodeShared {
         self.member.as_ref().map(|member| member.status())
     }
 
+    fn node_certificate_expires(&self) -> Option<Time> {
+        self.state.lock().files.node_certificate_expires.map(Time)
+    }
+
     fn query(&self, node: &str, question: Bytes) -> BoxFuture<Result<Bytes, String>> {
         match &self.member {
             Some(member) => Box::pin(Arc::clone(member).query(node.to_owned(), question)),

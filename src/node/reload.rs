@@ -44,8 +44,13 @@ pub enum ReloadError {
     },
 }
 
-/// Fingerprints of the files that a configuration names, by the setting.
-pub(super) struct FileContents(BTreeMap<String, u64>);
+/// What the files that a configuration names held when it was applied.
+pub(super) struct FileContents {
+    /// By the setting.
+    fingerprints: BTreeMap<String, u64>,
+    /// When `cluster.certificate` expires: after that the node stays alone once its connections end.
+    pub(super) node_certificate_expires: Option<Wall>,
+}
 
 impl FileContents {
     pub(super) fn read(config: &Config) -> Self {
@@ -72,13 +77,16 @@ impl FileContents {
             paths.iter().for_each(|path| std::fs::read(path).unwrap_or_default().hash(&mut hasher));
             hasher.finish()
         };
-        Self(files.into_iter().map(|(key, paths)| (key, fingerprint(paths))).collect())
+        Self {
+            fingerprints: files.into_iter().map(|(key, paths)| (key, fingerprint(paths))).collect(),
+            node_certificate_expires: config.cluster.certificate.as_deref().and_then(nightjar_transport::expiry),
+        }
     }
 
     /// The settings whose files have changed, besides those `known` to have.
     fn changed_since(&self, before: &Self, known: &[String]) -> Vec<String> {
-        let has_changed = |(key, now): &(&String, &u64)| before.0.get(*key).is_some_and(|then| then != *now);
-        let changed = self.0.iter().filter(has_changed).map(|(key, _)| key.clone());
+        let has_changed = |(key, now): &(&String, &u64)| before.fingerprints.get(*key).is_some_and(|then| then != *now);
+        let changed = self.fingerprints.iter().filter(has_changed).map(|(key, _)| key.clone());
         changed.filter(|key| !known.contains(key)).collect()
     }
 }
@@ -192,8 +200,8 @@ impl NodeShared {
         // At the start, and once a day.
         let today = now.0 / DAY_MILLIS + 1;
         let warns = EXPIRY_TOLD_ON.swap(today, Ordering::Relaxed) != today;
-        if warns {
-            self.warn_of_node_certificate(now);
+        if let Some(until) = self.state.lock().files.node_certificate_expires.filter(|_| warns) {
+            warn_of_expiry("cluster.certificate", until, now);
         }
         let mut renewed = false;
         for (name, tls) in listeners {
@@ -216,14 +224,6 @@ impl NodeShared {
         }
         if renewed {
             self.broker.drop_revoked();
-        }
-    }
-    /// The certificate by which other nodes know this one: without it the node stays alone after its next start.
-    fn warn_of_node_certificate(&self, now: Wall) {
-        let Some(path) = self.state.lock().loaded.config.cluster.certificate.clone() else { return };
-        let chain = nightjar_transport::certificates("cluster.certificate", &path).unwrap_or_default();
-        if let Some(summary) = chain.first().and_then(|der| nightjar_transport::certificate::summarize(der).ok()) {
-            warn_of_expiry("cluster.certificate", summary.valid_until, now);
         }
     }
 }

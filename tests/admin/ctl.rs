@@ -1,7 +1,7 @@
 //! `nightjar ctl`, `health`, trace and explain, as an operator uses them.
 
 use crate::http::AdminClient;
-use crate::support::{Connect, secs, wait_until};
+use crate::support::{Connect, Publish, secs, wait_until};
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Output, Stdio};
 
@@ -75,6 +75,28 @@ fn ctl_shows_and_changes_clients_and_sessions() {
     client.expect_closed();
     ctl_output(&admin, &["ctl", "sessions", "delete", "gateway \u{1b}[31m"]);
     assert_eq!(run(&admin, &["ctl", "sessions", "show", "gateway \u{1b}[31m"]).status.code(), Some(5));
+}
+
+#[test]
+fn long_names_neither_hide_clients_nor_fill_the_terminal() {
+    let admin = AdminClient::open(&["mqtt.retain_available=false"]);
+    let name = |number: usize| format!("{number}\u{202e}{}", "x".repeat(60_000));
+    let _clients: Vec<_> = (0..75).map(|number| admin.broker.v5(&name(number))).collect();
+    assert_eq!(ctl_output(&admin, &["ctl", "clients", "list"]).lines().count(), 76);
+    for _ in 0..3 {
+        let mut client = admin.broker.v5(&name(99));
+        client.send_publish(Publish::new("t", "x").retain());
+        client.expect_closed();
+    }
+    let mut status = String::new();
+    wait_until("it is told", secs(10), || {
+        status = ctl_output(&admin, &["ctl", "status"]);
+        status.contains("was thrown out 3 times")
+    });
+    assert!(status.len() < 1_000 && !status.contains('\u{202e}'), "{status}");
+    let alerts = admin.get("/api/v1/alerts").json();
+    let told = ctl_output(&admin, &["ctl", "explain", alerts["alerts"][0]["subject"].as_str().unwrap()]);
+    assert!(told.contains("to publish on t: retain is turned off"), "{told}");
 }
 
 #[test]

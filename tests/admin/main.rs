@@ -6,6 +6,8 @@ mod access;
 mod bridges;
 mod ctl;
 mod document;
+mod explained;
+mod headline;
 mod http;
 mod lists;
 mod metrics;

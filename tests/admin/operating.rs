@@ -6,20 +6,20 @@ use crate::support::{Connect, secs, wait_until};
 use serde_json::{Value, json};
 
 /// What the API answers to `explain?about=`.
-fn explain(admin: &AdminClient, about: &str) -> Value {
-    let answer = admin.get(&format!("/api/v1/explain?about={}", about.replace('/', "%2F")));
+pub(crate) fn explain(admin: &AdminClient, about: &str) -> Value {
+    let answer = admin.get(&format!("/api/v1/explain?about={}", about.replace('/', "%2F").replace('#', "%23")));
     assert_eq!(answer.status, 200, "{about}: {}", answer.text());
     answer.json()
 }
 
 /// The texts of all sentences about something.
-fn sentences(answer: &Value, about: &str) -> Vec<String> {
+pub(crate) fn sentences(answer: &Value, about: &str) -> Vec<String> {
     let answers = answer["answers"].as_array().unwrap().iter();
     let all = answers.flat_map(|answer| answer["sentences"].as_array().unwrap());
     all.filter(|sentence| sentence["about"] == about).map(|of| of["text"].as_str().unwrap().to_owned()).collect()
 }
 
-fn kinds(admin: &AdminClient) -> Vec<String> {
+pub(crate) fn kinds(admin: &AdminClient) -> Vec<String> {
     let attention = admin.get("/api/v1/alerts").json();
     attention["alerts"].as_array().unwrap().iter().map(|alert| alert["kind"].as_str().unwrap().to_owned()).collect()
 }
@@ -177,6 +177,40 @@ fn retained_messages_are_edited_and_deleted_for_subscribers_too() {
 }
 
 #[test]
+fn what_is_said_of_a_retained_message_is_what_has_happened() {
+    let admin = AdminClient::open(&["session.queue_messages=2", "session.queue_overflow=refuse"]);
+    let mut client = admin.broker.v5("client");
+    for topic in ["a/0", "a/1", "a/2", ".."] {
+        client.retain(topic, "old", 1);
+    }
+    let mut away = Connect::v5("away").clean(false).expiry(300).open(&admin.broker);
+    // Without the retained messages.
+    away.subscribe("a/#", 0x21);
+    away.disconnect();
+    wait_until("its queue refuses", secs(10), || client.publish("a/x", "fills it", 1) == 0x97);
+    assert_eq!(admin.send("PUT", "/api/v1/retained/a%2F0", &json!({"payload": "new"})).status, 409);
+    assert_eq!(sentences(&explain(&admin, "a/0"), "published"), ["client published last."]);
+    assert_eq!(admin.delete("/api/v1/retained/a%2F0?notify=true").status, 204);
+    assert_eq!(admin.delete("/api/v1/retained?filter=a%2F%23&notify=true").json()["deleted"], 2);
+    assert_eq!(admin.delete("/api/v1/retained/-?name=..").status, 204);
+    assert_eq!(admin.list_all("/api/v1/retained"), [Value::Null; 0]);
+}
+
+#[test]
+fn the_topics_of_presence_are_outside_the_limits_and_the_commands() {
+    let admin = AdminClient::open(&["sys.presence=true", "sys.interval=off", "limits.retained_messages=4"]);
+    let mut clients: Vec<_> = (0..8).map(|number| admin.broker.v5(&format!("own-{number}"))).collect();
+    let is_own = |message: &&Value| message["topic"].as_str().unwrap().contains("/client/own-");
+    let count = || admin.list_all("/api/v1/retained?filter=%24SYS%2F%23").iter().filter(is_own).count();
+    wait_until("each has its two", secs(10), || count() == 16);
+    assert_eq!(["a", "b", "c", "d"].map(|topic| clients[0].retain(topic, "x", 1)), [0; 4]);
+    wait_until("the limit is told", secs(20), || kinds(&admin) == ["limit_reached"]);
+    assert_eq!(clients[0].retain("e", "x", 1), 0x97);
+    let state = "/api/v1/retained/%24SYS%2Fbroker%2Fconnection%2Fclient%2Fown-0%2Fstate";
+    assert_eq!([admin.delete(state).status, admin.delete(&format!("{state}?notify=true")).status], [422, 422]);
+}
+
+#[test]
 fn topics_that_move_are_shown_level_by_level() {
     let admin = AdminClient::open(&[]);
     let levels = |under: &str| admin.get(&format!("/api/v1/topics{under}")).json()["items"].clone();
@@ -214,6 +248,9 @@ fn the_charts_reach_back_before_anybody_looked() {
         charts["series"]["connected"].as_array().is_some_and(|values| !values.is_empty())
     });
     assert_eq!(charts["step_seconds"], 10, "{charts}");
+    admin.send("PUT", "/api/v1/log", &json!({"level": "warn"}));
+    let marks = admin.get("/api/v1/history?span=600").json()["marks"].take();
+    assert_eq!([&marks[0]["what"], &marks[1]["what"]], ["started", "changed log.level"], "{marks}");
     assert!(charts["series"].as_object().unwrap().len() >= 6, "{charts}");
 }
 

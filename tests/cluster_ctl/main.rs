@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod nodes;
+mod one_look;
 #[path = "../support/mod.rs"]
 mod support;
 

@@ -22,7 +22,7 @@ pub(crate) struct Node {
     /// The folder of the certificates, if TLS is used.
     pub(crate) certificates: Option<PathBuf>,
     /// Whether the presence of clients is published.
-    presence: bool,
+    pub(crate) presence: bool,
 }
 
 impl Node {

@@ -137,8 +137,6 @@ fn haproxy_spreads_clients_and_passes_their_addresses(up: &Up) {
         let watched = |node: &&'static str| {
             let clients = up.ctl(node, &["clients", "list"]);
             let clients = clients.as_array().unwrap().iter();
-            // The list is that of the whole cluster.
-            let clients = clients.filter(|client| client["node"].as_str().is_some_and(|of| of.starts_with(node)));
             let clients = clients.filter(|client| ids.contains(&client["client_id"].as_str().unwrap()));
             (*node, clients.map(|client| client["address"].as_str().unwrap().to_owned()).collect())
         };

@@ -1,6 +1,6 @@
 // The page on a real cluster of three: thousands of clients, a refused publisher, a bridge without a remote, a dead node.
-// `node tests/page/cluster.mjs PROGRAM [CLIENTS]`; PROGRAM is the broker's. `NIGHTJAR_PAGE_PICTURES` names a folder for
-// pictures: those of the manual are in docs/pictures.
+// `node tests/page/cluster.mjs PROGRAM [CLIENTS [NINE PORTS]]`; PROGRAM is the broker's. `NIGHTJAR_PAGE_PICTURES` names a folder
+// for pictures: those of the manual are in docs/pictures.
 import { spawn } from 'node:child_process';
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { connect, createServer } from 'node:net';
@@ -78,13 +78,13 @@ async function until(what, holds) {
   throw new Error(`not within a minute: ${what}`);
 }
 
-async function main(program, many) {
+async function main(program, many, ports) {
   const folder = mkdtempSync(join(tmpdir(), 'nightjar-page-cluster-'));
   const children = [];
   const pictures = process.env.NIGHTJAR_PAGE_PICTURES;
   writeFileSync(join(folder, 'rules'), 'deny everyone to publish on hall/press/#\nallow everyone to all on #\n');
-  const ports = [];
-  for (let i = 0; i < 9; i += 1) ports.push(await free());
+  // A port that the system has chosen may be taken by an outgoing connection of another test before its node listens.
+  while (ports.length < 9) ports.push(await free());
   const members = ports.slice(0, 3).map((port) => `127.0.0.1:${port}`);
   const nodes = members.map((listen, i) => {
     const name = `n${i + 1}`;
@@ -124,7 +124,7 @@ async function main(program, many) {
     // The headline of one node tells what all of them know.
     const alerts = page.getByRole('list', { name: 'What needs attention' });
     await alerts.getByText('The bridge hub is not connected').waitFor();
-    await alerts.getByText('press-1 is refused what it publishes on hall/press/temp').waitFor();
+    await alerts.getByText('press-1 was refused 4 times to publish, last on hall/press/temp').waitFor();
     await row('n3').getByText('✓ serves').waitFor();
 
     // The question of the night: the panel gets nothing. It is at another node than this page, the machine at a third.
@@ -176,6 +176,8 @@ async function main(program, many) {
     await picture('dead-node');
     await visit(page, '#/clients');
     await page.getByText('Without those of n3, which does not answer.').waitFor();
+    await visit(page, '#/clients/press-1');
+    await page.getByText('It may be connected where nobody can look: n3 does not answer.').waitFor();
     check(`nothing went wrong beside:\n${wrong.join('\n')}`, wrong.length === 0);
     console.log(`ok: ${counted()} checks of the page on a cluster with ${many} clients`);
     failed = false;
@@ -193,6 +195,6 @@ async function main(program, many) {
 const [first, ...rest] = process.argv.slice(2);
 if (first === '--crowd') await crowd(Number(rest[0]), Number(rest[1]), rest[2]);
 else {
-  await main(first, Number(rest[0] || 20_000));
+  await main(first, Number(rest[0] || 20_000), rest.slice(1).map(Number));
   process.exit(0);
 }

@@ -88,7 +88,7 @@ impl BridgeStatus {
 
     /// Whether it should be connected and is not. One that connects for the first time has the time to.
     pub(super) fn is_late(&self) -> bool {
-        self.state == "waiting" || (self.state == "connecting" && self.last_error.is_some())
+        matches!(self.state, "waiting" | "ended") || (self.state == "connecting" && self.last_error.is_some())
     }
 
     /// Whether the bridge does what its mode says.
@@ -292,6 +292,7 @@ async fn apply_change(
 ) -> ApiResult<BridgeStatus> {
     state.node.change_bridge(name, change).await?;
     caller.audit("change bridge", &format!("{name}: {summary}"));
+    state.mark(format!("bridge {name}: {summary}"));
     let mut status = state.node.bridge(name);
     for _ in 0..SETTLE_ROUNDS {
         if status.as_ref().is_none_or(BridgeStatus::follows_mode) {
@@ -333,6 +334,7 @@ pub(super) async fn remove(
 ) -> Result<StatusCode, ApiError> {
     state.node.change_bridge(&name, BridgeChange::Remove).await?;
     caller.audit("change bridge", &format!("{name}: removed"));
+    state.mark(format!("bridge {name}: removed"));
     Ok(StatusCode::NO_CONTENT)
 }
 

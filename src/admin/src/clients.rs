@@ -2,10 +2,10 @@
 
 use super::access::Caller;
 use super::routes::AdminState;
-use crate::response::{ApiError, ApiResult, Json, PageQuery, Query, encode_cursor};
+use crate::response::{ApiError, ApiResult, Json, Name, PageQuery, Query, encode_cursor};
 use crate::sorting::{OrderQuery, merge};
 use axum::Extension;
-use axum::extract::{Path, State};
+use axum::extract::State;
 use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use nightjar_broker::inspect::{ClientDetail, ClientFilter, ClientSummary, Page, SessionDetail, SessionSummary};
@@ -73,7 +73,7 @@ pub(super) async fn client(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-    Path(client_id): Path<String>,
+    Name(client_id): Name,
 ) -> Result<Response, ApiError> {
     let detail: Option<ClientDetail> = state.handle.client(&client_id);
     match detail {
@@ -104,7 +104,7 @@ pub(super) fn not_on_this_node(state: &AdminState, client_id: &str, what: &str) 
         Some(node) => {
             ApiError::new(StatusCode::NOT_FOUND, format!("the client is connected to node {node}: ask that node"))
         }
-        None => ApiError::not_found(what),
+        None => ApiError::not_found(what).without(state.nodes_down()),
     }
 }
 
@@ -113,7 +113,7 @@ pub(super) async fn kick(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-    Path(client_id): Path<String>,
+    Name(client_id): Name,
 ) -> Result<Response, ApiError> {
     let answer = match state.handle.kick(&client_id) {
         true => StatusCode::NO_CONTENT.into_response(),
@@ -144,10 +144,7 @@ pub(super) async fn sessions(
 }
 
 /// Details of one persistent session.
-pub(super) async fn session(
-    State(state): State<Arc<AdminState>>,
-    Path(client_id): Path<String>,
-) -> ApiResult<SessionDetail> {
+pub(super) async fn session(State(state): State<Arc<AdminState>>, Name(client_id): Name) -> ApiResult<SessionDetail> {
     state.handle.session(&client_id).map(Json).ok_or_else(|| ApiError::not_found("session"))
 }
 
@@ -156,7 +153,7 @@ pub(super) async fn end_session(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-    Path(client_id): Path<String>,
+    Name(client_id): Name,
 ) -> Result<Response, ApiError> {
     if state.handle.session(&client_id).is_none() {
         return Err(ApiError::not_found("session"));

@@ -2,20 +2,22 @@
 //! the order in which things happen.
 
 use crate::access::Caller;
+use crate::attention::PATIENT;
 use crate::clients::not_on_this_node;
-use crate::peers::{Missing, split};
+use crate::peers::{Missing, Peer, read_all};
 use crate::response::{ApiError, ApiResult, Json, Query};
 use crate::routes::AdminState;
 use axum::Extension;
 use axum::extract::State;
 use axum::http::Method;
 use axum::response::{IntoResponse, Response};
-use futures_util::future::join_all;
-use nightjar_broker::inspect::{Sentence, Story, Subject};
+use futures_util::future::{join as join_two, join_all};
+use nightjar_broker::BRIDGE_PREFIX;
+use nightjar_broker::inspect::{Sentence, Story, Subject, Unnamed, named};
 use nightjar_mqtt::topic;
 use nightjar_telemetry::percent_encode;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::sync::Arc;
 
 /// What is asked. `about` alone, or a client and a topic.
@@ -32,13 +34,13 @@ pub(super) struct ExplainQuery {
 /// What is known of one subject.
 #[derive(Debug, Serialize)]
 pub(super) struct Answer {
-    /// What it is: `client`, `user`, `address` or `topic`.
+    /// What it is: `client`, `user`, `address`, `topic` or `share`.
     kind: &'static str,
     /// Its name.
     name: String,
     /// The node that the client is connected to; `null` if it is connected to none, or on a standalone node.
     node: Option<String>,
-    /// Whether it is connected; `null` for a topic.
+    /// Whether it is connected; `null` for a topic and a shared subscription.
     connected: Option<bool>,
     /// What holds now, and then what happened, the last first.
     sentences: Vec<Sentence>,
@@ -62,6 +64,7 @@ fn subject<'a>(kind: &str, name: &'a str) -> Option<Subject<'a>> {
         "user" => Some(Subject::User(name)),
         "address" => name.parse().ok().map(Subject::Address),
         "topic" => topic::validate_name(name.as_bytes()).ok().map(Subject::Topic),
+        "share" => topic::is_shared(name).then_some(Subject::Share(name)),
         _ => None,
     }
 }
@@ -71,54 +74,73 @@ fn subject<'a>(kind: &str, name: &'a str) -> Option<Subject<'a>> {
 pub(super) struct StoryQuery {
     kind: String,
     name: String,
+    /// Whether it also tells of what is connected to no node.
+    absent: bool,
 }
 
 /// What this node knows, for another one.
 pub(super) async fn story(State(state): State<Arc<AdminState>>, Query(query): Query<StoryQuery>) -> ApiResult<Story> {
     let subject = subject(&query.kind, &query.name).ok_or_else(|| ApiError::not_found("subject"))?;
-    Ok(Json(state.handle.story(subject)))
+    Ok(Json(state.handle.story(subject, query.absent)))
 }
 
-/// Puts together what the nodes know. What holds now is told by the nodes where the client is, or by the one that was
-/// asked: `own`, an index into `stories`.
-fn join(kind: &'static str, name: &str, stories: Vec<(Option<String>, Story)>, own: usize) -> Option<Answer> {
+/// The last message at this node for each of these filters, for another one.
+pub(super) async fn matched(
+    State(state): State<Arc<AdminState>>,
+    Json(filters): Json<Vec<String>>,
+) -> Json<Vec<Option<Sentence>>> {
+    Json(filters.iter().map(|filter| state.handle.last_matched(filter)).collect())
+}
+
+/// Puts together what the nodes know. What holds now of a client is told by its node, or else by the one that was asked, which
+/// is the first.
+fn join(kind: &'static str, name: &str, stories: Vec<(Option<String>, Story)>) -> Option<Answer> {
     if !stories.iter().any(|(_, story)| story.is_known) {
         return None;
     }
-    let is_anywhere = stories.iter().any(|(_, story)| story.is_here);
-    let here = stories.iter().find(|(_, story)| story.is_here);
-    let node = here.and_then(|(node, _)| node.clone()).filter(|_| kind == "client");
-    let mut sentences = Vec::new();
+    let here = stories.iter().position(|(_, story)| story.is_here);
+    let node = here.and_then(|here| stories[here].0.clone()).filter(|_| kind == "client");
+    let (mut sentences, mut replicated, mut unnamed) = (Vec::<Sentence>::new(), Vec::new(), Unnamed::default());
     for (index, (_, story)) in stories.into_iter().enumerate() {
-        // Receivers and clients are spread over the nodes; those that are away are known to each.
-        let tells = if kind == "client" { story.is_here || (!is_anywhere && index == own) } else { true };
-        for sentence in story.state.into_iter().filter(|_| tells) {
-            if !sentences.iter().any(|known: &Sentence| known.text == sentence.text) {
+        for sentence in story.state.into_iter().filter(|_| kind != "client" || index == here.unwrap_or(0)) {
+            // Each node has the retained messages.
+            if !sentences.iter().any(|known| known.text == sentence.text) {
                 sentences.push(sentence);
             }
         }
-        for event in story.events {
-            // Each node has the losses of a persistent session.
-            let is_known = |known: &Sentence| known.text == event.text && known.about == event.about;
-            if !sentences.iter().any(is_known) {
-                sentences.push(event);
-            }
+        sentences.extend(story.events);
+        if replicated.is_empty() {
+            replicated = story.replicated;
         }
+        unnamed.served += story.unnamed.served;
+        unnamed.hindered += story.unnamed.hindered;
+        unnamed.unexamined += story.unnamed.unexamined;
     }
+    sentences.extend(replicated);
+    // Each node knows who published last there.
+    let last =
+        sentences.iter().filter(|sentence| sentence.about == "published").map(|sentence| sentence.at.clone()).max();
+    sentences.retain(|sentence| sentence.about != "published" || Some(&sentence.at) == last.as_ref());
     if kind == "topic" && !sentences.iter().any(|sentence| sentence.about == "receivers") {
-        sentences.push(Sentence {
-            about: "receivers".into(),
-            text: "Nobody has subscribed to it.".into(),
-            ok: Some(false),
-            at: None,
-            node: None,
-            client_id: None,
-        });
+        sentences.push(Sentence::new("receivers", false, "Nobody has subscribed to it."));
     }
-    let place = |sentence: &Sentence| Sentence::ORDER.iter().position(|about| *about == sentence.about);
-    sentences.sort_by(|one, other| place(one).cmp(&place(other)).then_with(|| other.at.cmp(&one.at)));
-    let connected = (kind != "topic").then_some(is_anywhere);
+    for (count, ok, what) in [
+        (unnamed.hindered, Some(false), "have subscribed, and something is in their way"),
+        (unnamed.served, None, "have subscribed, and get it"),
+        (unnamed.unexamined, None, "have subscribed, and may receive it"),
+    ] {
+        sentences.extend((count > 0).then(|| Sentence::new("receivers", ok, format!("And {count} more {what}."))));
+    }
+    let connected = (!["topic", "share"].contains(&kind)).then_some(here.is_some());
     Some(Answer { kind, name: name.to_owned(), node, connected, sentences })
+}
+
+/// Puts sentences into the order in which things happen. Among the receivers those come first that have a problem.
+fn sort(sentences: &mut [Sentence]) {
+    sentences.sort_by_cached_key(|sentence| {
+        let place = Sentence::ORDER.iter().position(|about| *about == sentence.about);
+        (place, sentence.about == "receivers" && sentence.ok != Some(false), std::cmp::Reverse(sentence.at.clone()))
+    });
 }
 
 /// What all nodes know of one subject.
@@ -126,13 +148,53 @@ async fn ask(state: &Arc<AdminState>, kind: &'static str, name: &str) -> (Option
     if subject(kind, name).is_none() {
         return (None, Vec::new());
     }
-    let (answers, missing) =
-        split(state.ask_all(&format!("/peer/story?kind={kind}&name={}", percent_encode(name))).await);
-    let read = |(node, value): (Option<String>, Value)| Some((node, serde_json::from_value::<Story>(value).ok()?));
-    let stories: Vec<_> = answers.into_iter().filter_map(read).collect();
-    let own_name = state.handle.own_node();
-    let own = stories.iter().position(|(node, _)| *node == own_name).unwrap_or_default();
-    (join(kind, name, stories, own), missing)
+    let path =
+        |node: Peer<'_>| Some(format!("/peer/story?kind={kind}&absent={}&name={}", node.this, percent_encode(name)));
+    let (mut stories, missing) = read_all::<Story>(state.ask_each(path, None).await);
+    let own = state.handle.own_node();
+    stories.sort_by_key(|(node, _)| *node != own);
+    let told = stories.iter().find(|(_, story)| story.is_here).or(stories.first());
+    let filters = told.map(|(_, story)| story.filters.clone()).unwrap_or_default();
+    let Some(mut answer) = join(kind, name, stories) else { return (None, missing) };
+    answer.sentences.extend(last_matched(state, &filters, &missing).await);
+    add_bridge_alerts(state, &mut answer.sentences).await;
+    sort(&mut answer.sentences);
+    (Some(answer), missing)
+}
+
+/// For each filter the last message at any node, as far as that is known.
+async fn last_matched(state: &Arc<AdminState>, filters: &[String], missing: &[Missing]) -> Vec<Sentence> {
+    if filters.is_empty() {
+        return Vec::new();
+    }
+    let path = |node: Peer<'_>| missing.iter().all(|of| of.node != node.name).then(|| "/peer/matched".to_owned());
+    let (answers, _) = read_all::<Vec<Option<Sentence>>>(state.ask_each(path, Some(&json!(filters))).await);
+    let last = |(index, filter): (usize, &String)| {
+        let found = answers.iter().filter_map(|(_, sentences)| sentences.get(index)?.as_ref()).max_by_key(|of| &of.at);
+        let none = || Sentence::new("matched", None, format!("No message on {} is known.", named(filter)));
+        found.cloned().or_else(|| (!topic::has_wildcard(filter)).then(none))
+    };
+    filters.iter().enumerate().filter_map(last).collect()
+}
+
+/// A bridge takes a message whether its remote will or not: adds what is wrong with it.
+async fn add_bridge_alerts(state: &Arc<AdminState>, sentences: &mut [Sentence]) {
+    let bridge = |sentence: &Sentence| {
+        let name = sentence.client_id.as_deref().filter(|_| sentence.about == "receivers")?.strip_prefix(BRIDGE_PREFIX);
+        name.map(str::to_owned)
+    };
+    if !sentences.iter().any(|sentence| bridge(sentence).is_some()) {
+        return;
+    }
+    let alerts = state.attention(PATIENT).await.alerts;
+    for sentence in sentences {
+        let Some(name) = bridge(sentence) else { continue };
+        for alert in
+            alerts.iter().filter(|alert| alert.kind.starts_with("bridge_") && alert.subject.as_ref() == Some(&name))
+        {
+            (sentence.ok, sentence.text) = (Some(false), format!("{} {}", sentence.text, alert.text));
+        }
+    }
 }
 
 /// Explains what happens to a client, a user, an address or a topic; or whether a client would receive a message on a topic.
@@ -145,7 +207,7 @@ pub(super) async fn explain(
         (None, Some(client), Some(topic)) => {
             return Ok(Json(explain_pair(&state, caller, &client, &topic).await?).into_response());
         }
-        (Some(about), None, None) => (about, &["client", "user", "address", "topic"][..]),
+        (Some(about), None, None) => (about, &["client", "user", "address", "topic", "share"][..]),
         (None, Some(client), None) => (client, &["client"][..]),
         (None, None, Some(topic)) => (topic, &["topic"][..]),
         _ => return Err(ApiError::invalid("expected about, or client and topic")),
@@ -163,9 +225,8 @@ async fn explain_about(state: &Arc<AdminState>, about: String, kinds: &[&'static
         }
     }
     if answers.is_empty() {
-        return Err(ApiError::not_found(
-            "client, user, address or topic is known: it has done nothing since the start",
-        ));
+        let what = "client, user, address or topic is known: nothing of that name is connected, has a session or was heard of lately";
+        return Err(ApiError::not_found(what).without(missing));
     }
     Ok(Answers { about, answers, missing })
 }
@@ -190,26 +251,32 @@ struct PairStep {
 /// The old question: would this client receive a message on that topic?
 async fn explain_pair(state: &Arc<AdminState>, caller: Caller, client: &str, name: &str) -> Result<Pair, ApiError> {
     topic::validate_name(name.as_bytes()).map_err(|error| ApiError::invalid(format!("topic: {error}")))?;
+    if caller.is_peer() {
+        return own_explanation(state, client, name)?.ok_or_else(|| not_on_this_node(state, client, "client"));
+    }
     // Only its node knows how its connection stands.
-    let elsewhere = match state.handle.node_of(client).filter(|_| !caller.is_peer()) {
-        Some(node) => ask_node(state, &node, client, name).await,
-        None => None,
+    let elsewhere = async { ask_node(state, &state.handle.node_of(client)?, client, name).await };
+    let (elsewhere, (answer, missing)) = join_two(elsewhere, ask(state, "topic", name)).await;
+    let pair = if elsewhere.is_some() { elsewhere } else { own_explanation(state, client, name)? };
+    let Some(mut pair) = pair else {
+        return Err(match state.handle.node_of(client) {
+            Some(_) => not_on_this_node(state, client, "client"),
+            None => ApiError::not_found("client").without(missing),
+        });
     };
-    let mut pair = match elsewhere {
-        Some(pair) => pair,
-        None => own_explanation(state, client, name)?,
-    };
-    if !caller.is_peer() {
-        let (answer, _) = ask(state, "topic", name).await;
-        add_publishers(&mut pair, &answer.map(|answer| answer.sentences).unwrap_or_default());
+    add_publishers(&mut pair, &answer.map(|answer| answer.sentences).unwrap_or_default());
+    for Missing { node, why } in missing {
+        pair.steps.push(PairStep {
+            what: "node".into(),
+            ok: None,
+            detail: format!("{node} {why}: what it knows is not in this"),
+        });
     }
     Ok(pair)
 }
 
-fn own_explanation(state: &Arc<AdminState>, client: &str, name: &str) -> Result<Pair, ApiError> {
-    let explanation = state.handle.explain(client, name);
-    let explanation = explanation.ok_or_else(|| not_on_this_node(state, client, "client"))?;
-    let pair = serde_json::to_value(explanation).and_then(serde_json::from_value);
+fn own_explanation(state: &AdminState, client: &str, name: &str) -> Result<Option<Pair>, ApiError> {
+    let pair = serde_json::to_value(state.handle.explain(client, name)).and_then(serde_json::from_value);
     pair.map_err(|error| ApiError::internal(&error))
 }
 
@@ -252,15 +319,33 @@ mod tests {
     fn the_node_of_the_client_tells_what_holds_now() {
         let story = |node: &str, is_here, text: &str, event: &str| {
             let state = vec![sentence("connection", text, None)];
-            let events = vec![sentence("disconnected", event, Some("1")), sentence("dropped", "same", Some("2"))];
-            (Some(node.to_owned()), Story { is_here, is_known: true, state, events })
+            let (events, replicated) =
+                (vec![sentence("disconnected", event, Some("1"))], vec![sentence("dropped", node, Some("2"))]);
+            (Some(node.to_owned()), Story { is_here, is_known: true, state, events, replicated, ..Story::default() })
         };
         let stories = vec![story("n1", false, "away", "a"), story("n2", true, "here", "b")];
-        let answer = join("client", "lamp", stories, 0).expect("it is known");
-        let texts: Vec<&str> = answer.sentences.iter().map(|sentence| sentence.text.as_str()).collect();
-        assert_eq!(texts, ["here", "same", "a", "b"]);
+        let mut answer = join("client", "lamp", stories).expect("it is known");
+        assert_eq!(texts(&mut answer), ["here", "n1", "a", "b"]);
         assert_eq!((answer.node.as_deref(), answer.connected), (Some("n2"), Some(true)));
-        assert!(join("client", "x", vec![(None, Story::default())], 0).is_none());
+        assert!(join("client", "x", vec![(None, Story::default())]).is_none());
+    }
+
+    fn texts(answer: &mut Answer) -> Vec<String> {
+        sort(&mut answer.sentences);
+        answer.sentences.iter().map(|sentence| sentence.text.clone()).collect()
+    }
+
+    #[test]
+    fn the_receivers_of_all_nodes_are_added_up_and_one_has_published_last() {
+        let story = |name: &str, ok, at| {
+            let (state, events) =
+                (vec![Sentence::new("receivers", ok, name)], vec![sentence("published", at, Some(at))]);
+            let unnamed = Unnamed { served: 194, ..Unnamed::default() };
+            (None, Story { is_known: true, state, events, unnamed, ..Story::default() })
+        };
+        let mut answer =
+            join("topic", "t", vec![story("fine", true, "1"), story("denied", false, "2")]).expect("it is known");
+        assert_eq!(texts(&mut answer), ["2", "denied", "fine", "And 388 more have subscribed, and get it."]);
     }
 
     #[test]

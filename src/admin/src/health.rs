@@ -12,6 +12,10 @@ use nightjar_cluster::Status;
 use nightjar_store::Health;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use std::time::Duration;
+
+/// How long the other nodes are waited for. They decide nothing but the text, and a probe has a second.
+const PATIENCE: Duration = Duration::from_millis(250);
 
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,9 +104,10 @@ pub(super) async fn livez(State(state): State<Arc<AdminState>>) -> HealthReport 
 
 /// Readiness: clients should be sent to other nodes if this fails.
 pub(super) async fn readyz(State(state): State<Arc<AdminState>>) -> HealthReport {
+    let attention = state.attention(PATIENCE).await;
     let mut report = readiness(&state.handle, &state.node.listeners(), state.node.cluster().as_ref());
     report.checks.push(loops(&state));
-    HealthReport { attention: Some(public_headline(&state.own_alerts())), ..HealthReport::new(report.checks) }
+    HealthReport { attention: Some(public_headline(&attention.alerts)), ..HealthReport::new(report.checks) }
 }
 
 /// Startup: the admin API opens only after the store is recovered, so only the listeners are left to check.

@@ -9,7 +9,8 @@
 //! | `access`, `token`, `login` | who may ask what |
 //! | `routes`, `response` | the paths; what all answers have in common |
 //! | `health`, `status`, `rates`, `metrics`, `openmetrics` | the state of the broker |
-//! | `alerts`, `attention` | what needs attention, as a pure function of facts; the facts |
+//! | `alerts`, `node_alerts`, `cluster_alerts` | what needs attention: its kinds; as pure functions of one node, and of all |
+//! | `attention`, `lately` | the facts for these, and the headline that everything shows |
 //! | `peers`, `nodes`, `sorting` | questions between nodes; the nodes; lists of all of them in any order |
 //! | `history` | a day of figures |
 //! | `clients`, `subscriptions`, `retained`, `publish`, `topics`, `bridges`, `cluster` | the resources of the API |
@@ -26,13 +27,16 @@ mod backup;
 mod bridges;
 mod clients;
 mod cluster;
+mod cluster_alerts;
 mod console;
 mod explain;
 mod health;
 mod history;
+mod lately;
 mod login;
 mod metrics;
 mod node;
+mod node_alerts;
 mod nodes;
 mod openmetrics;
 pub mod page;
@@ -52,7 +56,7 @@ mod trace;
 mod users;
 mod write_timeout;
 
-pub use alerts::{Alert, AlertKind, KINDS as ALERT_KINDS, Severity};
+pub use alerts::{Alert, AlertKind, KINDS as ALERT_KINDS, Other, Severity};
 pub use bridges::{
     BRIDGE_STATES, BridgeChange, BridgeChangeError, BridgeQueue, BridgeRule, BridgeStatus, Carried, Mapped,
     MappedTopic, NotTaken, SetAside,
@@ -160,6 +164,11 @@ pub trait NodeApi: Send + Sync {
 
     /// The cluster's status at this node; `None` if it is standalone.
     fn cluster(&self) -> Option<Status>;
+
+    /// When the certificate expires by which other nodes know this one.
+    fn node_certificate_expires(&self) -> Option<Time> {
+        None
+    }
 
     /// Asks the admin API of another node, by its id. The error says why it has not answered.
     fn query(&self, node: &str, question: Bytes) -> BoxFuture<Result<Bytes, String>>;

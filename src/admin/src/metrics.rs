@@ -11,7 +11,6 @@ use nightjar_broker::inspect::Snapshot;
 use nightjar_cluster::Status;
 use nightjar_store::{Health, Latency};
 use std::fmt::Write as _;
-use std::sync::Arc;
 
 /// The type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,7 +63,7 @@ pub(super) struct MetricSources {
     pub(super) node_id: String,
     pub(super) durability: &'static str,
     pub(super) backup: BackupStatus,
-    pub(super) alerts: Arc<Vec<Alert>>,
+    pub(super) alerts: Vec<Alert>,
     pub(super) users: Summary,
 }
 

@@ -80,6 +80,7 @@ pub(super) async fn set_level(
         return Err(ApiError::invalid("level: expected error, warn, info, debug or trace"));
     }
     caller.audit("set log level", &level);
+    state.mark("changed log.level".to_owned());
     Ok(Json(LogLevel { level: state.node.log_level().to_owned() }))
 }
 

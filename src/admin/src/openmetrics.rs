@@ -16,20 +16,26 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
+/// How long the other nodes are waited for.
+const PATIENCE: Duration = Duration::from_secs(1);
 const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const PLAIN_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// All metrics, for Prometheus.
 pub(super) async fn metrics(State(state): State<Arc<AdminState>>, headers: HeaderMap) -> Result<Response, ApiError> {
+    let mut alerts = state.attention(PATIENCE).await.alerts;
     let listeners = state.node.listeners();
     let (snapshot, cluster) = (state.handle.snapshot(), state.node.cluster());
+    // Other nodes have their own in their metrics.
+    alerts.retain(|alert| alert.node.is_none() || alert.node.as_ref() == cluster.as_ref().map(|cluster| &cluster.name));
     let sources = MetricSources {
         ready: readiness(&state.handle, &listeners, cluster.as_ref()).ok,
         uptime_seconds: snapshot.tick.since(state.started_tick) / 1000,
         node_id: state.handle.broker_id_hex(),
         durability: state.handle.durability(),
-        alerts: state.own_alerts(),
+        alerts,
         snapshot,
         listeners,
         bridges: state.node.bridges(),

@@ -17,6 +17,7 @@ use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 use nightjar_cluster::{NodeStatus, QueryHandler};
 use nightjar_platform::task;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::sync::Arc;
@@ -26,8 +27,20 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 const MAX_WAITING: usize = 64;
 /// Questions that are answered at a time.
 const MAX_AT_A_TIME: usize = 8;
-/// The largest answer, in bytes.
+/// The largest answer to another node, in bytes.
 const MAX_ANSWER: usize = 4 << 20;
+/// What a node says in place of a larger one.
+pub(super) const TOO_LARGE: &str = "the answer is too large: ask for less at a time";
+
+const DOWN: &str = "does not answer";
+
+/// A node that may be asked.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Peer<'a> {
+    pub(super) name: &'a str,
+    /// Whether it is the one that asks.
+    pub(super) this: bool,
+}
 
 /// What one node asks another.
 #[derive(Debug, Serialize, Deserialize)]
@@ -50,7 +63,7 @@ pub(super) struct FromNode {
 }
 
 /// A node that has not answered.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Missing {
     /// Its name.
     pub(super) node: String,
@@ -84,7 +97,7 @@ pub(super) async fn answer_all(state: Arc<AdminState>, mut asked: mpsc::Receiver
         let state = Arc::clone(&state);
         task::spawn(async move {
             let answer = match serde_json::from_slice::<Question>(&question) {
-                Ok(question) => answer(&state, question).await,
+                Ok(question) => answer(&state, question, MAX_ANSWER).await,
                 Err(error) => Err(format!("the question cannot be read: {error}")),
             };
             // Whoever asked may have given up.
@@ -110,7 +123,7 @@ fn is_answered(method: &Method, path: &str) -> bool {
 }
 
 /// This node's own answer.
-async fn answer(state: &Arc<AdminState>, question: Question) -> Result<(StatusCode, Bytes), String> {
+async fn answer(state: &Arc<AdminState>, question: Question, most_bytes: usize) -> Result<(StatusCode, Bytes), String> {
     let method = Method::from_bytes(question.method.as_bytes()).map_err(|error| error.to_string())?;
     if !is_answered(&method, &question.path) {
         return Err("this has to be asked of the node itself".to_owned());
@@ -124,15 +137,15 @@ async fn answer(state: &Arc<AdminState>, question: Question) -> Result<(StatusCo
     let service = TowerToHyperService::new(peer_router(Arc::clone(state)));
     let response = service.call(request).await.unwrap_or_else(|never| match never {});
     let status = response.status();
-    let body = to_bytes(response.into_body(), MAX_ANSWER).await;
-    body.map(|body| (status, body)).map_err(|_| "the answer is too large: ask for less at a time".to_owned())
+    let body = to_bytes(response.into_body(), most_bytes).await;
+    body.map(|body| (status, body)).map_err(|_| TOO_LARGE.to_owned())
 }
 
 impl AdminState {
     /// Asks one node of the cluster.
     async fn ask_node(self: &Arc<Self>, node: &NodeStatus, question: Question) -> Result<(StatusCode, Bytes), String> {
         if node.this {
-            return answer(self, question).await;
+            return answer(self, question, usize::MAX).await;
         }
         let question = serde_json::to_vec(&question).map_err(|error| error.to_string())?;
         let answer = self.node.query(&node.id, question.into()).await?;
@@ -143,29 +156,45 @@ impl AdminState {
 
     /// Asks every node for the JSON at `path`, this one too. Nodes that are known to be down are not waited for.
     pub(super) async fn ask_all(self: &Arc<Self>, path: &str) -> Vec<FromNode> {
-        let question = || Question { method: "GET".into(), path: path.to_owned(), body: None };
-        let read = |answer: Result<(StatusCode, Bytes), String>| {
-            let (status, body) = answer?;
-            let value: Value = serde_json::from_slice(&body).map_err(|error| format!("did not answer: {error}"))?;
-            match status.is_success() {
-                true => Ok(value),
-                false => Err(format!("did not answer: {}", value["error"].as_str().unwrap_or(status.as_str()))),
-            }
+        self.ask_each(|_| Some(path.to_owned()), None).await
+    }
+
+    /// The same with a path for each node that is to be asked, and a body for all.
+    pub(super) async fn ask_each(
+        self: &Arc<Self>,
+        path: impl Fn(Peer<'_>) -> Option<String>,
+        body: Option<&Value>,
+    ) -> Vec<FromNode> {
+        let question = |peer: Peer<'_>| {
+            Some(Question { method: "GET".into(), path: path(peer)?, body: body.map(Value::to_string) })
         };
-        let Some(cluster) = self.node.cluster().filter(|cluster| !cluster.nodes.is_empty()) else {
-            return vec![FromNode { name: None, answer: read(answer(self, question()).await) }];
-        };
-        join_all(cluster.nodes.into_iter().map(|node| {
-            let state = Arc::clone(self);
-            async move {
+        let nodes = self.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default();
+        if nodes.is_empty() {
+            let Some(question) = question(Peer { name: "", this: true }) else { return Vec::new() };
+            return vec![FromNode { name: None, answer: read(answer(self, question, usize::MAX).await) }];
+        }
+        let mut asked = Vec::new();
+        for node in &nodes {
+            let Some(question) = question(Peer { name: &node.name, this: node.this }) else { continue };
+            asked.push(async move {
                 let answer = match node.up || node.this {
-                    true => read(state.ask_node(&node, question()).await),
-                    false => Err("does not answer".to_owned()),
+                    true => read(self.ask_node(node, question).await),
+                    false => Err(DOWN.to_owned()),
                 };
-                FromNode { name: Some(node.name), answer }
-            }
-        }))
-        .await
+                FromNode { name: Some(node.name.clone()), answer }
+            });
+        }
+        join_all(asked).await
+    }
+
+    /// The nodes that are known to be down.
+    pub(super) fn nodes_down(&self) -> Vec<Missing> {
+        let nodes = self.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default();
+        nodes
+            .into_iter()
+            .filter(|node| !node.up && !node.this)
+            .map(|node| Missing { node: node.name, why: DOWN.into() })
+            .collect()
     }
 
     /// The answer of the node called `name` to a request, as it gave it.
@@ -188,16 +217,32 @@ impl AdminState {
     }
 }
 
-/// Separates answers from the nodes that gave none.
-pub(super) fn split(all: Vec<FromNode>) -> (Vec<(Option<String>, Value)>, Vec<Missing>) {
+/// The JSON of an answer that is no error.
+fn read(answer: Result<(StatusCode, Bytes), String>) -> Result<Value, String> {
+    let (status, body) = answer?;
+    let value: Value = serde_json::from_slice(&body).map_err(|error| format!("did not answer: {error}"))?;
+    match status.is_success() {
+        true => Ok(value),
+        false => Err(format!("did not answer: {}", value["error"].as_str().unwrap_or(status.as_str()))),
+    }
+}
+
+/// Reads the answers. A node whose answer cannot be read is missing, as one that gave none.
+pub(super) fn read_all<T: DeserializeOwned>(all: Vec<FromNode>) -> (Vec<(Option<String>, T)>, Vec<Missing>) {
     let (mut answers, mut missing) = (Vec::new(), Vec::new());
     for FromNode { name, answer } in all {
-        match answer {
+        match answer.and_then(|value| serde_json::from_value(value).map_err(|error| format!("answered oddly: {error}")))
+        {
             Ok(answer) => answers.push((name, answer)),
             Err(why) => missing.push(Missing { node: name.unwrap_or_else(|| "this node".to_owned()), why }),
         }
     }
     (answers, missing)
+}
+
+/// Separates answers from the nodes that gave none.
+pub(super) fn split(all: Vec<FromNode>) -> (Vec<(Option<String>, Value)>, Vec<Missing>) {
+    read_all(all)
 }
 
 #[derive(Deserialize)]

@@ -1,7 +1,8 @@
 //! Common parts of all responses: JSON, errors as `{"error":"…"}`, lists in pages.
 
+use crate::peers::Missing;
 use axum::extract::rejection::{JsonRejection, QueryRejection};
-use axum::extract::{FromRequest, FromRequestParts, Request};
+use axum::extract::{FromRequest, FromRequestParts, Path, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -24,6 +25,9 @@ pub(super) struct ErrorBody {
     /// All mistakes, if the configuration is invalid.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(super) mistakes: Option<Vec<String>>,
+    /// Nodes that may know what was not found, and have not answered.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub(super) missing: Vec<Missing>,
 }
 
 /// An error response.
@@ -38,11 +42,20 @@ pub(super) type ApiResult<T> = Result<Json<T>, ApiError>;
 
 impl ApiError {
     pub(super) fn new(status: StatusCode, error: impl Into<String>) -> Self {
-        Self { status, body: ErrorBody { error: error.into(), mistakes: None } }
+        Self { status, body: ErrorBody { error: error.into(), mistakes: None, missing: Vec::new() } }
     }
 
     pub(super) fn not_found(what: &str) -> Self {
         Self::new(StatusCode::NOT_FOUND, format!("no such {what}"))
+    }
+
+    /// Adds that something may be at a node that has not answered.
+    pub(super) fn without(mut self, missing: Vec<Missing>) -> Self {
+        for Missing { node, why } in &missing {
+            self.body.error += &format!("; it may be at {node}, which {why}");
+        }
+        self.body.missing = missing;
+        self
     }
 
     pub(super) fn invalid(error: impl Into<String>) -> Self {
@@ -51,7 +64,10 @@ impl ApiError {
 
     pub(super) fn invalid_config(mistakes: Vec<String>) -> Self {
         let error = "the configuration has mistakes: everything stays as it was".to_owned();
-        Self { status: StatusCode::UNPROCESSABLE_ENTITY, body: ErrorBody { error, mistakes: Some(mistakes) } }
+        Self {
+            status: StatusCode::UNPROCESSABLE_ENTITY,
+            body: ErrorBody { error, mistakes: Some(mistakes), missing: Vec::new() },
+        }
     }
 
     pub(super) fn internal(error: &dyn std::error::Error) -> Self {
@@ -105,6 +121,27 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
         query
             .map(|axum::extract::Query(value)| Self(value))
             .map_err(|rejection: QueryRejection| ApiError::new(rejection.status(), rejection.body_text()))
+    }
+}
+
+/// The client identifier or topic at the end of a path. `?name=` takes its place: browsers send no path with `.` or `..`.
+#[derive(Debug)]
+pub(super) struct Name(pub(super) String);
+
+#[derive(Deserialize)]
+struct NameQuery {
+    name: Option<String>,
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for Name {
+    type Rejection = Response;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Response> {
+        let Path(segment) =
+            Path::<String>::from_request_parts(parts, state).await.map_err(IntoResponse::into_response)?;
+        let Query(query) =
+            Query::<NameQuery>::from_request_parts(parts, state).await.map_err(IntoResponse::into_response)?;
+        Ok(Self(query.name.unwrap_or(segment)))
     }
 }
 

@@ -3,15 +3,15 @@
 use super::access::Caller;
 use super::routes::AdminState;
 use crate::publish::{Published, check_not_reserved, payload_of};
-use crate::response::{ApiError, ApiResult, Json, PageQuery, Query, encode_cursor};
+use crate::response::{ApiError, ApiResult, Json, Name, PageQuery, Query, encode_cursor};
 use crate::sorting::OrderQuery;
 use axum::Extension;
-use axum::extract::{Path, State};
+use axum::extract::State;
 use axum::http::StatusCode;
 use futures_util::future::join_all;
 use nightjar_broker::Handle;
 use nightjar_broker::inspect::{Page, RetainedDetail, RetainedSummary};
-use nightjar_mqtt::{Message, QoS, topic};
+use nightjar_mqtt::{ReasonCode, topic};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,7 +56,7 @@ pub(super) struct EditBody {
 pub(super) async fn edit(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
-    Path(topic): Path<String>,
+    Name(topic): Name,
     Json(body): Json<EditBody>,
 ) -> ApiResult<Published> {
     let payload = payload_of(body.payload, body.payload_base64)?;
@@ -66,8 +66,25 @@ pub(super) async fn edit(
     check_not_reserved(&state, &topic)?;
     let edited = state.handle.edit_retained(&topic, &payload).await.map_err(|error| ApiError::internal(&error))?;
     let reason = edited.ok_or_else(|| ApiError::not_found("retained message"))?;
+    check_done(reason, "the message stays as it was")?;
     caller.audit("edit retained message", &topic);
     Ok(Json(Published::new(reason)))
+}
+
+/// An error, unless the reason code says that it was done. `otherwise` is what holds after a limit has refused it.
+fn check_done(code: ReasonCode, otherwise: &str) -> Result<(), ApiError> {
+    match code {
+        ReasonCode::QuotaExceeded => {
+            let text = format!("a limit leaves no room, and {otherwise}: `nightjar ctl status` names it");
+            Err(ApiError::new(StatusCode::CONFLICT, text))
+        }
+        _ if code.is_error() => {
+            let text =
+                "this node has lost touch with its cluster meanwhile, so it may not be done: look, and ask again";
+            Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Which messages are deleted, and who learns of it.
@@ -96,15 +113,8 @@ const DELETE_TIME: Duration = Duration::from_secs(20);
 
 /// Deletes the retained message of one topic.
 async fn delete_one(state: &AdminState, topic: &str, notify: bool) -> Result<bool, ApiError> {
-    if !notify {
-        return state.handle.forget_retained(topic).await.map_err(|error| ApiError::internal(&error));
-    }
-    let found = state.handle.retained_message(topic).map_err(|error| ApiError::internal(&error))?;
-    let Some(found) = found else { return Ok(false) };
-    let mut message = Message::new(topic, &[], &[]);
-    (message.retain, message.qos) = (true, QoS::from_bits(found.qos).unwrap_or(QoS::AtMostOnce));
-    state.handle.publish(message).await;
-    Ok(true)
+    let code = state.handle.delete_retained(topic, notify).await.map_err(|error| ApiError::internal(&error))?;
+    code.map_or(Ok(false), |code| check_done(code, "the message stays").map(|()| true))
 }
 
 /// Deletes all retained messages below a filter.
@@ -138,7 +148,7 @@ pub(super) async fn delete_all(
 }
 
 /// The retained message of a topic.
-pub(super) async fn read(State(state): State<Arc<AdminState>>, Path(topic): Path<String>) -> ApiResult<RetainedDetail> {
+pub(super) async fn read(State(state): State<Arc<AdminState>>, Name(topic): Name) -> ApiResult<RetainedDetail> {
     let found = state.handle.retained_message(&topic).map_err(|error| ApiError::internal(&error))?;
     found.map(Json).ok_or_else(|| ApiError::not_found("retained message"))
 }
@@ -148,8 +158,11 @@ pub(super) async fn delete(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Query(query): Query<DeleteQuery>,
-    Path(topic): Path<String>,
+    Name(topic): Name,
 ) -> Result<StatusCode, ApiError> {
+    if query.notify || Handle::is_presence_topic(&topic) {
+        check_not_reserved(&state, &topic)?;
+    }
     if !delete_one(&state, &topic, query.notify).await? {
         return Err(ApiError::not_found("retained message"));
     }

@@ -162,8 +162,12 @@ fn documented_routes() -> Router<Arc<AdminState>> {
 pub(super) fn peer_router(state: Arc<AdminState>) -> Router {
     documented_routes()
         .route("/peer/figures", get(nodes::figures))
-        .route("/peer/history", get(history::own_part))
+        .route("/peer/history", get(history::known_past))
+        .route("/peer/report", get(attention::report))
         .route("/peer/story", get(explain::story))
+        .route("/peer/matched", get(explain::matched))
+        .route("/peer/topics", get(topics::own_levels))
+        .route("/peer/receivers", get(topics::own_receivers))
         .fallback(|| async { ApiError::not_found("path: this node's program may be older") })
         .layer(from_fn(limit_time))
         .with_state(state)

@@ -5,6 +5,7 @@ use super::routes::{AdminState, router};
 use super::{AdminSettings, NodeApi, ReloadableSettings};
 use crate::peers::{self, Asked};
 use crate::write_timeout::TimedWriter;
+use crate::{attention, history};
 use axum::Router;
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
@@ -150,6 +151,8 @@ fn run(
             task::spawn(accept_unix(socket, router, new_permits()));
         }
         task::spawn(sample_rates(Arc::clone(state)));
+        task::spawn(history::exchange(Arc::clone(state)));
+        task::spawn(attention::end_presence(Arc::clone(state)));
         task::spawn(peers::answer_all(Arc::clone(state), asked));
         let _ = stopped.wait_for(|stopped| *stopped).await;
     });
@@ -163,8 +166,9 @@ async fn sample_rates(state: Arc<AdminState>) {
         state.samples.lock().add(now, totals);
         if state.history.lock().is_due(state.handle.now().0) {
             let snapshot = state.handle.snapshot();
-            state.history.lock().add(&snapshot, clock::processor_time());
+            state.history.lock().add(&snapshot, state.handle.stored_drops(), clock::processor_time());
         }
+        state.look_at_counters();
         state.handle.rest_from_topics();
         seconds.tick().await;
     }

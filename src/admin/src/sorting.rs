@@ -1,6 +1,6 @@
 //! The order of lists, on one node and over all of them.
 
-use crate::peers::{Merged, split};
+use crate::peers::{Merged, TOO_LARGE, split};
 use crate::response::{ApiError, PageQuery, encode_text};
 use crate::routes::AdminState;
 use axum::http::Uri;
@@ -67,6 +67,13 @@ fn value_of(item: &Value, column: &str) -> SortValue {
     }
 }
 
+/// A path with this `limit` in its query.
+fn with_limit(path: &str, limit: usize) -> String {
+    let (path, query) = path.split_once('?').unwrap_or((path, ""));
+    let rest: Vec<&str> = query.split('&').filter(|pair| !pair.starts_with("limit=")).collect();
+    format!("{path}?limit={limit}&{}", rest.join("&"))
+}
+
 /// One page of a list that all nodes have a part of. `key` tells items apart, as it does at the nodes.
 pub(super) async fn merge(
     state: &Arc<AdminState>,
@@ -77,8 +84,16 @@ pub(super) async fn merge(
 ) -> Result<Merged, ApiError> {
     let cursor = page.cursor()?;
     let path = uri.path_and_query().map_or_else(String::new, ToString::to_string);
-    let (answers, missing) = split(state.ask_all(&path).await);
-    let mut sorting = Sorting::new(order, cursor.as_deref(), page.limit());
+    let mut limit = page.limit();
+    let (answers, missing) = loop {
+        let (answers, missing) = split(state.ask_all(&with_limit(&path, limit)).await);
+        // Long names make a page shorter.
+        if limit == 1 || !missing.iter().any(|node| node.why.ends_with(TOO_LARGE)) {
+            break (answers, missing);
+        }
+        limit = limit.div_ceil(4);
+    };
+    let mut sorting = Sorting::new(order, cursor.as_deref(), limit);
     let mut has_more = false;
     for (_, mut answer) in answers {
         has_more |= !answer["next"].is_null();

@@ -2,6 +2,8 @@
 
 use super::Broker;
 use super::publish::{InternalPublish, Outcome};
+use super::topics::BY_API;
+use nightjar_base::IncarnationId;
 use nightjar_mqtt::{Message, ReasonCode};
 use std::sync::Arc;
 
@@ -25,20 +27,28 @@ impl Handle {
 
     /// Publishes `message` and waits until that is as durable as a PUBACK would say. The reason code is PUBACK's.
     pub async fn publish(&self, message: Message) -> ReasonCode {
-        let incarnation = self.broker.cluster.as_ref().map(|cluster| cluster.incarnation());
-        let now = self.broker.clock.now();
-        let retained = message.retain;
+        self.publish_with(message, InternalPublish::default()).await
+    }
+
+    pub(crate) async fn publish_with(&self, message: Message, options: InternalPublish) -> ReasonCode {
+        let incarnation = self.incarnation();
+        let (message, now) = (Arc::new(message), self.broker.clock.now());
         let mut ops = Vec::new();
-        self.broker.topics.published(self.broker.topics.publisher(message.topic(), ""), now);
-        let outcome = self.broker.publish_message(&Arc::new(message), InternalPublish::default(), &mut ops, now);
+        let outcome = self.broker.publish_message(&message, options, &mut ops, now);
+        if !matches!(outcome, Outcome::Refused(_)) {
+            self.broker.topics.published_inside(&message, BY_API, now);
+        }
         crate::outbound::flush::flush();
         let position =
             if ops.is_empty() { self.broker.store.submitted() } else { self.broker.store.submit(&mut ops, None) };
-        if retained || outcome == Outcome::Matched {
+        if message.retain || outcome == Outcome::Matched {
             self.broker.store.wait(position).await;
         }
-        // The cluster may have fenced this process meanwhile, and dropped what was not committed.
-        let is_same = incarnation == self.broker.cluster.as_ref().map(|cluster| cluster.incarnation());
-        if is_same { outcome.reason().code } else { ReasonCode::UnspecifiedError }
+        if incarnation == self.incarnation() { outcome.reason().code } else { ReasonCode::UnspecifiedError }
+    }
+
+    /// If it changes, the cluster has fenced this process meanwhile, and dropped what was not committed.
+    pub(crate) fn incarnation(&self) -> Option<IncarnationId> {
+        self.broker.cluster.as_ref().map(|cluster| cluster.incarnation())
     }
 }

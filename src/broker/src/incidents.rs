@@ -1,32 +1,36 @@
 //! What went wrong for clients lately, and how their connections ended: who asks why a device is silent finds it here.
 //!
-//! Written where something is refused, dropped or over, never where a message passes. Repetitions are counted in one entry,
-//! so a client that tries again and again costs no more room than one that tried once, and drives out nobody else's.
+//! Written where something is refused, dropped or over, never where a message passes. Each client has a few examples, in
+//! which repetitions are counted, and a tally for each kind of trouble, whatever the topic and the reason. So a client that
+//! tries again and again costs no more room than one that tried once, and drives out nobody else's.
 
 use crate::connect::handshake::ConnectRefused;
+use crate::connection::end::TAKEN_OVER;
+use crate::inspect::names::short;
+use crate::inspect::{Streak, Trouble};
 use crate::outbound::client::ClientHandle;
-use crate::outbound::drops::{DropRun, Reason};
+use crate::outbound::drops::{DropRun, Drops, Reason};
 use crate::outbound::send_state::AckReason;
 use nightjar_auth::shown_user;
 use nightjar_base::Wall;
 use nightjar_mqtt::ReasonCode;
-use nightjar_transport::ClientAddress;
+use nightjar_transport::{AcceptError, ClientAddress};
 use parking_lot::Mutex;
+use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Entries of one client, or of one address that was not let in. Beyond it its own oldest one goes.
+/// Examples of one client, or of one address that was not let in. Beyond it its own oldest one goes.
 const MAX_OF_ONE: usize = 16;
-/// Entries of all clients together; the clients that were heard of last keep theirs.
+/// Examples of all clients together; the clients that were heard of last keep theirs.
 const MAX_REFUSALS: usize = 8_192;
 /// The same for the ends of connections, so that a network that fails for all does not drive out the refusals.
 const MAX_ENDS: usize = 16_384;
 /// The same for addresses that were not let in: whoever guesses passwords does not drive out the others.
 const MAX_STRANGERS: usize = 2_048;
-/// The most bytes of a topic or a text that are kept.
-const MAX_TEXT: usize = 256;
-/// After a pause of so many milliseconds the same thing is a new entry: each tells when it began and how often it happened.
-const PAUSE_MS: u64 = 600_000;
+/// Behind it the reason of a failed TLS handshake has the time, and would never be the same twice.
+const TIME_OF_CHECK: &str = ": verification time";
 
 /// What happened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,21 +47,69 @@ pub(crate) enum Kind {
 pub(crate) enum Cause {
     Refused(AckReason),
     Dropped(Reason),
+    /// A queue in the store was full. Each node of a cluster has the same queue, and knows it.
+    StoredQueueFull,
+    /// A queue was full, so a publisher was refused.
+    QueueRefused,
     Text(Box<str>),
 }
 
-/// Incidents in a row of one kind, on one topic and for one reason.
+/// Incidents in a row of one kind, on one topic, for one reason, of one user and from one address.
 #[derive(Clone, Debug)]
 pub(crate) struct Run {
     pub(crate) kind: Kind,
     pub(crate) cause: Cause,
     /// The topic or filter; empty if there is none.
     pub(crate) topic: Box<str>,
-    pub(crate) user: Option<Arc<str>>,
+    /// As it may be shown.
+    pub(crate) user: Option<Box<str>>,
     pub(crate) address: Option<ClientAddress>,
-    pub(crate) since: Wall,
-    pub(crate) last: Wall,
-    pub(crate) count: u64,
+    pub(crate) streak: Streak,
+}
+
+/// All incidents of a client that are one kind of trouble.
+#[derive(Debug)]
+pub(crate) struct Tally {
+    pub(crate) trouble: Trouble,
+    pub(crate) streak: Streak,
+    /// The last of them.
+    pub(crate) last: Run,
+    /// Whether all were on its topic, or of strangers, claimed its client identifier.
+    pub(crate) is_one_topic: bool,
+    pub(crate) is_one_user: bool,
+}
+
+/// Something that has just happened.
+struct Incident<'a> {
+    kind: Kind,
+    cause: Cause,
+    topic: Cow<'a, str>,
+    user: Option<Cow<'a, str>>,
+    address: Option<ClientAddress>,
+    streak: Streak,
+}
+
+impl<'a> Incident<'a> {
+    fn new(kind: Kind, cause: Cause, topic: &'a str, streak: Streak) -> Self {
+        Self { kind, cause, topic: short(topic), user: None, address: None, streak }
+    }
+
+    fn of(self, client: Option<&'a ClientHandle>) -> Self {
+        let Some(info) = client.map(|client| &client.info) else { return self };
+        let user = info.identity.user.as_deref().map(|user| short(shown_user(user)));
+        Self { user, address: Some(info.ingress.client_address), ..self }
+    }
+
+    fn repeats(&self, run: &Run) -> bool {
+        let ip = |address: Option<ClientAddress>| address.and_then(|address| address.ip());
+        (run.kind, &run.cause, &*run.topic) == (self.kind, &self.cause, &*self.topic)
+            && (run.user.as_deref(), ip(run.address)) == (self.user.as_deref(), ip(self.address))
+    }
+
+    fn to_run(&self) -> Run {
+        let (topic, user) = (Box::from(&*self.topic), self.user.as_deref().map(Box::from));
+        Run { kind: self.kind, cause: self.cause.clone(), topic, user, address: self.address, streak: self.streak }
+    }
 }
 
 /// All that is remembered.
@@ -67,151 +119,280 @@ pub(crate) struct Incidents {
     ends: Mutex<Table>,
     /// By address. A client identifier that was not let in proves nothing.
     strangers: Mutex<Table>,
+    /// Messages that were dropped from queues in the store.
+    stored_drops: AtomicU64,
+    /// How many messages had been dropped when the connections were last asked for theirs.
+    collected_drops: AtomicU64,
 }
 
 impl Default for Incidents {
     fn default() -> Self {
         let table = |most| Mutex::new(Table::new(most));
-        Self { refusals: table(MAX_REFUSALS), ends: table(MAX_ENDS), strangers: table(MAX_STRANGERS) }
+        let (refusals, ends, strangers) = (table(MAX_REFUSALS), table(MAX_ENDS), table(MAX_STRANGERS));
+        Self { refusals, ends, strangers, stored_drops: AtomicU64::new(0), collected_drops: AtomicU64::new(0) }
     }
 }
 
-/// The beginning of a text, as far as it is kept.
-pub(crate) fn kept(text: &str) -> &str {
-    &text[..text.floor_char_boundary(MAX_TEXT)]
+fn text(why: &str) -> Cause {
+    Cause::Text(short(why).into())
 }
 
 impl Incidents {
     /// A PUBLISH or SUBSCRIBE of a client was refused.
     pub(crate) fn refused(&self, client: &ClientHandle, kind: Kind, topic: &str, reason: AckReason, now: Wall) {
-        let (user, address) = (client.info.identity.user.clone(), client.info.ingress.client_address);
-        self.refusals
-            .lock()
-            .note(&client.client_id, (kind, topic, &Cause::Refused(reason)), now, 1, || (user, Some(address)));
+        let trouble = if kind == Kind::PublishRefused { Trouble::Publish } else { Trouble::Subscribe };
+        let incident = Incident::new(kind, Cause::Refused(reason), topic, Streak::new(1, now)).of(Some(client));
+        self.refusals.lock().note(&client.client_id, &incident, Some(trouble));
     }
 
-    /// So many messages for a client were dropped, or refused to their publisher, because the client's queue was full.
-    pub(crate) fn queue_full(&self, client_id: &Arc<str>, count: u64, now: Wall) {
-        let what = (Kind::Dropped, "", &Cause::Dropped(Reason::QueueFull));
-        self.refusals.lock().note(client_id, what, now, count, || (None, None));
+    /// A PUBLISH breaks the settings, and its connection ends for it.
+    pub(crate) fn violated(&self, client: &ClientHandle, topic: &str, why: &str, now: Wall) {
+        let incident = Incident::new(Kind::PublishRefused, text(why), topic, Streak::new(1, now)).of(Some(client));
+        self.refusals.lock().note(&client.client_id, &incident, None);
+    }
+
+    /// So many messages were dropped from a queue in the store, because it was full.
+    pub(crate) fn queue_full(&self, name: &str, count: u64, now: Wall) {
+        self.stored_drops.fetch_add(count, Ordering::Relaxed);
+        let incident = Incident::new(Kind::Dropped, Cause::StoredQueueFull, "", Streak::new(count, now));
+        self.refusals.lock().note(name, &incident, Some(Trouble::QueueFull));
+    }
+
+    /// A publisher was refused, because the queue of this client or shared subscription was full.
+    pub(crate) fn queue_refused(&self, name: &str, now: Wall) {
+        let incident = Incident::new(Kind::Dropped, Cause::QueueRefused, "", Streak::new(1, now));
+        self.refusals.lock().note(name, &incident, Some(Trouble::QueueFull));
+    }
+
+    /// Takes what a connection has dropped since it was last asked.
+    pub(crate) fn collect(&self, client: &ClientHandle) {
+        let drops = client.lock().drops.take_new();
+        self.dropped(&client.client_id, Some(client), &drops);
+    }
+
+    /// Takes what was dropped for a shared subscription.
+    #[inline]
+    pub(crate) fn collect_of_share(&self, share: &str, mut drops: Drops) {
+        if !drops.is_empty() {
+            self.dropped(share, None, &drops.take_new());
+        }
+    }
+
+    /// A message for a shared subscription is dropped.
+    pub(crate) fn dropped_for_share(&self, share: &str, reason: Reason, topic: &[u8]) {
+        let mut drops = Drops::default();
+        drops.note(reason, topic);
+        self.collect_of_share(share, drops);
+    }
+
+    fn dropped(&self, name: &str, client: Option<&ClientHandle>, drops: &[DropRun]) {
+        for run in drops {
+            let Some(streak) = run.new else { continue };
+            // What has expired, or is denied, is dropped because somebody wants it so.
+            let trouble = match run.reason {
+                Reason::QueueFull => Some(Trouble::QueueFull),
+                Reason::Slow | Reason::TooLarge => Some(Trouble::Dropped),
+                Reason::Expired | Reason::Denied => None,
+            };
+            let incident = Incident::new(Kind::Dropped, Cause::Dropped(run.reason), &run.topic, streak).of(client);
+            self.refusals.lock().note(name, &incident, trouble);
+        }
+    }
+
+    /// Whether connections may have something to [collect](Self::collect), now that so many messages were dropped in all.
+    pub(crate) fn has_new_drops(&self, dropped: u64) -> bool {
+        self.collected_drops.swap(dropped, Ordering::Relaxed) != dropped
+    }
+
+    /// How many of the dropped messages each node of a cluster counts.
+    pub(crate) fn stored_drops(&self) -> u64 {
+        self.stored_drops.load(Ordering::Relaxed)
+    }
+
+    /// The broker ends a connection for what its client does.
+    pub(crate) fn thrown_out(&self, client: &ClientHandle, why: &str, now: Wall) {
+        let incident = Incident::new(Kind::Disconnected, text(why), "", Streak::new(1, now)).of(Some(client));
+        if !client.info.identity.is_operator() {
+            // Its end, which follows, is the example.
+            self.ends.lock().change(&client.client_id, |of| of.count(&incident, Trouble::ThrownOut));
+        }
     }
 
     /// A connection is over. What it did not get is kept beyond its end.
     pub(crate) fn ended(&self, client: &ClientHandle, why: &str, drops: &[DropRun], now: Wall) {
-        let info = &client.info;
-        if info.identity.is_operator() {
+        if client.info.identity.is_operator() {
             return;
         }
-        let of = || (info.identity.user.clone(), Some(info.ingress.client_address));
-        let cause = Cause::Text(kept(why).into());
-        self.ends.lock().note(&client.client_id, (Kind::Disconnected, "", &cause), now, 1, of);
-        if drops.is_empty() {
-            return;
-        }
-        let mut refusals = self.refusals.lock();
-        // What a full queue has lost is noted when it happens.
-        for DropRun { since, topic, reason, count } in drops.iter().filter(|run| run.reason != Reason::QueueFull) {
-            let what = (Kind::Dropped, topic.as_str(), &Cause::Dropped(*reason));
-            refusals.note(&client.client_id, what, *since, *count, of);
+        let incident = Incident::new(Kind::Disconnected, text(why), "", Streak::new(1, now)).of(Some(client));
+        self.ends.lock().note(&client.client_id, &incident, (why == TAKEN_OVER).then_some(Trouble::TakenOver));
+        if drops.iter().any(|run| run.new.is_some()) {
+            self.collect(client);
         }
     }
 
     /// A connection was not let in.
     pub(crate) fn stranger(&self, address: &ClientAddress, refusal: &ConnectRefused, now: Wall) {
+        let reason = refusal.reason();
+        let cause = text(reason.split(TIME_OF_CHECK).next().unwrap_or_default());
         let client_id = refusal.client_id().unwrap_or_default();
-        let cause = Cause::Text(kept(&refusal.reason()).into());
-        let key: Arc<str> = match address.ip() {
-            Some(ip) => ip.to_string().into(),
-            None => "unix".into(),
-        };
-        let user = || (refusal.user().map(|user| kept(shown_user(user)).into()), Some(*address));
-        self.strangers.lock().note(&key, (Kind::ConnectRefused, client_id, &cause), now, 1, user);
+        let mut incident = Incident::new(Kind::ConnectRefused, cause, client_id, Streak::new(1, now));
+        (incident.user, incident.address) = (refusal.user().map(|user| short(shown_user(user))), Some(*address));
+        // Whoever goes or falls silent is not refused: balancers check ports so.
+        let has_gone = matches!(
+            refusal,
+            ConnectRefused::Timeout
+                | ConnectRefused::Io(_)
+                | ConnectRefused::Transport(AcceptError::Io(_) | AcceptError::Closed)
+        );
+        self.strangers.lock().note(&host(address), &incident, (!has_gone).then_some(Trouble::Connect));
     }
 
-    /// Shows all entries that began or went on since `since`, those of one client after the other, with the client's
-    /// identifier. Entries of strangers have the identifier that they claimed.
-    pub(crate) fn for_each(&self, since: Wall, mut look: impl FnMut(&str, &Run)) {
+    /// Shows all examples, those of one client after the other, with the client's identifier as it is kept. Those of strangers
+    /// have the identifier that they claimed.
+    pub(crate) fn for_each(&self, mut look: impl FnMut(&str, &Run)) {
         for table in [&self.refusals, &self.ends] {
-            table.lock().for_each(since, &mut look);
+            table.lock().for_each(|key, of| of.runs.iter().for_each(|run| look(key, run)));
         }
-        self.strangers.lock().for_each(since, &mut |_, run| look(&run.topic, run));
+        self.strangers.lock().for_each(|_, of| of.runs.iter().for_each(|run| look(&run.topic, run)));
     }
+
+    /// Shows all tallies in the same way. The identifier is empty for strangers of one address that claimed none, or several.
+    pub(crate) fn for_each_tally(&self, mut look: impl FnMut(&str, &Tally)) {
+        for table in [&self.refusals, &self.ends] {
+            table.lock().for_each(|key, of| of.tallies.iter().for_each(|tally| look(key, tally)));
+        }
+        self.strangers.lock().for_each(|_, of| {
+            of.tallies.iter().for_each(|tally| look(if tally.is_one_topic { &tally.last.topic } else { "" }, tally));
+        });
+    }
+}
+
+/// An address without its port.
+pub(crate) fn host(address: &ClientAddress) -> String {
+    address.ip().map_or_else(|| "unix".to_owned(), |ip| ip.to_string())
 }
 
 /// Entries by client or address, in the order in which these were heard of.
 #[derive(Debug)]
 struct Table {
     most: usize,
-    runs: usize,
+    size: usize,
     entries: HashMap<Arc<str>, Entries, foldhash::fast::RandomState>,
     order: BTreeMap<u64, Arc<str>>,
     next: u64,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Entries {
     /// Its place in the order.
     place: u64,
     runs: Vec<Run>,
+    tallies: Vec<Tally>,
+}
+
+impl Entries {
+    /// What it counts against the bound of its table.
+    fn size(&self) -> usize {
+        self.runs.len().max(self.tallies.len())
+    }
+
+    fn keep(&mut self, incident: &Incident<'_>) {
+        let same = |run: &&mut Run| incident.repeats(run) && run.streak.reaches(incident.streak.since.0);
+        if let Some(run) = self.runs.iter_mut().rev().find(same) {
+            run.streak.add(incident.streak);
+            run.address = incident.address;
+            return;
+        }
+        if self.runs.len() >= MAX_OF_ONE
+            && let Some(oldest) = (0..self.runs.len()).min_by_key(|index| self.runs[*index].streak.last)
+        {
+            self.runs.remove(oldest);
+        }
+        // Most clients have one.
+        self.runs.reserve_exact(1);
+        self.runs.push(incident.to_run());
+    }
+
+    fn count(&mut self, incident: &Incident<'_>, trouble: Trouble) {
+        self.tallies.retain(|tally| tally.trouble != trouble || tally.streak.reaches(incident.streak.since.0));
+        let Some(tally) = self.tallies.iter_mut().find(|tally| tally.trouble == trouble) else {
+            let (streak, last) = (incident.streak, incident.to_run());
+            self.tallies.reserve_exact(1);
+            return self.tallies.push(Tally { trouble, streak, last, is_one_topic: true, is_one_user: true });
+        };
+        tally.streak.add(incident.streak);
+        if !incident.repeats(&tally.last) {
+            tally.is_one_topic &= *tally.last.topic == *incident.topic;
+            tally.is_one_user &= tally.last.user.as_deref() == incident.user.as_deref();
+            tally.last = incident.to_run();
+        }
+    }
 }
 
 impl Table {
     fn new(most: usize) -> Self {
-        Self { most, runs: 0, entries: HashMap::default(), order: BTreeMap::new(), next: 0 }
+        Self { most, size: 0, entries: HashMap::default(), order: BTreeMap::new(), next: 0 }
     }
 
-    fn note(
-        &mut self,
-        key: &Arc<str>,
-        (kind, topic, cause): (Kind, &str, &Cause),
-        now: Wall,
-        count: u64,
-        who: impl FnOnce() -> (Option<Arc<str>>, Option<ClientAddress>),
-    ) {
-        let topic = kept(topic);
-        let place = self.next;
-        let of = self.entries.entry(Arc::clone(key)).or_insert_with(|| Entries { place, runs: Vec::new() });
-        let same = |run: &&mut Run| {
-            run.kind == kind && *run.topic == *topic && run.cause == *cause && now.0 < run.last.0 + PAUSE_MS
-        };
-        if let Some(run) = of.runs.iter_mut().rev().find(same) {
-            run.count += count;
-            run.last = run.last.max(now);
-        } else {
-            if of.runs.len() >= MAX_OF_ONE
-                && let Some(oldest) = (0..of.runs.len()).min_by_key(|index| of.runs[*index].last)
-            {
-                of.runs.remove(oldest);
-                self.runs -= 1;
+    fn note(&mut self, key: &str, incident: &Incident<'_>, trouble: Option<Trouble>) {
+        self.change(key, |of| {
+            of.keep(incident);
+            if let Some(trouble) = trouble {
+                of.count(incident, trouble);
             }
-            let ((user, address), cause) = (who(), cause.clone());
-            of.runs.push(Run { kind, cause, topic: topic.into(), user, address, since: now, last: now, count });
-            self.runs += 1;
-        }
-        // The one that was heard of last is in its place already.
-        if of.place + 1 != self.next {
-            self.order.remove(&of.place);
-            of.place = place;
-            self.order.insert(place, Arc::clone(key));
+        });
+    }
+
+    /// Changes the entries of one, who is then the one that was heard of last.
+    fn change(&mut self, key: &str, change: impl FnOnce(&mut Entries)) {
+        let key = short(key);
+        let (key, is_new) = match self.entries.get_key_value(&*key) {
+            Some((key, _)) => (Arc::clone(key), false),
+            None => (Arc::from(&*key), true),
+        };
+        let of = self.entries.entry(Arc::clone(&key)).or_default();
+        self.size -= of.size();
+        change(of);
+        self.size += of.size();
+        if is_new || of.place + 1 != self.next {
+            if !is_new {
+                self.order.remove(&of.place);
+            }
+            of.place = self.next;
+            self.order.insert(self.next, key);
             self.next += 1;
         }
-        while self.runs > self.most {
+        while self.size > self.most {
             let Some((_, key)) = self.order.pop_first() else { break };
-            self.runs -= self.entries.remove(&key).map_or(0, |of| of.runs.len());
+            self.size -= self.entries.remove(&key).map_or(0, |of| of.size());
         }
     }
 
     /// Those that were heard of last come first.
-    fn for_each(&self, since: Wall, look: &mut dyn FnMut(&str, &Run)) {
+    fn for_each(&self, mut look: impl FnMut(&str, &Entries)) {
         for key in self.order.values().rev() {
-            let runs = self.entries.get(key).into_iter().flat_map(|of| &of.runs);
-            runs.filter(|run| run.last >= since).for_each(|run| look(key, run));
+            self.entries.get(key).into_iter().for_each(|of| look(key, of));
         }
     }
 }
 
-/// Why a packet was refused, as an operator reads it.
-pub(crate) fn describe_refusal(kind: Kind, reason: AckReason) -> String {
+impl Run {
+    /// Why, as an operator reads it.
+    pub(crate) fn why(&self) -> String {
+        let reason = match &self.cause {
+            Cause::Refused(reason) => return describe_refusal(self.kind, *reason),
+            Cause::Text(text) => return nightjar_telemetry::plain(text),
+            Cause::StoredQueueFull | Cause::QueueRefused | Cause::Dropped(Reason::QueueFull) => "its queue was full",
+            Cause::Dropped(Reason::Slow) => "it read too slowly",
+            Cause::Dropped(Reason::TooLarge) => "larger than it takes (its Maximum Packet Size)",
+            Cause::Dropped(Reason::Expired) => "expired before it could be sent",
+            Cause::Dropped(Reason::Denied) => "it may not receive that",
+        };
+        reason.to_owned()
+    }
+}
+
+fn describe_refusal(kind: Kind, reason: AckReason) -> String {
     if let Some(limit) = reason.limit {
         return format!("{} leaves no room", limit.setting());
     }
@@ -224,23 +405,21 @@ pub(crate) fn describe_refusal(kind: Kind, reason: AckReason) -> String {
     }
 }
 
-/// The name of a user as it may be shown: a token is not.
-pub(crate) fn shown(user: Option<&Arc<str>>) -> Option<String> {
-    user.map(|user| shown_user(user).to_owned())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::inspect::streak::PAUSE_MS;
 
     fn note(table: &mut Table, key: &str, topic: &str, now: u64) {
-        let cause = Cause::Dropped(Reason::QueueFull);
-        table.note(&key.into(), (Kind::Dropped, topic, &cause), Wall(now), 1, || (None, None));
+        let incident = Incident::new(Kind::Dropped, Cause::StoredQueueFull, topic, Streak::new(1, Wall(now)));
+        table.note(key, &incident, Some(Trouble::QueueFull));
     }
 
-    fn seen(table: &Table, since: u64) -> Vec<(String, String, u64)> {
+    fn seen(table: &Table) -> Vec<(String, String, u64)> {
         let mut seen = Vec::new();
-        table.for_each(Wall(since), &mut |key, run| seen.push((key.to_owned(), run.topic.to_string(), run.count)));
+        table.for_each(|key, of| {
+            seen.extend(of.runs.iter().map(|run| (key.to_owned(), run.topic.to_string(), run.streak.count)));
+        });
         seen
     }
 
@@ -250,27 +429,35 @@ mod tests {
         for now in [1, 2, 3, 3 + PAUSE_MS] {
             note(&mut table, "a", "t", now);
         }
-        note(&mut table, "b", &"ä".repeat(1000), 4);
-        let (long, row) =
-            ("ä".repeat(MAX_TEXT / 2), |key: &str, topic: &str, count| (key.into(), topic.into(), count));
-        assert_eq!(seen(&table, 0), [row("b", &long, 1), row("a", "t", 3), row("a", "t", 1)]);
-        note(&mut table, "a", "t", 4 + PAUSE_MS);
-        assert_eq!(seen(&table, 5), [row("a", "t", 2)]);
+        note(&mut table, "b", "t", 4);
+        let row = |key: &str, count| (key.into(), "t".into(), count);
+        assert_eq!(seen(&table), [row("b", 1), row("a", 3), row("a", 1)]);
+        assert_eq!(table.entries["a"].tallies[0].streak.count, 1);
     }
 
     #[test]
-    fn one_client_drives_out_only_its_own() {
+    fn one_client_drives_out_only_its_own_examples_and_never_its_tally() {
         let mut table = Table::new(64);
         note(&mut table, "quiet", "t", 1);
         for number in 0..1000 {
             note(&mut table, "loud", &number.to_string(), 2 + number);
         }
-        let all = seen(&table, 0);
+        let all = seen(&table);
         assert_eq!(all.len(), MAX_OF_ONE + 1);
         assert!(all.iter().any(|(key, ..)| key == "quiet") && all.iter().any(|(_, topic, _)| topic == "999"));
+        assert_eq!(table.entries["loud"].tallies[0].streak.count, 1000);
         for number in 0..1000 {
             note(&mut table, &format!("{number}"), "t", 5_000);
         }
-        assert_eq!((seen(&table, 0).len(), table.runs, table.entries.len(), table.order.len()), (64, 64, 64, 64));
+        assert_eq!((seen(&table).len(), table.size, table.entries.len(), table.order.len()), (64, 64, 64, 64));
+    }
+
+    #[test]
+    fn long_names_take_little_room() {
+        let (mut table, long) = (Table::new(8), "x".repeat(60_000));
+        note(&mut table, &long, &long, 1);
+        note(&mut table, &long, &long, 2);
+        let [(key, topic, count)] = &seen(&table)[..] else { panic!("one entry") };
+        assert!(key.len() <= 256 && topic.len() <= 256 && *count == 2);
     }
 }

@@ -3,22 +3,23 @@
 //!
 //! What is published follows from where the client is, not from what happened to it, and is checked again a moment later. So
 //! it is right whatever comes in between: a takeover, a node that dies, a message of another node that overtakes this
-//! one's. Both topics are ordinary retained messages: durable, the same at every node, and subject to the access rules.
+//! one's. Both topics are ordinary retained messages: durable, the same at every node, and subject to the access rules. The
+//! limits of retained messages are for those of clients, so these are counted apart.
 
-use crate::Broker;
 use crate::connection::DisconnectCause;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::flush;
 use crate::publish::InternalPublish;
 use crate::session::bridge::is_bridge;
+use crate::{Broker, Handle};
 use nightjar_base::{ClientId, ShardId, Tick, Wall};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_platform::clock::Clock;
-use nightjar_shard::{Op, RetainedMessage, Session};
+use nightjar_shard::{Op, RetainedMessage, Session, Stored};
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 const BEFORE: &str = "$SYS/broker/connection/client/";
@@ -30,6 +31,8 @@ const ALL: &str = "$SYS/broker/connection/client/#";
 const CHECK_AFTER_MS: u64 = 3_000;
 /// How often all topics are compared with all clients.
 const SWEEP_MS: u64 = 300_000;
+/// How often the topics are counted while the retained messages are at their limit with them: other nodes add some too.
+const COUNT_MS: u64 = 5_000;
 /// Changes that wait. If there are more, the next comparison finds what is missing.
 const MAX_WAITING: usize = 1 << 18;
 /// Clients that are away and have a topic. Whoever comes with another identifier each time fills no disk with them.
@@ -59,6 +62,7 @@ struct Waiting {
     /// In the order in which they are due.
     later: VecDeque<Change>,
     sweep_at: Tick,
+    count_at: Tick,
     stopped: bool,
 }
 
@@ -70,12 +74,16 @@ pub(crate) struct Presence {
     wake: Condvar,
     /// Clients that are away and have a topic, as far as this node knows.
     absent: AtomicUsize,
+    /// How many topics there are, and their bytes, as far as this node knows.
+    topics: AtomicU64,
+    bytes: AtomicU64,
 }
 
 /// What to do next.
 enum Step {
     Tell(Change),
     Sweep,
+    Count,
 }
 
 /// Where a client is connected.
@@ -88,6 +96,26 @@ enum Whereabouts {
 impl Presence {
     fn is_on(&self) -> bool {
         self.is_on.load(Ordering::Relaxed)
+    }
+
+    /// The limits of the store, with room for these topics beside them.
+    pub(crate) fn beside(&self, most: Stored) -> Stored {
+        let retained = most.retained.saturating_add(self.topics.load(Ordering::Relaxed));
+        Stored {
+            retained,
+            retained_bytes: most.retained_bytes.saturating_add(self.bytes.load(Ordering::Relaxed)),
+            ..most
+        }
+    }
+
+    /// Counts a message that takes the place of one with so many bytes. Only one thread does.
+    fn replace(&self, before: Option<usize>, now: Option<usize>) {
+        let change = |counter: &AtomicU64, of: fn(usize) -> usize| {
+            let rest = counter.load(Ordering::Relaxed).saturating_sub(before.map_or(0, of) as u64);
+            counter.store(rest + now.map_or(0, of) as u64, Ordering::Relaxed);
+        };
+        change(&self.topics, |_| 1);
+        change(&self.bytes, |bytes| bytes);
     }
 
     fn push(&self, change: Change, is_later: bool) {
@@ -146,7 +174,12 @@ impl Presence {
                 waiting.sweep_at = now.plus_millis(SWEEP_MS);
                 return Some(Step::Sweep);
             }
-            let next = waiting.later.front().map_or(waiting.sweep_at, |change| change.due.min(waiting.sweep_at));
+            if waiting.count_at <= now {
+                waiting.count_at = now.plus_millis(COUNT_MS);
+                return Some(Step::Count);
+            }
+            let next = waiting.sweep_at.min(waiting.count_at);
+            let next = waiting.later.front().map_or(next, |change| change.due.min(next));
             self.wake.wait_for(&mut waiting, Duration::from_millis(next.since(now).max(1)));
         }
     }
@@ -186,12 +219,17 @@ impl Broker {
             self.presence.pause(LEASE_PAUSE);
         }
         if !self.presence.is_on() {
-            return self.remove_presence();
+            // In a cluster other nodes may still publish it: the admin API asks them.
+            if self.cluster.is_none() {
+                self.remove_presence();
+            }
+            return;
         }
         while let Some(step) = self.presence.next(&self.clock) {
             match step {
                 Step::Tell(change) => self.tell(&change),
                 Step::Sweep => self.sweep_presence(),
+                Step::Count => self.count_presence(),
             }
             while self.holds_publishers_back() && !self.presence.is_stopped() {
                 std::thread::sleep(STORE_PAUSE);
@@ -251,7 +289,8 @@ impl Broker {
         let is_kept = is_connected || others < MAX_ABSENT;
         self.presence.absent.store(others + usize::from(is_absent && is_kept), Ordering::Relaxed);
         let node = self.cluster.as_ref().and_then(|cluster| cluster.node_name(cluster.incarnation()));
-        let node = node.map_or_else(|| "null".to_owned(), |node| json_text(&node));
+        // The node that tells of a lost connection is not the one that had it.
+        let node = node.filter(|_| why != LOST).map_or_else(|| "null".to_owned(), |node| json_text(&node));
         let (since, why) = (crate::inspect::Time(since), json_text(why));
         let details = format!(r#"{{"connected":{is_connected},"since":"{since}","why":{why},"node":{node}}}"#);
         let state = if is_connected { "1" } else { "0" };
@@ -262,6 +301,10 @@ impl Broker {
             (message.retain, message.qos) = (true, QoS::AtLeastOnce);
             message.expires = (!is_connected).then(|| self.clock.now().plus_seconds(KEPT_SECONDS));
             let (mut ops, now) = (Vec::new(), self.clock.now());
+            if self.limits_retained() {
+                let before = self.retained_message(&topic).map(|(before, _)| before.size());
+                self.presence.replace(before, is_kept.then(|| message.size()));
+            }
             let options = InternalPublish { publication: None, skip_full_queues: true };
             self.publish_message(&Arc::new(message), options, &mut ops, now);
             if !ops.is_empty() {
@@ -271,12 +314,29 @@ impl Broker {
         flush::flush();
     }
 
+    fn limits_retained(&self) -> bool {
+        let most = self.limits.load().total();
+        most.retained != u64::MAX || most.retained_bytes != u64::MAX
+    }
+
+    /// Counts the topics anew, if that may decide whether a client's message is retained.
+    fn count_presence(&self) {
+        let (stored, most) = (self.store.stored(), self.limits.load().total());
+        if stored.retained < most.retained / 2 && stored.retained_bytes < most.retained_bytes / 2 {
+            return;
+        }
+        let (mut topics, mut bytes) = (0, 0);
+        self.each_presence(&mut |message| (topics, bytes) = (topics + 1, bytes + message.size() as u64));
+        self.presence.topics.store(topics, Ordering::Relaxed);
+        self.presence.bytes.store(bytes, Ordering::Relaxed);
+    }
+
     /// Compares all topics with all clients: some may have left while nobody could tell.
     fn sweep_presence(&self) {
         let mut absent = 0;
-        self.each_presence(&mut |topic, payload| {
-            let Some(client_id) = client_of(topic) else { return };
-            let client_id: ClientId = client_id.into();
+        self.each_presence(&mut |message| {
+            let Some(client_id) = client_of(message.topic()) else { return };
+            let (client_id, payload): (ClientId, _) = (client_id.into(), message.payload());
             absent += usize::from(payload == b"0");
             let is_wrong = match self.whereabouts(&client_id) {
                 Whereabouts::Here(_) => payload != b"1",
@@ -299,7 +359,7 @@ impl Broker {
     /// Removes what was published before the setting was turned off: nobody keeps it right any more.
     fn remove_presence(&self) {
         let mut topics = Vec::new();
-        self.each_presence(&mut |topic, _| topics.push(topic.to_owned()));
+        self.each_presence(&mut |message| topics.push(message.topic().to_owned()));
         for topic in topics {
             let shard = self.store.shard_of(&topic);
             let found = self.store.read(shard, |shard, tables| shard.retained(tables, &topic));
@@ -309,8 +369,8 @@ impl Broker {
         }
     }
 
-    /// Shows every topic of this kind, with its payload.
-    fn each_presence(&self, look: &mut dyn FnMut(&str, &[u8])) {
+    /// Shows the message of every topic of this kind.
+    fn each_presence(&self, look: &mut dyn FnMut(&Message)) {
         for shard in (0..self.store.shard_count()).map(ShardId) {
             let mut after: Option<Arc<str>> = None;
             loop {
@@ -319,7 +379,7 @@ impl Broker {
                     page.clear();
                     shard.retained_page(tables, ALL, after.as_deref(), PAGE, PAGE, &mut page)
                 });
-                page.iter().for_each(|found| look(found.message.topic(), found.message.payload()));
+                page.iter().for_each(|found| look(&found.message));
                 match last {
                     Ok(Some(last)) => after = Some(last),
                     Ok(None) => break,
@@ -330,6 +390,31 @@ impl Broker {
                 }
             }
         }
+    }
+}
+
+impl Handle {
+    /// Whether this node publishes the presence of its clients.
+    #[must_use]
+    pub fn publishes_presence(&self) -> bool {
+        self.broker.presence.is_on()
+    }
+
+    /// Whether a topic tells the presence of a client, so that only the broker changes it.
+    #[must_use]
+    pub fn is_presence_topic(topic: &str) -> bool {
+        is_presence(topic)
+    }
+
+    /// Whether there may be such topics.
+    #[must_use]
+    pub fn has_presence_topics(&self) -> bool {
+        self.retained(ALL, None, 1).is_ok_and(|page| !page.items.is_empty() || page.next.is_some())
+    }
+
+    /// Removes them all, for a cluster in which no node keeps them right any more. That may take seconds.
+    pub fn remove_presence_topics(&self) {
+        self.broker.remove_presence();
     }
 }
 

@@ -3,9 +3,11 @@
 //! The first is always known: each message compares a time, and at most once in a millisecond writes it. The second is
 //! collected only while somebody looks, and forgotten soon after.
 
+use crate::inspect::names::short;
 use nightjar_base::{Tick, Wall};
-use nightjar_mqtt::QoS;
+use nightjar_mqtt::{Message, QoS};
 use parking_lot::Mutex;
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::hash::BuildHasher as _;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,6 +25,10 @@ const MAX_FOLLOWED: usize = 16_384;
 const SHARES: usize = 16;
 /// For how many milliseconds after a question topics are followed.
 const FOLLOWED_MS: u64 = 15_000;
+
+/// Who publishes what no client does. No connected client has such an identifier [MQTT-1.5.4-2].
+pub(crate) const BY_API: &str = "";
+pub(crate) const BY_WILL: &str = "\0";
 
 /// Hashes of a topic and of a client that publishes there; 0 for none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -50,6 +56,8 @@ pub(crate) struct Topics {
     hasher: foldhash::fast::RandomState,
     parts: Box<[Part]>,
     is_followed: AtomicBool,
+    /// Whether topics had to make room for others since somebody looks.
+    has_forgotten: AtomicBool,
     /// When somebody looked last.
     asked: Mutex<Tick>,
     followed: Box<[Mutex<Followed>]>,
@@ -60,7 +68,6 @@ pub(crate) struct Seen<'a> {
     pub(crate) qos: QoS,
     pub(crate) retain: bool,
     pub(crate) payload: &'a [u8],
-    pub(crate) receivers: usize,
 }
 
 /// A topic on which something was published while somebody looked.
@@ -72,7 +79,6 @@ pub(crate) struct Moving {
     pub(crate) messages: u64,
     pub(crate) qos: QoS,
     pub(crate) retain: bool,
-    pub(crate) receivers: usize,
     pub(crate) bytes: usize,
     /// The beginning of the last payload.
     pub(crate) payload: Vec<u8>,
@@ -84,6 +90,7 @@ impl Default for Topics {
             hasher: foldhash::fast::RandomState::default(),
             parts: (0..PLACES / PART).map(|_| Part::new()).collect(),
             is_followed: AtomicBool::new(false),
+            has_forgotten: AtomicBool::new(false),
             asked: Mutex::new(Tick(0)),
             followed: (0..SHARES).map(|_| Mutex::default()).collect(),
         }
@@ -120,6 +127,15 @@ impl Topics {
         }
     }
 
+    /// Notes a message that was accepted, and that no client has sent.
+    pub(crate) fn published_inside(&self, message: &Message, by: &str, now: Wall) {
+        self.published(self.publisher(message.topic(), by), now);
+        if self.is_followed() {
+            let seen = Seen { qos: message.qos, retain: message.retain, payload: message.payload() };
+            self.moved((&message.topic().into(), &by.into()), &seen, now);
+        }
+    }
+
     /// The hash of the client that published last on `topic`, and when, if that is still known.
     pub(crate) fn last(&self, topic: &str) -> Option<(u64, Wall)> {
         let hash = self.hash(topic);
@@ -144,16 +160,19 @@ impl Topics {
     pub(crate) fn rest(&self, now: Tick) {
         if self.is_followed() && now.since(*self.asked.lock()) > FOLLOWED_MS {
             self.is_followed.store(false, Ordering::Relaxed);
+            self.has_forgotten.store(false, Ordering::Relaxed);
             self.followed.iter().for_each(|share| *share.lock() = HashMap::new());
         }
     }
 
     /// Notes a message for those who look.
     pub(crate) fn moved(&self, (topic, client): (&Arc<str>, &Arc<str>), seen: &Seen<'_>, now: Wall) {
+        let (topic, client) = (&*kept(topic), &*kept(client));
         let share = usize::try_from(self.hash(topic) >> 32).unwrap_or_default() % SHARES;
         let mut followed = self.followed[share].lock();
         if followed.len() >= MAX_FOLLOWED / SHARES && !followed.contains_key(topic) {
-            return;
+            forget_older_half(&mut followed);
+            self.has_forgotten.store(true, Ordering::Relaxed);
         }
         let moving = followed.entry(Arc::clone(topic)).or_insert_with(|| Moving {
             client: Arc::clone(client),
@@ -162,7 +181,6 @@ impl Topics {
             messages: 0,
             qos: seen.qos,
             retain: false,
-            receivers: 0,
             bytes: 0,
             payload: Vec::new(),
         });
@@ -170,10 +188,15 @@ impl Topics {
             moving.client = Arc::clone(client);
         }
         (moving.at, moving.qos, moving.retain) = (now, seen.qos, seen.retain);
-        (moving.receivers, moving.bytes) = (seen.receivers, seen.payload.len());
+        moving.bytes = seen.payload.len();
         moving.messages += 1;
         moving.payload.clear();
         moving.payload.extend_from_slice(&seen.payload[..seen.payload.len().min(PREVIEW)]);
+    }
+
+    /// Whether more topics have moved than are followed.
+    pub(crate) fn has_forgotten(&self) -> bool {
+        self.has_forgotten.load(Ordering::Relaxed)
     }
 
     /// Shows each topic that moves.
@@ -182,6 +205,30 @@ impl Topics {
             share.lock().iter().for_each(|(topic, moving)| look(topic, moving));
         }
     }
+}
+
+/// A name as it is kept.
+fn kept(name: &Arc<str>) -> Cow<'_, Arc<str>> {
+    match short(name) {
+        Cow::Borrowed(_) => Cow::Borrowed(name),
+        Cow::Owned(cut) => Cow::Owned(cut.into()),
+    }
+}
+
+/// Forgets the topics that have been quiet longest: many at a time, so that few messages pay for it.
+#[cold]
+fn forget_older_half(followed: &mut Followed) {
+    let mut times: Vec<Wall> = followed.values().map(|moving| moving.at).collect();
+    let half = times.len() / 2;
+    let (older, middle, _) = times.select_nth_unstable(half);
+    let middle = *middle;
+    // Many may be of one millisecond.
+    let mut of_middle = older.iter().filter(|at| **at == middle).count();
+    followed.retain(|_, moving| {
+        let goes = moving.at == middle && of_middle > 0;
+        of_middle -= usize::from(goes);
+        moving.at >= middle && !goes
+    });
 }
 
 /// Whether a payload preview is the whole payload.
@@ -233,7 +280,7 @@ mod tests {
     #[test]
     fn topics_are_followed_only_while_somebody_looks() {
         let (topics, client) = (Topics::default(), Arc::from("c"));
-        let seen = Seen { qos: QoS::AtMostOnce, retain: false, payload: b"x", receivers: 2 };
+        let seen = Seen { qos: QoS::AtMostOnce, retain: false, payload: b"x" };
         topics.follow(Tick(1_000));
         for number in 0..3 {
             topics.moved((&Arc::from("a/b"), &client), &seen, Wall(number));
@@ -247,6 +294,26 @@ mod tests {
         assert_eq!((topics.is_followed(), count(&topics)), (true, 3));
         topics.rest(Tick(1_001 + FOLLOWED_MS));
         assert_eq!((topics.is_followed(), count(&topics)), (false, 0));
+    }
+
+    #[test]
+    fn what_moves_now_takes_the_place_of_what_was_quiet_longest() {
+        let (topics, long) = (Topics::default(), Arc::from("x".repeat(60_000)));
+        let seen = Seen { qos: QoS::AtMostOnce, retain: false, payload: b"x" };
+        let moved = |topic: &str, now| topics.moved((&topic.into(), &"c".into()), &seen, Wall(now));
+        for number in 0..3 * MAX_FOLLOWED {
+            moved(&format!("once/{number}"), 1);
+            moved("hall/temp", 2);
+        }
+        topics.moved((&long, &long), &seen, Wall(3));
+        let (mut count, mut hall, mut longest) = (0, 0, 0);
+        topics.for_each_moving(|topic, moving| {
+            count += 1;
+            hall += if topic == "hall/temp" { moving.messages } else { 0 };
+            longest = longest.max(topic.len()).max(moving.client.len());
+        });
+        assert!(topics.has_forgotten() && (MAX_FOLLOWED / 2..=MAX_FOLLOWED).contains(&count), "{count}");
+        assert!(hall == 3 * MAX_FOLLOWED as u64 && (100..=256).contains(&longest), "{hall} {longest}");
     }
 
     #[test]

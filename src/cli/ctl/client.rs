@@ -9,6 +9,7 @@ use hyper_util::rt::TokioIo;
 use nightjar_config::{Config, Sources};
 use nightjar_platform::net;
 use nightjar_platform::task;
+use nightjar_telemetry::percent_encode;
 use serde_json::Value;
 use std::io;
 use std::path::PathBuf;
@@ -18,7 +19,7 @@ use tokio::runtime::{Builder, Runtime};
 /// Exit codes for errors of the admin API.
 pub(super) const NOT_FOUND: u8 = 5;
 const REFUSED: u8 = 6;
-const UNREACHABLE: u8 = 7;
+pub(super) const UNREACHABLE: u8 = 7;
 
 /// How long a whole answer may take.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,6 +41,8 @@ enum AdminAddress {
 pub(crate) struct Client {
     address: AdminAddress,
     runtime: Runtime,
+    /// The node of the cluster that is to answer, if it is not the one at the address.
+    pub(super) node: Option<String>,
 }
 
 /// What the command line says about the address of the admin API.
@@ -58,7 +61,7 @@ impl Client {
     pub(crate) fn new(endpoint: AdminEndpoint<'_>) -> Result<Self, Failure> {
         let runtime =
             Builder::new_current_thread().enable_all().build().map_err(|error| Failure::Other(error.into()))?;
-        Ok(Self { address: resolve_address(endpoint)?, runtime })
+        Ok(Self { address: resolve_address(endpoint)?, runtime, node: None })
     }
 
     /// Sends a request and returns the answer's JSON.
@@ -148,7 +151,9 @@ impl Client {
     }
 
     async fn send(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Response<Incoming>, Failure> {
-        let mut request = Request::builder().method(method).uri(path);
+        let joint = if path.contains('?') { '&' } else { '?' };
+        let node = self.node.as_deref().map(|node| format!("{joint}node={}", percent_encode(node)));
+        let mut request = Request::builder().method(method).uri(format!("{path}{}", node.unwrap_or_default()));
         match &self.address {
             AdminAddress::Unix(_) => request = request.header("Host", "localhost"),
             AdminAddress::Tcp { authority, token } => {

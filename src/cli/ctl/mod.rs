@@ -61,6 +61,9 @@ pub(super) struct Ctl {
     /// Print the answers as JSON, for scripts
     #[arg(long, global = true)]
     json: bool,
+    /// Have this node of the cluster answer, for itself
+    #[arg(long = "node", value_name = "NAME", global = true)]
+    at_node: Option<String>,
     #[command(subcommand)]
     command: Command,
 }
@@ -227,6 +230,9 @@ enum Clients {
         /// With this in their identifier
         #[arg(long = "match", value_name = "TEXT")]
         part: Option<String>,
+        /// Of all nodes with --json too; fails if one does not answer
+        #[arg(long)]
+        all: bool,
     },
     /// All about one
     Show {
@@ -242,7 +248,7 @@ enum Clients {
 
 impl Default for Clients {
     fn default() -> Self {
-        Self::List { user: None, address: None, listener: None, part: None }
+        Self::List { user: None, address: None, listener: None, part: None, all: false }
     }
 }
 
@@ -272,12 +278,15 @@ enum Subscriptions {
         /// That match this topic
         #[arg(long)]
         topic: Option<String>,
+        /// Of all nodes with --json too; fails if one does not answer
+        #[arg(long)]
+        all: bool,
     },
 }
 
 impl Default for Subscriptions {
     fn default() -> Self {
-        Self::List { client: None, topic: None }
+        Self::List { client: None, topic: None, all: false }
     }
 }
 
@@ -353,7 +362,8 @@ enum Log {
 
 /// Sends the requests of a command and prints the answers.
 pub(super) fn run(ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Result<(), Failure> {
-    let session = AdminSession { client: ctl.broker.connect(environment)?, json: ctl.json };
+    let mut session = AdminSession { client: ctl.broker.connect(environment)?, json: ctl.json };
+    session.client.node = ctl.at_node;
     match ctl.command {
         Command::Status { figures } => session.status(figures),
         Command::Nodes => session.nodes(),
@@ -361,10 +371,10 @@ pub(super) fn run(ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Result<()
         Command::Clients { command } => session.clients(command.unwrap_or_default()),
         Command::Sessions { command } => session.sessions(command.unwrap_or(Sessions::List)),
         Command::Subscriptions { command } => {
-            let Subscriptions::List { client, topic } = command.unwrap_or_default();
-            let all = Some("all".to_owned());
-            let path = query("/api/v1/subscriptions", &[("client", client), ("topic", topic), ("nodes", all)]);
-            session.list(
+            let Subscriptions::List { client, topic, all } = command.unwrap_or_default();
+            let path = query("/api/v1/subscriptions", &[("client", client), ("topic", topic), session.of_nodes(all)]);
+            session.list_of_nodes(
+                all,
                 &path,
                 &[
                     ("CLIENT", "/client_id"),
@@ -465,6 +475,19 @@ fn query(path: &str, parameters: &[(&str, Option<String>)]) -> String {
     if set.is_empty() { path.to_owned() } else { format!("{path}?{}", set.join("&")) }
 }
 
+/// Says on the standard error which nodes are not in an answer. It is a failure if the answer has to be `whole`.
+fn tell_missing(answer: &Value, whole: bool) -> Result<(), Failure> {
+    let without =
+        |of: &Value| format!("this is without {}, which {}", table::cell(&of["node"]), table::cell(&of["why"]));
+    let text = answer["missing"].as_array().into_iter().flatten().map(without).collect::<Vec<_>>().join("\n");
+    match (text.is_empty(), whole) {
+        (true, _) => {}
+        (false, true) => return Err(Failure::Answered { code: client::UNREACHABLE, text }),
+        (false, false) => eprintln!("{text}"),
+    }
+    Ok(())
+}
+
 struct AdminSession {
     client: Client,
     json: bool,
@@ -487,27 +510,51 @@ impl AdminSession {
 
     /// Prints a list, from all its pages.
     fn list(&self, path: &str, columns: &[(&str, &str)]) -> Result<(), Failure> {
-        let mut items = Vec::new();
+        self.list_of_nodes(false, path, columns)
+    }
+
+    /// The parameter for a list that each node has a part of. People see the whole cluster; scripts get the part of the node
+    /// that they ask, which they may add to those of the others, unless they want `all`.
+    fn of_nodes(&self, all: bool) -> (&'static str, Option<String>) {
+        ("nodes", (all || !self.json).then(|| "all".to_owned()))
+    }
+
+    /// The same as [`Self::list`]. Without a node it is printed all the same, and fails if it has to be `whole`.
+    fn list_of_nodes(&self, whole: bool, path: &str, columns: &[(&str, &str)]) -> Result<(), Failure> {
+        let mut answer = self.all_pages(path)?;
+        let items = answer["items"].take();
+        self.print(&items, |items| table::table(columns, items.as_array().map_or(&[], Vec::as_slice)))?;
+        tell_missing(&answer, whole)
+    }
+
+    /// All pages of a list as one.
+    fn all_pages(&self, path: &str) -> Result<Value, Failure> {
+        let (mut items, mut missing) = (Vec::new(), Vec::new());
         let mut page = path.to_owned();
         loop {
             let mut answer = self.client.call(Method::GET, &page, None)?;
-            match &mut answer {
-                Value::Array(all) => items.append(all),
-                _ => items.append(answer["items"].as_array_mut().unwrap_or(&mut Vec::new())),
+            if !answer.is_object() {
+                answer = json!({"items": answer});
             }
-            let Some(next) = answer.get("next").and_then(Value::as_str) else { break };
+            items.append(answer["items"].as_array_mut().unwrap_or(&mut Vec::new()));
+            for node in answer["missing"].as_array().into_iter().flatten() {
+                if !missing.contains(node) {
+                    missing.push(node.clone());
+                }
+            }
+            let Some(next) = answer["next"].as_str() else {
+                (answer["items"], answer["missing"]) = (items.into(), missing.into());
+                return Ok(answer);
+            };
             let joint = if path.contains('?') { '&' } else { '?' };
             page = format!("{path}{joint}cursor={}", percent_encode(next));
         }
-        if self.json {
-            return super::print(&format!("{}\n", Value::Array(items)));
-        }
-        super::print(&table::table(columns, &items))
     }
 
     fn clients(&self, command: Clients) -> Result<(), Failure> {
         match command {
-            Clients::List { user, address, listener, part } => self.list(
+            Clients::List { user, address, listener, part, all } => self.list_of_nodes(
+                all,
                 &query(
                     "/api/v1/clients",
                     &[
@@ -515,7 +562,7 @@ impl AdminSession {
                         ("address", address),
                         ("listener", listener),
                         ("match", part),
-                        ("nodes", Some("all".to_owned())),
+                        self.of_nodes(all),
                     ],
                 ),
                 &[

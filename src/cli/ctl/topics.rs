@@ -1,6 +1,6 @@
 //! `nightjar ctl topics`: what moves at the moment.
 
-use super::{AdminSession, table};
+use super::{AdminSession, table, tell_missing};
 use crate::cli::Failure;
 use hyper::Method;
 use nightjar_telemetry::percent_encode;
@@ -16,8 +16,12 @@ impl AdminSession {
         let path = format!("/api/v1/topics?limit=1000{under}");
         self.client.call(Method::GET, &path, None)?;
         std::thread::sleep(WATCHED);
-        let answer = self.client.call(Method::GET, &path, None)?;
-        self.print(&answer, format_levels)
+        let answer = self.all_pages(&path)?;
+        self.print(&answer, format_levels)?;
+        if answer["too_many"] == true {
+            eprintln!("more topics move than are followed: those that were quiet longest are left out");
+        }
+        tell_missing(&answer, true)
     }
 }
 
@@ -31,6 +35,10 @@ fn format_levels(answer: &Value) -> String {
         .map(|level| {
             let mut row = level.clone();
             row["rate"] = json!(rate(level));
+            if level["message"]["client_id"] == "" {
+                row["message"]["client_id"] =
+                    json!(if level["message"]["is_will"] == true { "(a will)" } else { "(the API)" });
+            }
             row
         })
         .collect();

@@ -114,7 +114,12 @@ pub(super) fn format_answers(answer: &Value) -> String {
                 None => "--",
             };
             let at = sentence["at"].as_str().map(|at| format!("{at}  ")).unwrap_or_default();
-            text += &format!("  {mark}  {at}{}\n", printable(&sentence["text"]));
+            let node = sentence["node"]
+                .as_str()
+                .filter(|_| !at.is_empty())
+                .map(|node| format!("{node}: "))
+                .unwrap_or_default();
+            text += &format!("  {mark}  {at}{node}{}\n", printable(&sentence["text"]));
         }
     }
     for node in answer["missing"].as_array().into_iter().flatten() {

@@ -166,6 +166,7 @@ impl Connection {
     pub(crate) async fn run(mut self: Box<Self>) {
         let end = self.run_until_end().await;
         Box::pin(self.send_disconnect(&end)).await;
+        self.note_end(&end);
         self.finish(&end);
         self.finished = true;
         if trace::is_enabled() {

@@ -85,8 +85,8 @@ impl Connection {
         if let Some(throttle) = &mut self.throttle {
             throttle.note(publish.payload.len());
         }
-        self.check_publish(publish)?;
-        let route = self.resolve(publish)?;
+        self.check_publish(publish).inspect_err(|end| self.note_violation(publish.topic, end))?;
+        let route = self.resolve(publish).inspect_err(|end| self.note_violation(publish.topic, end))?;
         let (mut digest, mut is_reused) = (0, false);
         if publish.qos == QoS::ExactlyOnce {
             digest = self.digest(publish, &route);
@@ -163,7 +163,7 @@ impl Connection {
         // A request to change users may hold a password.
         if topics.is_followed() && !self.broker.dynsec.is_reserved(&route.topic) {
             let (qos, retain, payload) = (publish.qos, publish.retain, publish.payload);
-            let seen = Seen { qos, retain, payload, receivers: route.receivers() };
+            let seen = Seen { qos, retain, payload };
             topics.moved((&route.topic, &self.client.client_id), &seen, self.now);
         }
     }

@@ -1,7 +1,8 @@
 //! Logs which messages and subscriptions were refused, and the setting that decided.
 
-use super::Connection;
+use super::{Connection, DisconnectCause};
 use crate::incidents::Kind;
+use crate::outbound::client::CloseReason;
 use crate::outbound::send_state::AckReason;
 use nightjar_mqtt::ReasonCode;
 use nightjar_telemetry::{LogThrottle, escape};
@@ -21,6 +22,25 @@ impl Connection {
             %client, user = %escape(user.map(nightjar_auth::shown_user).unwrap_or_default()), listener = %self.client.info.ingress.listener.name, packet,
             topic = %escape(topic), reason = ?reason.code, setting = deciding_setting(reason), held_back, "refused"
         );
+    }
+
+    /// Remembers the topic of a PUBLISH for which the connection ends.
+    #[cold]
+    pub(super) fn note_violation(&self, topic: &[u8], end: &DisconnectCause) {
+        self.broker.incidents.violated(&self.client, &String::from_utf8_lossy(topic), &end.describe(), self.now);
+    }
+
+    /// An end that the broker forces on a client is a refusal too, unless what caused it is counted as one.
+    pub(super) fn note_end(&self, end: &DisconnectCause) {
+        let is_forced = match end {
+            DisconnectCause::Violation(reason, _) => *reason != ReasonCode::NotAuthorized,
+            DisconnectCause::Decode(_) | DisconnectCause::PacketTimeout | DisconnectCause::WriteTimeout => true,
+            DisconnectCause::Told(reason) => matches!(reason, CloseReason::TooSlow | CloseReason::TooSmall),
+            _ => false,
+        };
+        if is_forced {
+            self.broker.incidents.thrown_out(&self.client, &end.describe(), self.broker.clock.now());
+        }
     }
 }
 

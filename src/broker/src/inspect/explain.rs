@@ -1,6 +1,7 @@
 //! Would this client receive a message on that topic, and why: each thing that stands between them, in order.
 
 use super::DroppedRun;
+use super::queues::Queue;
 use crate::Handle;
 use crate::access::may_receive;
 use crate::outbound::client::ClientHandle;
@@ -37,9 +38,23 @@ pub struct Step {
 
 /// The steps so far.
 #[derive(Default)]
-struct Steps(Vec<Step>);
+pub(super) struct Steps(Vec<Step>);
+
+/// The step of a queue that is at its limit says so.
+const FULL: &str = "queue is full";
 
 impl Steps {
+    /// The step at which the message stops, or else the one at which messages are lost: a full queue.
+    pub(super) fn obstacle(&self) -> Option<&Step> {
+        let is_full = |step: &&Step| step.what == "queue" && step.detail.contains(FULL);
+        self.0.iter().find(|step| step.ok == Some(false)).or_else(|| self.0.iter().find(is_full))
+    }
+
+    /// The last step that depends on the message, or on what the client does. Not those that hold for many clients alike.
+    pub(super) fn caveat(&self) -> Option<&Step> {
+        self.0.iter().rev().find(|step| step.ok.is_none() && !["client", "quality", "no local"].contains(&step.what))
+    }
+
     fn add(&mut self, what: &'static str, ok: impl Into<Option<bool>>, detail: impl Into<String>) {
         self.0.push(Step { what, ok: ok.into(), detail: detail.into() });
     }
@@ -49,7 +64,7 @@ impl Steps {
         let receives = stopped.is_none();
         let summary = match stopped {
             Some(step) => format!("{}: {}", step.what, step.detail),
-            None => match self.0.iter().rev().find(|step| step.ok.is_none()) {
+            None => match self.obstacle().or_else(|| self.0.iter().rev().find(|step| step.ok.is_none())) {
                 Some(step) => format!("it would, but {}: {}", step.what, step.detail),
                 None => "nothing stands between them".to_owned(),
             },
@@ -63,38 +78,32 @@ impl Handle {
     /// session of it.
     #[must_use]
     pub fn explain(&self, client_id: &str, name: &str) -> Option<Explanation> {
-        let client = self.broker.registry.find(client_id);
-        let subscriber = match &client {
-            Some(client) => client.subscriber.upgrade(),
-            None => self.absent(client_id),
-        }?;
-        let node = self.node_of(client_id);
+        let subscriber = self.subscriber_of(client_id)?;
+        let steps = self.steps(&subscriber, name);
+        Some(steps.conclude(self.client(client_id).map(|client| client.drops).unwrap_or_default()))
+    }
+
+    /// All that stands between a message on `name` and a subscriber.
+    pub(super) fn steps(&self, subscriber: &Arc<Subscriber>, name: &str) -> Steps {
+        let client = subscriber.client().clone();
+        let node = if client.is_none() { self.node_of(&subscriber.client_id) } else { None };
         let mut steps = Steps::default();
         match (&client, &node) {
             (Some(_), _) => steps.add("client", true, "connected"),
             (None, Some(node)) => steps.add("client", true, format!("connected to node {node}")),
             (None, None) => steps.add("client", None, "away, with a persistent session"),
         }
-        let highest = self.subscriptions_step(&subscriber, name, &mut steps);
-        rights_step(&subscriber, name, &mut steps);
-        if let Some(qos) = highest {
-            match (&client, node) {
-                (Some(client), _) => connection_steps(client, subscriber.session.is_some(), qos, &mut steps),
-                (None, Some(node)) => {
-                    steps.add("connection", None, format!("only the node {node} can tell how it stands: ask there"));
-                }
-                (None, None) => self.queue_step(&subscriber, qos, &mut steps),
+        let highest = self.subscriptions_step(subscriber, name, &mut steps);
+        rights_step(subscriber, name, &mut steps);
+        let Some(qos) = highest else { return steps };
+        match (&client, node) {
+            (Some(client), _) => connection_steps(client, self.queue_of(subscriber), qos, &mut steps),
+            (None, Some(node)) => {
+                steps.add("connection", None, format!("only the node {node} can tell how it stands: ask there"));
             }
+            (None, None) => self.queue_step(subscriber, qos, &mut steps),
         }
-        let drops = self.client(client_id).map(|client| client.drops).unwrap_or_default();
-        Some(steps.conclude(drops))
-    }
-
-    /// The subscriber of a session without a connection.
-    fn absent(&self, client_id: &str) -> Option<Arc<Subscriber>> {
-        let shard = self.broker.store.shard_of(client_id);
-        let session = self.broker.store.lock(shard).session_id_by_client(client_id)?;
-        self.broker.subscriber(shard, session)
+        steps
     }
 
     /// The subscriptions that match; the highest quality of service among them.
@@ -119,6 +128,12 @@ impl Handle {
             let detail = "a member of a shared subscription gets its share of the messages, not each of them";
             steps.add("shared", None, detail);
         }
+        for one in matching.iter().filter(|one| one.share.is_some()) {
+            if let Some(queue) = self.queue_of_share(&one.filter).filter(|queue| queue.is_full) {
+                let (waiting, consequence) = (queue.messages, queue.consequence);
+                steps.add("queue", None, format!("{waiting} messages wait for its group, whose {FULL}: {consequence}"));
+            }
+        }
         if matching.iter().all(|one| one.no_local) {
             steps.add("no local", None, "what it publishes itself is not sent to it");
         }
@@ -128,27 +143,27 @@ impl Handle {
     /// What happens to a message for a session without a connection.
     fn queue_step(&self, subscriber: &Subscriber, qos: QoS, steps: &mut Steps) {
         let limits = self.broker.limits.load();
-        if qos == QoS::AtMostOnce && !limits.queue_qos0 {
+        let keeps_qos0 = limits.queue_qos0 || subscriber.bridge_queue_policy().is_some_and(|of| of.keeps_qos0());
+        if qos == QoS::AtMostOnce && !keeps_qos0 {
             steps.add("queue", false, "messages of QoS 0 are not kept for those who are away (session.queue_qos0)");
             return;
         }
-        if qos > QoS::AtMostOnce && !limits.queue_qos0 {
+        if qos > QoS::AtMostOnce && !keeps_qos0 {
             steps.add("quality", None, "a message that is published at QoS 0 is not kept for it");
         }
         let Some((shard, id)) = subscriber.session else { return };
         let store = self.broker.store.lock(shard);
         let Some(session) = store.session(id) else { return };
-        let bounds = session.limits();
-        let (waiting, waiting_bytes) = session.waiting();
-        let full = waiting >= bounds.messages || waiting_bytes >= bounds.bytes;
+        let queue = Queue::stored(session);
         let detail = format!("{} messages, {} bytes wait for it", session.queued(), session.queued_bytes());
-        if full {
-            let (is_taken, consequence) = match bounds.policy {
-                Overflow::DropOldest | Overflow::ReplaceOldest => (None, "the oldest one is dropped for it"),
-                Overflow::DropNewest => (Some(false), "new ones are dropped"),
-                Overflow::Refuse => (Some(false), "publishers are refused"),
+        if queue.is_full {
+            let makes_room = matches!(session.limits().policy, Overflow::DropOldest | Overflow::ReplaceOldest);
+            let consequence = match session.limits().policy {
+                Overflow::DropOldest | Overflow::ReplaceOldest => "the oldest one is dropped for it",
+                Overflow::DropNewest => "new ones are dropped",
+                Overflow::Refuse => "publishers are refused",
             };
-            steps.add("queue", is_taken, format!("{detail}; its queue is full: {consequence}"));
+            steps.add("queue", (!makes_room).then_some(false), format!("{detail}; its {FULL}: {consequence}"));
         } else {
             steps.add("queue", true, detail);
         }
@@ -169,10 +184,10 @@ fn rights_step(subscriber: &Subscriber, name: &str, steps: &mut Steps) {
     steps.add("rights", may_receive(subscriber, name), format!("{rule}{}", verdict.why));
 }
 
-fn connection_steps(client: &ClientHandle, persistent: bool, qos: QoS, steps: &mut Steps) {
+fn connection_steps(client: &ClientHandle, queue: Option<Queue>, qos: QoS, steps: &mut Steps) {
     let (send_stats, slow, lagging) = {
         let state = client.lock();
-        (state.send_stats(), state.is_slow(), state.lagging)
+        (state.send_stats(), state.is_slow(), state.session.is_some() && state.lagging)
     };
     if slow {
         let waits =
@@ -188,7 +203,9 @@ fn connection_steps(client: &ClientHandle, persistent: bool, qos: QoS, steps: &m
         } else {
             steps.add("window", true, detail);
         }
-        if persistent && lagging {
+        if let Some(Queue { messages, consequence, .. }) = queue.filter(|queue| queue.is_full) {
+            steps.add("queue", None, format!("{messages} messages wait before it; its {FULL}: {consequence}"));
+        } else if lagging {
             steps.add("queue", None, "it is behind and gets what has waited first");
         } else if send_stats.waiting > 0 {
             steps.add("queue", None, format!("{} messages wait before it", send_stats.waiting));

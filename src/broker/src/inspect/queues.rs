@@ -1,117 +1,180 @@
-//! Queues at their limit, and clients that fail again and again: what an operator should know without asking.
+//! Queues and limits that are full now: what an operator should know without asking.
 
-use super::Time;
-use crate::Handle;
-use crate::incidents::{Cause, Kind, Run, describe_refusal};
-use crate::outbound::drops::Reason;
-use nightjar_base::Wall;
-use nightjar_shard::Overflow;
-use serde::Serialize;
-use std::collections::BTreeMap;
+use super::Trouble;
+use super::names::short;
+use crate::limits::reached::LimitReached;
+use crate::session::subscriber::Subscriber;
+use crate::{BRIDGE_PREFIX, Handle};
+use nightjar_base::{SessionId, ShardId};
+use nightjar_mqtt::topic::is_shared;
+use nightjar_shard::{Overflow, QueueLimits, Session};
+use serde::{Deserialize, Serialize};
 
-/// For so many milliseconds after it has lost something, a queue that has room again is shown.
-const LATELY_MS: u64 = 600_000;
-/// Refusals without a longer pause than ten minutes from which on a client is in trouble.
-const AGAIN_AND_AGAIN: u64 = 3;
-/// The same for connections that were taken over or not let in: now and then that is usual.
-const OFTEN: u64 = 5;
+/// Sessions that are looked at under one lock.
+const AT_A_TIME: usize = 512;
+/// Full queues in the store at which the search ends.
+const ENOUGH: usize = 4_096;
 
-/// The queue of a session that is full, or was lately.
-#[derive(Clone, Debug, Serialize)]
+/// A queue that is at its limit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FullQueue {
-    /// Whose it is.
-    pub client_id: String,
+    /// Whose it is: a client identifier, or the filter of a shared subscription.
+    pub name: String,
     /// Messages that wait.
     pub messages: u64,
-    /// Whether it is full now.
-    pub is_full: bool,
-    /// What becomes of new messages while it is full.
+    /// What becomes of new messages.
+    pub consequence: String,
+    /// Whether it is in the store, and not in the memory of one node.
+    pub is_stored: bool,
+}
+
+/// A limit of the whole broker that refuses now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FullLimit {
+    /// Its setting.
+    pub setting: &'static str,
+    /// What is refused.
     pub consequence: &'static str,
-    /// When messages were lost or refused first, without a longer pause than ten minutes.
-    pub since: Time,
+    /// Whether it is about what each node of a cluster has alike.
+    pub is_of_cluster: bool,
 }
 
-/// A client that is refused again and again.
-#[derive(Clone, Debug, Serialize)]
-pub struct Troubled {
-    /// Its client identifier, perhaps only claimed.
-    pub client_id: String,
-    /// `publish`, `subscribe`, `connect` or `taken_over`.
-    pub what: &'static str,
-    /// The topic or filter, if there is one.
-    pub topic: Option<String>,
-    /// Why.
-    pub reason: String,
-    /// How often, without a longer pause than ten minutes.
-    pub count: u64,
-    /// Since when.
-    pub since: Time,
+/// How any queue stands.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Queue {
+    pub(super) messages: u64,
+    pub(super) is_full: bool,
+    pub(super) consequence: &'static str,
+    pub(super) is_stored: bool,
 }
 
-impl Handle {
-    /// Sessions whose queues are at their limit, or have lost something in the last ten minutes. Only those are known that
-    /// have lost or refused a message since the start.
-    #[must_use]
-    pub fn full_queues(&self) -> Vec<FullQueue> {
-        let mut losses: BTreeMap<String, Run> = BTreeMap::new();
-        self.broker.incidents.for_each(Wall(0), |client_id, run| {
-            if run.cause == Cause::Dropped(Reason::QueueFull)
-                && losses.get(client_id).is_none_or(|known| known.last < run.last)
-            {
-                losses.insert(client_id.to_owned(), run.clone());
-            }
-        });
-        let now = self.broker.clock.now();
-        losses.into_iter().filter_map(|(client_id, run)| self.full_queue(client_id, &run, now)).collect()
-    }
+/// The settings that bound the queue of this client, bridge or shared subscription.
+#[must_use]
+pub fn queue_settings(name: &str, is_stored: bool) -> String {
+    let begin = match name.strip_prefix(BRIDGE_PREFIX) {
+        Some(bridge) => format!("bridges.{bridge}."),
+        None if is_stored => "session.".to_owned(),
+        None => "session.transient_".to_owned(),
+    };
+    format!("{begin}queue_messages, {begin}queue_bytes")
+}
 
-    fn full_queue(&self, client_id: String, run: &Run, now: Wall) -> Option<FullQueue> {
-        let store = self.broker.store.lock(self.broker.store.shard_of(&client_id));
-        let session = store.session_by_client(&client_id)?;
-        let (limits, (messages, bytes)) = (session.limits(), session.waiting());
-        // The last message may have been too large for the rest.
-        let is_full = messages >= limits.messages || bytes.saturating_add(bytes / 50) >= limits.bytes;
+/// Whether one more of the usual size would be too much.
+fn is_full((count, bytes): (u64, u64), (most, most_bytes): (u64, u64)) -> bool {
+    count > 0 && (count >= most || bytes.saturating_add(bytes / count) > most_bytes)
+}
+
+impl Queue {
+    fn new(waiting: (u64, u64), limits: &QueueLimits, is_stored: bool) -> Self {
         let consequence = match limits.policy {
             Overflow::DropOldest | Overflow::ReplaceOldest => "the oldest messages are dropped",
             Overflow::DropNewest => "new messages are dropped",
             Overflow::Refuse => "publishers are refused",
         };
-        let is_recent = now.0.saturating_sub(run.last.0) < LATELY_MS;
-        (is_full || is_recent).then_some(FullQueue {
-            client_id,
-            messages,
-            is_full,
-            consequence,
-            since: Time(run.since),
+        let is_full = is_full(waiting, (limits.messages, limits.bytes));
+        Self { messages: waiting.0, is_full, consequence, is_stored }
+    }
+
+    pub(super) fn stored(session: &Session) -> Self {
+        Self::new(session.waiting(), session.limits(), true)
+    }
+
+    fn if_full(self, name: &str) -> Option<FullQueue> {
+        let Self { messages, is_full, consequence, is_stored } = self;
+        is_full.then(|| FullQueue { name: short(name).into(), messages, consequence: consequence.into(), is_stored })
+    }
+}
+
+impl Handle {
+    /// The queue of a client: in the store, or in the memory of its connection.
+    pub(super) fn queue_of(&self, subscriber: &Subscriber) -> Option<Queue> {
+        if let Some((shard, id)) = subscriber.session {
+            return self.broker.store.lock(shard).session(id).map(Queue::stored);
+        }
+        let client = subscriber.client().clone()?;
+        let (stats, limits) = (client.lock().send_stats(), client.info.ingress.listener.limits().waiting);
+        let queue = Queue::new((stats.waiting as u64, stats.waiting_bytes), &limits, false);
+        let is_cut_off = limits.policy == Overflow::Refuse;
+        Some(if is_cut_off { Queue { consequence: "it is disconnected at the next message", ..queue } } else { queue })
+    }
+
+    /// The queue of a shared subscription: in the store, or in the memory of this node.
+    pub(super) fn queue_of_share(&self, share: &str) -> Option<Queue> {
+        let stored = self.broker.store.lock(self.broker.store.shard_of(share)).group(share).map(Queue::stored);
+        stored.or_else(|| {
+            let (messages, bytes) = self.broker.groups.get(share)?.waiting_in_memory();
+            Some(Queue::new((messages as u64, bytes), &self.broker.limits.load().waiting, false))
         })
     }
 
-    /// Clients that were refused again and again until a moment ago, the most refused first.
+    /// The queues in the store that are at their limit, and those in memory that are and have lost something.
     #[must_use]
-    pub fn troubled_clients(&self) -> Vec<Troubled> {
-        let since = Wall(self.broker.clock.now().0.saturating_sub(LATELY_MS));
+    pub fn full_queues(&self) -> Vec<FullQueue> {
         let mut found = Vec::new();
-        self.broker.incidents.for_each(since, |client_id, run| {
-            let (what, enough, reason) = match (run.kind, &run.cause) {
-                (Kind::PublishRefused, Cause::Refused(reason)) => {
-                    ("publish", AGAIN_AND_AGAIN, describe_refusal(run.kind, *reason))
-                }
-                (Kind::SubscribeRefused, Cause::Refused(reason)) => {
-                    ("subscribe", AGAIN_AND_AGAIN, describe_refusal(run.kind, *reason))
-                }
-                (Kind::ConnectRefused, Cause::Text(text)) => ("connect", OFTEN, text.to_string()),
-                (Kind::Disconnected, Cause::Text(text)) if **text == *crate::connection::end::TAKEN_OVER => {
-                    ("taken_over", OFTEN, text.to_string())
-                }
-                _ => return,
-            };
-            if run.count >= enough && !client_id.is_empty() {
-                let topic = (run.kind != Kind::ConnectRefused && !run.topic.is_empty()).then(|| run.topic.to_string());
-                let (client_id, since) = (client_id.to_owned(), Time(run.since));
-                found.push(Troubled { client_id, what, topic, reason, count: run.count, since });
-            }
+        for shard in (0..self.broker.store.shard_count()).map(ShardId) {
+            self.add_stored_queues(shard, &mut found);
+        }
+        self.collect_drops();
+        let mut losers = Vec::new();
+        self.broker.incidents.for_each_tally(|name, tally| {
+            losers.extend((tally.trouble == Trouble::QueueFull).then(|| name.to_owned()));
         });
-        found.sort_by(|one, other| other.count.cmp(&one.count).then_with(|| one.client_id.cmp(&other.client_id)));
+        for name in losers {
+            let of_client = self.subscriber_of(&name).and_then(|subscriber| self.queue_of(&subscriber));
+            let queue = of_client.or_else(|| is_shared(&name).then(|| self.queue_of_share(&name))?);
+            found.extend(queue.filter(|queue| !queue.is_stored).and_then(|queue| queue.if_full(&name)));
+        }
         found
+    }
+
+    fn add_stored_queues(&self, shard: ShardId, found: &mut Vec<FullQueue>) {
+        {
+            let store = self.broker.store.lock(shard);
+            if store.queued_messages() == 0 {
+                return;
+            }
+            found.extend(store.groups().filter_map(|(share, queue)| Queue::stored(queue).if_full(share)));
+        }
+        let all: Vec<SessionId> = self.broker.subscribers[usize::from(shard.0)].lock().keys().copied().collect();
+        for some in all.chunks(AT_A_TIME) {
+            if found.len() >= ENOUGH {
+                return;
+            }
+            let store = self.broker.store.lock(shard);
+            let sessions = some.iter().filter_map(|id| store.session(*id));
+            found.extend(sessions.filter_map(|session| Queue::stored(session).if_full(session.client_id())));
+        }
+    }
+
+    /// The limits of the whole broker that refuse now.
+    #[must_use]
+    pub fn full_limits(&self) -> Vec<FullLimit> {
+        let (broker, limits) = (&*self.broker, self.broker.limits.load());
+        let (stored, most) = (broker.store.stored(), broker.presence.beside(limits.total()));
+        let (queued, retained) = ((stored.queued, stored.queued_bytes), (stored.retained, stored.retained_bytes));
+        let no_queue = "messages of QoS 1 and 2 for persistent sessions are refused";
+        let no_topic = "new retained topics are refused";
+        let subscriptions = broker.router.read().len();
+        [
+            (LimitReached::Disk, broker.pressure.disk(), "messages that would be stored are refused", false),
+            (LimitReached::QueuedMessagesTotal, is_full(queued, (most.queued, u64::MAX)), no_queue, true),
+            (LimitReached::QueuedBytesTotal, is_full(queued, (u64::MAX, most.queued_bytes)), no_queue, true),
+            (LimitReached::RetainedMessages, is_full(retained, (most.retained, u64::MAX)), no_topic, true),
+            (LimitReached::RetainedBytes, is_full(retained, (u64::MAX, most.retained_bytes)), no_topic, true),
+            (
+                LimitReached::SubscriptionsTotal,
+                subscriptions >= limits.max_subscriptions_total,
+                "new subscriptions are refused",
+                false,
+            ),
+        ]
+        .into_iter()
+        .filter(|(_, is_full, ..)| *is_full)
+        .map(|(limit, _, consequence, is_of_cluster)| FullLimit {
+            setting: limit.setting(),
+            consequence,
+            is_of_cluster,
+        })
+        .collect()
     }
 }

@@ -2,6 +2,7 @@
 
 use super::{Order, Page, SortValue, Sorting, Time};
 use crate::Handle;
+use crate::publish::InternalPublish;
 use crate::topics::text_of;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -218,6 +219,27 @@ impl Handle {
         let position = store.submit(&mut vec![(shard, Op::RemoveRetained { topic: topic.into(), index })], None);
         store.wait(position).await;
         Ok(true)
+    }
+
+    /// The same; with `notify` subscribers get an empty message, unless their queues are full. Returns `None` if there is
+    /// none; otherwise the reason code that PUBACK would have.
+    ///
+    /// # Errors
+    /// When the tables cannot be read.
+    pub async fn delete_retained(&self, topic: &str, notify: bool) -> Result<Option<ReasonCode>, TablesError> {
+        if !notify {
+            let incarnation = self.incarnation();
+            let was_there = self.forget_retained(topic).await?;
+            let code =
+                if incarnation == self.incarnation() { ReasonCode::Success } else { ReasonCode::UnspecifiedError };
+            return Ok(was_there.then_some(code));
+        }
+        let store = &self.broker.store;
+        let found = store.read(store.shard_of(topic), |shard, tables| shard.retained(tables, topic))?;
+        let Some((before, _)) = found else { return Ok(None) };
+        let mut message = Message::new(topic, &[], &[]);
+        (message.qos, message.retain) = (before.qos, true);
+        Ok(Some(self.publish_with(message, InternalPublish { publication: None, skip_full_queues: true }).await))
     }
 }
 

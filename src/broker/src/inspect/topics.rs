@@ -1,16 +1,19 @@
 //! What moves at the moment, level by level.
 
-use super::{Page, Time};
+use super::Time;
 use crate::Handle;
-use crate::topics::{Moving, is_whole, level_below, text_of};
+use crate::topics::{BY_WILL, Moving, is_whole, level_below, text_of};
+use nightjar_flow::digest;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A topic on which something was published while somebody looked.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MovingTopic {
-    /// Who published last.
+    /// Who published last; empty for a will and for the admin API.
     pub client_id: String,
+    /// Whether the last message was a will.
+    pub is_will: bool,
     /// The quality of service of the last message.
     pub qos: u8,
     /// Whether the last message was retained.
@@ -19,8 +22,8 @@ pub struct MovingTopic {
     pub bytes: usize,
     /// The beginning of its payload, if that is text.
     pub payload_preview: Option<String>,
-    /// To how many subscribers it went; a shared subscription counts as one, and so does another node.
-    pub receivers: usize,
+    /// How many clients have subscribed to it and may receive it; `null` if they are not counted.
+    pub receivers: Option<usize>,
 }
 
 /// A level of topics, with all below it.
@@ -42,10 +45,48 @@ pub struct TopicLevel {
     pub message: Option<MovingTopic>,
 }
 
+/// Levels as one or several nodes have seen them.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct SeenLevels {
+    /// By topic. Each has the digests of the topics in it: several nodes may have seen the same.
+    levels: BTreeMap<String, (TopicLevel, BTreeSet<u64>)>,
+    /// Whether there are more levels behind these.
+    pub has_more: bool,
+    /// Whether more topics move than a node follows, so that those are left out which were quiet longest.
+    pub has_forgotten: bool,
+}
+
+impl SeenLevels {
+    /// Adds what another node has seen, and keeps the first `limit` levels.
+    pub fn merge(&mut self, other: Self, limit: usize) {
+        self.has_more |= other.has_more;
+        self.has_forgotten |= other.has_forgotten;
+        other.levels.into_values().for_each(|(level, topics)| self.add(level, topics, limit));
+    }
+
+    /// The levels, by name.
+    #[must_use]
+    pub fn into_levels(self) -> Vec<TopicLevel> {
+        self.levels.into_values().map(|(level, topics)| TopicLevel { topics: topics.len(), ..level }).collect()
+    }
+
+    fn add(&mut self, level: TopicLevel, topics: impl IntoIterator<Item = u64>, limit: usize) {
+        match self.levels.get_mut(&level.topic) {
+            Some((known, known_topics)) => {
+                known.merge(level);
+                known_topics.extend(topics);
+            }
+            None => drop(self.levels.insert(level.topic.clone(), (level, topics.into_iter().collect()))),
+        }
+        if self.levels.len() > limit {
+            self.levels.pop_last();
+            self.has_more = true;
+        }
+    }
+}
+
 impl TopicLevel {
-    /// Adds what was seen of the same level elsewhere.
-    pub fn merge(&mut self, other: Self) {
-        self.topics = self.topics.max(other.topics);
+    fn merge(&mut self, other: Self) {
         self.messages += other.messages;
         self.since_ms = self.since_ms.max(other.since_ms);
         if other.last_at > self.last_at {
@@ -61,17 +102,17 @@ impl Handle {
     /// The levels below the topic `under` on which something moves, or the first levels, and has them followed for the next
     /// seconds. At most `limit`, behind the topic `after`.
     #[must_use]
-    pub fn moving_topics(&self, under: Option<&str>, after: Option<&str>, limit: usize) -> Page<TopicLevel> {
+    pub fn moving_topics(&self, under: Option<&str>, after: Option<&str>, limit: usize) -> SeenLevels {
         let topics = &self.broker.topics;
         topics.follow(self.broker.clock.tick());
         let (now, node) = (self.broker.clock.now(), self.own_node());
-        let mut levels: BTreeMap<String, TopicLevel> = BTreeMap::new();
+        let mut seen = SeenLevels { has_forgotten: topics.has_forgotten(), ..SeenLevels::default() };
         topics.for_each_moving(|topic, moving| {
             let Some((level, is_topic)) = level_below(under, topic) else { return };
             if after.is_some_and(|after| level <= after) {
                 return;
             }
-            let seen = TopicLevel {
+            let level = TopicLevel {
                 topic: level.to_owned(),
                 topics: 1,
                 messages: moving.messages,
@@ -80,24 +121,9 @@ impl Handle {
                 node: node.clone(),
                 message: is_topic.then(|| MovingTopic::new(moving)),
             };
-            match levels.get_mut(level) {
-                Some(known) => {
-                    let topics = known.topics + 1;
-                    known.merge(seen);
-                    known.topics = topics;
-                }
-                None => drop(levels.insert(level.to_owned(), seen)),
-            }
-            if levels.len() > limit + 1 {
-                levels.pop_last();
-            }
+            seen.add(level, [digest(&[topic.as_bytes()])], limit);
         });
-        let more = levels.len() > limit;
-        if more {
-            levels.pop_last();
-        }
-        let last = levels.last_key_value().map(|(topic, _)| topic.clone());
-        Page { items: levels.into_values().collect(), next: last.filter(|_| more) }
+        seen
     }
 
     /// Stops following topics once nobody looks any more. Called every few seconds.
@@ -109,12 +135,13 @@ impl Handle {
 impl MovingTopic {
     fn new(moving: &Moving) -> Self {
         Self {
-            client_id: moving.client.to_string(),
+            client_id: moving.client.replace(BY_WILL, ""),
+            is_will: *moving.client == *BY_WILL,
             qos: moving.qos as u8,
             retain: moving.retain,
             bytes: moving.bytes,
             payload_preview: text_of(&moving.payload, is_whole(moving)),
-            receivers: moving.receivers,
+            receivers: None,
         }
     }
 }

@@ -5,12 +5,14 @@
 
 use crate::limits::reached::LimitReached;
 use crate::outbound::client::ClientHandle;
+use crate::presence::is_presence;
 use crate::publish::Route;
 use crate::publish::message_view::MessageView;
 use crate::{Broker, stats};
 use nightjar_base::ShardId;
 use nightjar_mqtt::{Message, QoS};
 use nightjar_shard::{GroupTarget, Overflow, QueueKey, QueueOwner, bytes_in_queue};
+use nightjar_store::Full;
 use std::sync::Arc;
 
 /// The places that were reserved for a message.
@@ -101,7 +103,7 @@ impl Broker {
             let in_memory = route.plan().groups.iter().zip(&route.group_queues).filter(|(_, queue)| queue.is_none());
             for group in in_memory.filter_map(|(group, _)| self.groups.get(&group.share)) {
                 group
-                    .check_room(source, &limits.waiting, self.clock.now())
+                    .check_room(source, &limits.waiting, self.clock.now(), &self.incidents)
                     .map_err(LimitReached::of_transient_queue)?;
             }
         }
@@ -110,20 +112,27 @@ impl Broker {
             let bytes = size_in_queue(source, receiver.identifiers.as_slice().len());
             let place = QueueKey::Session(session);
             if let Err(full) = self.store.reserve(shard, &place, receiver.handle.as_queue_owner(), bytes, &most) {
-                let limit = LimitReached::from(full);
-                if limit.is_of_one_queue() {
-                    self.incidents.queue_full(&receiver.handle.client_id, 1, self.clock.now());
-                }
-                return Err(limit);
+                return Err(self.refused_by(&receiver.handle.client_id, full));
             }
             admitted.places.push((shard, place, bytes));
         }
         for (shard, group) in admitted.groups.iter().filter(|(_, group)| group.holder.is_none()) {
             let (place, bytes) = (QueueKey::Group(Arc::clone(&group.share)), size_in_queue(source, 0));
-            self.store.reserve(*shard, &place, QueueOwner::Group(group.limits), bytes, &most)?;
+            let reserved = self.store.reserve(*shard, &place, QueueOwner::Group(group.limits), bytes, &most);
+            reserved.map_err(|full| self.refused_by(&group.share, full))?;
             admitted.places.push((*shard, place, bytes));
         }
         Ok(())
+    }
+
+    /// The limit that has left no room in the queue of this client or shared subscription.
+    #[cold]
+    fn refused_by(&self, name: &str, full: Full) -> LimitReached {
+        let limit = LimitReached::from(full);
+        if limit.is_of_one_queue() {
+            self.incidents.queue_refused(name, self.clock.now());
+        }
+        limit
     }
 
     /// Releases what was reserved for a message that will not be published.
@@ -171,8 +180,10 @@ impl Broker {
         {
             return Err(if memory { LimitReached::Memory } else { LimitReached::Disk });
         }
-        if most.retained != u64::MAX || most.retained_bytes != u64::MAX {
-            self.store.reserve_retained(message, &most)?;
+        let is_limited = most.retained != u64::MAX || most.retained_bytes != u64::MAX;
+        if is_limited && self.store.reserve_retained(message, &most).is_err() && !is_presence(message.topic()) {
+            // The limits are for what clients retain.
+            self.store.reserve_retained(message, &self.presence.beside(most))?;
         }
         Ok(())
     }

@@ -8,6 +8,7 @@
 use crate::Broker;
 use crate::outbound::flush;
 use crate::publish::InternalPublish;
+use crate::topics::BY_WILL;
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_proposals::Publication;
@@ -67,6 +68,7 @@ impl Broker {
         ops: &mut Vec<(ShardId, Op)>,
         now: Wall,
     ) {
+        self.topics.published_inside(will, BY_WILL, now);
         self.publish_message(
             &as_published(will, now),
             InternalPublish { publication, skip_full_queues: true },

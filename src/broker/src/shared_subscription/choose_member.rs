@@ -7,7 +7,7 @@
 
 use crate::Broker;
 use crate::outbound::client::ClientHandle;
-use crate::outbound::drops::Drops;
+use crate::outbound::drops::Reason;
 use crate::outbound::send_state::{DeliveryOptions, Readiness, SendState, SharedInFlight};
 use crate::publish::message_view::MessageView;
 use crate::publish::queued::QueuedDeliveries;
@@ -216,7 +216,8 @@ impl Broker {
             && member.handle.session.is_none()
             && let Some(group) = self.groups.get(&group.share)
         {
-            let kept = queued.skip_live || group.keep(source, &self.limits.load().waiting, queued.now());
+            let kept =
+                queued.skip_live || group.keep(source, &self.limits.load().waiting, queued.now(), &self.incidents);
             // A member may have got room meanwhile.
             self.hand_out(&group);
             return kept;
@@ -293,7 +294,7 @@ impl Broker {
     ) -> bool {
         let SharedInFlight { message, qos, share } = of_group;
         if message.is_expired(self.now_for(message.expires, now)) {
-            Drops::default().note(crate::outbound::drops::Reason::Expired, message.topic_bytes());
+            self.incidents.dropped_for_share(share, Reason::Expired, message.topic_bytes());
             return true;
         }
         let mut plan = self.router.read().plan(message.topic(), 0);

@@ -5,7 +5,7 @@
 
 use crate::outbound::backlog;
 use crate::outbound::client::ClientHandle;
-use crate::outbound::drops::{Drops, Reason};
+use crate::outbound::drops::Reason;
 use crate::outbound::flush;
 use crate::outbound::send_state::{DeliveryOptions, HeldMessage, Readiness, SharedInFlight};
 use crate::publish::message_view::MessageView;
@@ -147,7 +147,7 @@ impl Broker {
         while is_large.get()
             && let Some(waiting) = kept.take_from(&mut 0, |message| self.is_too_large_for_all(members, message))
         {
-            Drops::default().note(Reason::TooLarge, waiting.message.topic_bytes());
+            self.incidents.dropped_for_share(&group.share, Reason::TooLarge, waiting.message.topic_bytes());
         }
         if kept.is_empty() {
             group.note_empty();
@@ -276,7 +276,7 @@ impl Broker {
                 } else {
                     passed += 1;
                     if is_too_large && self.is_too_large_for_all(members, &entry.message) {
-                        Drops::default().note(Reason::TooLarge, entry.message.topic_bytes());
+                        self.incidents.dropped_for_share(&group.share, Reason::TooLarge, entry.message.topic_bytes());
                         ops.push((group.shard, Op::RemoveEntries { session: queue, sequences: vec![entry.sequence] }));
                     }
                 }

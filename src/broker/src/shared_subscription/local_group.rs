@@ -10,6 +10,7 @@
 //! queue's shard decides between nodes that want it at the same time.
 
 use crate::Broker;
+use crate::incidents::Incidents;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::drops::Drops;
 use crate::outbound::send_state::{DeliveryOptions, HeldMessage, HeldOutcome, SharedInFlight};
@@ -214,19 +215,42 @@ impl LocalGroup {
     ///
     /// # Errors
     /// When there is none: the limit that is reached.
-    pub(crate) fn check_room(&self, source: &MessageView<'_>, limits: &QueueLimits, now: Wall) -> Result<(), Quantity> {
-        self.memory_queue.lock().check_room(source.message(), limits, now, &mut Drops::default())
+    pub(crate) fn check_room(
+        &self,
+        source: &MessageView<'_>,
+        limits: &QueueLimits,
+        now: Wall,
+        incidents: &Incidents,
+    ) -> Result<(), Quantity> {
+        let mut drops = Drops::default();
+        let room = self.memory_queue.lock().check_room(source.message(), limits, now, &mut drops);
+        incidents.collect_of_share(&self.share, drops);
+        room.inspect_err(|_| incidents.queue_refused(&self.share, now))
+    }
+
+    /// How many messages wait in memory, and their bytes.
+    pub(crate) fn waiting_in_memory(&self) -> (usize, u64) {
+        self.memory_queue.lock().size()
     }
 
     /// Queues a message in memory until a member has room. Returns false if it was dropped. If the policy is to refuse,
     /// the publisher was asked before ([`Self::check_room`]).
-    pub(crate) fn keep(&self, source: &MessageView<'_>, limits: &QueueLimits, now: Wall) -> bool {
+    pub(crate) fn keep(
+        &self,
+        source: &MessageView<'_>,
+        limits: &QueueLimits,
+        now: Wall,
+        incidents: &Incidents,
+    ) -> bool {
         let copy = DeliveryOptions { qos: source.qos, retain: source.retain, identifiers: &[], share: None };
         let promised = limits.policy == Overflow::Refuse && !source.skip_full_queues;
         let limits = if promised { &QueueLimits::UNLIMITED } else { limits };
-        let mut kept = self.memory_queue.lock();
+        let (mut kept, mut drops) = (self.memory_queue.lock(), Drops::default());
         self.note_waiting();
-        kept.push(source.message(), &copy, limits, now, &mut Drops::default())
+        let is_kept = kept.push(source.message(), &copy, limits, now, &mut drops);
+        drop(kept);
+        incidents.collect_of_share(&self.share, drops);
+        is_kept
     }
 }
 

@@ -1,0 +1,380 @@
+//! The alerts of the whole cluster: one pure function from the [`Report`]s of its nodes to [`Alert`]s.
+//!
+//! A client may try at one node after the other, so what happens to clients is added up before it is judged. What has happened
+//! is told in the past, with its last time: only what is so now is told in the present.
+
+use crate::alerts::{Alert, Other, alert, sort, word};
+use crate::peers::Missing;
+use nightjar_base::Wall;
+use nightjar_broker::BRIDGE_PREFIX;
+use nightjar_broker::inspect::{FullQueue, Trouble, Troubled, messages, named, queue_settings};
+use nightjar_mqtt::topic::is_shared;
+use nightjar_telemetry::percent_encode;
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Queues, and clients with one kind of trouble, that a node reports: the worst.
+const REPORTED: usize = 200;
+/// Other subjects that an alert lists, and that its text names.
+const LISTED: usize = 20;
+const NAMED: usize = 3;
+/// Refusals from which on a client is in trouble.
+const AGAIN_AND_AGAIN: u64 = 3;
+/// The same for connections that were taken over or not let in: now and then that is usual.
+const OFTEN: u64 = 5;
+
+/// What one node knows.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Report {
+    /// Its name; `None` if it is standalone.
+    pub(super) node: Option<String>,
+    /// What it has found by itself.
+    pub(super) alerts: Vec<Alert>,
+    pub(super) full_queues: Vec<FullQueue>,
+    pub(super) troubled: Vec<Troubled>,
+    /// The bridges that should run, each with whether this node runs it.
+    pub(super) bridges: BTreeMap<String, bool>,
+    pub(super) publishes_presence: bool,
+}
+
+impl Report {
+    /// Keeps the worst of what may be many.
+    pub(super) fn bounded(mut self) -> Self {
+        self.full_queues.sort_by(|one, other| (other.messages, &one.name).cmp(&(one.messages, &other.name)));
+        self.full_queues.truncate(REPORTED);
+        self.troubled.sort_by_key(|of| Reverse((of.streak.count.min(OFTEN), of.streak.last)));
+        let mut counts: BTreeMap<Trouble, usize> = BTreeMap::new();
+        self.troubled.retain(|of| {
+            let count = counts.entry(of.trouble).or_default();
+            *count += 1;
+            *count <= REPORTED
+        });
+        self
+    }
+}
+
+/// Everything that needs attention, worst first. What several nodes see alike is there once.
+pub(super) fn alerts(reports: &[Report], missing: &[Missing], now: Wall) -> Vec<Alert> {
+    let mut found: Vec<Alert> = Vec::new();
+    for alert in reports.iter().flat_map(|report| &report.alerts) {
+        if !found.iter().any(|of| (&of.kind, &of.subject, &of.node) == (&alert.kind, &alert.subject, &alert.node)) {
+            found.push(alert.clone());
+        }
+    }
+    let is_down = |node: &String| found.iter().any(|of| of.kind == "node_missing" && of.subject.as_ref() == Some(node));
+    let unheard: Vec<Alert> = missing.iter().filter(|of| !is_down(&of.node)).map(unheard).collect();
+    // One that is up and silent may run the bridges.
+    found.extend(if unheard.is_empty() { bridges_nowhere(reports) } else { unheard });
+    found.extend(presence(reports));
+    let queues = full_queues(reports);
+    found.extend(queue_alert(&queues));
+    for trouble in TROUBLES {
+        let mut all = troubled(reports, trouble, now);
+        if trouble == Trouble::QueueFull && !queues.is_empty() {
+            all.retain(|of| of.name.as_ref().is_some_and(|name| queues.iter().all(|queue| queue.name != *name)));
+        }
+        found.extend(trouble_alert(&all));
+    }
+    sort(&mut found);
+    found
+}
+
+const TROUBLES: [Trouble; 7] = [
+    Trouble::Publish,
+    Trouble::Subscribe,
+    Trouble::Connect,
+    Trouble::ThrownOut,
+    Trouble::TakenOver,
+    Trouble::QueueFull,
+    Trouble::Dropped,
+];
+
+fn unheard(Missing { node, why }: &Missing) -> Alert {
+    let next = "What needs attention there is not known here: ask that node itself.";
+    alert("node_unheard", format!("{} {why}.", named(node)), next)
+        .subject(node)
+        .command("nightjar ctl nodes")
+        .link("#/nodes")
+}
+
+fn bridges_nowhere(reports: &[Report]) -> Vec<Alert> {
+    let all: BTreeSet<&String> = reports.iter().flat_map(|report| report.bridges.keys()).collect();
+    let is_run = |name: &String| reports.iter().any(|report| report.bridges.get(name) == Some(&true));
+    let next =
+        "Each leaves it to another. The one that should may have just died, or its configuration may lack the bridge.";
+    let alert = |name: &String| {
+        alert("bridge_nowhere", format!("No node runs the bridge {}.", named(name)), next).of_bridge(name)
+    };
+    all.into_iter().filter(|name| !is_run(name)).map(alert).collect()
+}
+
+fn presence(reports: &[Report]) -> Option<Alert> {
+    let off = reports.iter().find(|report| !report.publishes_presence)?.node.as_deref()?;
+    let on = reports.iter().find(|report| report.publishes_presence)?.node.as_deref()?;
+    let text =
+        format!("sys.presence is set at {} and not at {}, whose clients' topics are wrong.", named(on), named(off));
+    let alert = alert("presence_differs", text, "Set it alike at all nodes, and restart those that change.");
+    Some(alert.subject(off).command(format!("nightjar ctl --node {} config", word(off))).link("#/nodes"))
+}
+
+/// The full queues, the longest first.
+fn full_queues(reports: &[Report]) -> Vec<&FullQueue> {
+    let by_name: BTreeMap<&String, &FullQueue> =
+        reports.iter().flat_map(|report| &report.full_queues).map(|queue| (&queue.name, queue)).collect();
+    let mut all: Vec<&FullQueue> = by_name.into_values().collect();
+    all.sort_by_key(|queue| Reverse(queue.messages));
+    all
+}
+
+fn queue_alert(all: &[&FullQueue]) -> Option<Alert> {
+    let (first, others) = all.split_first()?;
+    let subject = Subject::Named(&first.name);
+    let text =
+        format!("The queue of {} is full with {}: {}.", subject.phrase(), messages(first.messages), first.consequence);
+    let settings = queue_settings(&first.name, first.is_stored);
+    let next = format!("Whoever takes them is away, or too slow: look at that, or raise the limit ({settings}).");
+    Some(
+        subject.tell(alert("queue_full", text, next), others.iter().map(|queue| Subject::Named(&queue.name)).collect()),
+    )
+}
+
+/// Those who have this trouble now, at all nodes together, the worst first.
+fn troubled(reports: &[Report], trouble: Trouble, now: Wall) -> Vec<Troubled> {
+    let enough = match trouble {
+        Trouble::QueueFull => 1,
+        Trouble::Connect | Trouble::TakenOver => OFTEN,
+        _ => AGAIN_AND_AGAIN,
+    };
+    let all = reports.iter().flat_map(|report| &report.troubled).filter(|of| of.trouble == trouble).cloned();
+    let (with_name, mut rest): (Vec<_>, Vec<_>) = all.partition(|of| of.name.is_some());
+    let (mut found, seldom): (Vec<_>, Vec<_>) =
+        add_up(with_name, |of| of.name.clone()).into_iter().partition(|of| of.streak.count >= enough);
+    let is_refusal = !matches!(trouble, Trouble::TakenOver | Trouble::QueueFull | Trouble::Dropped);
+    if is_refusal {
+        // A program may come with a new identifier each time.
+        rest.extend(seldom.into_iter().map(|of| Troubled { name: None, ..of }));
+    } else if found.iter().any(|of| of.streak.goes_on(now)) {
+        // What is only counted is told if nobody is named.
+        rest.clear();
+    }
+    found.extend(add_up(rest, |of| (of.address.clone(), of.user.clone())));
+    found.retain(|of| of.streak.count >= enough && of.streak.goes_on(now));
+    found.sort_by_key(|of| Reverse(of.streak.count));
+    found
+}
+
+/// Makes one of those with the same key. It has the topic and the reason of the last time.
+fn add_up<K: Ord>(mut all: Vec<Troubled>, key: impl Fn(&Troubled) -> K) -> Vec<Troubled> {
+    all.sort_by_key(|of| Reverse(of.streak.last));
+    let mut sums: BTreeMap<K, Troubled> = BTreeMap::new();
+    for one in all {
+        match sums.get_mut(&key(&one)) {
+            // Each node has the queues of the store, and has counted the same.
+            Some(sum) if one.trouble == Trouble::QueueFull => sum.streak.count = sum.streak.count.max(one.streak.count),
+            Some(sum) => sum.streak.join(one.streak),
+            None => drop(sums.insert(key(&one), one)),
+        }
+    }
+    sums.into_values().collect()
+}
+
+fn trouble_alert(all: &[Troubled]) -> Option<Alert> {
+    let (first, others) = all.split_first()?;
+    let Troubled { trouble, topic, reason, streak, .. } = first;
+    let (subject, count, last) = (Subject::of(first), streak.count, streak.last);
+    let on = topic.as_deref().map_or_else(String::new, |topic| format!(" on {}", named(topic)));
+    let who = subject.phrase();
+    let mend = "Let it, by the access rules or the limit, or mend the client.";
+    let (kind, what, next) = match trouble {
+        Trouble::Publish => ("client_refused", format!("was refused {count} times to publish, last{on}"), mend),
+        Trouble::Subscribe => ("client_refused", format!("was refused {count} times to subscribe, last{on}"), mend),
+        Trouble::Connect => (
+            "client_refused",
+            format!("was not let in {count} times, last"),
+            "Look at its credentials and at what is configured for it.",
+        ),
+        Trouble::ThrownOut => {
+            ("client_refused", format!("was thrown out {count} times, last"), "Mend the client, or change the setting.")
+        }
+        Trouble::TakenOver => (
+            "client_taken_over",
+            format!("was thrown out {count} times, last"),
+            "Give each client an identifier of its own.",
+        ),
+        Trouble::QueueFull => (
+            "queue_full",
+            format!("did not get {}, last{on}", messages(count)),
+            "Whoever takes them was away, or too slow: look at that, or raise the limit of the queue.",
+        ),
+        Trouble::Dropped => (
+            "messages_dropped",
+            format!("did not get {}, last{on}", messages(count)),
+            "Look at the client, and at what is published for it.",
+        ),
+    };
+    let (head, tail) = who.split_at(if matches!(subject, Subject::Named(name) if who == named(name)) { 0 } else { 1 });
+    let text = format!("{}{tail} {what} at {last}: {reason}.", head.to_uppercase());
+    Some(subject.tell(alert(kind, text, next).since(streak.since), others.iter().map(Subject::of).collect()))
+}
+
+/// Whom an alert is about.
+#[derive(Clone, Copy)]
+enum Subject<'a> {
+    /// A client, a bridge or a shared subscription.
+    Named(&'a str),
+    /// Whoever comes from an address, as a user.
+    From(&'a str, Option<&'a str>),
+    /// Only the counters know of it.
+    Unknown,
+}
+
+impl<'a> Subject<'a> {
+    fn of(troubled: &'a Troubled) -> Self {
+        match (&troubled.name, &troubled.address) {
+            (Some(name), _) => Self::Named(name),
+            (None, Some(address)) => Self::From(address, troubled.user.as_deref()),
+            (None, None) => Self::Unknown,
+        }
+    }
+
+    fn phrase(self) -> String {
+        match self {
+            Self::Named(name) => match name.strip_prefix(BRIDGE_PREFIX) {
+                Some(bridge) => format!("the bridge {}", named(bridge)),
+                None if is_shared(name) => format!("the shared subscription {}", named(name)),
+                None => named(name),
+            },
+            Self::From(address, None) => format!("somebody at {address}"),
+            Self::From(address, Some(user)) => format!("somebody at {address}, as {},", named(user)),
+            Self::Unknown => "a subscriber".to_owned(),
+        }
+    }
+
+    /// Its name, and its screen.
+    fn other(self) -> Option<Other> {
+        let (name, screen) = match self {
+            Self::Named(name) => match name.strip_prefix(BRIDGE_PREFIX) {
+                Some(bridge) => (bridge, "#/bridges/"),
+                None if is_shared(name) => (name, "#/explain?about="),
+                None => (name, "#/clients/"),
+            },
+            Self::From(address, _) => (address, "#/explain?about="),
+            Self::Unknown => return None,
+        };
+        Some(Other { name: name.to_owned(), link: format!("{screen}{}", percent_encode(name)) })
+    }
+
+    /// Makes it the subject of an alert, and adds who else has the same trouble.
+    fn tell(self, mut alert: Alert, others: Vec<Self>) -> Alert {
+        alert.others = others.iter().filter_map(|other| other.other()).take(LISTED).collect();
+        let mut names: Vec<String> = alert.others.iter().take(NAMED).map(|other| named(&other.name)).collect();
+        match others.len() - names.len() {
+            0 => {}
+            more if others.len() + 1 >= REPORTED => names.push(format!("and at least {more} more")),
+            more => names.push(format!("and {more} more")),
+        }
+        if !alert.others.is_empty() {
+            alert.text += &format!(" The same for {}.", names.join(", "));
+        }
+        let Some(Other { name, link }) = self.other() else { return alert.command("nightjar ctl status --figures") };
+        if link.starts_with("#/bridges/") {
+            return alert.of_bridge(&name);
+        }
+        let end_of_options = if name.starts_with('-') { "-- " } else { "" };
+        alert.command(format!("nightjar ctl explain {end_of_options}{}", word(&name))).subject(name).link(link)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nightjar_broker::inspect::Streak;
+
+    fn troubled(trouble: Trouble, name: Option<&str>, count: u64) -> Troubled {
+        let (name, address, topic) = (name.map(str::to_owned), Some("10.0.0.1".into()), Some("hall/press 1".into()));
+        Troubled {
+            trouble,
+            name,
+            user: None,
+            address,
+            topic,
+            reason: "why".into(),
+            streak: Streak::new(count, Wall(0)),
+        }
+    }
+
+    fn texts(of_nodes: Vec<Vec<Troubled>>, now: u64) -> Vec<String> {
+        let reports: Vec<Report> =
+            of_nodes.into_iter().map(|troubled| Report { troubled, ..Report::default() }).collect();
+        let found = alerts(&reports, &[], Wall(now));
+        found.into_iter().map(|alert| alert.text.replace("1970-01-01T00:00:00.000Z", "T")).collect()
+    }
+
+    #[test]
+    fn what_happens_to_a_client_is_added_up_over_the_nodes_and_ends() {
+        let twin = || vec![vec![troubled(Trouble::TakenOver, Some("twin"), 2)]; 3];
+        assert_eq!(texts(twin(), 0), ["twin was thrown out 6 times, last at T: why."]);
+        assert_eq!(texts(twin(), 120_000), [""; 0]);
+        let lost = vec![vec![troubled(Trouble::QueueFull, Some("$bridge/hub"), 100)]; 3];
+        assert_eq!(texts(lost, 0), ["The bridge hub did not get 100 messages, last on \"hall/press 1\" at T: why."]);
+    }
+
+    #[test]
+    fn who_has_a_new_identifier_each_time_is_known_by_its_address() {
+        let each = |trouble| vec![(0..5).map(|id| troubled(trouble, Some(&id.to_string()), 1)).collect()];
+        assert_eq!(texts(each(Trouble::Connect), 0), ["Somebody at 10.0.0.1 was not let in 5 times, last at T: why."]);
+        assert_eq!(texts(each(Trouble::TakenOver), 0), [""; 0], "devices behind one address come back now and then");
+    }
+
+    #[test]
+    fn each_subject_leads_to_its_own_screen() {
+        let queue =
+            |name: &str, messages| FullQueue { name: name.into(), messages, consequence: "c".into(), is_stored: true };
+        let full_queues = vec![queue("$bridge/cloud", 9), queue("archiver", 5), queue("$share/g/a", 2)];
+        let report = Report {
+            full_queues,
+            troubled: vec![troubled(Trouble::QueueFull, Some("archiver"), 7)],
+            ..Report::default()
+        };
+        let [alert] = &alerts(&[report.clone(), report], &[], Wall(0))[..] else { panic!("one alert") };
+        assert_eq!(
+            alert.text,
+            "The queue of the bridge cloud is full with 9 messages: c. The same for archiver, $share/g/a."
+        );
+        assert!(alert.next.contains("bridges.cloud.queue_messages"), "{}", alert.next);
+        let links: Vec<&str> =
+            alert.link.iter().chain(alert.others.iter().map(|of| &of.link)).map(String::as_str).collect();
+        assert_eq!(links, ["#/bridges/cloud", "#/clients/archiver", "#/explain?about=%24share%2Fg%2Fa"]);
+    }
+
+    #[test]
+    fn what_only_all_nodes_together_know_is_told() {
+        let report = |node: &str, publishes_presence| Report {
+            node: Some(node.into()),
+            alerts: vec![
+                alert("node_missing", "x.", "y.").subject("n3"),
+                alert("disk_filling", "x.", "y.").at_node(Some(node)),
+            ],
+            bridges: [("hub".into(), false), ("cloud".into(), publishes_presence)].into(),
+            publishes_presence,
+            ..Report::default()
+        };
+        let kinds = |missing: &[&str]| -> Vec<String> {
+            let missing: Vec<_> =
+                missing.iter().map(|node| Missing { node: (*node).into(), why: "is silent".into() }).collect();
+            alerts(&[report("n1", true), report("n2", false)], &missing, Wall(0))
+                .into_iter()
+                .map(|alert| alert.kind)
+                .collect()
+        };
+        assert_eq!(
+            kinds(&["n3"]),
+            ["node_missing", "disk_filling", "disk_filling", "bridge_nowhere", "presence_differs"]
+        );
+        assert_eq!(
+            kinds(&["n3", "n4"]),
+            ["node_missing", "disk_filling", "disk_filling", "node_unheard", "presence_differs"]
+        );
+    }
+}

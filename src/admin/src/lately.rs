@@ -1,0 +1,66 @@
+//! What counters and states do not say by themselves: whether a loss goes on, and since when a bridge is down.
+
+use crate::BridgeStatus;
+use nightjar_base::Wall;
+use nightjar_broker::Totals;
+use nightjar_broker::inspect::{Streak, Time};
+use std::collections::BTreeMap;
+
+/// A counter, and its last rise.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Rise {
+    value: u64,
+    streak: Option<Streak>,
+}
+
+impl Rise {
+    fn look(&mut self, value: u64, now: Wall) {
+        // The counters of a bridge begin anew when it is changed.
+        let more = value.saturating_sub(std::mem::replace(&mut self.value, value));
+        match &mut self.streak {
+            _ if more == 0 => {}
+            Some(streak) => streak.add(Streak::new(more, now)),
+            None => self.streak = Some(Streak::new(more, now)),
+        }
+    }
+
+    /// The rise, unless it is over.
+    pub(super) fn going_on(&self, now: Wall) -> Option<Streak> {
+        self.streak.filter(|streak| streak.goes_on(now))
+    }
+}
+
+/// What was seen of one bridge.
+#[derive(Clone, Debug, Default)]
+pub(super) struct OfBridge {
+    /// Its own state begins anew with each attempt.
+    pub(super) down_since: Option<Time>,
+    pub(super) set_aside: Rise,
+    pub(super) not_taken: Rise,
+}
+
+/// What was seen at this node.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Lately {
+    pub(super) queue_full: Rise,
+    pub(super) dropped: Rise,
+    pub(super) closed_connections: Rise,
+    pub(super) bridges: BTreeMap<String, OfBridge>,
+}
+
+impl Lately {
+    /// Takes the figures of this moment. Called each second.
+    pub(super) fn look(&mut self, totals: &Totals, bridges: &[BridgeStatus], now: Wall) {
+        self.queue_full.look(totals.dropped_queue_full, now);
+        self.dropped.look(totals.dropped_slow + totals.dropped_too_large, now);
+        self.closed_connections.look(totals.refused_connections, now);
+        self.bridges.retain(|name, _| bridges.iter().any(|bridge| bridge.name == *name));
+        for bridge in bridges {
+            let of = self.bridges.entry(bridge.name.clone()).or_default();
+            of.down_since = bridge.is_late().then(|| of.down_since.unwrap_or(bridge.since));
+            let (aside, left) = (&bridge.set_aside, &bridge.not_taken);
+            of.set_aside.look(aside.too_large + aside.refused + aside.closed_at, now);
+            of.not_taken.look(left.too_large + left.refused, now);
+        }
+    }
+}

@@ -1,0 +1,332 @@
+//! The alerts that one node finds by itself: one pure function from [`Facts`] to [`Alert`]s.
+
+use crate::alerts::{Alert, alert, sort, word};
+use crate::lately::Lately;
+use crate::{BridgeStatus, ListenerStatus};
+use nightjar_base::Wall;
+use nightjar_broker::inspect::{FullLimit, Memory, Time, messages, named};
+use nightjar_cluster::Status;
+use nightjar_store::Health;
+use nightjar_telemetry::{escape, plain};
+
+const DAY_MILLIS: u64 = 86_400_000;
+/// A certificate is mentioned so many days before it expires.
+const CERTIFICATE_DAYS: u64 = 14;
+/// Free space below which a disk is mentioned however slowly it fills.
+const LITTLE_SPACE: u64 = 1 << 30;
+/// A disk is mentioned if it is full within so many hours at its present pace.
+const SOON_HOURS: f64 = 24.0;
+
+const FIGURES: &str = "nightjar ctl status --figures";
+const LONGEST_QUEUES: &str = "#/sessions?sort=queued&order=desc";
+
+/// What the alerts of a node follow from.
+#[derive(Debug)]
+pub(super) struct Facts {
+    /// Its name; `None` if it is standalone.
+    pub(super) node: Option<String>,
+    pub(super) now: Wall,
+    pub(super) durability: &'static str,
+    pub(super) health: Health,
+    pub(super) holds_publishers_back: bool,
+    pub(super) loops_run: bool,
+    pub(super) is_stopping: bool,
+    pub(super) disk_free: Option<u64>,
+    /// Hours until the disk is full, at the pace of the last hours.
+    pub(super) full_in_hours: Option<f64>,
+    pub(super) memory: Memory,
+    pub(super) full_limits: Vec<FullLimit>,
+    pub(super) listeners: Vec<ListenerStatus>,
+    pub(super) bridges: Vec<BridgeStatus>,
+    pub(super) cluster: Option<Status>,
+    /// When the certificate expires by which other nodes know this one.
+    pub(super) node_certificate: Option<Time>,
+    pub(super) lately: Lately,
+    /// When and why the last backup of the broker's own has failed.
+    pub(super) failed_backup: Option<(Time, String)>,
+}
+
+/// Everything that needs attention at a node and in what it sees of its cluster, worst first.
+pub(super) fn alerts(facts: &Facts) -> Vec<Alert> {
+    let mut own = Vec::new();
+    for rule in [store, clients_served, disk, memory, own_limits, certificates, bridges, backups] {
+        rule(facts, &mut own);
+    }
+    let mut found: Vec<Alert> = own.into_iter().map(|alert| alert.at_node(facts.node.as_deref())).collect();
+    found.extend(facts.full_limits.iter().filter(|limit| limit.is_of_cluster).map(limit));
+    if let Some(status) = &facts.cluster {
+        nodes(status, &mut found);
+        shards(status, &mut found);
+    }
+    sort(&mut found);
+    found
+}
+
+fn store(facts: &Facts, found: &mut Vec<Alert>) {
+    match &facts.health {
+        Health::Failed { why } => {
+            let text = format!("Nothing is acknowledged: the journal could not be written ({}).", escape(why));
+            let next = "Mend the disk, then restart the broker. Publishers keep what they sent with QoS 1 and 2.";
+            found.push(alert("not_durable", text, next).command(FIGURES));
+        }
+        Health::Stalled { why, .. } => {
+            let text = format!("Nothing is acknowledged: the journal cannot be written now ({}).", escape(why));
+            let next = "Free some space on the disk: everything continues by itself.";
+            found.push(alert("not_durable", text, next).command(FIGURES));
+        }
+        Health::Writable if facts.holds_publishers_back => {
+            let text = "Publishers wait: the store does not keep up with them.";
+            let next = "Look at how long a sync takes, and at what is published.";
+            found.push(alert("publishers_held_back", text, next).command(FIGURES).link("#/topics"));
+        }
+        Health::Writable => {}
+    }
+    let text = match facts.durability {
+        "memory" => "Acknowledgements are not durable: everything is in memory only.",
+        "interval" => "Acknowledgements come before the disk has the message: a power cut loses the last ones.",
+        _ => return,
+    };
+    let next = format!("store.durability is \"{}\". With \"sync\" every acknowledgement is durable.", facts.durability);
+    found.push(alert("acknowledged_early", text, next).command("nightjar ctl config").link("#/config"));
+}
+
+fn clients_served(facts: &Facts, found: &mut Vec<Alert>) {
+    if !facts.loops_run {
+        let next = "Its log says more. A service manager restarts it when it does not recover.";
+        found.push(alert("not_serving", "No client is served: the event loops stand still.", next).command(FIGURES));
+    } else if facts.listeners.is_empty() && !facts.is_stopping {
+        let next = "A node of a cluster opens its listeners once it reaches a majority of the nodes.";
+        found.push(alert("not_serving", "No client is let in: no listener is open.", next).command(FIGURES));
+    }
+    if let Some(why) = facts.cluster.as_ref().filter(|of| of.state != "draining").and_then(Status::unready) {
+        let text = format!("This node acknowledges nothing: {}.", plain(&why));
+        let next = "Its clients are sent to other nodes. Start the nodes that are missing, or mend the network.";
+        found.push(alert("not_acknowledging", text, next).command("nightjar ctl cluster status").link("#/nodes"));
+    }
+}
+
+fn disk(facts: &Facts, found: &mut Vec<Alert>) {
+    let Some(free) = facts.disk_free else { return };
+    let next = "Free some space, or let absent clients come and take what waits for them.";
+    let alert = |text| alert("disk_filling", text, next).command("nightjar ctl sessions list").link(LONGEST_QUEUES);
+    let megabytes = free >> 20;
+    if free < LITTLE_SPACE {
+        found.push(alert(format!("The disk has {megabytes} MiB left.")));
+    } else if let Some(hours) = facts.full_in_hours.filter(|hours| *hours < SOON_HOURS) {
+        found.push(alert(format!("The disk is full in about {hours:.0} hours, if it goes on to fill as it does.")));
+    }
+}
+
+fn memory(facts: &Facts, found: &mut Vec<Alert>) {
+    let Memory { resident_bytes, mark_bytes, .. } = facts.memory;
+    if resident_bytes > mark_bytes {
+        let text = "Memory is above its mark: no new connections, subscriptions and retained topics are taken.";
+        let next = "Raise limits.memory_high_watermark, or find out who takes so much: slow clients, most often.";
+        let alert = alert("memory_high", text, next).command("nightjar ctl clients list");
+        found.push(alert.link("#/clients?sort=queued&order=desc"));
+    }
+}
+
+fn limit(limit: &FullLimit) -> Alert {
+    let FullLimit { setting, consequence, .. } = *limit;
+    let (list, link) = match setting {
+        _ if setting.contains("retained") => ("retained", "#/retained"),
+        _ if setting.contains("subscriptions") => ("subscriptions", "#/subscriptions"),
+        _ => ("sessions", LONGEST_QUEUES),
+    };
+    let alert =
+        alert("limit_reached", format!("{setting} is reached: {consequence}."), "Make room, or change the limit.");
+    alert.subject(setting).command(format!("nightjar ctl {list} list")).link(link)
+}
+
+fn own_limits(facts: &Facts, found: &mut Vec<Alert>) {
+    found.extend(facts.full_limits.iter().filter(|limit| !limit.is_of_cluster).map(limit));
+    if let Some(closed) = facts.lately.closed_connections.going_on(facts.now) {
+        let text = format!(
+            "{} connections were closed as they came, last at {}: there were too many, or too many at once.",
+            closed.count, closed.last
+        );
+        let next = "Compare the connections of each listener with its limits, and with the limit on open files.";
+        let alert = alert("limit_reached", text, next).subject("connections").since(closed.since);
+        found.push(alert.command("nightjar ctl listeners").link("#/"));
+    }
+}
+
+fn certificates(facts: &Facts, found: &mut Vec<Alert>) {
+    let ending = |until: Option<Time>, name: String, next: &str| {
+        let until = until?;
+        let days = until.0.0.saturating_sub(facts.now.0) / DAY_MILLIS;
+        match until.0 <= facts.now {
+            true => {
+                Some(alert("certificate_expired", format!("The certificate of {name} has expired."), next).since(until))
+            }
+            false if days < CERTIFICATE_DAYS => {
+                Some(alert("certificate_expiring", format!("The certificate of {name} expires in {days} days."), next))
+            }
+            false => None,
+        }
+    };
+    let next = "Put the new one in place of the old: it is taken up without a restart.";
+    for ListenerStatus { name, certificate_expires, .. } in &facts.listeners {
+        let alert = ending(*certificate_expires, format!("the listener {}", named(name)), next);
+        found.extend(alert.map(|alert| alert.subject(name).command("nightjar ctl listeners").link("#/")));
+    }
+    for BridgeStatus { name, certificate_expires, .. } in &facts.bridges {
+        let alert = ending(*certificate_expires, format!("the bridge {}", named(name)), next);
+        found.extend(alert.map(|alert| alert.of_bridge(name)));
+    }
+    let next = "With an expired one no other node lets it connect. Put the new one in place of the old, and run \
+                `nightjar ctl reload --all`.";
+    let alert = ending(facts.node_certificate, "this node (cluster.certificate)".to_owned(), next);
+    found.extend(alert.map(|alert| alert.subject("cluster.certificate").command("nightjar ctl config")));
+}
+
+fn nodes(cluster: &Status, found: &mut Vec<Alert>) {
+    for node in &cluster.nodes {
+        let (name, word) = (named(&node.name), word(&node.name));
+        let alert = if !node.up && !node.this {
+            let next = format!("Start it. Only if it is lost for good: nightjar ctl cluster replace {word}.");
+            alert("node_missing", format!("{name} does not answer."), next).since(node.last_seen.unwrap_or(node.since))
+        } else if node.stage == "draining" {
+            let next = format!("When its work is done: nightjar ctl cluster resume {word}, or leave {word}.");
+            alert("node_drained", format!("{name} is drained, and takes no clients."), next)
+        } else {
+            continue;
+        };
+        found.push(alert.subject(&node.name).command("nightjar ctl cluster status").link("#/nodes"));
+    }
+}
+
+fn shards(cluster: &Status, found: &mut Vec<Alert>) {
+    let mut add =
+        |alert: Alert| found.push(alert.command("nightjar ctl cluster status").link("#/nodes").subject("shards"));
+    let (unled, thin) = (cluster.shards_without_leader.len(), cluster.shards_missing_replicas.len());
+    let shards = cluster.shards;
+    if unled > 0 {
+        let text = format!("{unled} of {shards} shards have no leader: what they keep is not acknowledged.");
+        let next = "An election takes two seconds. If it lasts, a majority of their nodes is missing: start them.";
+        add(alert("shard_without_leader", text, next));
+    }
+    if thin > 0 {
+        let text = format!("{thin} of {shards} shards have fewer copies than they should.");
+        let next = "Stop no other node until they have all again: start the nodes that are missing, or replace them.";
+        add(alert("shard_without_replica", text, next));
+    }
+}
+
+fn bridges(facts: &Facts, found: &mut Vec<Alert>) {
+    for bridge in &facts.bridges {
+        let (name, lately) = (named(&bridge.name), facts.lately.bridges.get(&bridge.name));
+        if bridge.is_late() {
+            let why = plain(bridge.last_error.as_deref().unwrap_or("it does not say why"));
+            let advice = match bridge.state {
+                "ended" => "It was to connect only once: pause it, then resume it.",
+                _ => "The remote's own log may say more.",
+            };
+            let next = format!("Its queue on the disk has {}. {advice}", messages(bridge.queue.messages));
+            let alert = alert("bridge_down", format!("The bridge {name} is not connected: {why}."), next);
+            found
+                .push(alert.of_bridge(&bridge.name).since(lately.and_then(|of| of.down_since).unwrap_or(bridge.since)));
+        }
+        let mut wrongs = Vec::new();
+        if let Some(filter) = bridge.refused_filters.first().filter(|_| bridge.is_connected()) {
+            wrongs.push(format!("its remote refuses the subscription to {}", named(filter)));
+        }
+        for (counter, what) in lately.iter().flat_map(|of| {
+            [(&of.set_aside, "its remote did not accept"), (&of.not_taken, "this broker did not take from its remote")]
+        }) {
+            let streak = counter.going_on(facts.now);
+            wrongs.extend(streak.map(|streak| format!("{what} {}, last at {}", messages(streak.count), streak.last)));
+        }
+        if !wrongs.is_empty() {
+            let text = format!("The bridge {name} does not carry all: {}.", wrongs.join("; "));
+            let next = "Look at the access rules and limits on both sides. The log names the topics.";
+            found.push(alert("bridge_refused", text, next).of_bridge(&bridge.name));
+        }
+    }
+}
+
+fn backups(facts: &Facts, found: &mut Vec<Alert>) {
+    let Some((at, why)) = &facts.failed_backup else { return };
+    let text = format!("The backup that was due could not be made: {}.", plain(why));
+    let next = "Clear what is in the way: it is tried again every minute.";
+    found.push(alert("backup_failed", text, next).command(FIGURES).since(*at));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A node with which all is well.
+    fn well() -> Facts {
+        let listener = ListenerStatus {
+            name: "main".into(),
+            address: "127.0.0.1:1883".into(),
+            transports: vec!["mqtt"],
+            tls: false,
+            anonymous: false,
+            connections: 0,
+            max_connections: 1,
+            certificate_expires: None,
+        };
+        Facts {
+            node: None,
+            now: Wall(100 * DAY_MILLIS),
+            durability: "sync",
+            health: Health::Writable,
+            holds_publishers_back: false,
+            loops_run: true,
+            is_stopping: false,
+            disk_free: Some(100 << 30),
+            full_in_hours: None,
+            memory: Memory { resident_bytes: 1, maximum_bytes: 2, mark_bytes: 3 },
+            full_limits: Vec::new(),
+            listeners: vec![listener],
+            bridges: Vec::new(),
+            cluster: None,
+            node_certificate: None,
+            lately: Lately::default(),
+            failed_backup: None,
+        }
+    }
+
+    #[test]
+    fn the_worst_comes_first_and_each_has_its_next_step() {
+        assert_eq!(alerts(&well()), []);
+        let mut facts = well();
+        facts.health = Health::Failed { why: "No space\nleft".into() };
+        facts.disk_free = Some(5 << 20);
+        facts.durability = "interval";
+        facts.memory.resident_bytes = 4;
+        facts.failed_backup = Some((Time(Wall(0)), "the folder is not there".into()));
+        facts.listeners[0].certificate_expires = Some(Time(facts.now));
+        facts.node_certificate = Some(Time(Wall(facts.now.0 + 3 * DAY_MILLIS)));
+        let found = alerts(&facts);
+        let kinds: Vec<&str> = found.iter().map(|alert| alert.kind.as_str()).collect();
+        let expected = [
+            "not_durable",
+            "certificate_expired",
+            "disk_filling",
+            "certificate_expiring",
+            "backup_failed",
+            "memory_high",
+            "acknowledged_early",
+        ];
+        assert_eq!(kinds, expected);
+        assert!(found.iter().all(|alert| alert.command.is_some() && alert.text.ends_with('.')), "{found:#?}");
+        assert!(!found[0].text.contains('\n'), "{}", found[0].text);
+    }
+
+    #[test]
+    fn a_disk_is_told_of_before_it_is_full() {
+        for (free, hours, expected) in [
+            (LITTLE_SPACE - 1, None, 1),
+            (LITTLE_SPACE, None, 0),
+            (LITTLE_SPACE, Some(23.0), 1),
+            (LITTLE_SPACE, Some(25.0), 0),
+        ] {
+            let facts = Facts { disk_free: Some(free), full_in_hours: hours, ..well() };
+            assert_eq!(alerts(&facts).len(), expected, "{free} {hours:?}");
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Something that happens again and again, and when it is over.
+
+use super::Time;
+use nightjar_base::Wall;
+use serde::{Deserialize, Serialize};
+
+/// After a pause of so many milliseconds the same thing begins anew.
+pub(crate) const PAUSE_MS: u64 = 600_000;
+/// What has happened is not over before so many milliseconds have passed.
+const SHORTEST_QUIET_MS: u64 = 120_000;
+
+/// How often something has happened, without a pause of ten minutes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Streak {
+    /// How often.
+    pub count: u64,
+    /// When it began.
+    pub since: Time,
+    /// When it happened last.
+    pub last: Time,
+    /// The longest pause in it.
+    longest_pause_ms: u64,
+}
+
+impl Streak {
+    /// Something has happened `count` times at this moment.
+    #[must_use]
+    pub fn new(count: u64, at: Wall) -> Self {
+        Self { count, since: Time(at), last: Time(at), longest_pause_ms: 0 }
+    }
+
+    /// Whether what happens at this moment belongs to it.
+    #[must_use]
+    pub fn reaches(&self, at: Wall) -> bool {
+        at.0 < self.last.0.0 + PAUSE_MS
+    }
+
+    /// It has happened again.
+    pub fn add(&mut self, more: Self) {
+        if !self.reaches(more.since.0) {
+            *self = more;
+            return;
+        }
+        let pause = more.since.0.0.saturating_sub(self.last.0.0);
+        self.join(more);
+        self.longest_pause_ms = self.longest_pause_ms.max(pause);
+    }
+
+    /// Adds what was counted elsewhere meanwhile.
+    pub fn join(&mut self, other: Self) {
+        self.count += other.count;
+        (self.since, self.last) = (self.since.min(other.since), self.last.max(other.last));
+        self.longest_pause_ms = self.longest_pause_ms.max(other.longest_pause_ms);
+    }
+
+    /// Whether it may happen again, by its own rhythm: a burst is over after two minutes, and a device that tries every five
+    /// minutes is not taken for mended in between.
+    #[must_use]
+    pub fn goes_on(&self, now: Wall) -> bool {
+        let usual = self.last.0.0.saturating_sub(self.since.0.0) / self.count.saturating_sub(1).max(1);
+        let quiet = self.longest_pause_ms.max(usual).saturating_mul(3).clamp(SHORTEST_QUIET_MS, PAUSE_MS);
+        now.0 < self.last.0.0 + quiet
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: &[u64]) -> Streak {
+        let mut streak = Streak::new(1, Wall(seconds[0] * 1_000));
+        seconds[1..].iter().for_each(|second| streak.add(Streak::new(1, Wall(second * 1_000))));
+        streak
+    }
+
+    #[test]
+    fn it_is_over_by_its_own_rhythm() {
+        for (seconds, over_at) in [(&[0, 1, 2][..], 122), (&[0, 60, 120], 300), (&[0, 300, 600], 1_200)] {
+            let streak = at(seconds);
+            assert!(streak.goes_on(Wall(over_at * 1_000 - 1)) && !streak.goes_on(Wall(over_at * 1_000)), "{seconds:?}");
+        }
+        assert_eq!(at(&[0, 1, 601, 602]), at(&[601, 602]));
+    }
+}

@@ -1,0 +1,85 @@
+//! Clients that are refused, thrown out, or lose messages. Whether that is often enough follows from what all nodes count.
+
+use super::Streak;
+use crate::Handle;
+use crate::incidents::{Kind, host};
+use serde::{Deserialize, Serialize};
+
+/// What happens to a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Trouble {
+    /// What it publishes is refused.
+    Publish,
+    /// What it subscribes to is refused.
+    Subscribe,
+    /// It is not let in.
+    Connect,
+    /// The broker ends its connection for what it does.
+    ThrownOut,
+    /// Another connection takes its identifier.
+    TakenOver,
+    /// Messages for it are dropped or refused, because its queue is full.
+    QueueFull,
+    /// Messages for it are dropped, because it is too slow for them, or they are too large for it.
+    Dropped,
+}
+
+/// How often one kind of trouble has happened to one client at one node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Troubled {
+    /// What happens.
+    pub trouble: Trouble,
+    /// Its client identifier, perhaps only claimed, or the filter of a shared subscription; `None` if there is none, or many.
+    pub name: Option<String>,
+    /// Its user, if it has one.
+    pub user: Option<String>,
+    /// Its address, without the port.
+    pub address: Option<String>,
+    /// The topic or filter of the last time, if there was one.
+    pub topic: Option<String>,
+    /// Why, the last time.
+    pub reason: String,
+    /// How often, and when.
+    pub streak: Streak,
+}
+
+impl Handle {
+    /// Those to whom something has happened within the last ten minutes.
+    #[must_use]
+    pub fn troubled_clients(&self) -> Vec<Troubled> {
+        self.collect_drops();
+        let (now, mut found) = (self.broker.clock.now(), Vec::new());
+        self.broker.incidents.for_each_tally(|name, tally| {
+            if !tally.streak.reaches(now) {
+                return;
+            }
+            let (last, text) = (&tally.last, |text: &str| (!text.is_empty()).then(|| text.to_owned()));
+            found.push(Troubled {
+                trouble: tally.trouble,
+                name: text(name),
+                user: last.user.as_deref().filter(|_| tally.is_one_user).map(str::to_owned),
+                address: last.address.as_ref().map(host),
+                topic: text(&last.topic).filter(|_| last.kind != Kind::ConnectRefused),
+                reason: last.why(),
+                streak: tally.streak,
+            });
+        });
+        found
+    }
+
+    /// How many of the dropped messages were in queues of the store, so that each node of a cluster has counted them.
+    #[must_use]
+    pub fn stored_drops(&self) -> u64 {
+        self.broker.incidents.stored_drops()
+    }
+
+    /// Makes incidents of what connections have dropped. They keep it to themselves until somebody asks.
+    pub(super) fn collect_drops(&self) {
+        let broker = &*self.broker;
+        let dropped: u64 = broker.counters.totals().dropped().map(|(_, count)| count).sum();
+        if broker.incidents.has_new_drops(dropped) {
+            broker.registry.clients().iter().for_each(|client| broker.incidents.collect(client));
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! What `explain` says of a client or a topic is so, and is all that stands in the way.
+
+use crate::headline::leave_subscribed;
+use crate::http::AdminClient;
+use crate::operating::{explain, sentences};
+use crate::support::{Connect, Will, secs, wait_until};
+
+fn with_rules(text: &str) -> (AdminClient, tempfile::TempDir) {
+    let folder = tempfile::tempdir().unwrap();
+    let rules = folder.path().join("rules");
+    std::fs::write(&rules, format!("{text}\nallow everyone to all on #\n")).unwrap();
+    (AdminClient::open(&[&format!("access.rules={}", rules.display())]), folder)
+}
+
+#[test]
+fn a_rule_that_keeps_messages_back_is_named_for_the_client_and_for_the_topic() {
+    let (admin, _folder) = with_rules("deny client zeta to receive on hall/oven/#\ndeny everyone to retain on hall/#");
+    let subscribed = |id: &str| {
+        let mut client = admin.broker.v5(id);
+        client.subscribe("hall/#", 1);
+        client
+    };
+    let (mut zeta, _others) = (subscribed("zeta"), (0..20).map(|id| subscribed(&format!("c{id}"))).collect::<Vec<_>>());
+    let told = sentences(&explain(&admin, "zeta"), "subscriptions").join("");
+    assert!(
+        told.contains("may not receive all of it, such as hall/oven/x") && told.contains("rules:1: deny"),
+        "{told}"
+    );
+    assert!(sentences(&explain(&admin, "c1"), "subscriptions")[0].contains("which is allowed"));
+    let receivers = sentences(&explain(&admin, "hall/oven/temp"), "receivers");
+    assert!(receivers[0].starts_with("zeta has subscribed, but may not receive it"), "{receivers:?}");
+    assert_eq!(receivers[9..], ["And 12 more have subscribed, and get it."]);
+    assert_eq!(zeta.retain("hall/lamp", "on", 1), 0x87);
+    let refused = sentences(&explain(&admin, "zeta"), "refused_publish").join("");
+    assert!(refused.contains("with the retain flag") && refused.contains("rules:2: deny"), "{refused}");
+}
+
+#[test]
+fn what_has_matched_is_told_and_who_will_not_get_it() {
+    let admin = AdminClient::open(&["session.queue_qos0=false"]);
+    leave_subscribed(&admin, "q0", "cmd/lamp", 0);
+    let mut lamp = admin.broker.v5("lamp");
+    lamp.subscribe("cmd/lamp", 1);
+    let nothing = ["Nothing has been sent to it on this connection.", "No message on cmd/lamp is known."];
+    assert_eq!(sentences(&explain(&admin, "lamp"), "matched"), nothing);
+    let mut switch = Connect::v5("switch").will(Will::new("cmd/lamp", "off")).open(&admin.broker);
+    switch.publish("cmd/lamp", "on", 1);
+    lamp.expect_payload("on");
+    let one = ["switch published last on cmd/lamp.", "It has been sent 1 message on this connection."];
+    assert_eq!(sentences(&explain(&admin, "lamp"), "matched"), one);
+    let receivers = sentences(&explain(&admin, "cmd/lamp"), "receivers");
+    assert!(receivers[0].starts_with("q0 has subscribed, but messages of QoS 0 are not kept"), "{receivers:?}");
+    switch.rst();
+    lamp.expect_payload("off");
+    assert_eq!(
+        sentences(&explain(&admin, "cmd/lamp"), "published"),
+        ["The broker, with a client's will, published last."]
+    );
+}
+
+#[test]
+fn each_twin_is_told_with_where_it_comes_from() {
+    let admin = AdminClient::open(&[]);
+    let _all: Vec<_> =
+        (0..5).map(|turn| Connect::v5("twin").user(["one", "other"][turn % 2], None).open(&admin.broker)).collect();
+    wait_until("both are told", secs(10), || {
+        let ends = sentences(&explain(&admin, "twin"), "disconnected").join("\n");
+        ["one", "other"].iter().all(|user| ends.contains(&format!("twin from 127.0.0.1 as {user} ended 2 times")))
+    });
+}

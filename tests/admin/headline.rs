@@ -1,0 +1,193 @@
+//! Green means that there is nothing: whatever is lost or refused again and again is in the headline.
+
+use crate::http::AdminClient;
+use crate::operating::{explain, sentences};
+use crate::support::secrets::{Authority, password_line};
+use crate::support::{Broker, Client, Connect, Stream, prop, secs, wait_until};
+use serde_json::{Value, json};
+use std::io::{Read as _, Write as _};
+
+/// Waits for an alert of this kind with `part` in its text.
+#[track_caller]
+fn told(admin: &AdminClient, kind: &str, part: &str) -> Value {
+    let (mut found, mut last) = (None, Value::Null);
+    wait_until(&format!("{kind} says {part:?}"), secs(20), || {
+        let alerts = admin.get("/api/v1/alerts").json()["alerts"].take();
+        let is_meant = |alert: &&Value| alert["kind"] == kind && alert["text"].as_str().unwrap().contains(part);
+        found = alerts.as_array().unwrap().iter().find(is_meant).cloned();
+        if std::mem::replace(&mut last, alerts.clone()) != alerts {
+            println!("{alerts}");
+        }
+        found.is_some()
+    });
+    found.unwrap()
+}
+
+/// Subscribes with a persistent session, and leaves.
+pub(crate) fn leave_subscribed(admin: &AdminClient, id: &str, filter: &str, qos: u8) {
+    let mut client = Connect::v5(id).clean(false).expiry(300).open(&admin.broker);
+    client.subscribe(filter, qos);
+    client.disconnect();
+    wait_until("it is away", secs(10), || admin.get(&format!("/api/v1/sessions/{id}")).json()["connected"] == false);
+}
+
+/// A client that takes one message and acknowledges none.
+fn stuck(admin: &AdminClient, id: &str, filter: &str) -> Client {
+    let mut client = Connect::v5(id).receive_maximum(1).manual().open(&admin.broker);
+    client.subscribe(filter, 1);
+    client
+}
+
+fn publish(admin: &AdminClient, topic: impl Fn(usize) -> String, count: usize) -> Vec<u8> {
+    let mut publisher = admin.broker.v5("publisher");
+    (0..count).map(|number| publisher.publish(&topic(number), "x".repeat(200), 1)).collect()
+}
+
+#[test]
+fn a_full_queue_in_the_store_is_told_until_it_is_gone_also_after_a_restart() {
+    let mut admin = AdminClient::open(&["session.queue_messages=5"]);
+    leave_subscribed(&admin, "archiver", "a/#", 1);
+    leave_subscribed(&admin, "worker", "$share/g/b/#", 1);
+    publish(&admin, |number| format!("{}/1", ["a", "b"][number % 2]), 20);
+    admin.broker.restart();
+    let alert = told(&admin, "queue_full", "the shared subscription $share/g/b/# is full with 5 messages");
+    assert_eq!(alert["others"], json!([{"name": "archiver", "link": "#/clients/archiver"}]));
+    for about in ["worker", "$share/g/b/#"] {
+        assert!(sentences(&explain(&admin, about), "queue").join("").contains("has 5 messages and is full"), "{about}");
+    }
+    assert!(sentences(&explain(&admin, "b/1"), "receivers")[0].contains("whose queue is full"));
+    let mut worker = Connect::v5("worker").clean(false).expiry(300).open(&admin.broker);
+    (0..5).for_each(|_| drop(worker.expect_publish()));
+    assert_eq!(told(&admin, "queue_full", "The queue of archiver is full")["others"], json!([]));
+}
+
+#[test]
+fn a_full_queue_in_memory_is_told_and_then_what_it_has_lost() {
+    for (filter, whose) in [("a/#", "slow"), ("$share/g/a/#", "the shared subscription $share/g/a/#")] {
+        let admin = AdminClient::open(&["session.transient_queue_messages=5"]);
+        let slow = stuck(&admin, "slow", filter);
+        publish(&admin, |number| format!("a/{number}"), 46);
+        let alert = told(&admin, "queue_full", &format!("The queue of {whose} is full with 5 messages"));
+        assert!(alert["next"].as_str().unwrap().contains("session.transient_queue_messages"), "{alert}");
+        assert!(!sentences(&explain(&admin, "slow"), "dropped").is_empty(), "{filter}");
+        slow.disconnect();
+        told(&admin, "queue_full", "did not get 40 messages");
+    }
+}
+
+#[test]
+fn a_limit_of_the_broker_is_told_while_it_refuses() {
+    for (setting, value) in [("limits.queued_messages_total", "5"), ("limits.disk_low_watermark", "1000000GiB")] {
+        let admin = AdminClient::open(&[&format!("{setting}={value}")]);
+        leave_subscribed(&admin, "away", "a/#", 1);
+        publish(&admin, |number| format!("a/{number}"), 5);
+        told(&admin, "limit_reached", setting);
+        assert_eq!(publish(&admin, |_| "a/more".into(), 1), [0x97]);
+    }
+}
+
+#[test]
+fn messages_that_a_connected_client_does_not_get_are_told() {
+    let admin = AdminClient::open(&[]);
+    let mut small = Connect::v5("small").prop(prop::maximum_packet_size(100)).open(&admin.broker);
+    small.subscribe("big/#", 1);
+    publish(&admin, |_| "big/1".into(), 10);
+    told(&admin, "messages_dropped", "small did not get 10 messages, last on big/1");
+    for about in ["small", "big/1"] {
+        let dropped = sentences(&explain(&admin, about), "dropped").join("");
+        assert!(dropped.starts_with("10 messages on big/1 for small were dropped: larger"), "{about}: {dropped}");
+    }
+    assert!(sentences(&explain(&admin, "big/1"), "receivers")[0].contains("but packets above 100 bytes"));
+}
+
+#[test]
+fn refusals_are_counted_whatever_the_identifier_and_the_topic() {
+    let folder = tempfile::tempdir().unwrap();
+    let (rules, passwords) = (folder.path().join("rules"), folder.path().join("passwords"));
+    std::fs::write(&rules, "allow everyone to all on open/#\n").unwrap();
+    std::fs::write(&passwords, password_line("gate", "right")).unwrap();
+    let files = [format!("access.rules={}", rules.display()), format!("auth.password_file={}", passwords.display())];
+    let admin = AdminClient::open(&[&files[0], &files[1]]);
+    for id in ["", "", "", "new-1", "new-2", "new-3"] {
+        assert_ne!(Connect::v5(id).user("gate", Some(b"wrong")).open_any(&admin.broker).1, 0);
+    }
+    let alert = told(&admin, "client_refused", "Somebody at 127.0.0.1, as gate, was not let in 6 times");
+    assert_eq!(alert["command"], "nightjar ctl explain 127.0.0.1");
+    let mut gateway = Connect::v5("gateway").user("gate", Some(b"right")).open(&admin.broker);
+    for number in 0..60 {
+        assert_eq!(gateway.publish(&format!("job/{number}"), "x", 1), 0x87);
+    }
+    told(&admin, "client_refused", "gateway was refused 60 times to publish, last on job/59");
+}
+
+#[test]
+fn a_device_with_an_expired_certificate_is_told() {
+    let (authority, port) = (Authority::new(), crate::support::broker::free_port());
+    let (server, device) = (authority.sign("localhost", 1), authority.sign_for("scale", 2, -60));
+    let folder = tempfile::tempdir().unwrap();
+    let file = |key: &str, text: &str| {
+        std::fs::write(folder.path().join(key), text).unwrap();
+        format!("listeners.tls.{key}={}", folder.path().join(key).display())
+    };
+    let settings = [
+        format!("listeners.tls.address=127.0.0.1:{port}"),
+        file("certificate", &server.certificate),
+        file("key", &server.key),
+        file("client_ca", &authority.certificate()),
+    ];
+    let admin = AdminClient::open(&settings.each_ref().map(String::as_str));
+    for _ in 0..5 {
+        let mut stream = Stream::tcp(port).tls(&authority.certificate(), Some((&device.certificate, &device.key)));
+        let answer = stream.write_all(&Connect::v5("scale").encode()).and_then(|()| stream.read(&mut [0]));
+        assert!(!matches!(answer, Ok(1)));
+    }
+    let alert = told(&admin, "client_refused", "Somebody at 127.0.0.1 was not let in 5 times");
+    assert!(alert["text"].as_str().unwrap().ends_with("certificate expired."), "{alert}");
+    assert_eq!(sentences(&explain(&admin, "127.0.0.1"), "refused_connect").len(), 1);
+}
+
+#[test]
+fn the_certificate_of_a_node_is_told_before_it_ends() {
+    let (authority, folder) = (Authority::new(), tempfile::tempdir().unwrap());
+    let signed = authority.sign_for("localhost", 1, 3 * 86_400 + 600);
+    let file = |key: &str, text: &str| {
+        std::fs::write(folder.path().join(key), text).unwrap();
+        format!("cluster.{key}={}", folder.path().join(key).display())
+    };
+    let [listen, nodes, _] = crate::http::cluster_of_one();
+    let (certificate, key) = (file("certificate", &signed.certificate), file("key", &signed.key));
+    let admin = AdminClient::open(&[&listen, &nodes, &certificate, &key, &file("ca", &authority.certificate())]);
+    told(&admin, "certificate_expiring", "(cluster.certificate) expires in 3 days");
+}
+
+#[test]
+fn a_bridge_that_carries_nothing_is_told() {
+    let folder = tempfile::tempdir().unwrap();
+    let rules = folder.path().join("rules");
+    std::fs::write(
+        &rules,
+        "deny everyone to all on up/#\ndeny everyone to all on down/#\nallow everyone to all on #\n",
+    )
+    .unwrap();
+    let mut remote = Broker::with(&[&format!("access.rules={}", rules.display())]);
+    let admin = AdminClient::open(&[]);
+    let address = format!("mqtt://127.0.0.1:{}", remote.port());
+    let bridge = json!({"address": address, "topics": ["up/# out 1", "down/# in 1"], "start": "once"});
+    assert_eq!(admin.send("PUT", "/api/v1/bridges/hub", &bridge).status, 200);
+    told(&admin, "bridge_refused", "its remote refuses the subscription to down/#");
+    publish(&admin, |_| "up/1".into(), 3);
+    told(&admin, "bridge_refused", "its remote did not accept 3 messages");
+    assert!(sentences(&explain(&admin, "up/1"), "receivers")[0].contains("does not carry all"));
+    remote.kill();
+    assert!(told(&admin, "bridge_down", "hub is not connected")["next"].as_str().unwrap().contains("only once"));
+}
+
+#[test]
+fn a_bridge_is_down_since_its_first_attempt() {
+    let admin = AdminClient::open(&["bridges.hub.address=mqtt://127.0.0.1:1", "bridges.hub.topics=a out 1"]);
+    let since = told(&admin, "bridge_down", "hub")["since"].take();
+    let failures = || admin.get("/api/v1/bridges/hub").json()["failures"].as_u64().unwrap();
+    let before = failures();
+    wait_until("it has tried again", secs(30), || failures() > before + 1);
+    assert_eq!(told(&admin, "bridge_down", "hub")["since"], since);
+}

@@ -1,0 +1,116 @@
+//! One look at any node says how the whole cluster is: what is spread over the nodes is added up, and what each has counts once.
+
+use crate::nodes::{CLUSTER_TIMEOUT, Node, node, text, three, three_present};
+use crate::support::{Connect, wait_until};
+use serde_json::Value;
+use std::io::{Read as _, Write as _};
+use std::os::unix::net::UnixStream;
+
+/// The answer of a node's admin API; null without one.
+fn get(node: &Node, path: &str) -> Value {
+    let Ok(mut stream) = UnixStream::connect(node.data().join("admin.sock")) else { return Value::Null };
+    write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).unwrap();
+    serde_json::from_str(answer.split_once("\r\n\r\n").unwrap_or_default().1).unwrap_or_default()
+}
+
+fn ctl(node: &Node, arguments: &[&str]) -> String {
+    text(&node.run(&[&["ctl"], arguments].concat()))
+}
+
+#[test]
+fn every_node_has_the_same_headline_and_its_commands_work_there() {
+    let nodes = three();
+    let twins: Vec<_> = (0..7).map(|turn| nodes[turn % 3].client(&Connect::v5("twin"))).collect();
+    ctl(&nodes[0], &["bridge", "add", "hub", "--address", "mqtt://127.0.0.1:1", "--topic", "a out 1"]);
+    for node in &nodes {
+        wait_until("the health answer has both", CLUSTER_TIMEOUT, || {
+            let told = get(node, "/readyz")["attention"].to_string();
+            told.contains("a bridge is not connected") && told.contains("two clients use one client identifier")
+        });
+        let alerts = get(node, "/api/v1/alerts")["alerts"].take();
+        let of = |kind: &str| alerts.as_array().unwrap().iter().filter(|of| of["kind"] == kind).collect::<Vec<_>>();
+        assert_eq!((of("bridge_down").len(), of("client_taken_over").len()), (1, 1), "{alerts}");
+        let command: Vec<&str> = of("bridge_down")[0]["command"].as_str().unwrap().split(' ').skip(2).collect();
+        assert!(ctl(node, &command).contains("refused"), "{command:?}");
+    }
+    drop(twins);
+    nodes[0].ctl(&["drain", "n3"]);
+    wait_until("a drained node is told", CLUSTER_TIMEOUT, || ctl(&nodes[1], &["status"]).contains("n3 is drained"));
+}
+
+#[test]
+fn topics_and_their_receivers_are_those_of_all_nodes() {
+    let nodes = three();
+    let subscribed = |number: usize| {
+        let mut client = nodes[1].client(&Connect::v5(&format!("reader-{number}")));
+        client.subscribe("hall/all", 0);
+        client
+    };
+    let _readers: Vec<_> = (0..5).map(subscribed).collect();
+    let mut publishers = [0, 2].map(|at| nodes[at].client(&Connect::v5(&format!("publisher-{at}"))));
+    wait_until("both are counted", CLUSTER_TIMEOUT, || {
+        for (number, publisher) in publishers.iter_mut().enumerate() {
+            publisher.publish("hall/all", "x", 1);
+            publisher.publish(&format!("hall/own-{number}"), "x", 1);
+        }
+        let (first, below) = (get(&nodes[0], "/api/v1/topics"), get(&nodes[0], "/api/v1/topics?under=hall"));
+        first["items"][0]["topics"] == 3 && below["items"][0]["message"]["receivers"] == 5
+    });
+    let list =
+        |more: &[&str]| ctl(&nodes[0], &[&["--json", "clients", "list"], more].concat()).matches("client_id").count();
+    assert_eq!((list(&[]), list(&["--all"]), list(&["--node", "n2"])), (1, 7, 5), "scripts get the node that they ask");
+    // More than one node may answer another at a time.
+    let long = |number: usize| nodes[1].client(&Connect::v5(&format!("{number:02}{}", "x".repeat(60_000))));
+    let _long: Vec<_> = (0..75).map(long).collect();
+    let page = get(&nodes[0], "/api/v1/clients?nodes=all");
+    assert!(page["missing"].as_array().unwrap().is_empty() && page["next"].is_string(), "{}", page["missing"]);
+}
+
+#[test]
+fn a_dead_node_is_named_wherever_it_is_missed_and_its_past_stays() {
+    let [one, _two, mut three] = three();
+    let clients: Vec<_> = (0..4).map(|number| three.client(&Connect::v5(&format!("c{number}")))).collect();
+    let has_past = |node: &Node| {
+        get(node, "/api/v1/history")["series"]["connected"].as_array().is_some_and(|all| all.contains(&4.0.into()))
+    };
+    wait_until("they are in the charts", CLUSTER_TIMEOUT, || has_past(&one));
+    three.kill();
+    drop(clients);
+    one.wait_status("n3 down", |seen| node(seen, "n3")["up"] == false);
+    assert!(has_past(&one));
+    for (arguments, code) in [
+        (&["clients", "list"][..], 0),
+        (&["--json", "clients", "list", "--all"], 7),
+        (&["subscriptions", "list", "--all"], 7),
+        (&["explain", "nobody"], 5),
+        (&["explain", "nobody", "a"], 5),
+        (&["clients", "show", "nobody"], 5),
+    ] {
+        let output = one.run(&[&["ctl"], arguments].concat());
+        let is_named = String::from_utf8_lossy(&output.stderr).contains("n3, which does not answer");
+        assert!(is_named && output.status.code() == Some(code), "{arguments:?}: {}", text(&output));
+    }
+    three.launch();
+    wait_until("it has its past back", CLUSTER_TIMEOUT, || has_past(&three));
+}
+
+#[test]
+fn the_topics_of_presence_stay_until_no_node_keeps_them() {
+    let mut nodes = three_present();
+    let _lamp = nodes[0].client(&Connect::v5("lamp"));
+    let topics = |node: &Node| ctl(node, &["--json", "retained", "list", "$SYS/broker/connection/client/#"]);
+    wait_until("it is there", CLUSTER_TIMEOUT, || topics(&nodes[0]).contains("lamp/state"));
+    for at in [2, 1, 0] {
+        assert!(topics(&nodes[0]).contains("lamp/state"));
+        nodes[at].kill();
+        nodes[at].presence = false;
+        nodes[at].launch();
+        nodes[at].wait_formed(3);
+        wait_until("it is told", CLUSTER_TIMEOUT, || {
+            at == 0 || ctl(&nodes[0], &["status", "--figures"]).contains("sys.presence is set at")
+        });
+    }
+    wait_until("they are removed", CLUSTER_TIMEOUT, || topics(&nodes[0]).trim() == "[]");
+}
