@@ -160,13 +160,18 @@ fn whatever_needs_attention_has_a_section_in_the_manual_and_an_alert() {
         let runbook = rule["annotations"]["runbook"].as_str().unwrap_or_else(|| panic!("{name} has no runbook"));
         let (page, section) = runbook.split_once('#').unwrap_or_else(|| panic!("{name}: {runbook}"));
         assert!(sections(&read(page)).contains(section), "{name}: {runbook} is not there");
-        told.insert(section.to_owned());
         let asked = rule["expr"].as_str().unwrap().split("alert=\"").nth(1).and_then(|rest| rest.split('"').next());
         assert!(asked.is_none_or(|kind| kind == section), "{name} asks for {asked:?}, and its runbook is {runbook}");
+        told.extend(asked.map(|kind| (kind, rule["labels"]["severity"].as_str().unwrap().to_owned())));
     }
     for kind in nightjar::admin::ALERT_KINDS {
         assert!(manual.contains(kind.name), "docs/alerts.md has no section {}", kind.name);
-        assert!(told.contains(kind.name), "no alert of Prometheus is about {}", kind.name);
+        let severity = format!("{:?}", kind.severity).to_lowercase();
+        assert!(
+            told.contains(&(kind.name, severity)),
+            "no alert of Prometheus is as bad as {}, and asks for it",
+            kind.name
+        );
     }
 }
 
