@@ -53,6 +53,7 @@ fn users_and_roles_on_a_real_broker() {
 fn the_page_with_a_cluster_and_many_clients() {
     let mut command = script("cluster.mjs");
     command.args([support::broker::program(), "20000".to_owned()]);
+    command.args((0..9).map(|_| free_port().to_string()));
     run(command);
 }
 
