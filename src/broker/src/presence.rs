@@ -33,6 +33,8 @@ const CHECK_AFTER_MS: u64 = 3_000;
 const SWEEP_MS: u64 = 300_000;
 /// How often the topics are counted while the retained messages are at their limit with them: other nodes add some too.
 const COUNT_MS: u64 = 5_000;
+/// How long a count waits for the store; then it is left to the next one.
+const COUNT_WAIT_MS: u64 = 1_000;
 /// Changes that wait. If there are more, the next comparison finds what is missing.
 const MAX_WAITING: usize = 1 << 18;
 /// Clients that are away and have a topic. Whoever comes with another identifier each time fills no disk with them.
@@ -324,6 +326,14 @@ impl Broker {
         let (stored, most) = (self.store.stored(), self.limits.load().total());
         if stored.retained < most.retained / 2 && stored.retained_bytes < most.retained_bytes / 2 {
             return;
+        }
+        // What this thread has published last is not in the store yet, and would be counted as a client's.
+        let (published, until) = (self.store.submitted(), self.clock.tick().plus_millis(COUNT_WAIT_MS));
+        while self.store.applied() < published {
+            if self.clock.tick() >= until || self.presence.is_stopped() {
+                return;
+            }
+            std::thread::sleep(STORE_PAUSE);
         }
         let (mut topics, mut bytes) = (0, 0);
         self.each_presence(&mut |message| (topics, bytes) = (topics + 1, bytes + message.size() as u64));
