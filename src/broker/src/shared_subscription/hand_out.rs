@@ -74,19 +74,21 @@ impl Broker {
     /// the messages are handed out later, those of all at a time.
     pub(crate) fn return_to_groups(
         &self,
-        messages: Vec<SharedInFlight>,
+        mut messages: Vec<SharedInFlight>,
         leaver: u64,
         ops: &mut Vec<(ShardId, Op)>,
         now: Wall,
     ) {
-        // The newest first, since each goes before all that wait.
-        for returned in messages.into_iter().rev() {
+        messages.sort_by(|one, other| one.share.cmp(&other.share));
+        for of_group in messages.chunk_by(|one, next| one.share == next.share) {
             // If its queue is in the store, they go there from memory.
-            if let Some(group) = self.groups.get(&returned.share) {
-                group.keep_returned(&returned);
+            if let Some(group) = self.groups.get(&of_group[0].share) {
+                group.keep_returned(of_group);
                 backlog::request_returned(&self.backlog_reader, &group);
-            } else {
-                self.redistribute(&returned, Some(leaver), None, ops, now);
+                continue;
+            }
+            for returned in of_group {
+                self.redistribute(returned, Some(leaver), None, ops, now);
             }
         }
     }

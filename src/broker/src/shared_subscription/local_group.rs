@@ -168,14 +168,16 @@ impl LocalGroup {
         self.is_requested.swap(is_requested, Ordering::AcqRel) != is_requested
     }
 
-    /// Keeps a message that a member had and did not complete. It was accepted, so no limit applies.
-    pub(super) fn keep_returned(&self, returned: &SharedInFlight) {
-        let SharedInFlight { message, qos, .. } = returned;
-        let copy = DeliveryOptions { qos: *qos, retain: message.retain, identifiers: &[], share: None };
+    /// Keeps messages that a member had and did not complete, before all that wait. They were accepted, so no limit applies.
+    pub(super) fn keep_returned(&self, returned: &[SharedInFlight]) {
+        // Under one lock: nobody is handed the newest before the oldest is back.
         let mut kept = self.memory_queue.lock();
-        // It is older than what others have passed.
+        // They are older than what others have passed.
         self.note_returned();
-        kept.push_front(message, &copy);
+        for SharedInFlight { message, qos, .. } in returned.iter().rev() {
+            let copy = DeliveryOptions { qos: *qos, retain: message.retain, identifiers: &[], share: None };
+            kept.push_front(message, &copy);
+        }
     }
 
     /// Messages that a member had wait again.
