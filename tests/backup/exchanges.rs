@@ -195,6 +195,14 @@ fn the_jobs_of_a_group_stay_with_their_members() {
     assert_eq!(jobs(&done(&[&"store", &"export", &"--backup", &file])), ["received", "sent", "maybe_sent"]);
     assert_eq!(jobs(&done(&[&"store", &"export", &"--backup", &file, &"--client", &"w"])), ["received", "sent"]);
 
+    for new in both_ways(&file) {
+        let mut other = open("other", new.port());
+        other.subscribe("$share/g/j", 2);
+        assert!(other.expect_payload("waiting").dup);
+        new.v5("p").publish("j", "new", 2);
+        assert!(!other.expect_payload("new").dup);
+    }
+
     // To import it again, or a part of it, changes nothing.
     let mut new = start_imported(&export);
     new.terminate();

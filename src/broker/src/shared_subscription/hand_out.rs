@@ -16,7 +16,7 @@ use crate::{Broker, access};
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_router::{Recipient, SharedRecipients};
-use nightjar_shard::{Entry, Holder, Op};
+use nightjar_shard::{Entry, Holder, Op, Session};
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -167,6 +167,7 @@ impl Broker {
         }
         let mut ops = Vec::new();
         let search = self.find_messages(group, members, &mut ready, may_read_disk, &mut ops);
+        let first_unsent = self.store.lock(group.shard).group(&group.share).map_or(0, Session::first_unsent);
         let mut unasked = u64::MAX;
         let mut passed = Vec::with_capacity(ready.len());
         let mut takes = Vec::new();
@@ -184,7 +185,8 @@ impl Broker {
                 let packet_id = if qos > QoS::AtMostOnce { state.out.reserve_shared() } else { 0 };
                 let (incarnation, session) = (self.own_incarnation(), member.handle.session);
                 let holder = Holder { incarnation, connection: client.id, session, packet_id, qos, left: false };
-                messages.push(HeldMessage { queue, holder, entry, begun: false });
+                let maybe_sent = entry.sequence < first_unsent;
+                messages.push(HeldMessage { queue, holder, entry, begun: false, maybe_sent });
             }
             drop(state);
             if !messages.is_empty() {

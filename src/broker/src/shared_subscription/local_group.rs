@@ -387,7 +387,12 @@ impl Broker {
             return Some(group).filter(|_| incarnation == 0 || incarnation == own);
         };
         if holder.incarnation == own {
-            self.send_held((shard, queue), &share, HeldMessage { queue, holder, entry, begun: false }, ops);
+            self.send_held(
+                (shard, queue),
+                &share,
+                HeldMessage { queue, holder, entry, begun: false, maybe_sent: false },
+                ops,
+            );
         }
         None
     }

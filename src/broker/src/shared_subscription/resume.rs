@@ -69,7 +69,7 @@ impl Broker {
         let mut ops = Vec::new();
         match found.pop().filter(|entry| entry.sequence == *sequence) {
             Some(entry) => {
-                let message = HeldMessage { queue: *queue, holder: *holder, entry, begun: true };
+                let message = HeldMessage { queue: *queue, holder: *holder, entry, begun: true, maybe_sent: true };
                 self.send_held((*shard, *queue), &group.share, message, &mut ops);
             }
             // It was removed meanwhile.

@@ -19,6 +19,8 @@ pub(crate) struct HeldMessage {
     pub(crate) entry: Entry,
     /// An earlier connection of the session may have been sent it.
     pub(crate) begun: bool,
+    /// Any member may have been sent it, by the broker that this one was restored from.
+    pub(crate) maybe_sent: bool,
 }
 
 /// A message of a shared subscription that an earlier connection was sent. It is sent again as soon as the window has
@@ -152,7 +154,7 @@ impl SendState {
         if entry.pubrec_received {
             self.acknowledge(PacketType::PubRel, packet_id, ReasonCode::Success);
         } else {
-            self.send(&source, &copy, packet_id, *begun, true);
+            self.send(&source, &copy, packet_id, *begun || held.maybe_sent, true);
         }
         HeldOutcome::Sent
     }
