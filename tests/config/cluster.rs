@@ -128,7 +128,7 @@ fn incompatible_settings_are_refused() {
         ),
         ("members = 5", "FILE:4: cluster.members: expected cluster.dns to be set as well".to_owned()),
         (
-            "heartbeat = \"401ms\"",
+            "heartbeat = \"3201ms\"",
             "cluster.election: expected at least 2.5 times the value of cluster.heartbeat".to_owned(),
         ),
         (
