@@ -2,7 +2,7 @@
 
 use crate::support::wire::{PUBCOMP, PUBREC, PUBREL};
 use crate::support::{Client, Connect, Publish, Random, ms};
-use crate::{Cluster, drain, subscriber};
+use crate::{Cluster, drain, leave_session, subscriber};
 use std::collections::BTreeMap;
 
 /// The stage of an exchange when its node is lost, from the client's view.
@@ -103,4 +103,27 @@ fn a_qos2_publish_continues_at_another_node_and_is_delivered_once() {
         live.disconnect();
         cluster.start_again(lost);
     }
+}
+
+#[test]
+fn a_repeated_message_is_not_refused_by_the_queue_that_it_has_filled() {
+    let mut cluster = Cluster::with(3, &["session.queue_overflow=refuse", "session.queue_messages=1"]);
+    let (away, publisher) = (Connect::v5("away").persistent(), Connect::v5("publisher").persistent().manual());
+    leave_session(&cluster, 1, &away, "t");
+    let message = Publish::new("t", "once").qos(2).id(7);
+    let mut client = publisher.open(&cluster[0]);
+    client.send_publish(message.clone());
+    assert_eq!(client.wait_ack(PUBREC, 7), 0);
+    cluster.kill(0);
+    // The client has heard no PUBREC, neither the first nor the second.
+    let repeat = |node: usize| {
+        let mut client = cluster.connect_client(node, &publisher);
+        client.send_publish(message.clone().dup());
+        assert_eq!(client.wait_ack(PUBREC, 7), 0);
+    };
+    repeat(1);
+    let mut away = cluster.connect_client(1, &away);
+    away.expect_payload("once");
+    repeat(2);
+    away.expect_nothing();
 }

@@ -58,7 +58,18 @@ impl Broker {
         }
     }
 
+    /// Whether a client repeats a QoS 2 message that some shard of the cluster has taken. No limit refuses it any more: that would
+    /// end its exchange, and if the client did not hear of it, the next repetition would be delivered as a new message.
+    fn was_accepted(&self, source: &MessageView<'_>) -> bool {
+        source.publication.filter(|publication| publication.again).is_some_and(|publication| {
+            (0..self.store.shard_count()).any(|shard| self.store.lock(ShardId(shard)).has_publication(publication.id))
+        })
+    }
+
     fn try_admit(&self, source: &MessageView<'_>, route: &Route) -> Result<Admitted, LimitReached> {
+        if self.was_accepted(source) {
+            return Ok(self.find_members(source, route));
+        }
         if self.pressure.disk() && source.qos > QoS::AtMostOnce && route.has_queues() && !source.skip_full_queues {
             return Err(LimitReached::Disk);
         }
@@ -168,6 +179,9 @@ impl Broker {
     /// # Errors
     /// When a limit forbids it. A message that replaces a larger one, or removes it, is always accepted.
     pub(crate) fn admit_retained(&self, source: &MessageView<'_>) -> Result<(), LimitReached> {
+        if self.was_accepted(source) {
+            return Ok(());
+        }
         self.try_admit_retained(source.message()).inspect_err(|limit| limit.count_message())
     }
 
