@@ -88,6 +88,11 @@ fn secrets_are_never_shown() {
         seen += &command_output;
         broker.reload();
     }
+    for url in ["http://u:canary-0451@127.0.0.1:1", "http://127.0.0.1:1/?mail=a@b&token=canary-0451"] {
+        let told = output(&broker, &["ctl", "status", "--url", url]);
+        assert!(told.contains("expected http://HOST:PORT"), "{told}");
+        seen += &told;
+    }
     // A slip in the line of a secret, of which only the place is told.
     let line = CONFIG.lines().position(|line| line.starts_with("jwt_secret")).unwrap();
     for slip in [

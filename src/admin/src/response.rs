@@ -105,7 +105,21 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
         let body = axum::Json::<T>::from_request(request, state).await;
         body.map(|axum::Json(value)| Self(value))
-            .map_err(|rejection: JsonRejection| ApiError::new(rejection.status(), rejection.body_text()))
+            .map_err(|rejection: JsonRejection| ApiError::new(rejection.status(), why_refused(&rejection)))
+    }
+}
+
+/// What is wrong with a body, without any value of it: that may be a password.
+fn why_refused(rejection: &JsonRejection) -> String {
+    if rejection.status() == StatusCode::PAYLOAD_TOO_LARGE {
+        return "the request is too large: see admin.max_body".to_owned();
+    }
+    let text = rejection.body_text();
+    let found =
+        ["invalid type", "invalid value"].iter().filter_map(|words| Some(text.find(words)? + words.len())).min();
+    match (found, text.rfind(", expected ")) {
+        (Some(from), Some(to)) if from < to => format!("{}{}", &text[..from], &text[to..]),
+        _ => text,
     }
 }
 

@@ -6,7 +6,7 @@ use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use nightjar_config::{Config, Sources};
+use nightjar_config::{Config, Sources, shown_address};
 use nightjar_platform::net;
 use nightjar_platform::task;
 use nightjar_telemetry::percent_encode;
@@ -23,6 +23,8 @@ pub(super) const UNREACHABLE: u8 = 7;
 
 /// How long a whole answer may take.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for changes of users, where each new password takes its time.
+const USERS_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a streamed answer may pause. A backup waits for checkpoints, and they for slow disks.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum length of a line in a streamed answer.
@@ -78,6 +80,8 @@ impl Client {
         path: &str,
         body: Option<&Value>,
     ) -> Result<(StatusCode, Bytes), Failure> {
+        let is_about_users = path.starts_with("/api/v1/dynsec") && body.is_some();
+        let limit = if is_about_users { USERS_TIMEOUT } else { ANSWER_TIMEOUT };
         self.runtime.block_on(async {
             let whole = async {
                 let response = self.send(method, path, body).await?;
@@ -85,9 +89,7 @@ impl Client {
                 let bytes = response.into_body().collect().await.map_err(|error| self.incomplete_answer(&error))?;
                 Ok((status, bytes.to_bytes()))
             };
-            task::timeout(ANSWER_TIMEOUT, whole)
-                .await
-                .unwrap_or_else(|_| Err(failure(UNREACHABLE, "no answer in time")))
+            task::timeout(limit, whole).await.unwrap_or_else(|_| Err(failure(UNREACHABLE, "no answer in time")))
         })
     }
 
@@ -234,8 +236,8 @@ fn resolve_address(endpoint: AdminEndpoint<'_>) -> Result<AdminAddress, Failure>
             return Err(failure(2, "--url: the admin API speaks no TLS; put a proxy that does in front of it"));
         }
         let authority = url.strip_prefix("http://").unwrap_or(url).trim_end_matches('/');
-        if authority.contains('/') || !authority.contains(':') {
-            return Err(failure(2, format!("--url: expected http://HOST:PORT, found {url:?}")));
+        if authority.contains(['/', '@', '?', '#']) || !authority.contains(':') {
+            return Err(failure(2, format!("--url: expected http://HOST:PORT, found {:?}", shown_address(url))));
         }
         return Ok(AdminAddress::Tcp { authority: authority.to_owned(), token });
     }

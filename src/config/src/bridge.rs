@@ -5,7 +5,7 @@ use super::preset::Preset;
 use super::reader::Reader;
 use super::remote::{Remote, Remotes};
 use super::sections::Described;
-use crate::value::network::{Hidden, Secret, Texts};
+use crate::value::network::{Hidden, Secret, Texts, UserName};
 use crate::value::{
     Count, FilePath, Flag, KeepAlive, Or, OrUnlimited, Plain, RawValue, Sha256, Size, Span, ValueType, Word,
 };
@@ -159,7 +159,7 @@ bridge! {
     /// longer one, the log and `ctl bridge show` say so.
     client_id: Option<String> = None, Or("auto", Plain);
     /// The user name at the remote.
-    username: Option<String> = None, Or("none", Plain);
+    username: Option<String> = None, Or("none", UserName);
     /// The password at the remote.
     password: Option<Secret> = None, Or("none", Hidden(1));
     /// A file with the password or token. It is read at each connection, so it can be renewed.

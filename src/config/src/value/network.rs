@@ -89,7 +89,12 @@ impl ValueType<SocketAddr> for IpAddress {
 pub fn shown_address(address: &str) -> String {
     let (scheme, rest) = address.find("://").map_or(("", address), |at| address.split_at(at + 3));
     // A password may contain any character, written wrongly, so the user part ends with the last `@`.
-    let (user, rest) = rest.rsplit_once('@').map_or(("", rest), |(_, rest)| ("***@", rest));
+    let (user, rest) = match rest.rsplit_once('@') {
+        // Or this one is in the query. What follows it is the host in one reading, and a secret in the other.
+        Some((before, _)) if before.contains(['?', '#']) => return format!("{scheme}***"),
+        Some((_, rest)) => ("***@", rest),
+        None => ("", rest),
+    };
     let (place, query) = rest.find(['?', '#']).map_or((rest, ""), |at| (&rest[..at], "?***"));
     format!("{scheme}{user}{place}{query}")
 }
@@ -108,6 +113,24 @@ impl ValueType<String> for WebAddress {
 
     fn expected(&self) -> String {
         "a text".to_owned()
+    }
+}
+
+/// A user name at another service, where it may be a token.
+pub(crate) struct UserName;
+
+impl ValueType<String> for UserName {
+    fn read(&self, found: &RawValue) -> Option<String> {
+        Plain.read(found)
+    }
+
+    fn show(&self, value: &String) -> String {
+        // So begins a JSON object in base64, as the header of a token is.
+        quote(if value.starts_with("eyJ") && value.contains('.') { "***" } else { value })
+    }
+
+    fn expected(&self) -> String {
+        Plain.expected()
     }
 }
 
@@ -265,15 +288,22 @@ mod tests {
     }
 
     #[test]
+    fn a_token_is_not_shown_as_a_user_name() {
+        let shown = |name: &str| UserName.show(&name.to_owned());
+        assert_eq!([shown("ann.b"), shown("eyJhbGciOiJIUzI1NiJ9.e30.canary")], ["\"ann.b\"", "\"***\""]);
+    }
+
+    #[test]
     fn addresses_are_shown_without_what_may_be_secret() {
         for (address, shown) in [
             ("mqtts://hub.example:8883", "mqtts://hub.example:8883"),
             ("https://auth.example/a/b", "https://auth.example/a/b"),
             ("https://auth.example/a?key=canary", "https://auth.example/a?***"),
             ("wss://ann:canary@hub.example/mqtt", "wss://***@hub.example/mqtt"),
-            ("wss://ann:can@a/r?y@hub.example/mqtt?x=canary#canary", "wss://***@hub.example/mqtt?***"),
+            ("wss://ann:can@a/ry@hub.example/mqtt?x=canary#canary", "wss://***@hub.example/mqtt?***"),
+            ("wss://ann:can?ary@hub.example/mqtt", "wss://***"),
             ("ann:canary@hub.example", "***@hub.example"),
-            ("https://auth.example/a?mail=canary@b.example", "https://***@b.example"),
+            ("https://auth.example/a?mail=ann@b.example&key=canary", "https://***"),
             ("hub", "hub"),
         ] {
             assert_eq!(shown_address(address), shown, "{address}");
