@@ -10,6 +10,7 @@
 //! | `listeners`, `bridges`, `cluster` | listeners; bridges; the node as part of a cluster |
 //! | `reload`, `bridge_changes` | applies a new configuration; bridge settings that change at run time |
 //! | `backups` | backups of the running broker, and when they are due |
+//! | `private_files` | keeps others from the files of the data folder |
 //! | `admin_api`, `systemd` | what the admin API may do; readiness and watchdog |
 
 mod admin_api;
@@ -19,6 +20,7 @@ mod bridges;
 mod build;
 mod cluster;
 mod listeners;
+mod private_files;
 mod reload;
 mod systemd;
 
@@ -174,6 +176,7 @@ impl Node {
         );
         parts.access.warn_of_unproved_names();
         let (opened, member) = cluster::open_store(store_config(config), parts.cluster, &clock)?;
+        private_files::protect(&config.node.data);
         let (store, cluster) = (opened.store().clone(), cluster::cluster_handle(member.as_ref()));
         let broker = Broker::new(store.clone(), clock.clone(), parts.limits, parts.access, cluster);
         let workers = config.node.worker_count();

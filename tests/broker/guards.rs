@@ -78,6 +78,27 @@ fn half_sent_packets_of_all_clients_have_a_limit() {
     broker.v5("small").ping();
 }
 
+/// A few bytes of a CONNECT may be many once they are decoded, and SCRAM lets a stranger wait.
+#[test]
+fn whole_connects_of_strangers_have_the_same_limit() {
+    use crate::support::prop;
+    use crate::support::secrets::{scram_first, scram_line};
+    let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\npassword_file = \"{folder}/passwords\"\n\
+        [limits]\nmemory_high_watermark = \"256MiB\"\n";
+    let broker = Broker::configured(config, &[("passwords", &scram_line("ann", "pencil"))]);
+    let begin = |first: String, properties: usize| {
+        let connect = Connect::v5("").prop(crate::logins::method("SCRAM-SHA-256")).prop(crate::logins::data(&first));
+        let mut client =
+            (0..properties).fold(connect, |connect, _| connect.prop(prop::user("a", "b"))).send_to(&broker);
+        let waits = matches!(client.read_packet(secs(30)), Read::Packet(crate::support::Packet::Auth { .. }));
+        waits.then_some(client)
+    };
+    let waiting: Vec<Client> = (0..400).map_while(|_| begin(scram_first("eve"), 560)).collect();
+    assert!((100..300).contains(&waiting.len()), "{}", waiting.len());
+    assert!(begin(scram_first("ann"), 0).is_some(), "a small one needs none of that room");
+    assert!(begin(scram_first("ann") + &"x".repeat(2_000), 0).is_none());
+}
+
 #[test]
 fn a_refused_login_names_the_client_and_no_token() {
     let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[auth]\npassword_file = \"{folder}/passwords\"\n\
@@ -119,11 +140,18 @@ fn all_data_is_for_its_owner_alone() {
     broker.start_again();
     Connect::v5("away").persistent().open(&broker).subscribe("t", 1);
     broker.v5("p").publish("t", "a secret", 1);
-    // Older versions have left the tree's files as the system makes them.
-    let tree = broker.data().join("sled");
-    std::fs::set_permissions(tree.join("db"), std::fs::Permissions::from_mode(0o644)).unwrap();
-    broker.restart();
     broker.terminate();
+    // As a copy leaves them. What is not the broker's stays as it is.
+    let other = broker.data().join("server.crt");
+    std::fs::create_dir(broker.data().join("backups")).unwrap();
+    for name in ["server.crt", "admin.token", "backups/nightjar-1.backup"] {
+        std::fs::write(broker.data().join(name), "some content").unwrap();
+    }
+    assert!(Command::new("chmod").args(["-R", "go+rX"]).arg(broker.data()).status().unwrap().success());
+    broker.start_again();
+    broker.terminate();
+    assert_eq!(other.metadata().unwrap().permissions().mode() & 0o044, 0o044);
+    std::fs::remove_file(other).unwrap();
     let mut folders = vec![broker.data()];
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(folder).unwrap() {

@@ -61,11 +61,11 @@ fn repeated_failures_cause_a_delay() {
     ann.ping();
 }
 
-fn method(name: &str) -> Prop {
+pub(crate) fn method(name: &str) -> Prop {
     Prop(prop::AUTH_METHOD, Value::Text(name.into()))
 }
 
-fn data(text: &str) -> Prop {
+pub(crate) fn data(text: &str) -> Prop {
     Prop(prop::AUTH_DATA, Value::Bin(text.as_bytes().into()))
 }
 

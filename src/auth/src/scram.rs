@@ -17,6 +17,8 @@ use std::sync::Arc;
 
 /// The method's name in CONNECT and AUTH.
 pub(super) const METHOD: &str = "SCRAM-SHA-256";
+/// The longest message of a client. The exchange keeps several copies of it, for somebody who has proved nothing.
+const MAX_MESSAGE_BYTES: usize = 1024;
 
 /// The exchange with one client.
 pub struct Exchange {
@@ -62,7 +64,9 @@ impl Exchange {
     /// Like [`Self::step`], with a given server nonce.
     fn step_with(&mut self, data: &[u8], nonce: &str) -> Step {
         let state = std::mem::replace(&mut self.state, ExchangeState::Finished);
-        let Ok(message) = std::str::from_utf8(data) else { return Step::Failed };
+        let (Ok(message), true) = (std::str::from_utf8(data), data.len() <= MAX_MESSAGE_BYTES) else {
+            return Step::Failed;
+        };
         match state {
             ExchangeState::AwaitFirst => self.handle_first(message, nonce).unwrap_or(Step::Failed),
             ExchangeState::AwaitFinal { entry, keys, nonce, transcript } => {

@@ -14,6 +14,8 @@ use std::io;
 
 /// Roughly the memory of a connection that does little.
 const CONNECTION_BYTES: usize = 8 << 10;
+/// Roughly the memory of a decoded user property beside its text, which may be five bytes in the packet.
+const PROPERTY_BYTES: usize = 160;
 /// Bytes read at a time before CONNECT is complete: most are far smaller.
 const READ: usize = 2048;
 
@@ -97,6 +99,13 @@ pub(crate) struct ConnectRequest {
     pub(crate) rest: Vec<u8>,
 }
 
+impl ConnectRequest {
+    /// Roughly the memory that it takes while its client is authenticated. The packet had `size` bytes.
+    fn held(&self, size: usize) -> usize {
+        size + self.connect.properties.user_properties.len() * PROPERTY_BYTES + self.rest.capacity()
+    }
+}
+
 impl Broker {
     /// Reads CONNECT; the caller bounds the time.
     ///
@@ -132,7 +141,9 @@ impl Broker {
                     return Err(error.into());
                 }
             };
-            return Ok(ConnectRequest { connect: Box::new(connect), rest: buffer.split_off(size) });
+            let request = ConnectRequest { connect: Box::new(connect), rest: buffer.split_off(size) };
+            let has_room = half_sent.may_hold(request.held(size) + socket.held());
+            return if has_room { Ok(request) } else { Err(ConnectRefused::Full) };
         }
     }
 
