@@ -93,8 +93,10 @@ pub fn build_parts(loaded: &Loaded, clock: &Clock, previous: Option<&Previous<'_
     let policy = policy.map_err(|(key, all)| all.into_iter().for_each(|wrong| mistake(key.to_owned(), wrong)));
     let (Ok(auth), Ok(policy), true) = (auth, policy, mistakes.is_empty()) else { return Err(ConfigErrors(mistakes)) };
     let exempt = config.listeners.iter().filter(|listener| !listener.access_rules);
+    let is_unsaid = |name: &&String| !loaded.origins.contains_key(&format!("listeners.{name}.anonymous"));
+    let unsaid = config.listeners.iter().map(|listener| &listener.name).filter(is_unsaid).cloned().collect();
     let access = Access {
-        auth,
+        auth: auth.with_unsaid(unsaid),
         policy,
         exempt_listeners: exempt.map(|listener| listener.name.as_str().into()).collect(),
         denied_publish: match config.access.denied_publish {

@@ -179,6 +179,12 @@ impl Node {
         private_files::protect(&config.node.data);
         let (store, cluster) = (opened.store().clone(), cluster::cluster_handle(member.as_ref()));
         let broker = Broker::new(store.clone(), clock.clone(), parts.limits, parts.access, cluster);
+        let is_closed = |listener: &&nightjar_config::Listener| {
+            listener.anonymous != nightjar_config::Anonymous::No && broker.access().auth.closes(&listener.name)
+        };
+        for listener in config.listeners.iter().filter(is_closed) {
+            tracing::info!(name = %listener.name, "users are on: this listener is open only to who proves a name");
+        }
         let workers = config.node.worker_count();
         let (commands, inboxes): (Vec<_>, Vec<_>) = (0..workers).map(|_| channel(MAX_PENDING_COMMANDS)).unzip();
         let mut listeners = OpenListeners::new(commands);

@@ -1,7 +1,7 @@
 //! Users, groups and roles that change while the broker runs: the same on every node, whichever fails meanwhile.
 
 use crate::Cluster;
-use crate::support::{Client, Connect, WAIT_TIMEOUT, wait_until};
+use crate::support::{Client, Connect, Packet, Publish, WAIT_TIMEOUT, Will, wait_until};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -128,4 +128,129 @@ fn a_change_ends_connections_at_every_node_within_a_second() {
     ask(&mut admin, &json!(disable));
     clients.iter_mut().for_each(|client| client.expect_disconnect(&[0x98]));
     assert!(begin.elapsed() < Duration::from_secs(1), "{:?}", begin.elapsed());
+}
+
+/// Three nodes with users, and the administrator at the first. `sender` may publish everything, `device` subscribe to it.
+fn start_with_users() -> (Cluster, Client) {
+    let cluster = Cluster::start(3);
+    initialize(&cluster, 0);
+    let mut admin = administrator(&cluster, 0);
+    for (name, kind) in [("sender", "publishClientSend"), ("device", "subscribePattern")] {
+        let role = json!({"command": "createRole", "rolename": name, "acls": [{"acltype": kind, "topic": "#", "allow": true}]});
+        let user = json!({"command": "createClient", "username": name, "password": "p", "roles": [{"rolename": name}]});
+        change(&mut admin, &json!([role, user]));
+    }
+    (cluster, admin)
+}
+
+#[track_caller]
+fn change(admin: &mut Client, commands: &Value) {
+    let answers = ask(admin, commands);
+    assert!(answers.iter().all(|one| one["error"].is_null()), "{answers:?}");
+}
+
+fn login(name: &str) -> Connect {
+    Connect::v5(name).user(name, Some(b"p"))
+}
+
+/// A node that the others can do without for a moment: it is not the first, and leads nothing that they need to go on.
+fn follower(cluster: &Cluster) -> usize {
+    if cluster.leader(0) == Some(1) { 2 } else { 1 }
+}
+
+#[test]
+fn a_right_holds_at_every_node_when_it_is_answered() {
+    let (mut cluster, mut admin) = start_with_users();
+    let mut device = cluster.connect_client(0, &login("device").persistent());
+    assert_eq!(device.subscribe("t", 1), 1);
+    device.disconnect();
+    let sender = |node| cluster.connect_client(node, &Connect::v5("").user("sender", Some(b"p")));
+    let mut senders = [sender(1), sender(2)];
+    for round in 0..30 {
+        for (command, code) in [("disableClient", 0x10), ("enableClient", 0)] {
+            change(&mut admin, &json!([{"command": command, "username": "device"}]));
+            assert_eq!(senders[round % 2].publish("t", round.to_string(), 1), code, "{command} {round}");
+        }
+    }
+    cluster.kill(0);
+    let mut device = cluster.connect_client(1, &login("device").persistent());
+    (0..30).for_each(|round| drop(device.expect_payload(round.to_string())));
+}
+
+#[test]
+fn a_node_that_stood_still_serves_nobody_by_what_it_knew() {
+    let (cluster, mut admin) = start_with_users();
+    let still = follower(&cluster);
+    change(
+        &mut admin,
+        &json!([{"command": "createClient", "username": "eve", "password": "p", "roles": [{"rolename": "admin"}]}]),
+    );
+    let mut eve = cluster.connect_client(still, &login("eve"));
+    // So its password is remembered there.
+    cluster.connect_client(still, &login("device")).disconnect();
+    cluster.pause(still);
+    let withdrawal = json!([
+        {"command": "disableClient", "username": "eve"},
+        {"command": "setClientPassword", "username": "device", "password": "new"},
+    ]);
+    wait_until("the others have done it", WAIT_TIMEOUT, || ask(&mut admin, &withdrawal)[0]["error"].is_null());
+    let mut device = cluster.connect_client(0, &Connect::v5("device").user("device", Some(b"new")).persistent());
+    assert_eq!(device.subscribe("#", 1), 1);
+    let enable = json!({"commands": [{"command": "enableClient", "username": "eve"}]});
+    eve.send_publish(Publish::new(REQUEST, enable.to_string()));
+    let mut intruder = login("device").will(Will::new("will", "gone")).send_to(&cluster[still]);
+    cluster.resume(still);
+    let answer = intruder.recv();
+    assert!(matches!(answer, Packet::Connack { code: 0x80.., .. }), "{answer:?}");
+    eve.expect_closed();
+    device.ping();
+    // Behind whatever that node has submitted.
+    let mut there = administrator(&cluster, still);
+    change(&mut there, &json!([{"command": "createRole", "rolename": "behind"}]));
+    assert_eq!(
+        ask(&mut there, &json!([{"command": "getClient", "username": "eve"}]))[0]["data"]["client"]["disabled"],
+        true
+    );
+}
+
+#[test]
+fn every_node_logs_a_change_that_is_done_after_its_answer() {
+    let (cluster, _) = start_with_users();
+    [1, 2].into_iter().for_each(|node| cluster.pause(node));
+    assert_eq!(cluster.ctl(0, &["user", "disable", "device"]), Value::Null);
+    cluster[0].wait_log(&["is not decided yet"]);
+    [1, 2].into_iter().for_each(|node| cluster.resume(node));
+    // Behind it, if it is done at all.
+    wait_until("changes are taken", WAIT_TIMEOUT, || !cluster.ctl(0, &["user", "disable", "sender"]).is_null());
+    let is_done = cluster.ctl(0, &["user", "show", "device"])["disabled"] == true;
+    for node in 0..3 {
+        cluster[node].wait_log(&["users changed", "user sender, disabled true"]);
+        let log = cluster[node].log();
+        let lines: Vec<&str> = log.lines().filter(|line| line.contains("user device, disabled true")).collect();
+        assert!(
+            lines.len() == usize::from(is_done) && lines.iter().all(|line| line.contains("users changed")),
+            "{lines:?}"
+        );
+    }
+}
+
+#[test]
+fn a_bridge_has_the_rights_of_its_new_user_at_every_node() {
+    let remote = crate::support::Broker::start();
+    let mut far = remote.v5("far");
+    far.subscribe("t", 1);
+    let (cluster, _) = start_with_users();
+    for user in ["sender", "device"] {
+        for node in 0..3 {
+            cluster.configure(node);
+            cluster.add_bridge(node, remote.port(), r#"["t out 1"]"#, &format!("local_user = \"{user}\"\n"));
+        }
+        assert!(!cluster.ctl(0, &["reload", "--all"]).is_null());
+        cluster.wait_bridge(&[0, 1, 2]);
+    }
+    for node in 0..3 {
+        let mut sender = cluster.connect_client(node, &login("sender"));
+        wait_until("it routes to the bridge", WAIT_TIMEOUT, || sender.publish("t", node.to_string(), 1) == 0);
+        far.expect_payload(node.to_string());
+    }
 }

@@ -2,6 +2,8 @@
 
 use crate::support::{Broker, Client, Connect, V5};
 use serde_json::{Value, json};
+use std::io::{Read as _, Write as _};
+use std::os::unix::net::UnixStream;
 use std::process::{Command, Output};
 
 pub(crate) const REQUEST: &str = "$CONTROL/dynamic-security/v1";
@@ -90,4 +92,38 @@ pub(crate) fn connect(of: &Value) -> Connect {
         Some(name) => connect.user(name, password),
         None => connect,
     }
+}
+
+/// A role that allows one action, `publishClientSend` for example, on a topic.
+pub(crate) fn role(name: &str, kind: &str, topic: &str) -> Value {
+    json!({"command": "createRole", "rolename": name, "acls": [{"acltype": kind, "topic": topic, "allow": true}]})
+}
+
+/// A user with one role, and the password `p`.
+pub(crate) fn user(name: &str, role: &str) -> Value {
+    json!({"command": "createClient", "username": name, "password": "p", "roles": [{"rolename": role}]})
+}
+
+/// The login of such a user, whose client identifier is its name.
+pub(crate) fn login(name: &str) -> Connect {
+    Connect::v5(name).user(name, Some(b"p"))
+}
+
+/// Sends a request to the admin API, and leaves the answer unread.
+pub(crate) fn send_http(broker: &Broker, method: &str, path: &str, body: &str) -> UnixStream {
+    let mut stream = UnixStream::connect(broker.data().join("admin.sock")).unwrap();
+    let head = "Host: localhost\r\nConnection: close\r\nContent-Type: application/json";
+    write!(stream, "{method} /api/v1/{path} HTTP/1.1\r\n{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len())
+        .unwrap();
+    stream
+}
+
+/// The status and the body of the answer to such a request.
+pub(crate) fn http(broker: &Broker, method: &str, path: &str, body: &Value) -> (u16, String) {
+    let mut answer = Vec::new();
+    // A body that is refused is not read to its end, which resets the connection behind the answer.
+    let _ = send_http(broker, method, path, &body.to_string()).read_to_end(&mut answer);
+    let answer = String::from_utf8(answer).unwrap();
+    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
 }

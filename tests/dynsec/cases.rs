@@ -21,9 +21,9 @@ const DIFFERENCES: &[(&str, usize, &str, &str)] = &[
     ),
     (
         "scenario/deleted-and-created-again",
-        9,
-        r#"{"topics":["a/b"]}"#,
-        "a subscription that was muted works again as soon as it is allowed again",
+        8,
+        r#"{"session_present":false}"#,
+        "the sessions of a user end with it: the next one of that name is somebody else",
     ),
     (
         "scenario/role-given-in-createClient-does-not-reach-who-is-connected",

@@ -6,6 +6,8 @@ mod cases;
 mod guards;
 mod measure;
 mod operators;
+mod requests;
+mod sessions;
 mod tools;
 mod withdrawn;
 

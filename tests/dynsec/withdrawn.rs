@@ -1,39 +1,78 @@
 //! Rights that somebody has had, and ways around those that there are.
 
-use crate::bench::{Admin, Bench, REQUEST, told};
-use crate::support::secrets::{in_seconds, token};
+use crate::bench::{Bench, REQUEST, RESPONSE, http, login, told, user};
+use crate::support::secrets::{in_seconds, password_line, token};
 use crate::support::{Broker, Connect, Will, secs, wait_until};
 use serde_json::{Value, json};
 
 const LISTENER: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
 
-fn users(admin: &mut Admin) -> String {
-    admin.change(&json!([{"command": "listClients"}])).to_string()
+/// The hashes of new passwords take a moment each, so the first request is being served, and the second waits, when their sender
+/// loses its rights.
+#[test]
+fn what_a_former_administrator_has_asked_for_is_not_done() {
+    let mut bench = Bench::start();
+    for (name, command) in [("eve", "deleteClient"), ("mal", "setClientPassword")] {
+        bench.admin.change(&json!([user(name, "admin")]));
+        let mut eve = login(name).open(&bench.broker);
+        for count in [60, 1] {
+            let commands: Vec<Value> =
+                (0..count).map(|number| user(&format!("made-{count}-{number}"), "admin")).collect();
+            eve.publish(REQUEST, json!({"commands": commands}).to_string(), 1);
+        }
+        bench.admin.change(&json!([{"command": command, "username": name, "password": "other"}]));
+        eve.expect_closed();
+        bench.broker.wait_log(&["is denied", name]);
+        assert!(!told(&bench.broker, &["user", "list"]).contains("made"));
+    }
 }
 
-/// The hashes of new passwords take a moment each, so most of these wait when their sender is deleted.
 #[test]
-fn what_a_deleted_administrator_has_asked_for_is_not_done() {
-    let mut bench = Bench::start();
-    bench.admin.change(&json!([
-        {"command": "createClient", "username": "eve", "password": "p", "roles": [{"rolename": "admin"}]},
-    ]));
-    let mut eve = Connect::v5("eve").user("eve", Some(b"p")).open(&bench.broker);
-    let made = |name: String| json!({"command": "createClient", "username": name, "password": "p"});
-    for number in 0..20 {
-        let commands: Vec<Value> = (0..10).map(|other| made(format!("u{number}-{other}"))).collect();
-        eve.send_publish(crate::support::Publish::new(REQUEST, json!({"commands": commands}).to_string()));
+fn a_known_name_is_proved_by_its_own_password_alone() {
+    for (chain, code) in [(r#""dynsec", "password""#, 0), (r#""password", "dynsec""#, 0), (r#""password""#, 0x86)] {
+        let config = format!("{LISTENER}[auth]\npassword_file = \"{{folder}}/passwords\"\nchain = [{chain}]\n");
+        let broker = Broker::configured(&config, &[("passwords", &password_line("admin", "file"))]);
+        let by = |password: &str| Connect::v5("c").user("admin", Some(password.as_bytes()));
+        let (status, summary) = http(&broker, "POST", "dynsec/init", &json!({"username": "admin", "password": "own"}));
+        assert_eq!((status, summary.contains("leaves dynsec out")), (200, code != 0), "{summary}");
+        told(&broker, &["role", "allow", "admin", "publish", "will"]);
+        told(&broker, &["user", "off"]);
+        let mut by_file = by("file").expiry(60).will(Will::new("will", "gone").retain()).open(&broker);
+        told(&broker, &["user", "on"]);
+        by_file.expect_disconnect(&[0x87]);
+        // Behind whatever its end has stored.
+        told(&broker, &["role", "add", "behind"]);
+        assert!(!told(&broker, &["retained", "list", "#"]).contains("will"));
+        assert_eq!((by("file").open_any(&broker).1, by("own").open_any(&broker).1), (0x86, code), "{chain}");
     }
-    bench.admin.change(&json!([{"command": "deleteClient", "username": "eve"}]));
-    eve.expect_closed();
-    // Behind whatever was begun.
-    bench.admin.change(&json!([made("behind".to_owned())]));
-    let now = users(&mut bench.admin);
-    bench.admin.change(&json!([made("last".to_owned())]));
-    let later = users(&mut bench.admin);
-    assert!(!later.contains("u19-9"), "{later}");
-    let count = |all: &str| all.matches("\"u").count();
-    assert!(count(&later) <= count(&now) + 10, "only the request that was being served is done: {now} {later}");
+}
+
+#[test]
+fn users_close_a_listener_that_was_open_only_for_lack_of_a_method() {
+    for (said, code) in [("", 0x87), ("anonymous = \"local\"\n", 0)] {
+        let mut broker = Bench::of(Broker::configured(&format!("{LISTENER}{said}"), &[])).broker;
+        broker.restart();
+        assert_eq!(Connect::v5("c").open_any(&broker).1, code);
+        if code != 0 {
+            broker.wait_log(&["open only to who proves a name", "main"]);
+        }
+        told(&broker, &["user", "off"]);
+        broker.v5("c").ping();
+    }
+}
+
+#[test]
+fn nothing_passes_for_an_answer_and_no_request_for_a_message() {
+    let broker = Broker::start();
+    broker.v5("early").retain(RESPONSE, r#"{"responses":[]}"#, 1);
+    let mut bench = Bench::of(broker);
+    assert!(bench.admin.change(&json!([{"command": "listRoles"}])).to_string().contains("admin"));
+    told(&bench.broker, &["user", "off"]);
+    let mut listener = bench.broker.v5("listener");
+    listener.subscribe("$CONTROL/#", 1);
+    let request = json!({"commands": [user("u", "admin")]}).to_string();
+    assert_eq!(bench.broker.v5("tool").publish(REQUEST, request, 1), 0x87);
+    listener.expect_nothing();
 }
 
 #[test]

@@ -149,7 +149,7 @@ pub(super) async fn authorize(State(state): State<Arc<AdminState>>, mut request:
     }
 }
 
-fn is_public(state: &AdminState, path: &str) -> bool {
+pub(super) fn is_public(state: &AdminState, path: &str) -> bool {
     PUBLIC_PATHS.contains(&path)
         || path.starts_with("/page/")
         || (path == "/metrics" && state.settings.load().open_metrics)

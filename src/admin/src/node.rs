@@ -91,7 +91,7 @@ pub(super) struct RuleTest {
     user: Option<String>,
     /// The client identifier.
     client: Option<String>,
-    /// `publish`, `subscribe` or `receive`.
+    /// `publish`, `subscribe`, `unsubscribe` or `receive`.
     action: String,
     /// The topic, or the filter of a subscription.
     topic: String,
@@ -156,7 +156,11 @@ pub(super) async fn test_rule(
             let shared = topic::parse_filter(&test.topic).map_err(name)?.share.is_some();
             rights.explain(Action::Subscribe { qos, shared }, &test.topic)
         }
-        _ => return Err(ApiError::invalid("action: expected publish, subscribe or receive")),
+        "unsubscribe" => {
+            topic::parse_filter(&test.topic).map_err(name)?;
+            rights.explain_unsubscribe(&test.topic)
+        }
+        _ => return Err(ApiError::invalid("action: expected publish, subscribe, unsubscribe or receive")),
     };
     let location =
         |rule: nightjar_policy::RuleRef| RuleLocation { file: rule.file.to_string(), line: rule.line, text: rule.text };

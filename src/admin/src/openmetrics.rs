@@ -41,7 +41,7 @@ pub(super) async fn metrics(State(state): State<Arc<AdminState>>, headers: Heade
         bridges: state.node.bridges(),
         cluster,
         backup: state.node.backups().status(),
-        users: Summary::of(state.handle.directory()),
+        users: Summary::of(&state.handle),
     };
     let mut registry = Registry::default();
     registry.register_collector(Box::new(sources));

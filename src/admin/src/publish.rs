@@ -66,7 +66,7 @@ pub(super) fn check_not_reserved(state: &AdminState, topic: &str) -> Result<(), 
     if topic == "$SYS" || topic.starts_with("$SYS/") {
         return Err(ApiError::invalid("topic: $SYS is the broker's own"));
     }
-    if state.handle.directory().is_on() && nightjar_dynsec::is_control_topic(topic) {
+    if state.handle.directory().has_been_on() && nightjar_dynsec::is_control_topic(topic) {
         return Err(ApiError::invalid("topic: $CONTROL is the broker's own: /api/v1/dynsec takes such requests"));
     }
     Ok(())

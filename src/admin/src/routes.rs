@@ -1,6 +1,6 @@
 //! The paths of the admin API.
 
-use super::access::{Tokens, authorize};
+use super::access::{Tokens, authorize, is_public};
 use super::login::Logins;
 use super::rates::Samples;
 use super::token::Token;
@@ -16,7 +16,7 @@ use crate::{
 use arc_swap::ArcSwap;
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Request, State};
-use axum::http::StatusCode;
+use axum::http::{Method, StatusCode};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post};
@@ -31,6 +31,12 @@ use std::time::Duration;
 
 /// Time limit for a request until its response begins.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The largest body on a path that needs no token.
+const MAX_PUBLIC_BODY: usize = 8 << 10;
+/// The path of mosquitto's file of users, and the least that its body may be: half a million users.
+const USERS_FILE: &str = "/api/v1/dynsec/file";
+const MAX_USERS_FILE: usize = 128 << 20;
 
 /// State shared by all requests.
 pub(super) struct AdminState {
@@ -195,11 +201,25 @@ pub(super) fn router(state: Arc<AdminState>) -> Router {
 
 /// Limits the size of a request body. A reload may change the limit.
 async fn limit_body(State(state): State<Arc<AdminState>>, mut request: Request, next: Next) -> Response {
-    DefaultBodyLimit::max(state.settings.load().max_body).apply(&mut request);
+    DefaultBodyLimit::max(max_body(&state, request.uri().path())).apply(&mut request);
     next.run(request).await
 }
 
+/// The largest body of a request to `path`.
+fn max_body(state: &AdminState, path: &str) -> usize {
+    let most = state.settings.load().max_body;
+    match path {
+        USERS_FILE => most.max(MAX_USERS_FILE),
+        _ if is_public(state, path) => most.min(MAX_PUBLIC_BODY),
+        _ => most,
+    }
+}
+
 async fn limit_time(request: Request, next: Next) -> Response {
+    // These take as long as they have passwords to hash and users to write.
+    if matches!(request.uri().path(), USERS_FILE | "/api/v1/dynsec") && request.method() != Method::GET {
+        return next.run(request).await;
+    }
     let answer = task::timeout(REQUEST_TIMEOUT, next.run(request)).await;
     answer.unwrap_or_else(|_| {
         let late = "timeout: the request may still be completed";

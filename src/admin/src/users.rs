@@ -6,31 +6,17 @@ use crate::routes::AdminState;
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
+use nightjar_broker::Handle;
 use nightjar_broker::inspect::Page;
-use nightjar_broker::{Origin, UserConnections};
-use nightjar_dynsec::{Change, Command, Directory, Edition, Refusal, RefusalKind, role_to_json, to_response};
+use nightjar_dynsec::{
+    Change, Command, Edition, File, GroupView, ObjectKind, Query as Question, Refusal, RefusalKind, RoleView, Told,
+    User, UserConnections, UserView,
+};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
 use std::sync::Arc;
-
-/// What an object is.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    User,
-    Group,
-    Role,
-}
-
-impl Kind {
-    /// Its word in commands, and the field of its name.
-    fn words(self) -> (&'static str, &'static str) {
-        match self {
-            Self::User => ("Client", "username"),
-            Self::Group => ("Group", "groupname"),
-            Self::Role => ("Role", "rolename"),
-        }
-    }
-}
 
 fn failure(refusal: &Refusal, missing: StatusCode) -> ApiError {
     let status = match refusal.kind {
@@ -41,11 +27,8 @@ fn failure(refusal: &Refusal, missing: StatusCode) -> ApiError {
     ApiError::new(status, refusal.to_string())
 }
 
-/// Sends one command. Returns what it says.
-async fn send(state: &AdminState, caller: &Caller, command: Value) -> Result<Option<Value>, Refusal> {
-    let request = json!({"commands": [command]}).to_string();
-    let replies = state.handle.serve_users_request(request.as_bytes(), &caller.origin()).await;
-    replies.into_iter().next().map_or(Ok(None), nightjar_dynsec::Reply::into_result)
+fn refused(refusal: Refusal) -> ApiError {
+    failure(&refusal, StatusCode::UNPROCESSABLE_ENTITY)
 }
 
 /// Whether users, groups and roles count, and how many there are.
@@ -61,29 +44,37 @@ pub(super) struct Summary {
     pub(super) roles: usize,
     /// Commands that have changed something.
     pub(super) changes: u64,
+    /// Why they do not do what one may expect.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    note: Option<&'static str>,
 }
 
 impl Summary {
-    pub(super) fn of(directory: &Directory) -> Self {
-        let directory = directory.read();
+    pub(super) fn of(handle: &Handle) -> Self {
+        let note = handle.users_note();
+        let directory = handle.directory().read();
         let ((users, groups, roles), settings) = (directory.counts(), directory.settings());
-        Self { on: settings.is_on, users, groups, roles, changes: settings.changes }
+        Self { on: settings.is_on, users, groups, roles, changes: settings.changes, note }
     }
 }
 
 /// Whether users, groups and roles count, and how many there are.
 pub(super) async fn summary(State(state): State<Arc<AdminState>>) -> Json<Summary> {
-    Json(Summary::of(state.handle.directory()))
+    Json(Summary::of(&state.handle))
 }
 
 /// A request as on `$CONTROL/dynamic-security/v1`.
 pub(super) async fn request(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
-    Json(request): Json<Value>,
-) -> Json<Value> {
-    let replies = state.handle.serve_users_request(request.to_string().as_bytes(), &caller.origin()).await;
-    Json(to_response(&replies))
+    Json(request): Json<Box<RawValue>>,
+) -> ApiResult<nightjar_dynsec::Response> {
+    state.handle.serve_users_request(text_of(request).into_bytes(), caller.origin()).await.map(Json).map_err(refused)
+}
+
+/// A body that may be too large for a tree of values.
+fn text_of(body: Box<RawValue>) -> String {
+    Box::<str>::from(body).into_string()
 }
 
 /// The first administrator.
@@ -101,9 +92,7 @@ pub(super) async fn initialize(
     Extension(caller): Extension<Caller>,
     Json(first): Json<FirstAdministrator>,
 ) -> ApiResult<Summary> {
-    let change = Change::initialize(&first.username, &first.password);
-    let change = change.map_err(|refusal| failure(&refusal, StatusCode::UNPROCESSABLE_ENTITY))?;
-    apply(state, &caller.origin(), "init", change).await
+    apply(state, &caller, Change::initialize(&first.username, &first.password).map_err(refused)?).await
 }
 
 /// Whether users, groups and roles are to count.
@@ -119,12 +108,11 @@ pub(super) async fn switch(
     Json(Switch { on }): Json<Switch>,
 ) -> ApiResult<Summary> {
     let change = Change { command: Command::Switch(on), password: None };
-    apply(state, &caller.origin(), "switch", change).await
+    apply(state, &caller, change).await
 }
 
-async fn apply(state: Arc<AdminState>, origin: &Origin, name: &str, change: Change) -> ApiResult<Summary> {
-    let done = state.handle.change_users(name, change, origin).await;
-    done.map_err(|refusal| failure(&refusal, StatusCode::UNPROCESSABLE_ENTITY))?;
+async fn apply(state: Arc<AdminState>, caller: &Caller, change: Change) -> ApiResult<Summary> {
+    state.handle.change_users(change, caller.origin()).await.map_err(refused)?;
     Ok(summary(State(state)).await)
 }
 
@@ -139,7 +127,7 @@ pub(super) struct FileQuery {
 #[derive(Serialize)]
 pub(super) struct ExportedFile {
     /// The content of `dynamic-security.json`.
-    file: Value,
+    file: File,
     /// What mosquitto does not know, or cannot read.
     notes: Vec<String>,
 }
@@ -162,7 +150,7 @@ pub(super) async fn export(
         ));
     }
     caller.audit("export users", "");
-    let (file, notes) = state.handle.directory().read().to_file(edition);
+    let (file, notes) = state.handle.directory().read().to_file(edition, state.handle.now().0);
     Ok(Json(ExportedFile { file, notes: notes.notes }))
 }
 
@@ -176,25 +164,24 @@ pub(super) struct Imported {
 pub(super) async fn import(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
-    Json(file): Json<Value>,
+    Json(file): Json<Box<RawValue>>,
 ) -> ApiResult<Imported> {
-    let done = state.handle.import_users(&file.to_string(), &caller.origin()).await;
-    let notes = done.map_err(|refusal| failure(&refusal, StatusCode::UNPROCESSABLE_ENTITY))?;
+    let notes = state.handle.import_users(text_of(file), caller.origin()).await.map_err(refused)?;
     Ok(Json(Imported { notes: notes.notes }))
 }
 
 /// One page of objects that are sorted by name.
-fn page<'a, T: 'a>(
+fn page<'a, T: 'a, V>(
     query: &PageQuery,
     all: impl Iterator<Item = &'a Arc<T>>,
     name: fn(&T) -> &Arc<str>,
-    to_json: impl Fn(&T) -> Value,
-) -> Page<Value> {
+    view: impl Fn(&T) -> V,
+) -> Page<V> {
     let (mut items, mut last) = (Vec::new(), None);
     let limit = query.limit();
     let mut all = all.peekable();
     while let Some(item) = all.next_if(|_| items.len() < limit) {
-        items.push(to_json(item));
+        items.push(view(item));
         last = Some(name(item).to_string());
     }
     Page { items, next: last.filter(|_| all.peek().is_some()) }
@@ -204,7 +191,7 @@ fn page<'a, T: 'a>(
 pub(super) async fn users(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<PageQuery>,
-) -> ApiResult<Page<Value>> {
+) -> ApiResult<Page<UserView>> {
     let after = query.cursor()?.unwrap_or_default();
     let directory = state.handle.directory();
     let range = {
@@ -217,83 +204,71 @@ pub(super) async fn users(
         None => UserConnections::default(),
     };
     let directory = directory.read();
-    let to_json = |user: &nightjar_dynsec::User| directory.user_to_json(user, &|name| connections.of(name));
-    Ok(Json(encode_cursor(page(&query, directory.users_behind(&after), |user| &user.name, to_json))))
+    let view = |user: &User| directory.user_view(user, &connections);
+    Ok(Json(encode_cursor(page(&query, directory.users_behind(&after), |user| &user.name, view))))
 }
 
 /// Groups, sorted by name.
 pub(super) async fn groups(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<PageQuery>,
-) -> ApiResult<Page<Value>> {
+) -> ApiResult<Page<GroupView>> {
     let after = query.cursor()?.unwrap_or_default();
     let directory = state.handle.directory().read();
     let behind = directory.groups().filter(|group| *group.name > *after);
-    Ok(Json(encode_cursor(page(&query, behind, |group| &group.name, |group| directory.group_to_json(group)))))
+    Ok(Json(encode_cursor(page(&query, behind, |group| &group.name, |group| directory.group_view(group)))))
 }
 
 /// Roles, sorted by name.
 pub(super) async fn roles(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<PageQuery>,
-) -> ApiResult<Page<Value>> {
+) -> ApiResult<Page<RoleView>> {
     let after = query.cursor()?.unwrap_or_default();
     let directory = state.handle.directory().read();
     let behind = directory.roles().filter(|role| *role.name > *after);
-    Ok(Json(encode_cursor(page(&query, behind, |role| &role.name, role_to_json))))
+    Ok(Json(encode_cursor(page(&query, behind, |role| &role.name, RoleView::of))))
 }
 
-async fn read(state: &AdminState, caller: &Caller, kind: Kind, name: &str) -> ApiResult<Value> {
-    let (word, field) = kind.words();
-    let told = send(state, caller, json!({"command": format!("get{word}"), field: name})).await;
-    let mut data = told.map_err(|refusal| failure(&refusal, StatusCode::NOT_FOUND))?.unwrap_or_default();
-    Ok(Json(data[word.to_ascii_lowercase()].take()))
+async fn read(state: &AdminState, kind: ObjectKind, name: &str) -> Result<Response, ApiError> {
+    let question = match kind {
+        ObjectKind::User => Question::User(name.into()),
+        ObjectKind::Group => Question::Group(name.into()),
+        ObjectKind::Role => Question::Role(name.into()),
+    };
+    let told = state.handle.directory().read().tell(&question);
+    let mut told = told.map_err(|refusal| failure(&refusal, StatusCode::NOT_FOUND))?;
+    if let Some(users) = told.users() {
+        told.set_connections(state.handle.user_connections(users).await);
+    }
+    Ok(match told {
+        Told::User { client } => Json(client).into_response(),
+        Told::Group { group } => Json(group).into_response(),
+        Told::Role { role } => Json(role).into_response(),
+        other => Json(other).into_response(),
+    })
 }
 
-/// Makes an object, or changes what the fields say of one that there is.
+/// Makes an object, or changes what `fields` say of one that there is.
 async fn put(
     state: &AdminState,
     caller: &Caller,
-    kind: Kind,
+    kind: ObjectKind,
     name: &str,
-    mut fields: Map<String, Value>,
-) -> ApiResult<Value> {
-    let (word, field) = kind.words();
-    // Commands ignore what is no list, as mosquitto does: an answer of success would not be true.
-    for list in ["roles", "groups", "clients", "acls"] {
-        if fields.get(list).is_some_and(|value| !value.is_array()) {
-            return Err(ApiError::invalid(format!("{list}: expected a list")));
-        }
-    }
-    let disabled = match fields.remove("disabled") {
-        None => None,
-        Some(Value::Bool(disabled)) => Some(disabled),
-        Some(_) => return Err(ApiError::invalid("disabled: expected true or false")),
-    };
-    fields.insert(field.to_owned(), name.into());
-    let mut done = Err(Refusal::exists(""));
-    for verb in ["create", "modify"] {
-        if done.as_ref().is_err_and(|refusal: &Refusal| refusal.kind == RefusalKind::Exists) {
-            fields.insert("command".to_owned(), format!("{verb}{word}").into());
-            done = send(state, caller, Value::Object(fields.clone())).await;
-        }
-    }
-    if done.is_ok() && kind == Kind::Group && fields.contains_key("clients") {
-        // A new group is made without members.
-        fields.insert("command".to_owned(), "modifyGroup".into());
-        done = send(state, caller, Value::Object(fields)).await;
-    }
-    if let (Ok(_), Kind::User, Some(disabled)) = (&done, kind, disabled) {
-        let command = if disabled { "disableClient" } else { "enableClient" };
-        done = send(state, caller, json!({"command": command, "username": name})).await;
-    }
-    done.map_err(|refusal| failure(&refusal, StatusCode::UNPROCESSABLE_ENTITY))?;
-    read(state, caller, kind, name).await
+    fields: &Value,
+) -> Result<Response, ApiError> {
+    let change = Change::put(kind, name, fields).map_err(refused)?;
+    state.handle.change_users(change, caller.origin()).await.map_err(refused)?;
+    read(state, kind, name).await
 }
 
-async fn delete(state: &AdminState, caller: &Caller, kind: Kind, name: &str) -> ApiResult<Value> {
-    let (word, field) = kind.words();
-    let done = send(state, caller, json!({"command": format!("delete{word}"), field: name})).await;
+async fn delete(state: &AdminState, caller: &Caller, kind: ObjectKind, name: &str) -> ApiResult<Value> {
+    let command = match kind {
+        ObjectKind::User => Command::DeleteUser(name.into()),
+        ObjectKind::Group => Command::DeleteGroup(name.into()),
+        ObjectKind::Role => Command::DeleteRole(name.into()),
+    };
+    let done = state.handle.change_users(Change { command, password: None }, caller.origin()).await;
     done.map_err(|refusal| failure(&refusal, StatusCode::NOT_FOUND))?;
     Ok(Json(json!({})))
 }
@@ -304,10 +279,9 @@ macro_rules! handlers {
         /// All about one.
         pub(super) async fn $read(
             State(state): State<Arc<AdminState>>,
-            Extension(caller): Extension<Caller>,
             Path(name): Path<String>,
-        ) -> ApiResult<Value> {
-            read(&state, &caller, $kind, &name).await
+        ) -> Result<Response, ApiError> {
+            read(&state, $kind, &name).await
         }
 
         /// Makes or changes one.
@@ -315,9 +289,9 @@ macro_rules! handlers {
             State(state): State<Arc<AdminState>>,
             Extension(caller): Extension<Caller>,
             Path(name): Path<String>,
-            Json(fields): Json<Map<String, Value>>,
-        ) -> ApiResult<Value> {
-            put(&state, &caller, $kind, &name, fields).await
+            Json(fields): Json<Value>,
+        ) -> Result<Response, ApiError> {
+            put(&state, &caller, $kind, &name, &fields).await
         }
 
         /// Removes one.
@@ -331,6 +305,6 @@ macro_rules! handlers {
     };
 }
 
-handlers!(Kind::User, user, put_user, delete_user);
-handlers!(Kind::Group, group, put_group, delete_group);
-handlers!(Kind::Role, role, put_role, delete_role);
+handlers!(ObjectKind::User, user, put_user, delete_user);
+handlers!(ObjectKind::Group, group, put_group, delete_group);
+handlers!(ObjectKind::Role, role, put_role, delete_role);

@@ -9,6 +9,7 @@ use super::pool::Pool;
 use super::scram::{self, Exchange, Step};
 use super::{AllowedMethods, Credentials, Denied, FileError, Identity, MethodResult, Proof, fingerprint};
 use crate::cache::VerdictCache;
+use crate::users::proves_known_names;
 use nightjar_dynsec::Directory;
 use nightjar_platform::clock::Clock;
 use std::net::IpAddr;
@@ -27,6 +28,8 @@ pub(super) static UNKNOWN_USER_HASH: LazyLock<Hash> = LazyLock::new(|| Hash::mak
 pub struct Auth {
     chain: Vec<String>,
     configured: bool,
+    /// The listeners that do not say whether they take anonymous clients.
+    unsaid: Vec<String>,
     file: Option<Arc<PasswordFile>>,
     jwt: Option<Jwt>,
     callout: Option<Callout>,
@@ -83,6 +86,7 @@ impl Auth {
         Ok(Self {
             chain: settings.chain.clone().unwrap_or_else(|| DEFAULT_CHAIN.map(str::to_owned).to_vec()),
             configured: settings.is_configured(certificates),
+            unsaid: Vec::new(),
             file: file.map(Arc::new),
             jwt,
             callout,
@@ -100,13 +104,24 @@ impl Auth {
         })
     }
 
+    /// Names the listeners that take anonymous clients only for lack of any method.
+    #[must_use]
+    pub fn with_unsaid(self, listeners: Vec<String>) -> Self {
+        Self { unsaid: listeners, ..self }
+    }
+
+    /// Whether a listener takes no anonymous clients although the configuration would: users are a method too.
+    #[must_use]
+    pub fn closes(&self, listener: &str) -> bool {
+        !self.is_empty() && self.unsaid.iter().any(|name| name == listener)
+    }
+
     /// The user name of a client that was refused, as it may be shown. Where tokens come as user names, what looks like
     /// none may be one with a slip in it.
     #[must_use]
     pub fn shown_refused<'a>(&self, user: &'a str) -> &'a str {
         let may_be_token = self.jwt.as_ref().is_some_and(Jwt::is_in_user_name);
-        let is_known =
-            || self.file.as_ref().is_some_and(|file| file.get(user).is_some()) || self.login_of(user).is_some();
+        let is_known = || self.file.as_ref().is_some_and(|file| file.get(user).is_some()) || self.is_known(user);
         if may_be_token && !is_known() { "(no known name)" } else { shown_user(user) }
     }
 
@@ -153,21 +168,29 @@ impl Auth {
                 identity.expires = identity.expires.into_iter().chain(end).min();
                 Ok(identity)
             }
-            MethodResult::No | MethodResult::Unknown => {
+            refused => {
                 let credentials = fingerprint(&parts);
                 self.backoff.record_failure(attempt.address, attempt.user, credentials, &self.limits, now);
-                Err(Denied::BadCredentials)
+                Err(if let MethodResult::KeptOut(why) = refused {
+                    Denied::KeptOut(why)
+                } else {
+                    Denied::BadCredentials
+                })
             }
         }
     }
 
+    /// The methods that count for a login, in their order.
+    fn methods_for<'a>(&'a self, attempt: &'a Credentials<'_>) -> impl Iterator<Item = &'a str> {
+        let is_known = attempt.user.is_some_and(|user| self.is_known(user));
+        let methods = self.chain.iter().map(String::as_str);
+        methods.filter(move |method| is_allowed(attempt, method) && (!is_known || proves_known_names(method)))
+    }
+
     async fn ask_methods(&self, attempt: &Credentials<'_>) -> Result<MethodResult, Denied> {
-        let (mut hashed, mut has_asked_users) = (false, false);
-        for method in &self.chain {
-            if !is_allowed(attempt, method) {
-                continue;
-            }
-            let result = match method.as_str() {
+        let mut hashed = false;
+        for method in self.methods_for(attempt) {
+            let result = match method {
                 "certificate" => attempt.certificate_user.map_or(MethodResult::Unknown, |user| {
                     MethodResult::Yes(Identity {
                         user: Some(user.into()),
@@ -183,7 +206,6 @@ impl Auth {
                 "dynsec" => {
                     let result = self.check_user(attempt).await?;
                     hashed |= matches!(result, MethodResult::No);
-                    has_asked_users = true;
                     result
                 }
                 "jwt" => match &self.jwt {
@@ -198,14 +220,8 @@ impl Auth {
             };
             match result {
                 MethodResult::Unknown => {}
-                // Who is known there comes in by its password there, not by a token that has its name.
-                MethodResult::Yes(identity)
-                    if has_asked_users
-                        && identity.method != "dynsec"
-                        && identity.owner().is_some_and(|user| self.login_of(user).is_some()) =>
-                {
-                    return Ok(MethodResult::No);
-                }
+                // A token may name another user than CONNECT does.
+                MethodResult::Yes(identity) if self.has_borrowed_name(&identity) => return Ok(MethodResult::No),
                 result => return Ok(result),
             }
         }
@@ -238,10 +254,10 @@ impl Auth {
     fn cached_identity(&self, attempt: &Credentials<'_>) -> Option<Identity> {
         let (name, password) = (attempt.user?, attempt.password?);
         // Only if no earlier method could decide differently.
-        let mut methods = self.chain.iter().filter(|method| is_allowed(attempt, method)).map(String::as_str);
+        let mut methods = self.methods_for(attempt);
         let passes_on = |method: &str| match method {
             "certificate" => attempt.certificate_user.is_none(),
-            "dynsec" => self.login_of(name).is_none(),
+            "dynsec" => !self.is_known(name),
             _ => false,
         };
         match methods.find(|method| !passes_on(method))? {
@@ -275,9 +291,7 @@ impl Auth {
         let now = self.clock.tick();
         let step = match exchange.step(data) {
             // Its password is the one there, and not that of the file.
-            Step::Done(identity, _) if identity.owner().is_some_and(|user| self.login_of(user).is_some()) => {
-                Step::Failed
-            }
+            Step::Done(identity, _) if self.has_borrowed_name(&identity) => Step::Failed,
             step => step,
         };
         let millis = self.backoff.remaining_millis(address, exchange.user(), now);
@@ -303,12 +317,12 @@ impl Auth {
     }
 
     /// Whether `method` is configured, and allowed at a listener with these `methods`.
-    fn is_offered(&self, method: &str, methods: Option<&[String]>) -> bool {
+    pub(crate) fn is_offered(&self, method: &str, methods: Option<&[String]>) -> bool {
         self.chain.iter().any(|name| name == method)
             && methods.is_none_or(|methods| methods.iter().any(|name| name == method))
     }
 
-    /// Whether the credentials behind `identity` are still valid at a listener. Called after a reload.
+    /// Whether the credentials behind `identity` are still valid at a listener, after a reload or a change of users.
     #[must_use]
     pub fn still_stands(&self, identity: &Identity, listener: &AllowedMethods<'_>) -> bool {
         let is_allowed_here = match identity.method {
@@ -317,7 +331,7 @@ impl Auth {
             "anonymous" => listener.anonymous && (identity.user.is_none() || self.is_empty()),
             method => self.is_offered(method, listener.methods),
         };
-        is_allowed_here && self.is_proof_valid(identity)
+        is_allowed_here && self.is_proof_valid(identity) && !self.has_borrowed_name(identity)
     }
 
     fn is_proof_valid(&self, identity: &Identity) -> bool {

@@ -32,6 +32,7 @@ pub use scram::{Exchange, Step};
 pub use users::check_hashes;
 
 use nightjar_base::Wall;
+use nightjar_dynsec::KeptOut;
 use nightjar_policy::Grants;
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
@@ -147,6 +148,9 @@ pub enum Denied {
     /// Its credentials are wrong.
     #[error("wrong user name or password")]
     BadCredentials,
+    /// Its credentials are right, and its user may not come in. The client is told no more than for wrong ones.
+    #[error("{0}")]
+    KeptOut(KeptOut),
     /// It has no credentials, and the listener requires some.
     #[error("no credentials, and anonymous clients are not accepted here")]
     NoCredentials,
@@ -180,6 +184,8 @@ enum MethodResult {
     Yes(Identity),
     /// The method knows the user, and the credentials are wrong.
     No,
+    /// The credentials are right, and the user may not come in.
+    KeptOut(KeptOut),
     /// The method does not know the user.
     Unknown,
 }

@@ -3,7 +3,7 @@
 use crate::chain::{Auth, UNKNOWN_USER_HASH};
 use crate::hash::Hash;
 use crate::{Credentials, Denied, Identity, MethodResult, Proof, fingerprint};
-use nightjar_dynsec::{Command, Directory, FileNotes, Login, Password, PasswordHash};
+use nightjar_dynsec::{Command, Directory, FileNotes, KeptOut, Login, Password, PasswordHash, RoleRights};
 use nightjar_platform::task;
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,13 +41,37 @@ impl Auth {
         self.directory()?.read().login(name)
     }
 
-    /// Whether the user may come in with this client identifier, however it has shown who it is. Whoever is not known
-    /// here may.
+    /// Whether a name is known here. Then nothing but its password here or a certificate proves it.
+    pub(crate) fn is_known(&self, name: &str) -> bool {
+        self.directory().is_some_and(|directory| directory.read().user(name).is_some())
+    }
+
+    /// Whether `identity` has the name of a user here, by a method that cannot prove that.
     #[must_use]
-    pub fn admits(&self, identity: &Identity, client_id: &str) -> bool {
-        let user = identity.owner().filter(|_| identity.method != "bridge");
-        let login = user.and_then(|user| self.login_of(user));
-        login.is_none_or(|login| login.admits(client_id, self.clock.now()))
+    pub fn has_borrowed_name(&self, identity: &Identity) -> bool {
+        !proves_known_names(identity.method) && identity.owner().is_some_and(|user| self.is_known(user))
+    }
+
+    fn keeps_user_out(&self, name: &str, client_id: &str) -> Option<KeptOut> {
+        self.directory()?.read().keeps_out(name, client_id, self.clock.now())
+    }
+
+    /// What keeps the user out with this client identifier, however it has shown who it is.
+    #[must_use]
+    pub fn keeps_out(&self, identity: &Identity, client_id: &str) -> Option<KeptOut> {
+        self.keeps_user_out(identity.owner().filter(|_| identity.method != "bridge")?, client_id)
+    }
+
+    /// The present rights of a client by its roles, if they count.
+    #[must_use]
+    pub fn role_rights(&self, user: Option<&str>, client_id: &str) -> Option<RoleRights> {
+        self.directory()?.read().rights(user, client_id, self.clock.now())
+    }
+
+    /// Whether users can log in by their passwords at a listener with these `methods`.
+    #[must_use]
+    pub fn asks_users(&self, methods: Option<&[String]>) -> bool {
+        self.is_offered("dynsec", methods)
     }
 
     /// Hashes a new password, as soon as a thread has time for it.
@@ -83,8 +107,11 @@ impl Auth {
             }
         };
         let is_right = self.pool.run(check).await.map_err(|_| Denied::Busy)?;
-        if !is_right || !login.admits(attempt.client_id, self.clock.now()) {
+        if !is_right {
             return Ok(MethodResult::No);
+        }
+        if let Some(why) = self.keeps_user_out(name, attempt.client_id) {
+            return Ok(MethodResult::KeptOut(why));
         }
         self.verified.insert(digest, (), self.verified_for, self.clock.tick());
         Ok(MethodResult::Yes(identity(name, &login)))
@@ -93,7 +120,7 @@ impl Auth {
     /// The identity of a user whose password was verified recently, if nothing of it has changed.
     pub(crate) fn cached_user(&self, attempt: &Credentials<'_>) -> Option<Identity> {
         let (name, password) = (attempt.user?, attempt.password?);
-        let login = self.login_of(name).filter(|login| login.admits(attempt.client_id, self.clock.now()))?;
+        let login = self.login_of(name).filter(|_| self.keeps_user_out(name, attempt.client_id).is_none())?;
         let digest = self.verified.digest(&[name.as_bytes(), password, &mark(name, &login).to_le_bytes()]);
         self.verified.get(&digest, self.clock.tick()).map(|()| identity(name, &login))
     }
@@ -102,6 +129,11 @@ impl Auth {
     pub(crate) fn is_user_unchanged(&self, name: &str, before: u64) -> bool {
         self.login_of(name).is_some_and(|login| mark(name, &login) == before)
     }
+}
+
+/// Whether a method counts for a user who is known here. The configuration gives a bridge its user.
+pub(crate) fn proves_known_names(method: &str) -> bool {
+    matches!(method, "dynsec" | "certificate" | "bridge")
 }
 
 fn identity(name: &str, login: &Login) -> Identity {
@@ -153,7 +185,7 @@ mod tests {
                 let result = auth.authenticate(&attempt).await;
                 assert_eq!(result.is_ok(), text("expected") == "allow", "{how}: {login}");
                 if let Ok(identity) = result {
-                    assert_eq!((identity.method, auth.admits(&identity, text("clientid"))), ("dynsec", true));
+                    assert_eq!((identity.method, auth.keeps_out(&identity, text("clientid"))), ("dynsec", None));
                 }
             }
         }

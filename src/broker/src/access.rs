@@ -1,12 +1,13 @@
 //! Authentication and access rules. A reload replaces them as a whole.
 
 use super::Broker;
+use crate::connect::listener::Ingress;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::session::bridge::is_bridge;
 use crate::session::subscriber::Subscriber;
-use nightjar_auth::{AllowedMethods, Auth, Identity};
+use nightjar_auth::{AllowedMethods, Auth, Denied, Identity};
 use nightjar_base::ClientId;
-use nightjar_dynsec::{Concerned, Directory};
+use nightjar_dynsec::{Directory, KeptOut};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_policy::{Policy, Rights, Subject};
 use std::sync::Arc;
@@ -78,10 +79,10 @@ impl Access {
     /// The rights by roles, if they count, with `rest` behind them. Where no rules are set, nobody allows what no role
     /// allows.
     fn behind_roles(&self, rest: Rights, user: Option<&str>, client_id: &str) -> Rights {
-        match self.auth.directory().and_then(|directory| directory.read().rights(user, client_id)) {
-            Some(roles) => Rights::with_roles(roles, Some(rest).filter(|rest| !rest.is_open())),
-            None => rest,
-        }
+        let Some(roles) = self.auth.role_rights(user, client_id) else { return rest };
+        // A bridge has the rights of a user, and a client identifier of its own.
+        let roles = if is_bridge(client_id) { roles.unbound() } else { roles };
+        Rights::with_roles(roles, Some(rest).filter(|rest| !rest.is_open()))
     }
 
     /// The rights of a session's owner while it is not connected. What a token granted counts only while the client
@@ -93,13 +94,35 @@ impl Access {
     /// Whether credentials may grant this user more than rules and roles do: a token, which it shows when it connects. Users
     /// that are known by their roles have none. A listener without rules may grant more, too.
     pub(crate) fn may_be_granted_more(&self, user: Option<&str>) -> bool {
-        let is_unknown = |directory: &Directory| user.is_some_and(|user| directory.read().user(user).is_none());
+        let is_unknown = |directory: &Directory| {
+            let state = directory.read();
+            user.is_some_and(|user| state.user(user).is_none() && !state.is_being_removed(user))
+        };
         self.exempts_some() || (self.auth.may_grant() && self.auth.directory().is_none_or(is_unknown))
     }
 
     /// Whether the rules deny to some clients what they are allowed at another listener. Beside roles, rules only allow.
-    fn exempts_some(&self) -> bool {
+    pub(crate) fn exempts_some(&self) -> bool {
         !self.exempt_listeners.is_empty() && self.auth.directory().is_none()
+    }
+
+    /// Whether a client that proves no name is let in where it has come.
+    pub(crate) fn takes_anonymous(&self, ingress: &Ingress) -> bool {
+        ingress.listener.settings().takes_anonymous(ingress.is_local) && !self.auth.closes(&ingress.listener.name)
+    }
+
+    /// Checks that a login which has succeeded would succeed now.
+    pub(crate) fn check_again(&self, identity: &Identity, client_id: &str, ingress: &Ingress) -> Result<(), Denied> {
+        if let Some(why) = self.auth.keeps_out(identity, client_id) {
+            return Err(Denied::KeptOut(why));
+        }
+        let settings = ingress.listener.settings().clone();
+        let here = AllowedMethods { anonymous: self.takes_anonymous(ingress), methods: settings.methods.as_deref() };
+        match self.auth.still_stands(identity, &here) {
+            true => Ok(()),
+            false if identity.owner().is_none() => Err(Denied::NoCredentials),
+            false => Err(Denied::BadCredentials),
+        }
     }
 
     /// Warns if the rules distinguish users, and any client can claim to be any of them.
@@ -123,46 +146,30 @@ impl Broker {
     /// valid are disconnected.
     pub fn replace_access(&self, access: Access) {
         access.auth.use_directory(self.dynsec.directory.clone());
-        let access = Arc::new(access);
-        self.access.store(Arc::clone(&access));
-        for sessions in &self.subscribers {
-            let all: Vec<_> = sessions.lock().values().cloned().collect();
-            for subscriber in all {
-                let user = subscriber.user();
-                if access.exempts_some() {
-                    subscriber.expect_more_rights();
-                }
-                subscriber.set_rights_while_away(access.rights_of_absent(&subscriber.client_id, user.as_deref()));
-            }
-        }
-        for client in self.registry.clients() {
-            hold_to(&access, &client);
-        }
-        self.groups.look_again();
-        self.routes_changed();
-        if self.dynsec.directory.is_on() {
-            // What no role decides about, the new rules may.
-            self.dynsec.look_at(Concerned::everyone());
-        }
+        self.access.store(Arc::new(access));
+        self.all_subscribers().iter().for_each(|subscriber| self.hold_to_access(subscriber));
+        self.rights_changed();
     }
 
-    /// Applies a reload that happened while this client connected with `used`.
-    pub(crate) fn catch_up(&self, client: &ClientHandle, used: &Arc<Access>) {
-        let mut access = self.access.load_full();
-        // With access rules, a reload may have treated the session as one without a connection.
-        let has_users = self.dynsec.directory.is_on();
-        if let Some(subscriber) = client.subscriber.upgrade().filter(|_| has_users) {
-            self.dynsec.note_owner(&subscriber);
-        }
-        if !Arc::ptr_eq(&access, used) || !matches!(access.policy, Policy::Open) || has_users {
-            loop {
-                hold_to(&access, client);
-                let now = self.access.load_full();
-                if Arc::ptr_eq(&access, &now) {
-                    break;
-                }
-                access = now;
+    /// Gives a session its present rights, and disconnects its client if that could not log in any more.
+    pub(crate) fn hold_to_access(&self, subscriber: &Arc<Subscriber>) {
+        let client = subscriber.client().clone();
+        if let Some(client) = client {
+            match self.access.load().check_again(&client.info.identity, &client.client_id, &client.info.ingress) {
+                Ok(()) => {}
+                Err(Denied::KeptOut(KeptOut::Ended(_))) => self.dynsec.put_out(&client, CloseReason::Expired),
+                Err(_) => self.dynsec.put_out(&client, CloseReason::Revoked),
             }
+        }
+        self.renew_rights(subscriber);
+    }
+
+    /// Applies what has changed while this client connected with `used`.
+    pub(crate) fn catch_up(&self, client: &ClientHandle, subscriber: &Arc<Subscriber>, used: &Arc<Access>) {
+        let is_reloaded = !Arc::ptr_eq(&self.access.load(), used);
+        // Meanwhile the session may have been treated as one without a connection.
+        if is_reloaded || !subscriber.has_rights_of_login() || self.dynsec.directory.has_been_on() {
+            self.hold_to_access(subscriber);
         }
         drop_if_revoked(client);
     }
@@ -194,27 +201,6 @@ impl Broker {
 fn absent<'a>(client_id: &'a str, user: Option<&'a str>) -> Option<Subject<'a>> {
     let is_free = user.is_none() && is_bridge(client_id);
     (!is_free).then(|| Subject { user, client_id, ..Subject::default() })
-}
-
-/// Gives a connected client its present rights, and disconnects it if its credentials are no longer valid.
-pub(crate) fn hold_to(access: &Access, client: &ClientHandle) {
-    let settings = client.info.ingress.listener.settings().clone();
-    let anonymous = settings.takes_anonymous(client.info.ingress.is_local);
-    let here = AllowedMethods { anonymous, methods: settings.methods.as_deref() };
-    let identity = &client.info.identity;
-    if !access.auth.still_stands(identity, &here) || !access.auth.admits(identity, &client.client_id) {
-        client.close(CloseReason::Revoked);
-    }
-    set_rights(access, client);
-}
-
-/// Gives a connected client its present rights.
-pub(crate) fn set_rights(access: &Access, client: &ClientHandle) {
-    let rights = access.rights_at(&client.info.ingress.listener.name, &client.client_id, &client.info.identity);
-    if let Some(subscriber) = client.subscriber.upgrade() {
-        client.lock().set_rights(&rights);
-        subscriber.set_rights(rights);
-    }
 }
 
 /// Disconnects a client whose certificate has been revoked.

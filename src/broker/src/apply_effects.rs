@@ -214,7 +214,7 @@ impl EffectHandler for EffectApplier {
                         self.broker.remove_route(&subscriber, &filter);
                     }
                 }
-                Effect::UsersChanged(applied) => self.broker.dynsec.users_changed(*applied),
+                Effect::UsersChanged(applied) => self.broker.users_changed(*applied),
                 // Those who wait for it wait for the position.
                 Effect::InboundReleased { .. } => {}
             }
@@ -228,7 +228,7 @@ impl EffectHandler for EffectApplier {
 
     fn replaced(&mut self, shard: ShardId) {
         self.broker.shard_replaced(shard);
-        self.broker.dynsec.shard_replaced(shard);
+        self.broker.follow_replaced(shard);
         self.broker.groups_replaced(shard, &mut self.done);
     }
 

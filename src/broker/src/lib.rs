@@ -60,7 +60,6 @@ pub use crate::session::bridge::{
 };
 pub use access::{Access, DeniedPublish, ForeignSession};
 pub use dynsec::requests::Origin;
-pub use dynsec::user_connections::UserConnections;
 pub use handle::Handle;
 pub use limits::Limits;
 pub use nightjar_proposals::{Forwarded, Publication};
@@ -97,7 +96,7 @@ pub struct Broker {
     clock_steps: Mutex<crate::clock_steps::ClockSteps>,
     pub(crate) limits: ArcSwap<Limits>,
     pub(crate) access: ArcSwap<Access>,
-    pub(crate) dynsec: Arc<crate::dynsec::DynamicSecurity>,
+    pub(crate) dynsec: crate::dynsec::DynamicSecurity,
     pub(crate) pressure: crate::limits::overload::Pressure,
     half_sent: crate::limits::half_sent::HalfSent,
     pub(crate) addresses: Arc<QuotaTable<IpAddr>>,
@@ -114,6 +113,7 @@ pub struct Broker {
     pub(crate) groups: crate::shared_subscription::local_group::LocalGroups,
     /// The subscribers of persistent sessions, by shard.
     subscribers: Vec<Mutex<HashMap<SessionId, Arc<Subscriber>>>>,
+    renewals: crate::session::owner::Renewals,
     next_id: AtomicU64,
     next_connection_epoch: AtomicU64,
     backlog_reader: Arc<crate::outbound::backlog::BacklogReader>,
@@ -149,10 +149,10 @@ impl Broker {
         cluster: Option<Arc<dyn ClusterHandle>>,
     ) -> Arc<Self> {
         let subscribers = (0..store.shard_count()).map(|_| Mutex::default()).collect();
+        let dynsec = crate::dynsec::DynamicSecurity::new(&store, clock.now());
+        access.auth.use_directory(dynsec.directory.clone());
         // Epochs grow over restarts too, so that nothing of an earlier process can pass for the present connection.
         // In a cluster nothing but chance keeps those of two processes apart.
-        let dynsec = Arc::new(crate::dynsec::DynamicSecurity::new(&store));
-        access.auth.use_directory(dynsec.directory.clone());
         let first_epoch = if cluster.is_some() { entropy::u64() } else { clock.now().0 << 16 };
         let broker = Arc::new(Self {
             store,
@@ -173,6 +173,7 @@ impl Broker {
             loops: crate::publish::loops::LoopDetection::new(first_epoch),
             retained_deliveries: RwLock::default(),
             subscribers,
+            renewals: crate::session::owner::Renewals::default(),
             next_id: AtomicU64::new(1),
             next_connection_epoch: AtomicU64::new(first_epoch),
             backlog_reader: Arc::default(),
@@ -232,7 +233,7 @@ impl Broker {
         };
         let subscriber = Arc::clone(sessions.entry(session).or_insert_with(make));
         drop(sessions);
-        self.dynsec.note_owner(&subscriber);
+        self.dynsec.note_owner(user, &subscriber);
         subscriber
     }
 

@@ -331,8 +331,8 @@ enum Acl {
         user: String,
         /// The client identifier
         client: String,
-        /// publish, subscribe or receive
-        #[arg(value_parser = ["publish", "subscribe", "receive"])]
+        /// publish, subscribe, unsubscribe or receive
+        #[arg(value_parser = ["publish", "subscribe", "unsubscribe", "receive"])]
         action: String,
         /// The topic, or filter
         topic: String,

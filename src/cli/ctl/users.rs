@@ -6,8 +6,9 @@ use crate::cli::passwd::PasswordSource;
 use clap::{Args, Subcommand, ValueEnum};
 use hyper::Method;
 use nightjar_config::access;
-use nightjar_telemetry::percent_encode;
+use nightjar_telemetry::{escape_whole, percent_encode};
 use serde_json::{Map, Value, json};
+use std::convert::Infallible;
 use std::path::PathBuf;
 
 pub(super) const USER_EXAMPLES: &str = "\
@@ -18,7 +19,8 @@ Examples:
   nightjar ctl user disable pump7
   nightjar ctl user import /etc/mosquitto/dynamic-security.json
 
-Changes are durable and at all nodes when the command returns. Clients that they concern are disconnected.";
+Changes are durable and hold at all nodes that serve clients when the command returns.
+Clients that they concern are disconnected.";
 
 pub(super) const GROUP_EXAMPLES: &str = "\
 Examples:
@@ -39,14 +41,10 @@ Examples:
 /// What somebody gets: `NAME`, or `NAME:PRIORITY`.
 type Held = (String, Option<i32>);
 
-fn parse_held(text: &str) -> Result<Held, String> {
-    match text.rsplit_once(':') {
-        Some((name, priority)) if !name.is_empty() => {
-            let priority = priority.parse().map_err(|_| "expected NAME, or NAME:PRIORITY with a number".to_owned())?;
-            Ok((name.to_owned(), Some(priority)))
-        }
-        _ => Ok((text.to_owned(), None)),
-    }
+fn parse_held(text: &str) -> Result<Held, Infallible> {
+    let parts = text.rsplit_once(':').filter(|(name, _)| !name.is_empty());
+    let with_priority = parts.and_then(|(name, priority)| Some((name.to_owned(), Some(priority.parse().ok()?))));
+    Ok(with_priority.unwrap_or_else(|| (text.to_owned(), None)))
 }
 
 #[derive(Debug, Subcommand)]
@@ -122,7 +120,7 @@ pub(super) enum User {
         /// The role
         role: String,
     },
-    /// Remove one
+    /// Remove one, with its sessions and their messages
     Remove {
         /// The user name
         name: String,
@@ -348,12 +346,29 @@ impl AdminSession {
     /// Has the broker do these commands, and prints `done` if all have succeeded.
     fn change_users(&self, commands: Vec<Value>, done: &str) -> Result<(), Failure> {
         let answer = self.client.call(Method::POST, "/api/v1/dynsec", Some(&json!({"commands": commands})))?;
-        let entries = answer["responses"].as_array().into_iter().flatten();
-        let errors: Vec<String> = entries.filter_map(explain_error).collect();
-        if errors.is_empty() {
-            return self.print(&answer, |_| format!("{done}\n"));
+        let entries = answer["responses"].as_array().map_or(&[][..], Vec::as_slice);
+        if entries.iter().all(|entry| entry["error"].is_null()) {
+            self.print(&answer, |_| format!("{done}\n"))?;
+            // It is done, whatever becomes of this question.
+            print_note(&self.client.call(Method::GET, "/api/v1/dynsec", None).unwrap_or_default());
+            return Ok(());
         }
-        Err(Failure::Answered { code: 1, text: errors.join("\n") })
+        // Each succeeds or fails for itself.
+        let line = |(command, entry): (&Value, &Value)| {
+            let what = command["acltype"].as_str().filter(|_| commands.len() > 1);
+            let outcome = explain_error(entry).unwrap_or_else(|| done.to_owned());
+            what.map_or_else(|| outcome.clone(), |what| format!("{what}: {outcome}"))
+        };
+        Err(Failure::Answered { code: 1, text: commands.iter().zip(entries).map(line).collect::<Vec<_>>().join("\n") })
+    }
+
+    /// Prints all users, groups or roles.
+    fn list_objects(&self, path: &str, columns: &[(&str, &str)]) -> Result<(), Failure> {
+        self.print(&self.all_pages(path)?["items"], |items| {
+            let mut items = items.as_array().cloned().unwrap_or_default();
+            items.iter_mut().for_each(for_people);
+            table::table(columns, &items)
+        })
     }
 
     fn change(&self, command: &str, fields: Value, done: &str) -> Result<(), Failure> {
@@ -365,10 +380,13 @@ impl AdminSession {
     pub(super) fn user(&self, command: User) -> Result<(), Failure> {
         let on = |on: bool| {
             let answer = self.client.call(Method::PATCH, "/api/v1/dynsec", Some(&json!({"on": on})))?;
+            if on {
+                print_note(&answer);
+            }
             self.print(&answer, |_| if on { "on\n" } else { "off: all that there is stays\n" }.to_owned())
         };
         match command {
-            User::List => self.list(
+            User::List => self.list_objects(
                 "/api/v1/users",
                 &[
                     ("USER", "/username"),
@@ -384,6 +402,7 @@ impl AdminSession {
             User::Init { name, from } => {
                 let first = json!({"username": name, "password": from.read(true)?});
                 let answer = self.client.call(Method::POST, "/api/v1/dynsec/init", Some(&first))?;
+                print_note(&answer);
                 self.print(&answer, |_| {
                     "on: what no role, default access or rule allows is denied from now on\n".to_owned()
                 })
@@ -438,7 +457,8 @@ impl AdminSession {
     pub(super) fn group(&self, command: Group) -> Result<(), Failure> {
         match command {
             Group::List => {
-                self.list("/api/v1/groups", &[("GROUP", "/groupname"), ("ROLES", "/roles"), ("MEMBERS", "/clients")])
+                let columns = [("GROUP", "/groupname"), ("ROLES", "/roles"), ("MEMBERS", "/clients")];
+                self.list_objects("/api/v1/groups", &columns)
             }
             Group::Show { name } => self.show(&path("groups", &name)),
             Group::Add { name, role } => {
@@ -476,7 +496,8 @@ impl AdminSession {
         };
         match command {
             Role::List => {
-                self.list("/api/v1/roles", &[("ROLE", "/rolename"), ("ABOUT", "/textname"), ("ACLS", "/acls")])
+                let columns = [("ROLE", "/rolename"), ("ABOUT", "/textname"), ("ACLS", "/acls")];
+                self.list_objects("/api/v1/roles", &columns)
             }
             Role::Show { name } => {
                 let answer = self.client.call(Method::GET, &path("roles", &name), None)?;
@@ -531,9 +552,32 @@ fn path(kind: &str, name: &str) -> String {
     format!("/api/v1/{kind}/{}", percent_encode(name))
 }
 
+/// Lists of names as they are typed, and the number of whatever else there are many of.
+fn for_people(object: &mut Value) {
+    for (list, field) in [("roles", "rolename"), ("groups", "groupname"), ("clients", "username")] {
+        for held in object.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
+            let name = held[field].as_str().unwrap_or_default();
+            *held = held["priority"].as_i64().map_or_else(|| name.to_owned(), |of| format!("{name}:{of}")).into();
+        }
+    }
+    for list in ["acls", "connections"] {
+        if let Some(all) = object.get_mut(list) {
+            *all = all.as_array().map_or(0, Vec::len).into();
+        }
+    }
+}
+
+/// Says why users do not do what one may expect, if the summary has a reason.
+fn print_note(summary: &Value) {
+    if let Some(note) = summary["note"].as_str() {
+        eprintln!("note: {note}");
+    }
+}
+
 fn notes(answer: &Value) -> String {
     let notes = answer["notes"].as_array().into_iter().flatten();
-    notes.map(|note| format!("note: {}\n", table::cell(note))).collect()
+    // One may name very many users.
+    notes.filter_map(Value::as_str).map(|note| format!("note: {}\n", escape_whole(note))).collect()
 }
 
 /// The error in an entry of an answer. Tools know mosquitto's texts; one of them helps nobody.
@@ -551,7 +595,7 @@ mod tests {
     fn a_name_may_have_a_priority() {
         assert_eq!(parse_held("a"), Ok(("a".to_owned(), None)));
         assert_eq!(parse_held("a:b:-5"), Ok(("a:b".to_owned(), Some(-5))));
-        assert!(parse_held("a:b").is_err());
+        assert_eq!(parse_held("a:b"), Ok(("a:b".to_owned(), None)));
     }
 
     #[test]

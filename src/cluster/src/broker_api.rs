@@ -162,6 +162,13 @@ impl ClusterHandle for Member {
             None => Box::pin(std::future::ready(Vec::new())),
         }
     }
+
+    fn others_follow_users(&self) -> BoxFuture<bool> {
+        match self.myself.upgrade() {
+            Some(member) => Box::pin(async move { member.is_followed_elsewhere().await }),
+            None => Box::pin(std::future::ready(false)),
+        }
+    }
 }
 
 impl Member {

@@ -65,7 +65,7 @@ section! {
         /// order certificate, dynsec (users that change while the broker runs), password, jwt, http, scram.
         chain: Option<Vec<String>> = None, Or("all", METHODS);
         /// The password of `admin`, the first administrator of users that change while the broker runs (see
-        /// docs/dynamic-security.md). It makes one at a start as long as there are no such users; later it counts for nothing.
+        /// docs/dynamic-security.md). It makes one at a start if users have never been on, or there is none.
         admin_password: Option<Secret> = None, Or("none", Hidden(1));
         /// The password file, written by `nightjar passwd` or `mosquitto_passwd`.
         password_file: Option<PathBuf> = None, Or("none", FilePath);

@@ -5,7 +5,8 @@
 
 use crate::is_control_topic;
 use crate::model::{Acl, AclKind, DefaultAccess, Group, Role, User};
-use crate::state::State;
+use crate::state::{KeptOut, State};
+use nightjar_base::Wall;
 use nightjar_mqtt::topic::{has_wildcard, levels, matches};
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -34,8 +35,12 @@ pub enum Decision<'r> {
     Default,
     /// Nobody has allowed it here. Others may be asked.
     Open,
+    /// The user is not known here, so neither roles nor default access are for it. Others may be asked.
+    Unknown,
     /// Nobody has allowed it by name, which is needed for `$CONTROL`.
     Reserved,
+    /// The user may do nothing, whoever else would allow it.
+    KeptOut(KeptOut),
 }
 
 impl Decision<'_> {
@@ -45,8 +50,8 @@ impl Decision<'_> {
         match self {
             Self::ByAcl(_, acl) => Some(acl.allow),
             Self::Default => Some(true),
-            Self::ByWildcard(_) | Self::Reserved => Some(false),
-            Self::Open => None,
+            Self::ByWildcard(_) | Self::Reserved | Self::KeptOut(_) => Some(false),
+            Self::Open | Self::Unknown => None,
         }
     }
 }
@@ -56,26 +61,33 @@ impl Decision<'_> {
 pub struct RoleRights {
     /// In the order in which they are asked.
     roles: Vec<Arc<Role>>,
-    defaults: DefaultAccess,
+    /// `None` for a user who is not known here.
+    defaults: Option<DefaultAccess>,
+    kept_out: Option<KeptOut>,
     user: Option<Arc<str>>,
     client_id: Arc<str>,
 }
 
 impl State {
     /// The rights of a client; `None` if users, groups and roles do not count. Without a user name it has those of the
-    /// anonymous group. Who is disabled or not known here has none, and default access is not for him.
+    /// anonymous group.
     #[must_use]
-    pub fn rights(&self, user: Option<&str>, client_id: &str) -> Option<RoleRights> {
+    pub fn rights(&self, user: Option<&str>, client_id: &str, now: Wall) -> Option<RoleRights> {
         let settings = self.settings();
         if !settings.is_on {
             return None;
         }
-        let (roles, defaults) = match user.map(|name| self.user(name)) {
-            Some(Some(user)) if !user.disabled => (self.all_roles_of(user), settings.defaults),
-            Some(_) => (Vec::new(), DefaultAccess::NONE),
-            None => (self.anonymous_group().map_or_else(Vec::new, |group| self.group_roles(group)), settings.defaults),
+        let roles = match user {
+            Some(name) => self.user(name).map(|user| self.all_roles_of(user)),
+            None => Some(self.anonymous_group().map_or_else(Vec::new, |group| self.group_roles(group))),
         };
-        Some(RoleRights { roles, defaults, user: user.map(Arc::from), client_id: client_id.into() })
+        Some(RoleRights {
+            defaults: roles.is_some().then_some(settings.defaults),
+            roles: roles.unwrap_or_default(),
+            kept_out: user.and_then(|name| self.keeps_out(name, client_id, now)),
+            user: user.map(Arc::from),
+            client_id: client_id.into(),
+        })
     }
 
     fn all_roles_of(&self, user: &User) -> Vec<Arc<Role>> {
@@ -89,10 +101,28 @@ impl State {
     }
 }
 
+impl Role {
+    /// Whether this role alone allows something to a user.
+    pub(crate) fn allows(self: &Arc<Self>, user: &Arc<str>, act: Act, topic: &str) -> bool {
+        let (roles, user) = (vec![Arc::clone(self)], Some(Arc::clone(user)));
+        let rights = RoleRights { roles, defaults: None, kept_out: None, user, client_id: "".into() };
+        rights.decide(act, topic).allows() == Some(true)
+    }
+}
+
 impl RoleRights {
+    /// The same whatever client identifier the user is bound to.
+    #[must_use]
+    pub fn unbound(self) -> Self {
+        Self { kept_out: self.kept_out.filter(|why| *why != KeptOut::Bound), ..self }
+    }
+
     /// Decides, and says by what.
     #[must_use]
     pub fn decide(&self, act: Act, topic: &str) -> Decision<'_> {
+        if let Some(why) = self.kept_out {
+            return Decision::KeptOut(why);
+        }
         for role in &self.roles {
             if act == Act::Subscribe && !role.allows_wildcards && has_wildcard(topic) {
                 return Decision::ByWildcard(role);
@@ -102,16 +132,17 @@ impl RoleRights {
                 return Decision::ByAcl(role, acl);
             }
         }
-        let default = match act {
-            Act::Send => self.defaults.send,
-            Act::Receive => self.defaults.receive,
-            Act::Subscribe => self.defaults.subscribe,
-            Act::Unsubscribe => self.defaults.unsubscribe,
-        };
+        let default = self.defaults.map(|defaults| match act {
+            Act::Send => defaults.send,
+            Act::Receive => defaults.receive,
+            Act::Subscribe => defaults.subscribe,
+            Act::Unsubscribe => defaults.unsubscribe,
+        });
         match default {
             _ if is_control_topic(topic) => Decision::Reserved,
-            true => Decision::Default,
-            false => Decision::Open,
+            Some(true) => Decision::Default,
+            Some(false) => Decision::Open,
+            None => Decision::Unknown,
         }
     }
 
@@ -196,7 +227,8 @@ mod tests {
     fn a_name_fills_one_level_and_no_reserved_one() {
         let rights = |user: Option<&str>, client_id: &str| RoleRights {
             roles: Vec::new(),
-            defaults: DefaultAccess::NONE,
+            defaults: None,
+            kept_out: None,
             user: user.map(Arc::from),
             client_id: client_id.into(),
         };

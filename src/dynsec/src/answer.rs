@@ -1,16 +1,18 @@
 //! Answers: `{"responses":[{"command":"listRoles","data":{…}}, …]}`.
 
 use crate::command::Refusal;
-use crate::directory::Directory;
-use crate::model::{DefaultAccess, Group, Held, NO_PRIORITY, Role, Texts, User};
+use crate::model::{DefaultAccess, User};
 use crate::request::Asked;
-use crate::state::State;
-use serde_json::{Map, Value, json};
+use crate::state::{Names, State};
+use crate::view::{GroupView, RoleView, UserConnections, UserView};
+use serde::{Serialize, Serializer};
+use serde_json::{Value, json};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-/// Users that are told about at a time, so that the log need not wait long.
-const AT_A_TIME: usize = 256;
+/// Users, members and ACLs after which the further questions of a request are refused: each may ask for everything.
+const MAX_TOLD: usize = 200_000;
+const TOO_MUCH: Refusal = Refusal::invalid("The answer is too large: ask for this in another request");
 
 /// A question.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -74,231 +76,241 @@ impl Query {
 }
 
 /// What became of one command.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Reply {
-    name: String,
+    command: String,
+    #[serde(rename = "correlationData", skip_serializing_if = "Option::is_none")]
     correlation: Option<String>,
-    result: Result<Option<Value>, Refusal>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    data: Option<Told>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
 }
 
 impl Reply {
+    fn new<T>(asked: &Asked<T>, name: &str, result: Result<Option<Told>, Refusal>) -> Self {
+        let (command, data, error) = match result {
+            Ok(data) => (name.to_owned(), data, None),
+            Err(refusal) => (asked.name.clone(), None, Some(refusal.text.into_owned())),
+        };
+        Self { command, correlation: asked.correlation.clone(), data, error }
+    }
+
     /// The reply to a change.
     #[must_use]
     pub fn changed(asked: &Asked, result: Result<(), Refusal>) -> Self {
-        let (name, correlation) = (asked.name.clone(), asked.correlation.clone());
-        Self { name, correlation, result: result.map(|()| None) }
+        Self::new(asked, &asked.name, result.map(|()| None))
     }
 
     /// The reply to a question.
     #[must_use]
-    pub fn told(asked: &Asked, query: &Query, result: Result<Value, Refusal>) -> Self {
-        let name = if result.is_ok() { query.name().to_owned() } else { asked.name.clone() };
-        Self { name, correlation: asked.correlation.clone(), result: result.map(Some) }
+    pub fn told(asked: &Asked, query: &Query, result: Result<Told, Refusal>) -> Self {
+        Self::new(asked, query.name(), result.map(Some))
     }
 
     /// The reply to a question about the broker: the name of the command, and what is told.
-    pub(crate) fn about_broker(asked: Asked<(&'static str, Value)>) -> Self {
-        let (name, result) = match asked.task {
-            Ok((name, told)) => (name.to_owned(), Ok(Some(told))),
-            Err(refusal) => (asked.name, Err(refusal)),
-        };
-        Self { name, correlation: asked.correlation, result }
-    }
-
-    /// What it says, or why it was refused.
-    ///
-    /// # Errors
-    /// The refusal.
-    pub fn into_result(self) -> Result<Option<Value>, Refusal> {
-        self.result
-    }
-
-    fn to_json(&self) -> Value {
-        let mut entry = Map::new();
-        entry.insert("command".to_owned(), self.name.as_str().into());
-        match &self.result {
-            Ok(None) => {}
-            Ok(Some(data)) => drop(entry.insert("data".to_owned(), data.clone())),
-            Err(refusal) => drop(entry.insert("error".to_owned(), refusal.text.as_ref().into())),
-        }
-        if let Some(correlation) = &self.correlation {
-            entry.insert("correlationData".to_owned(), correlation.as_str().into());
-        }
-        Value::Object(entry)
+    pub(crate) fn about_broker(asked: &Asked<(&'static str, Value)>) -> Self {
+        let name = asked.task.as_ref().map_or("", |(name, _)| name);
+        Self::new(asked, name, asked.task.clone().map(|(_, told)| Some(Told::Small(told))))
     }
 }
 
 /// The answer to a request.
-#[must_use]
-pub fn to_response(replies: &[Reply]) -> Value {
-    json!({"responses": replies.iter().map(Reply::to_json).collect::<Vec<_>>()})
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Response {
+    /// What became of each command.
+    pub responses: Vec<Reply>,
 }
 
-/// The addresses of a user's connections.
-pub type Connections<'c> = &'c dyn Fn(&str) -> Vec<String>;
+impl Response {
+    /// Whether the request was refused since its sender may not send any.
+    #[must_use]
+    pub fn is_denied(&self) -> bool {
+        self.responses.iter().any(|reply| reply.error.as_deref() == Some(&Refusal::NOT_AUTHORIZED.text))
+    }
+
+    /// As JSON.
+    #[must_use]
+    pub fn to_text(&self) -> String {
+        serde_json::to_string(self).expect("all keys are texts")
+    }
+}
 
 /// Users by their names, from the first to the last.
 pub type UserRange = RangeInclusive<Arc<str>>;
 
-impl Directory {
-    /// The users whose connections an answer tells.
+/// What a question is told, as it was at one place in the log.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
+pub enum Told {
+    /// One user.
+    User {
+        /// All about it.
+        client: UserView,
+    },
+    /// One group.
+    Group {
+        /// All about it.
+        group: GroupView,
+    },
+    /// One role.
+    Role {
+        /// All about it.
+        role: RoleView,
+    },
+    /// A page of users, groups or roles.
+    Page(Page),
+    /// Anything else.
+    Small(Value),
+}
+
+/// A part of all users, groups or roles.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Page {
+    field: &'static str,
+    items: Items,
+    total: usize,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Items {
+    Names(Vec<Arc<str>>),
+    /// Each becomes a view only while it is written.
+    Users(Vec<Arc<User>>, Arc<Names>, UserConnections),
+    Groups(Vec<GroupView>),
+    Roles(Vec<RoleView>),
+}
+
+impl Serialize for Page {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        use serde::ser::SerializeMap as _;
+        let mut object = serializer.serialize_map(None)?;
+        object.serialize_entry(self.field, &self.items)?;
+        object.serialize_entry("totalCount", &self.total)?;
+        object.end()
+    }
+}
+
+impl Serialize for Items {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Names(names) => names.serialize(serializer),
+            Self::Users(users, names, connections) => {
+                serializer.collect_seq(users.iter().map(|user| UserView::of(user, names, connections)))
+            }
+            Self::Groups(groups) => groups.serialize(serializer),
+            Self::Roles(roles) => roles.serialize(serializer),
+        }
+    }
+}
+
+impl Told {
+    /// The users whose connections belong into it.
     #[must_use]
-    pub fn users_told(&self, query: &Query) -> Option<UserRange> {
-        match query {
-            Query::User(name) => Some(Arc::clone(name)..=Arc::clone(name)),
-            Query::Users { verbose: true, count, offset } => {
-                let state = self.read();
-                let mut names = state.users.keys().skip(*offset).take(*count);
-                let first = names.next()?;
-                Some(Arc::clone(first)..=Arc::clone(names.next_back().unwrap_or(first)))
-            }
-            _ => None,
+    pub fn users(&self) -> Option<UserRange> {
+        let (first, last) = match self {
+            Self::User { client } => (&client.username, &client.username),
+            Self::Page(Page { items: Items::Users(users, ..), .. }) => (&users.first()?.name, &users.last()?.name),
+            _ => return None,
+        };
+        Some(Arc::clone(first)..=Arc::clone(last))
+    }
+
+    /// Adds where [those users](Self::users) are connected.
+    pub fn set_connections(&mut self, connections: UserConnections) {
+        match self {
+            Self::User { client } => client.set_connections(&connections),
+            Self::Page(Page { items: Items::Users(.., of), .. }) => *of = connections,
+            _ => {}
         }
     }
 
-    /// Answers a question. `connections` tells where a user is connected.
-    ///
-    /// # Errors
-    /// When there is no such user, group or role.
-    pub fn answer(&self, query: &Query, connections: Connections<'_>) -> Result<Value, Refusal> {
-        if let Query::Users { verbose: true, count, offset } = *query {
-            return Ok(self.all_about_users(count, offset, connections));
+    /// The users, members and ACLs in it.
+    fn size(&self) -> usize {
+        match self {
+            Self::User { .. } | Self::Small(_) => 1,
+            Self::Group { group } => 1 + group.clients.len(),
+            Self::Role { role } => 1 + role.acls.len(),
+            Self::Page(page) => match &page.items {
+                Items::Names(names) => names.len(),
+                Items::Users(users, ..) => users.len(),
+                Items::Groups(groups) => groups.iter().map(|group| 1 + group.clients.len()).sum(),
+                Items::Roles(roles) => roles.iter().map(|role| 1 + role.acls.len()).sum(),
+            },
         }
-        let state = self.read();
-        Ok(match query {
-            Query::User(name) => {
-                let user = state.user(name).ok_or(Refusal::NO_USER)?;
-                json!({"client": state.user_to_json(user, connections)})
-            }
-            Query::Group(name) => {
-                json!({"group": state.group_to_json(state.groups.get(name).ok_or(Refusal::NO_GROUP)?)})
-            }
-            Query::Role(name) => json!({"role": role_to_json(state.roles.get(name).ok_or(Refusal::NO_ROLE)?)}),
-            Query::Users { count, offset, .. } => {
-                let names = state.users.keys().skip(*offset).take(*count);
-                json!({"totalCount": state.users.len(), "clients": names.map(|name| &**name).collect::<Vec<_>>()})
-            }
-            Query::Groups { verbose, count, offset } => {
-                let page = state.groups.values().skip(*offset).take(*count);
-                let to_json = |group: &Arc<Group>| match verbose {
-                    true => state.group_to_json(group),
-                    false => (*group.name).into(),
-                };
-                json!({"totalCount": state.groups.len(), "groups": page.map(to_json).collect::<Vec<_>>()})
-            }
-            Query::Roles { verbose, count, offset } => {
-                let page = state.roles.values().skip(*offset).take(*count);
-                let to_json = |role: &Arc<Role>| if *verbose { role_to_json(role) } else { (*role.name).into() };
-                json!({"totalCount": state.roles.len(), "roles": page.map(to_json).collect::<Vec<_>>()})
-            }
-            Query::AnonymousGroup => {
-                let name = state.anonymous_group().map_or("", |group| &*group.name);
-                json!({"group": {"groupname": name}})
-            }
-            Query::Defaults => defaults_to_json(state.settings.defaults),
-            Query::Details => {
-                let (users, groups, roles) = state.counts();
-                let changes = state.settings.changes;
-                json!({"clientCount": users, "groupCount": groups, "roleCount": roles, "changeIndex": changes})
-            }
-        })
     }
+}
 
-    /// All about many users. The log may go on in between.
-    fn all_about_users(&self, count: usize, offset: usize, connections: Connections<'_>) -> Value {
-        let (mut all, mut after): (Vec<Value>, Option<Arc<str>>) = (Vec::new(), None);
-        loop {
-            let state = self.read();
-            let most = AT_A_TIME.min(count - all.len());
-            let page: Vec<&Arc<User>> = match &after {
-                None => state.users.values().skip(offset).take(most).collect(),
-                Some(last) => state.users_behind(last).take(most).collect(),
-            };
-            after = page.last().map(|user| Arc::clone(&user.name));
-            all.extend(page.iter().map(|user| state.user_to_json(user, connections)));
-            if page.len() < AT_A_TIME || all.len() == count {
-                return json!({"totalCount": state.users.len(), "clients": all});
-            }
-        }
+/// The answers to the questions of one request.
+#[derive(Default)]
+pub(crate) struct Answers {
+    pub(crate) all: Vec<Result<Told, Refusal>>,
+    size: usize,
+}
+
+impl Answers {
+    pub(crate) fn add(&mut self, state: &State, query: &Query) {
+        let told = if self.size < MAX_TOLD { state.tell(query) } else { Err(TOO_MUCH) };
+        self.size += told.as_ref().map_or(0, Told::size);
+        self.all.push(told);
     }
 }
 
 impl State {
-    /// The users behind this one, in the order of their names.
-    pub fn users_behind(&self, name: &str) -> impl Iterator<Item = &Arc<User>> {
-        use std::ops::Bound::{Excluded, Unbounded};
-        self.users.range::<str, _>((Excluded(name), Unbounded)).map(|(_, user)| user)
+    /// Answers a question. That takes little time and memory, since the log waits for it.
+    ///
+    /// # Errors
+    /// When there is no such user, group or role.
+    pub fn tell(&self, query: &Query) -> Result<Told, Refusal> {
+        let page = |field, items, total| Told::Page(Page { field, items, total });
+        Ok(match *query {
+            Query::User(ref name) => {
+                Told::User { client: self.user_view(self.user(name).ok_or(Refusal::NO_USER)?, &UserConnections::new()) }
+            }
+            Query::Group(ref name) => {
+                Told::Group { group: self.group_view(self.groups.get(name).ok_or(Refusal::NO_GROUP)?) }
+            }
+            Query::Role(ref name) => Told::Role { role: RoleView::of(self.roles.get(name).ok_or(Refusal::NO_ROLE)?) },
+            Query::Users { verbose, count, offset } => {
+                let users = self.users().skip(offset).take(count);
+                let items = match verbose {
+                    true => Items::Users(users.cloned().collect(), Arc::clone(&self.names), UserConnections::new()),
+                    false => Items::Names(users.map(|user| Arc::clone(&user.name)).collect()),
+                };
+                page("clients", items, self.users.len())
+            }
+            Query::Groups { verbose, count, offset } => {
+                let groups = self.groups().skip(offset).take(count);
+                let items = match verbose {
+                    true => Items::Groups(groups.map(|group| self.group_view(group)).collect()),
+                    false => Items::Names(groups.map(|group| Arc::clone(&group.name)).collect()),
+                };
+                page("groups", items, self.groups.len())
+            }
+            Query::Roles { verbose, count, offset } => {
+                let roles = self.roles().skip(offset).take(count);
+                let items = match verbose {
+                    true => Items::Roles(roles.map(|role| RoleView::of(role)).collect()),
+                    false => Items::Names(roles.map(|role| Arc::clone(&role.name)).collect()),
+                };
+                page("roles", items, self.roles.len())
+            }
+            Query::AnonymousGroup => {
+                let name = self.anonymous_group().map_or("", |group| &*group.name);
+                Told::Small(json!({"group": {"groupname": name}}))
+            }
+            Query::Defaults => Told::Small(defaults_to_json(self.settings.defaults)),
+            Query::Details => {
+                let ((users, groups, roles), changes) = (self.counts(), self.settings.changes);
+                Told::Small(
+                    json!({"clientCount": users, "groupCount": groups, "roleCount": roles, "changeIndex": changes}),
+                )
+            }
+        })
     }
-
-    /// A user as answers show it, never with its password.
-    #[must_use]
-    pub fn user_to_json(&self, user: &User, connections: Connections<'_>) -> Value {
-        let mut fields = named("username", &user.name, &user.texts);
-        if let Some(client_id) = &user.client_id {
-            fields.insert("clientid".to_owned(), (**client_id).into());
-        }
-        if user.disabled {
-            fields.insert("disabled".to_owned(), true.into());
-        }
-        if let Some(expires) = user.expires {
-            fields.insert("expires".to_owned(), expires.to_date_time().into());
-        }
-        fields.insert("roles".to_owned(), self.roles_to_json(&user.roles));
-        let groups = self.groups_of(&user.groups);
-        let groups = groups.into_iter().map(|(group, priority)| with_priority("groupname", &group.name, priority));
-        fields.insert("groups".to_owned(), groups.collect());
-        let addresses = connections(&user.name).into_iter().map(|address| json!({"address": address}));
-        fields.insert("connections".to_owned(), addresses.collect());
-        Value::Object(fields)
-    }
-
-    pub(crate) fn roles_to_json(&self, held: &[Held]) -> Value {
-        let roles = self.roles_of(held).into_iter();
-        roles.map(|(role, priority)| with_priority("rolename", &role.name, priority)).collect()
-    }
-
-    /// A group as answers show it.
-    #[must_use]
-    pub fn group_to_json(&self, group: &Group) -> Value {
-        let mut fields = named("groupname", &group.name, &group.texts);
-        let users = self.holders(group.id).map(|name| json!({"username": &**name}));
-        fields.insert("clients".to_owned(), users.collect());
-        fields.insert("roles".to_owned(), self.roles_to_json(&group.roles));
-        Value::Object(fields)
-    }
-}
-
-/// A role as answers show it.
-#[must_use]
-pub fn role_to_json(role: &Role) -> Value {
-    let mut fields = named("rolename", &role.name, &role.texts);
-    fields.insert("allowwildcardsubs".to_owned(), role.allows_wildcards.into());
-    let acl = |acl: &crate::Acl| json!({"acltype": acl.kind.name(), "topic": &*acl.topic, "priority": acl.priority, "allow": acl.allow});
-    fields.insert("acls".to_owned(), role.acls.iter().map(acl).collect());
-    Value::Object(fields)
 }
 
 fn defaults_to_json(mut defaults: DefaultAccess) -> Value {
     let acls = defaults.each().map(|(kind, allow)| json!({"acltype": kind, "allow": *allow}));
     json!({"acls": acls})
-}
-
-/// An object that begins with a name and texts.
-pub(crate) fn named(field: &str, name: &str, texts: &Texts) -> Map<String, Value> {
-    let mut fields = Map::new();
-    fields.insert(field.to_owned(), name.into());
-    for (field, text) in [("textname", &texts.name), ("textdescription", &texts.description)] {
-        if let Some(text) = text {
-            fields.insert(field.to_owned(), (**text).into());
-        }
-    }
-    fields
-}
-
-pub(crate) fn with_priority(field: &str, name: &str, priority: i32) -> Value {
-    let mut fields = Map::from_iter([(field.to_owned(), Value::from(name))]);
-    if priority != NO_PRIORITY {
-        fields.insert("priority".to_owned(), priority.into());
-    }
-    Value::Object(fields)
 }

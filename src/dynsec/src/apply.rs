@@ -1,7 +1,10 @@
 //! What each command does. The result is the same on every node, since nothing here depends on anything but the log.
 
+use crate::access::Act;
+use crate::answer::{Answers, Query, Told};
 use crate::command::{AclSpec, Command, GroupDetails, List, Refusal, RoleDetails, UserDetails, changed_defaults};
 use crate::concerned::Concerned;
+use crate::endpoint::Endpoint;
 use crate::model::{Acl, AclKind, Group, Held, Id, PasswordHash, Role, Texts, User};
 use crate::state::State;
 use std::collections::BTreeSet;
@@ -9,24 +12,47 @@ use std::sync::Arc;
 
 /// Whether something has changed.
 type Outcome = Result<bool, Refusal>;
+/// What became of each command or question.
+type Each<T> = Vec<Result<T, Refusal>>;
 
 /// The role of the first administrator.
 const ADMIN: &str = "admin";
 
 impl State {
-    /// Applies commands in order, each for itself. Says what became of each, and whom the changes concern.
-    pub(crate) fn apply(&mut self, commands: Vec<Command>) -> (Vec<Result<(), Refusal>>, Concerned) {
+    /// Applies commands in order, each for itself, and answers each question behind so many of them. Says what became of each
+    /// command, whom the changes concern, and the answers.
+    pub(crate) fn apply(
+        &mut self,
+        commands: Vec<Command>,
+        questions: &[(usize, Query)],
+    ) -> (Each<()>, Concerned, Each<Told>) {
         let (mut concerned, before) = (Concerned::default(), self.settings.clone());
-        let mut apply = |command| {
-            let outcome = self.apply_one(command, &mut concerned)?;
-            self.settings.changes += u64::from(outcome);
-            Ok(())
-        };
-        let outcomes = commands.into_iter().map(&mut apply).collect();
+        let (mut outcomes, mut answers) = (Vec::with_capacity(commands.len()), Answers::default());
+        let (mut questions, mut cleared) = (questions.iter().peekable(), Vec::new());
+        let count = commands.len();
+        for command in commands {
+            while let Some((_, query)) = questions.next_if(|(behind, _)| *behind <= outcomes.len()) {
+                answers.add(self, query);
+            }
+            if command == Command::Clear && self.settings.is_on {
+                cleared.extend(self.users().map(|user| (user.id, Arc::clone(&user.name))));
+            }
+            let outcome = self.apply_one(command, &mut concerned);
+            if outcome == Err(Refusal::NOT_AUTHORIZED) {
+                outcomes.resize(count, Err(Refusal::NOT_AUTHORIZED));
+                answers.all.extend(questions.by_ref().map(|_| Err(Refusal::NOT_AUTHORIZED)));
+                break;
+            }
+            self.settings.changes += u64::from(outcome == Ok(true));
+            outcomes.push(outcome.map(drop));
+        }
+        cleared.retain(|(_, name)| !self.users.contains_key(name));
+        cleared.iter().for_each(|(id, name)| self.note_removed(*id, name));
         if self.settings != before {
             self.note_settings();
         }
-        (outcomes, concerned)
+        questions.for_each(|(_, query)| answers.add(self, query));
+        (outcomes, concerned, answers.all)
     }
 
     fn apply_one(&mut self, command: Command, concerned: &mut Concerned) -> Outcome {
@@ -50,7 +76,7 @@ impl State {
                 let (user, role) = (self.find_user(&user)?, self.find_role(&role)?.id);
                 Ok(self.change_user(&user, concerned, |user| remove(&mut user.roles, role)))
             }
-            Command::CreateGroup(name, details) => self.create_group(name, *details),
+            Command::CreateGroup(name, details) => self.create_group(name, *details, concerned),
             Command::ModifyGroup(name, details) => self.modify_group(&name, *details, concerned),
             Command::DeleteGroup(name) => self.delete_group(&name, concerned),
             Command::AddGroupUser { group, user, priority } => {
@@ -98,9 +124,7 @@ impl State {
                 if on && self.users.is_empty() {
                     return Err(Refusal::invalid("there is no user yet: begin with a first administrator"));
                 }
-                let has_changed = std::mem::replace(&mut self.settings.is_on, on) != on;
-                concerned.everyone |= has_changed;
-                Ok(has_changed)
+                Ok(self.switch(on, concerned))
             }
             Command::Clear => {
                 let users: Vec<Arc<str>> = self.users.keys().cloned().collect();
@@ -109,7 +133,33 @@ impl State {
                 self.clear();
                 Ok(true)
             }
+            Command::AskedBy(asker) => self.serves(&asker).then_some(false).ok_or(Refusal::NOT_AUTHORIZED),
+            Command::PutUser(name, details) => match self.users.contains_key(&name) {
+                true => self.modify_user(&name, *details, concerned),
+                false => self.create_user(name, *details, concerned),
+            },
+            Command::PutGroup(name, details) => match self.groups.contains_key(&name) {
+                true => self.modify_group(&name, *details, concerned),
+                false => self.create_group(name, *details, concerned),
+            },
+            Command::PutRole(name, details) => match self.roles.contains_key(&name) {
+                true => self.modify_role(&name, *details, concerned),
+                false => self.create_role(name, *details),
+            },
+            Command::ForgetRemoved(users) => {
+                users.iter().for_each(|user| self.forget_removed(user));
+                // A bridge may have the rights of the next user of such a name.
+                concerned.renewed.extend(users.into_iter().map(|(name, _)| name));
+                Ok(false)
+            }
         }
+    }
+
+    fn switch(&mut self, on: bool, concerned: &mut Concerned) -> bool {
+        let has_changed = std::mem::replace(&mut self.settings.is_on, on) != on;
+        self.settings.has_been_on |= on;
+        concerned.everyone |= has_changed;
+        has_changed
     }
 
     fn find_user(&self, name: &str) -> Result<Arc<User>, Refusal> {
@@ -203,30 +253,36 @@ impl State {
         change(&mut new) && self.replace_user(user, new, concerned)
     }
 
-    fn create_group(&mut self, name: Arc<str>, details: GroupDetails) -> Outcome {
+    fn create_group(&mut self, name: Arc<str>, details: GroupDetails, concerned: &mut Concerned) -> Outcome {
         if self.groups.contains_key(&name) {
             return Err(Refusal::exists("Group already exists"));
         }
         let malformed = Refusal::invalid("Internal error");
         let roles = details.roles.as_ref().map(|list| self.find_roles(list, malformed)).transpose()?;
+        details.users.iter().try_for_each(|list| self.check_members(list))?;
         let texts = Texts { name: details.text_name, description: details.text_description };
         let id = self.next_id();
         self.put_group(Group { id, name, texts, roles: roles.unwrap_or_default() });
+        if let Some(list) = details.users {
+            self.set_members(id, list, concerned);
+        }
         Ok(true)
+    }
+
+    fn check_members(&self, list: &List) -> Result<(), Refusal> {
+        if list.members.iter().any(|(name, _)| !self.users.contains_key(name)) {
+            return Err(Refusal::missing("'clients' contains an object with a 'username' that does not exist"));
+        }
+        if list.is_malformed {
+            return Err(Refusal::invalid("'clients' contains an object with an invalid 'username'"));
+        }
+        Ok(())
     }
 
     fn modify_group(&mut self, name: &str, details: GroupDetails, concerned: &mut Concerned) -> Outcome {
         let old = self.find_group(name)?;
         let roles = details.roles.as_ref().map(|list| self.find_roles(list, Refusal::BAD_ROLES)).transpose()?;
-        if let Some(list) = &details.users {
-            let missing = "'clients' contains an object with a 'username' that does not exist";
-            if list.members.iter().any(|(name, _)| !self.users.contains_key(name)) {
-                return Err(Refusal::missing(missing));
-            }
-            if list.is_malformed {
-                return Err(Refusal::invalid("'clients' contains an object with an invalid 'username'"));
-            }
-        }
+        details.users.iter().try_for_each(|list| self.check_members(list))?;
         let mut group = Group::clone(&old);
         group.texts.name = details.text_name.or(group.texts.name);
         group.texts.description = details.text_description.or(group.texts.description);
@@ -351,20 +407,27 @@ impl State {
     }
 
     fn initialize(&mut self, user: Arc<str>, password: PasswordHash, concerned: &mut Concerned) -> Outcome {
-        if self.settings.is_on {
+        if self.settings.is_on && !self.users.is_empty() {
             return Err(Refusal::exists("dynamic security is on already: an administrator can make more users"));
         }
         if self.users.contains_key(&user) {
             return Err(Refusal::exists("Client already exists"));
         }
-        if !self.roles.contains_key(ADMIN) {
-            let details = RoleDetails { acls: Some(admin_acls()), ..RoleDetails::default() };
-            self.create_role(ADMIN.into(), details)?;
+        match self.roles.get(ADMIN) {
+            // To add the right would give it to all who have the role.
+            Some(role) if !role.allows(&user, Act::Send, Endpoint::Users.topic()) => {
+                return Err(Refusal::invalid(
+                    "there is a role admin, which may not publish on $CONTROL/#: allow that, or remove the role",
+                ));
+            }
+            Some(_) => {}
+            None => {
+                self.create_role(ADMIN.into(), RoleDetails { acls: Some(admin_acls()), ..RoleDetails::default() })?;
+            }
         }
         let roles = Some(List::of([ADMIN.into()]));
         self.create_user(user, UserDetails { password: Some(password), roles, ..UserDetails::default() }, concerned)?;
-        self.settings.is_on = true;
-        concerned.everyone = true;
+        self.switch(true, concerned);
         Ok(true)
     }
 }

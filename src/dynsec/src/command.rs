@@ -1,7 +1,8 @@
 //! Changes in plain form, as the log holds them: nothing in them is random or says what time it is, and passwords are
 //! hashes already. Variants and fields are only ever appended.
 
-use crate::model::{Acl, AclKind, DefaultAccess, PasswordHash};
+use crate::audit::Asker;
+use crate::model::{Acl, AclKind, DefaultAccess, Id, PasswordHash};
 use nightjar_base::Wall;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
@@ -165,46 +166,29 @@ pub enum Command {
     },
     /// Switches all of this on or off. What there is stays.
     Switch(bool),
-    /// Removes all users, groups and roles.
+    /// Removes all users, groups and roles. A user that the same request makes again keeps its sessions.
     Clear,
+    /// Says who asks for the commands behind it. If that is a client that may not any more, they are all refused.
+    AskedBy(Box<Asker>),
+    /// Makes a user, or changes the one that there is.
+    PutUser(Arc<str>, Box<UserDetails>),
+    /// Makes a group with its members, or changes the one that there is.
+    PutGroup(Arc<str>, Box<GroupDetails>),
+    /// Makes a role, or changes the one that there is.
+    PutRole(Arc<str>, Box<RoleDetails>),
+    /// The sessions of these removed users have ended: their names are free.
+    ForgetRemoved(Vec<(Arc<str>, Id)>),
 }
 
 impl Command {
     /// Sets the password that the command gives to its user.
     pub fn set_password(&mut self, hash: PasswordHash) {
         match self {
-            Self::CreateUser(_, details) | Self::ModifyUser(_, details) => details.password = Some(hash),
+            Self::CreateUser(_, details) | Self::ModifyUser(_, details) | Self::PutUser(_, details) => {
+                details.password = Some(hash);
+            }
             Self::Initialize { password, .. } => *password = hash,
             _ => {}
-        }
-    }
-
-    /// Whom it is about, for the log of changes.
-    #[must_use]
-    pub fn subject(&self) -> String {
-        match self {
-            Self::CreateUser(name, _) | Self::ModifyUser(name, _) | Self::DeleteUser(name) => format!("user {name}"),
-            Self::Initialize { user, .. } => format!("user {user}"),
-            Self::AddUserRole { user, role, .. } | Self::RemoveUserRole { user, role } => {
-                format!("user {user}, role {role}")
-            }
-            Self::CreateGroup(name, _) | Self::ModifyGroup(name, _) | Self::DeleteGroup(name) => {
-                format!("group {name}")
-            }
-            Self::AddGroupUser { group, user, .. } | Self::RemoveGroupUser { group, user } => {
-                format!("group {group}, user {user}")
-            }
-            Self::AddGroupRole { group, role, .. } | Self::RemoveGroupRole { group, role } => {
-                format!("group {group}, role {role}")
-            }
-            Self::CreateRole(name, _) | Self::ModifyRole(name, _) | Self::DeleteRole(name) => format!("role {name}"),
-            Self::AddAcl(role, Ok(acl)) => format!("role {role}, {acl}"),
-            Self::RemoveAcl(role, Ok(AclSpec { kind, topic })) => format!("role {role}, {} {topic}", kind.name()),
-            Self::AddAcl(role, Err(_)) | Self::RemoveAcl(role, Err(_)) => format!("role {role}"),
-            Self::SetAnonymousGroup(group) => format!("group {}", group.as_deref().unwrap_or("(none)")),
-            Self::SetDefaults(_) => "default access".to_owned(),
-            Self::Switch(on) => if *on { "on" } else { "off" }.to_owned(),
-            Self::Clear => "all users, groups and roles".to_owned(),
         }
     }
 
@@ -215,15 +199,16 @@ impl Command {
         let list = |list: &Option<List>| list.as_ref().map_or(0, |list| list.members.len() * 48);
         PLAIN
             + match self {
-                Self::CreateUser(_, details) | Self::ModifyUser(_, details) => {
+                Self::CreateUser(_, details) | Self::ModifyUser(_, details) | Self::PutUser(_, details) => {
                     PLAIN + list(&details.roles) + list(&details.groups)
                 }
-                Self::CreateGroup(_, details) | Self::ModifyGroup(_, details) => {
+                Self::CreateGroup(_, details) | Self::ModifyGroup(_, details) | Self::PutGroup(_, details) => {
                     list(&details.roles) + list(&details.users)
                 }
-                Self::CreateRole(_, details) | Self::ModifyRole(_, details) => {
+                Self::CreateRole(_, details) | Self::ModifyRole(_, details) | Self::PutRole(_, details) => {
                     details.acls.iter().flatten().map(|acl| 64 + acl.topic.len()).sum()
                 }
+                Self::ForgetRemoved(users) => users.len() * 48,
                 _ => 0,
             }
     }
@@ -259,6 +244,8 @@ pub struct Refusal {
 }
 
 impl Refusal {
+    /// Whoever asks may not, or not any more.
+    pub const NOT_AUTHORIZED: Self = Self::invalid("Not authorized");
     pub(crate) const NO_USER: Self = Self::missing("Client not found");
     pub(crate) const NO_GROUP: Self = Self::missing("Group not found");
     pub(crate) const NO_ROLE: Self = Self::missing("Role not found");

@@ -2,6 +2,7 @@
 
 use crate::model::Id;
 use crate::state::State;
+use nightjar_base::Wall;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -12,6 +13,8 @@ use std::sync::Arc;
 pub struct Concerned {
     /// Users that have changed themselves.
     pub(crate) users: BTreeSet<Arc<str>>,
+    /// Users whose rights have to be looked up again, and of whom nobody is disconnected who may still come in.
+    pub(crate) renewed: BTreeSet<Arc<str>>,
     /// Roles and groups that have changed; with a role the groups that have it.
     pub(crate) changed: BTreeSet<Id>,
     /// Those who had what was deleted.
@@ -29,21 +32,28 @@ impl Concerned {
         Self { everyone: true, ..Self::default() }
     }
 
+    /// Those whose end lies between two times: to them that is a change like any other.
+    #[must_use]
+    pub fn by_time(state: &State, one: Wall, other: Wall) -> Self {
+        Self { renewed: state.ending(one.min(other), one.max(other)).cloned().collect(), ..Self::default() }
+    }
+
     /// Whether it concerns nobody.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Whether the rights of all have to be looked up again.
+    /// Whether the rights of this user have to be looked up again, even if its connections are not to [end](Self::ends).
     #[must_use]
-    pub fn concerns_everyone(&self) -> bool {
-        self.everyone
+    pub fn renews(&self, user: Option<&str>) -> bool {
+        self.everyone || user.is_some_and(|user| self.renewed.contains(user))
     }
 
     /// Adds those of another change.
     pub fn merge(&mut self, other: Self) {
         self.users.extend(other.users);
+        self.renewed.extend(other.renewed);
         self.changed.extend(other.changed);
         self.former.extend(other.former);
         self.anonymous |= other.anonymous;
@@ -54,6 +64,7 @@ impl Concerned {
     #[must_use]
     pub fn users(&self, state: &State, most: usize) -> Option<BTreeSet<Arc<str>>> {
         let count = self.users.len()
+            + self.renewed.len()
             + self.changed.iter().map(|id| state.holder_count(*id)).sum::<usize>()
             + self.former.iter().map(|users| users.len()).sum::<usize>();
         if self.everyone || self.concerns_anonymous(state) || count > most {
@@ -61,7 +72,7 @@ impl Concerned {
         }
         let holders = self.changed.iter().flat_map(|id| state.holders(*id));
         let former = self.former.iter().flat_map(|users| users.iter());
-        Some(self.users.iter().chain(holders).chain(former).cloned().collect())
+        Some(self.users.iter().chain(&self.renewed).chain(holders).chain(former).cloned().collect())
     }
 
     /// Whether the connections of this user, or those without a user name, are to end.

@@ -1,12 +1,15 @@
 //! The handle by which the log changes what is known, and everybody else reads it.
 
+use crate::answer::{Answers, Query, Told};
+use crate::audit::Audit;
 use crate::command::{Command, Refusal};
 use crate::concerned::Concerned;
 use crate::model::{Id, Row};
 use crate::state::State;
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// What became of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,7 +20,14 @@ pub struct Applied {
     pub outcomes: Vec<Result<(), Refusal>>,
     /// Whom the changes concern.
     pub concerned: Concerned,
+    /// Who has asked for what.
+    pub audit: Option<Audit>,
+    /// The answers to [its questions](Directory::ask_within), at the node that has them.
+    pub told: Vec<Result<Told, Refusal>>,
 }
+
+/// The questions of a request, in order, each with the number of commands before it.
+pub(crate) type Questions = Vec<(usize, Query)>;
 
 /// Users, groups and roles, shared. Only the state machine of the log changes them.
 #[derive(Clone, Default)]
@@ -27,7 +37,10 @@ pub struct Directory(Arc<Shared>);
 struct Shared {
     /// Whether it counts, so that a broker that does without need not lock anything.
     is_on: AtomicBool,
+    has_been_on: AtomicBool,
     state: RwLock<State>,
+    /// Those of this node's requests that are on their way through the log.
+    questions: Mutex<HashMap<u64, Questions>>,
 }
 
 impl fmt::Debug for Directory {
@@ -44,6 +57,13 @@ impl Directory {
         self.0.is_on.load(Ordering::Acquire)
     }
 
+    /// Whether they have ever counted.
+    #[inline]
+    #[must_use]
+    pub fn has_been_on(&self) -> bool {
+        self.0.has_been_on.load(Ordering::Acquire)
+    }
+
     /// Everything that is known. Held briefly: the log waits for it.
     pub fn read(&self) -> RwLockReadGuard<'_, State> {
         // A reader changes nothing, so what it has left behind is whole.
@@ -53,14 +73,36 @@ impl Directory {
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state: RwLockWriteGuard<'_, State> = self.0.state.write().unwrap_or_else(PoisonError::into_inner);
         let result = change(&mut state);
+        self.0.has_been_on.store(state.settings().has_been_on, Ordering::Release);
         self.0.is_on.store(state.settings().is_on, Ordering::Release);
         result
     }
 
     /// Applies the commands of a request in order, each for itself.
     pub fn apply(&self, request: u64, commands: Vec<Command>) -> Applied {
-        let (outcomes, concerned) = self.change(|state| state.apply(commands));
-        Applied { request, outcomes, concerned }
+        let (audit, questions) = (Audit::of(&commands), self.questions().remove(&request).unwrap_or_default());
+        let (outcomes, concerned, told) = self.change(|state| state.apply(commands, &questions));
+        Applied { request, outcomes, concerned, audit, told }
+    }
+
+    /// Has questions answered while a request is applied here, each behind so many of its commands. So the request is one entry
+    /// of the log, and a question sees the changes before it and none behind it. Without any, those before are withdrawn.
+    pub fn ask_within(&self, request: u64, questions: Vec<(usize, Query)>) {
+        match questions.is_empty() {
+            true => self.questions().remove(&request),
+            false => self.questions().insert(request, questions),
+        };
+    }
+
+    /// Answers the questions of a request as things are now.
+    pub fn ask<'q>(&self, questions: impl Iterator<Item = &'q Query>) -> Vec<Result<Told, Refusal>> {
+        let mut answers = Answers::default();
+        questions.for_each(|query| answers.add(&self.read(), query));
+        answers.all
+    }
+
+    fn questions(&self) -> MutexGuard<'_, HashMap<u64, Questions>> {
+        self.0.questions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// How many rows differ from the tables.

@@ -1,7 +1,7 @@
 //! The topics on which the broker is controlled. Beside that of users, groups and roles there is one by which tools find out
 //! what a broker has.
 
-use crate::answer::Reply;
+use crate::answer::{Reply, Response};
 use crate::command::Refusal;
 use crate::request::{UNKNOWN, read_commands};
 use serde::Serialize;
@@ -72,7 +72,7 @@ pub struct OpenListener {
 
 /// Answers a request for [`Endpoint::Broker`].
 #[must_use]
-pub fn answer_about_broker(payload: &[u8], listeners: &[OpenListener]) -> Vec<Reply> {
+pub fn answer_about_broker(payload: &[u8], listeners: &[OpenListener]) -> Response {
     let asked = read_commands(payload, |command, _| match command {
         "listplugins" => {
             let users = json!({"name": "dynamic-security", "control-endpoints": [Endpoint::Users.topic()]});
@@ -81,13 +81,12 @@ pub fn answer_about_broker(payload: &[u8], listeners: &[OpenListener]) -> Vec<Re
         "listlisteners" => Ok(("listListeners", json!({"listeners": listeners}))),
         _ => Err(Refusal::invalid(UNKNOWN)),
     });
-    asked.into_iter().map(Reply::about_broker).collect()
+    Response { responses: asked.iter().map(Reply::about_broker).collect() }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::answer::to_response;
 
     #[test]
     fn tools_find_out_what_a_broker_has() {
@@ -99,7 +98,7 @@ mod tests {
             tls: true,
         };
         let answer = |request: &str| {
-            to_response(&answer_about_broker(request.as_bytes(), std::slice::from_ref(&web)))["responses"].take()
+            json!(answer_about_broker(request.as_bytes(), std::slice::from_ref(&web)))["responses"].take()
         };
         let request = r#"{"commands":[
             {"command": "listplugins", "correlationData": "1"},

@@ -16,6 +16,10 @@ impl<'j> Fields<'j> {
         value.as_object().map(Self)
     }
 
+    pub(crate) fn names(self) -> impl Iterator<Item = &'j String> {
+        self.0.keys()
+    }
+
     pub(crate) fn get(self, name: &str) -> Option<&'j Value> {
         self.0
             .get(name)

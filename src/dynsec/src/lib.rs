@@ -11,35 +11,43 @@
 //! | `model` | users, groups, roles and ACLs |
 //! | `command`, `apply` | changes in plain form, and what they do |
 //! | `state`, `directory` | everything that is known, and the handle that readers share |
+//! | `audit` | who asks for a change, and the change in words |
 //! | `concerned` | whose connections a change concerns |
 //! | `access` | decisions |
 //! | `request`, `answer` | mosquitto's protocol |
 //! | `endpoint` | its topics, and what mosquitto tells about a broker |
-//! | `file` | mosquitto's `dynamic-security.json` |
+//! | `view` | users, groups and roles as answers and files show them |
+//! | `import`, `export` | mosquitto's `dynamic-security.json` |
 
 mod access;
 mod answer;
 mod apply;
+mod audit;
 mod command;
 mod concerned;
 mod directory;
 mod endpoint;
-mod file;
+mod export;
+mod import;
 mod json;
 mod model;
 mod request;
 mod state;
+mod view;
 
 pub use access::{Act, Decision, RoleRights};
-pub use answer::{Connections, Query, Reply, UserRange, role_to_json, to_response};
+pub use answer::{Page, Query, Reply, Response, Told, UserRange};
+pub use audit::{Asker, AskingClient, Audit};
 pub use command::{AclSpec, Command, GroupDetails, List, Refusal, RefusalKind, RoleDetails, UserDetails};
 pub use concerned::Concerned;
 pub use directory::{Applied, Directory};
 pub use endpoint::{Endpoint, OpenListener, answer_about_broker, is_control_topic};
-pub use file::{Edition, FileNotes, read_file};
+pub use export::{Edition, File};
+pub use import::{FileNotes, read_file};
 pub use model::{
     Acl, AclKind, DefaultAccess, Group, HIGHEST_PRIORITY, Held, Id, NO_PRIORITY, PasswordHash, Role, Row, Settings,
     Texts, User,
 };
-pub use request::{Asked, Change, Password, Task, read_request};
-pub use state::{Login, State};
+pub use request::{Asked, Change, ObjectKind, Password, Task, read_request};
+pub use state::{KeptOut, Login, State};
+pub use view::{GroupView, RoleView, UserConnections, UserView};

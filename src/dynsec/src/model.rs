@@ -217,9 +217,6 @@ pub struct DefaultAccess {
 }
 
 impl DefaultAccess {
-    /// Nothing.
-    pub const NONE: Self = Self { send: false, receive: false, subscribe: false, unsubscribe: false };
-
     /// The four by their names in commands and files, in the order of answers.
     pub(crate) fn each(&mut self) -> [(&'static str, &mut bool); 4] {
         [
@@ -250,6 +247,8 @@ pub struct Settings {
     pub defaults: DefaultAccess,
     /// The group of connections without a user name.
     pub anonymous_group: Option<Id>,
+    /// Whether it has ever counted.
+    pub has_been_on: bool,
 }
 
 /// A row of the tables, by the number of what it holds; [`Settings`] have the number 0.
@@ -263,4 +262,6 @@ pub enum Row {
     Group(Arc<Group>),
     /// A role.
     Role(Arc<Role>),
+    /// The name of a user who was removed, until its sessions have ended.
+    Removed(Arc<str>),
 }

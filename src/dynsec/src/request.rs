@@ -107,9 +107,9 @@ fn read_task(command: &str, fields: Fields<'_>) -> Result<Task, Refusal> {
     let priority = fields.priority();
     let modify = |name, details| change(Command::ModifyUser(name, Box::new(details)));
     match command {
-        "createclient" => create_user(fields),
-        "modifyclient" => modify_user(fields),
-        "setclientpassword" => set_password(fields),
+        "createclient" => create_user(fields).map(Task::Change),
+        "modifyclient" => modify_user(fields).map(Task::Change),
+        "setclientpassword" => set_password(fields).map(Task::Change),
         "deleteclient" => change(Command::DeleteUser(user()?)),
         "setclientid" => {
             let (user, wrong) = (user()?, Refusal::invalid("Invalid/missing client ID"));
@@ -196,7 +196,7 @@ fn client_id(fields: Fields<'_>, wrong: Refusal) -> Result<Option<Option<Arc<str
 }
 
 /// When a user ends: a date, or an empty text or `null` for never. Mosquitto's users have no end.
-fn expires(fields: Fields<'_>) -> Result<Option<Option<Wall>>, Refusal> {
+pub(crate) fn expires(fields: Fields<'_>) -> Result<Option<Option<Wall>>, Refusal> {
     match fields.get("expires") {
         None => Ok(None),
         Some(Value::Null) => Ok(Some(None)),
@@ -227,23 +227,29 @@ fn names_if_list(fields: Fields<'_>, list: &str, field: &str) -> Option<List> {
     fields.list(list).and_then(|_| names(fields, list, field))
 }
 
-fn create_user(fields: Fields<'_>) -> Result<Task, Refusal> {
+fn create_user(fields: Fields<'_>) -> Result<Change, Refusal> {
     let name = not_empty(user_name(fields)?, "Empty username")?;
+    let (details, password) = new_user(fields)?;
+    Ok(with_password(Command::CreateUser(name, details), password.as_deref()))
+}
+
+/// All that is said of a new user, and its password.
+fn new_user(fields: Fields<'_>) -> Result<(Box<UserDetails>, Option<Arc<str>>), Refusal> {
     let password = text(fields, "password", "Invalid/missing password")?;
     let details = UserDetails {
         password: None,
         client_id: client_id(fields, Refusal::invalid("Invalid/missing client id"))?,
         text_name: text(fields, "textname", "Invalid/missing textname")?,
         text_description: text(fields, "textdescription", "Invalid/missing textdescription")?,
-        disabled: None,
+        disabled: fields.flag("disabled"),
         expires: expires(fields)?,
         roles: names(fields, "roles", "rolename"),
         groups: names_if_list(fields, "groups", "groupname"),
     };
-    Ok(with_password(Command::CreateUser(name, Box::new(details)), password.as_deref()))
+    Ok((Box::new(details), password))
 }
 
-fn modify_user(fields: Fields<'_>) -> Result<Task, Refusal> {
+fn modify_user(fields: Fields<'_>) -> Result<Change, Refusal> {
     let user = user_name(fields)?;
     let optional = |field| fields.text(field).map(Arc::from);
     let details = UserDetails {
@@ -262,7 +268,7 @@ fn modify_user(fields: Fields<'_>) -> Result<Task, Refusal> {
     Ok(with_password(Command::ModifyUser(user, Box::new(details)), fields.text("password")))
 }
 
-fn set_password(fields: Fields<'_>) -> Result<Task, Refusal> {
+fn set_password(fields: Fields<'_>) -> Result<Change, Refusal> {
     let name = user_name(fields)?;
     let password = fields.text("password").ok_or(Refusal::invalid("Invalid/missing password"))?;
     if password.is_empty() {
@@ -272,9 +278,9 @@ fn set_password(fields: Fields<'_>) -> Result<Task, Refusal> {
 }
 
 /// An empty password is none.
-fn with_password(command: Command, password: Option<&str>) -> Task {
+fn with_password(command: Command, password: Option<&str>) -> Change {
     let password = password.filter(|password| !password.is_empty()).map(|password| Password(password.to_owned()));
-    Task::Change(Change { command, password })
+    Change { command, password }
 }
 
 fn new_group(fields: Fields<'_>) -> Result<Box<GroupDetails>, Refusal> {
@@ -361,7 +367,67 @@ fn read_defaults(fields: Fields<'_>) -> Result<[Option<bool>; 4], Refusal> {
     Ok(change)
 }
 
+/// What an object is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ObjectKind {
+    /// A user.
+    User,
+    /// A group.
+    Group,
+    /// A role.
+    Role,
+}
+
+/// Refuses what a command would ignore, as mosquitto does: an answer of success would not be true then.
+fn check_fields(kind: ObjectKind, fields: Fields<'_>) -> Result<(), Refusal> {
+    let own: &[&str] = match kind {
+        ObjectKind::User => {
+            &["username", "password", "clientid", "disabled", "expires", "roles", "groups", "connections"]
+        }
+        ObjectKind::Group => &["groupname", "roles", "clients"],
+        ObjectKind::Role => &["rolename", "allowwildcardsubs", "acls"],
+    };
+    let known = [own, &["textname", "textdescription"]].concat();
+    let wrong = |text: String| Err(Refusal::invalid_because(text));
+    if let Some(other) = fields.names().find(|name| !known.iter().any(|known| known.eq_ignore_ascii_case(name))) {
+        return wrong(format!("{other:?} is no field of it: expected {}", known.join(", ")));
+    }
+    let is_no_list = |list: &&str| fields.get(list).is_some_and(|value| !value.is_array());
+    if let Some(list) = ["roles", "groups", "clients", "acls"].into_iter().find(is_no_list) {
+        return wrong(format!("{list}: expected a list"));
+    }
+    if fields.get("disabled").is_some_and(|value| !value.is_boolean()) {
+        return wrong("disabled: expected true or false".to_owned());
+    }
+    if fields.text("password") == Some("") {
+        return Err(Refusal::invalid("Empty password is not allowed"));
+    }
+    Ok(())
+}
+
 impl Change {
+    /// Makes an object, or changes what `object` says of the one that there is.
+    ///
+    /// # Errors
+    /// When anything in it would not be done.
+    pub fn put(kind: ObjectKind, called: &str, object: &Value) -> Result<Self, Refusal> {
+        let fields = Fields::of(object).ok_or(Refusal::invalid("expected an object"))?;
+        check_fields(kind, fields)?;
+        let called = name(called).filter(|name| !name.is_empty());
+        let called = called.ok_or(Refusal::invalid("expected a name without control characters"))?;
+        Ok(match kind {
+            ObjectKind::User => {
+                let (details, password) = new_user(fields)?;
+                with_password(Command::PutUser(called, details), password.as_deref())
+            }
+            ObjectKind::Group => {
+                let details = GroupDetails { users: names(fields, "clients", "username"), ..*new_group(fields)? };
+                with_password(Command::PutGroup(called, Box::new(details)), None)
+            }
+            ObjectKind::Role => with_password(Command::PutRole(called, new_role(fields)?), None),
+        })
+    }
+
     /// Switches users, groups and roles on, with this first administrator.
     ///
     /// # Errors

@@ -2,6 +2,7 @@
 
 use crate::model::{Group, Held, Id, PasswordHash, Role, Row, Settings, User};
 use nightjar_base::Wall;
+use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
@@ -10,6 +11,9 @@ use std::sync::Arc;
 /// The number of the row that holds the settings.
 const SETTINGS: Id = 0;
 
+/// The names of groups and roles.
+pub(crate) type Names = HashMap<Id, Arc<str>>;
+
 /// Users, groups and roles.
 #[derive(Default)]
 pub struct State {
@@ -17,10 +21,14 @@ pub struct State {
     pub(crate) users: BTreeMap<Arc<str>, Arc<User>>,
     pub(crate) groups: BTreeMap<Arc<str>, Arc<Group>>,
     pub(crate) roles: BTreeMap<Arc<str>, Arc<Role>>,
-    /// The names of groups and roles.
-    names: HashMap<Id, Arc<str>>,
+    /// Shared with answers that are being written.
+    pub(crate) names: Arc<Names>,
     /// The users that have a role of their own, or are in a group.
     holders: HashMap<Id, BTreeSet<Arc<str>>>,
+    /// The users that have an end, by that.
+    ends: BTreeSet<(Wall, Arc<str>)>,
+    /// Users that were removed, and may have sessions yet.
+    removed: BTreeSet<(Arc<str>, Id)>,
     /// Rows that differ from the tables; `None` for those to delete.
     changed: BTreeMap<Id, Option<Row>>,
 }
@@ -34,7 +42,7 @@ impl fmt::Debug for State {
 }
 
 /// What decides whether a user may come in.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Login {
     /// The hash of the password. Without one, no password is right.
     pub password: Option<PasswordHash>,
@@ -46,13 +54,21 @@ pub struct Login {
     pub expires: Option<Wall>,
 }
 
-impl Login {
-    /// Whether the user may come in at `now` with this client identifier, however it has shown who it is.
-    #[must_use]
-    pub fn admits(&self, client_id: &str, now: Wall) -> bool {
-        let is_bound_elsewhere = self.client_id.as_ref().is_some_and(|only| **only != *client_id);
-        !self.disabled && !is_bound_elsewhere && self.expires.is_none_or(|end| now < end)
-    }
+/// Why a user has no rights, and may not come in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum KeptOut {
+    /// It is disabled.
+    #[error("the user is disabled")]
+    Disabled,
+    /// Its end has come.
+    #[error("the user has ended at {}", .0.to_date_time())]
+    Ended(Wall),
+    /// It may use another client identifier only.
+    #[error("the user is bound to another client identifier")]
+    Bound,
+    /// A user of this name was removed a moment ago.
+    #[error("a user of this name was removed, and its sessions have not ended yet")]
+    BeingRemoved,
 }
 
 impl State {
@@ -65,6 +81,12 @@ impl State {
     /// All users, in the order of their names.
     pub fn users(&self) -> impl Iterator<Item = &Arc<User>> {
         self.users.values()
+    }
+
+    /// The users behind this one, in the order of their names.
+    pub fn users_behind(&self, name: &str) -> impl Iterator<Item = &Arc<User>> {
+        use std::ops::Bound::{Excluded, Unbounded};
+        self.users.range::<str, _>((Excluded(name), Unbounded)).map(|(_, user)| user)
     }
 
     /// All groups, in the order of their names.
@@ -95,6 +117,41 @@ impl State {
         let user = self.users.get(name).filter(|_| self.settings.is_on)?;
         let (password, client_id) = (user.password.clone(), user.client_id.clone());
         Some(Login { password, client_id, disabled: user.disabled, expires: user.expires })
+    }
+
+    /// What keeps this user out at `now` with this client identifier, however it has shown who it is.
+    #[must_use]
+    pub fn keeps_out(&self, name: &str, client_id: &str, now: Wall) -> Option<KeptOut> {
+        if !self.settings.is_on {
+            return None;
+        }
+        if self.is_being_removed(name) {
+            return Some(KeptOut::BeingRemoved);
+        }
+        let user = self.users.get(name)?;
+        match user.expires {
+            _ if user.disabled => Some(KeptOut::Disabled),
+            Some(end) if end <= now => Some(KeptOut::Ended(end)),
+            _ => user.client_id.as_ref().filter(|only| ***only != *client_id).map(|_| KeptOut::Bound),
+        }
+    }
+
+    /// The users whose end lies behind `after`, and not behind `until`.
+    pub(crate) fn ending(&self, after: Wall, until: Wall) -> impl Iterator<Item = &Arc<str>> {
+        let first = (Wall(after.0.saturating_add(1)), Arc::from(""));
+        self.ends.range(first..).take_while(move |(end, _)| *end <= until).map(|(_, name)| name)
+    }
+
+    /// The users that were removed and may have sessions yet, each with its number.
+    pub fn removed(&self) -> impl Iterator<Item = &(Arc<str>, Id)> {
+        self.removed.iter()
+    }
+
+    /// Whether a user of this name was removed, and may have sessions yet.
+    #[must_use]
+    pub fn is_being_removed(&self, name: &str) -> bool {
+        let first = || self.removed.range((Arc::from(name), 0)..).next();
+        !self.removed.is_empty() && first().is_some_and(|(removed, _)| **removed == *name)
     }
 
     /// The roles among `held` that there are, in the order in which they are asked, with their priorities.
@@ -149,11 +206,33 @@ impl State {
         let Some(user) = self.users.remove(name) else { return false };
         self.index(Some(&user), None);
         self.changed.insert(user.id, None);
+        self.note_removed(user.id, &user.name);
         true
     }
 
-    /// Corrects who holds what.
+    /// Keeps the name of a removed user, so that the next one does not find its sessions. While users do not count, sessions are
+    /// not theirs.
+    pub(crate) fn note_removed(&mut self, id: Id, name: &Arc<str>) {
+        if self.settings.is_on {
+            self.removed.insert((Arc::clone(name), id));
+            self.changed.insert(id, Some(Row::Removed(Arc::clone(name))));
+        }
+    }
+
+    /// The sessions of a removed user have ended.
+    pub(crate) fn forget_removed(&mut self, user: &(Arc<str>, Id)) {
+        if self.removed.remove(user) {
+            self.changed.insert(user.1, None);
+        }
+    }
+
+    /// Corrects who holds what, and who ends when.
     fn index(&mut self, before: Option<&User>, after: Option<&User>) {
+        let end = |user: Option<&User>| user.and_then(|user| Some((user.expires?, Arc::clone(&user.name))));
+        if let Some(old) = end(before) {
+            self.ends.remove(&old);
+        }
+        self.ends.extend(end(after));
         let held = |user: Option<&User>| -> BTreeSet<Id> {
             user.into_iter().flat_map(|user| user.roles.iter().chain(&user.groups)).map(|held| held.id).collect()
         };
@@ -173,7 +252,7 @@ impl State {
     /// Puts a group in the place of the one of its name.
     pub(crate) fn put_group(&mut self, group: Group) {
         let group = Arc::new(group);
-        self.names.insert(group.id, Arc::clone(&group.name));
+        Arc::make_mut(&mut self.names).insert(group.id, Arc::clone(&group.name));
         self.changed.insert(group.id, Some(Row::Group(Arc::clone(&group))));
         self.groups.insert(Arc::clone(&group.name), group);
     }
@@ -181,7 +260,7 @@ impl State {
     /// Puts a role in the place of the one of its name.
     pub(crate) fn put_role(&mut self, role: Role) {
         let role = Arc::new(role);
-        self.names.insert(role.id, Arc::clone(&role.name));
+        Arc::make_mut(&mut self.names).insert(role.id, Arc::clone(&role.name));
         self.changed.insert(role.id, Some(Row::Role(Arc::clone(&role))));
         self.roles.insert(Arc::clone(&role.name), role);
     }
@@ -189,7 +268,7 @@ impl State {
     /// Forgets a group or role. Its holders keep the number, which means nothing any more: to write each of them anew
     /// would take long. Returns who they were.
     pub(crate) fn remove_id(&mut self, id: Id) -> BTreeSet<Arc<str>> {
-        self.names.remove(&id);
+        Arc::make_mut(&mut self.names).remove(&id);
         self.changed.insert(id, None);
         self.holders.remove(&id).unwrap_or_default()
     }
@@ -204,7 +283,7 @@ impl State {
         let groups = std::mem::take(&mut self.groups).into_values().map(|group| group.id);
         let roles = std::mem::take(&mut self.roles).into_values().map(|role| role.id);
         self.changed.extend(users.chain(groups).chain(roles).map(|id| (id, None)));
-        (self.names, self.holders) = (HashMap::new(), HashMap::new());
+        (self.names, self.holders, self.ends) = Default::default();
         self.settings.anonymous_group = None;
     }
 
@@ -229,13 +308,14 @@ impl State {
                 user.id == id && self.users.insert(Arc::clone(&user.name), user).is_none()
             }
             Row::Group(group) => {
-                self.names.insert(id, Arc::clone(&group.name));
+                Arc::make_mut(&mut self.names).insert(id, Arc::clone(&group.name));
                 group.id == id && self.groups.insert(Arc::clone(&group.name), group).is_none()
             }
             Row::Role(role) => {
-                self.names.insert(id, Arc::clone(&role.name));
+                Arc::make_mut(&mut self.names).insert(id, Arc::clone(&role.name));
                 role.id == id && self.roles.insert(Arc::clone(&role.name), role).is_none()
             }
+            Row::Removed(name) => self.removed.insert((name, id)),
         }
     }
 }

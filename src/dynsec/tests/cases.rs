@@ -2,8 +2,10 @@
 //! `tests/dynsec`.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
+use nightjar_base::Wall;
 use nightjar_dynsec::{
-    Act, Applied, Change, Directory, PasswordHash, Reply, Task, is_control_topic, read_file, read_request, to_response,
+    Act, Applied, Asker, AskingClient, Change, Command, Directory, Edition, PasswordHash, Refusal, Reply, Response,
+    Task, is_control_topic, read_file, read_request,
 };
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -70,7 +72,7 @@ fn send(directory: &Directory, payload: &str) -> (Value, Option<Applied>) {
     for asked in read_request(payload.as_bytes()) {
         replies.push(match asked.task.clone() {
             Err(refusal) => Reply::changed(&asked, Err(refusal)),
-            Ok(Task::Query(query)) => Reply::told(&asked, &query, directory.answer(&query, &|_| Vec::new())),
+            Ok(Task::Query(query)) => Reply::told(&asked, &query, directory.read().tell(&query)),
             Ok(Task::Change(Change { mut command, password })) => {
                 password.iter().for_each(|password| command.set_password(hash(&password.0)));
                 let applied = directory.apply(1, vec![command]);
@@ -80,7 +82,7 @@ fn send(directory: &Directory, payload: &str) -> (Value, Option<Applied>) {
             }
         });
     }
-    (to_response(&replies), last)
+    (json!(Response { responses: replies }), last)
 }
 
 fn set_up(directory: &Directory, commands: &Value) {
@@ -109,7 +111,8 @@ fn requests_are_answered_as_mosquitto_does() {
 
 /// Whether a client that has shown who it is may do this.
 fn may(directory: &Directory, client: &Value, act: Act, topic: &str) -> bool {
-    let rights = directory.read().rights(client["username"].as_str(), client["clientid"].as_str().unwrap()).unwrap();
+    let rights =
+        directory.read().rights(client["username"].as_str(), client["clientid"].as_str().unwrap(), Wall(0)).unwrap();
     rights.decide(act, topic).allows().unwrap_or(false)
 }
 
@@ -122,7 +125,7 @@ fn may_connect(directory: &Directory, check: &Value) -> bool {
     let Some(login) = directory.read().login(name) else { return false };
     let password = check["password"].as_str().unwrap_or_default();
     let is_right = login.password.as_ref().is_some_and(|hash| is_hash_of(hash, password));
-    is_right && login.admits(check["clientid"].as_str().unwrap_or("c1"), nightjar_base::Wall(0))
+    is_right && directory.read().keeps_out(name, check["clientid"].as_str().unwrap_or("c1"), Wall(0)).is_none()
 }
 
 #[test]
@@ -191,9 +194,9 @@ fn a_file_is_read_and_written_without_loss() {
         assert_eq!(ask(&directory, "listClients")["clients"], users);
         assert_eq!(ask(&directory, "listGroups"), case["listGroups"]);
         assert_eq!(ask(&directory, "getAnonymousGroup"), case["getAnonymousGroup"]);
-        let (file, _) = directory.read().to_file(nightjar_dynsec::Edition::V21);
+        let (file, _) = directory.read().to_file(Edition::V21, Wall(0));
         let again = Directory::default();
-        again.apply(0, read_file(&file.to_string()).unwrap().0);
+        again.apply(0, read_file(&json!(file).to_string()).unwrap().0);
         let hashes = |directory: &Directory| -> Vec<_> {
             directory.read().users().map(|user| (user.name.clone(), user.password.clone())).collect()
         };
@@ -220,7 +223,7 @@ fn what_is_deleted_leaves_nothing_for_its_namesake() {
     );
     assert!(!may(&directory, &json!({"username": "u", "clientid": "c"}), Act::Send, "a"));
     let user = directory.read().user("u").unwrap().clone();
-    assert_eq!(directory.read().user_to_json(&user, &|_| Vec::new())["roles"], json!([]));
+    assert_eq!(json!(directory.read().user_view(&user, &Default::default()))["roles"], json!([]));
 }
 
 #[test]
@@ -233,4 +236,84 @@ fn a_role_may_have_an_acl_for_each_of_many_devices() {
     set_up(&directory, &json!([{"command": "modifyRole", "rolename": "all", "acls": acls}]));
     // The log waits for it. Each ACL compared with each other would take a minute.
     assert!(begin.elapsed() < std::time::Duration::from_secs(10), "{:?}", begin.elapsed());
+}
+
+fn list(directory: &Directory, command: &str) -> Value {
+    let request = json!({"commands": [{"command": command, "verbose": true}]}).to_string();
+    send(directory, &request).0["responses"][0]["data"].take()
+}
+
+#[test]
+fn an_export_keeps_out_who_has_ended_and_comes_back_as_it_was() {
+    let (directory, now) = (start(), Wall::from_date_time("2030-01-01").unwrap());
+    for (end, disabled) in
+        ["", "2020-01-01", "2040-01-01T12:00:00.5Z"].into_iter().flat_map(|end| [(end, false), (end, true)])
+    {
+        let name = format!("{end} {disabled}");
+        set_up(
+            &directory,
+            &json!([{"command": "createClient", "username": name, "expires": end, "disabled": disabled}]),
+        );
+    }
+    for edition in [Edition::V20, Edition::V21] {
+        let (file, again) = (json!(directory.read().to_file(edition, now).0), Directory::default());
+        for user in file["clients"].as_array().unwrap() {
+            let name = user["username"].as_str().unwrap();
+            assert_eq!(user["disabled"] == true, directory.read().keeps_out(name, "c", now).is_some(), "{user}");
+        }
+        again.apply(0, read_file(&file.to_string()).unwrap().0);
+        assert_eq!(list(&again, "listClients"), list(&directory, "listClients"));
+    }
+    let (commands, notes) = read_file(r#"{"clients": [{"username": "u", "expires": "soon"}]}"#).unwrap();
+    directory.apply(0, commands);
+    assert!(directory.read().user("u").unwrap().disabled && notes.notes.iter().any(|note| note.contains("expires")));
+}
+
+#[test]
+fn what_is_denied_stays_denied_on_the_way_from_and_to_mosquitto_2_0() {
+    let acl = |kind: &str, topic: &str, allow: bool| json!({"acltype": kind, "topic": topic, "allow": allow});
+    let old = json!({
+        "defaultACLAccess": {"subscribe": true},
+        "clients": [{"username": "u", "password": "", "salt": "", "iterations": 1, "roles": [{"rolename": "r"}]}],
+        "roles": [{"rolename": "r", "acls": [acl("subscribePattern", "$SYS/a", true), acl("subscribePattern", "#", false)]}],
+    });
+    let directory = Directory::default();
+    directory.apply(0, read_file(&old.to_string()).unwrap().0);
+    let may = |filter| may(&directory, &json!({"username": "u", "clientid": "c"}), Act::Subscribe, filter);
+    assert_eq!(["$SYS/a", "$SYS/#", "$share/g/z", "z"].map(may), [true, false, false, false]);
+    let acls = [
+        acl("publishClientSend", "d/%u/config", false),
+        acl("publishClientSend", "own/%u", true),
+        acl("subscribePattern", "#", true),
+    ];
+    set_up(&directory, &json!([{"command": "modifyRole", "rolename": "r", "allowwildcardsubs": false, "acls": acls}]));
+    let (file, notes) = directory.read().to_file(Edition::V20, Wall(0));
+    assert_eq!(json!(file)["roles"][0]["acls"][0]["topic"], "d/+/config");
+    for about in ["allowwildcardsubs", "d/%u/config", "own/%u", "$SYS"] {
+        assert!(notes.notes.iter().any(|note| note.contains(about)), "{about}: {notes:?}");
+    }
+}
+
+/// Its node may be behind, or may have hashed passwords for a long time.
+#[test]
+fn the_log_decides_whether_a_client_may_ask() {
+    for (withdrawal, is_served) in [
+        (json!({"command": "modifyClient", "username": "admin", "textname": "Ann"}), true),
+        (json!({"command": "deleteClient", "username": "admin"}), false),
+        (json!({"command": "disableClient", "username": "admin"}), false),
+        (json!({"command": "setClientPassword", "username": "admin", "password": "new"}), false),
+        (json!({"command": "removeClientRole", "username": "admin", "rolename": "admin"}), false),
+    ] {
+        let directory = start();
+        let login = directory.read().login("admin");
+        let client = Some(AskingClient { user: Some("admin".into()), client_id: "c".into(), login });
+        let asker = Asker { who: String::new(), address: String::new(), at: Wall(0), client };
+        set_up(&directory, &json!([withdrawal]));
+        directory.ask_within(5, vec![(1, nightjar_dynsec::Query::Details)]);
+        let applied = directory
+            .apply(5, vec![Command::AskedBy(Box::new(asker)), Command::CreateUser("x".into(), Box::default())]);
+        let expected = if is_served { Ok(()) } else { Err(Refusal::NOT_AUTHORIZED) };
+        assert_eq!((&applied.outcomes[1], applied.told[0].is_ok()), (&expected, is_served), "{withdrawal}");
+        assert_eq!(directory.read().user("x").is_some(), is_served);
+    }
 }

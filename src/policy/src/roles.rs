@@ -29,6 +29,10 @@ impl Layered {
             Action::Receive => Act::Receive,
             Action::Subscribe { .. } => Act::Subscribe,
         };
+        self.explain_act(act, topic, |rest| rest.explain(action, topic))
+    }
+
+    fn explain_act(&self, act: Act, topic: &str, ask_rest: impl FnOnce(&Rights) -> Verdict) -> Verdict {
         let decision = self.roles.decide(act, topic);
         let rule = |role: &str, text: String| Some(RuleRef { file: format!("role {role}").into(), line: 0, text });
         let (rule, why) = match decision {
@@ -41,10 +45,14 @@ impl Layered {
             }
             Decision::Default => (None, "no ACL matches, and default access allows it"),
             Decision::Reserved => (None, "no ACL allows it by name, which $CONTROL needs"),
-            Decision::Open => match &self.rest {
+            Decision::KeptOut(why) => return Verdict { allowed: false, rule: None, why: why.to_string() },
+            Decision::Open | Decision::Unknown => match &self.rest {
                 Some(rest) => {
-                    let verdict = rest.explain(action, topic);
+                    let verdict = ask_rest(rest);
                     return Verdict { why: format!("no role says anything; behind them, {}", verdict.why), ..verdict };
+                }
+                None if decision == Decision::Unknown => {
+                    (None, "there is no such user, so neither roles nor default access count, and there are no rules")
                 }
                 None => (None, "no ACL matches, and default access denies it"),
             },
@@ -68,6 +76,15 @@ impl Rights {
     #[must_use]
     pub fn unsubscribe(&self, sent: &str) -> bool {
         self.layered().is_none_or(|layered| layered.allows(Act::Unsubscribe, sent, |rest| rest.unsubscribe(sent)))
+    }
+
+    /// The same, with the reason.
+    #[must_use]
+    pub fn explain_unsubscribe(&self, sent: &str) -> Verdict {
+        match self.layered() {
+            Some(layered) => layered.explain_act(Act::Unsubscribe, sent, |rest| rest.explain_unsubscribe(sent)),
+            None => Verdict { allowed: true, rule: None, why: "no rule is about UNSUBSCRIBE".to_owned() },
+        }
     }
 
     /// Whether a subscription that there is brings nothing any more, since neither roles nor what is behind them allow it now.

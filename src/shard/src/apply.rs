@@ -30,7 +30,13 @@ impl Shard {
                     Attachment { incarnation: STANDALONE, user, expiry, epoch, will: will.map(Box::new), limits };
                 self.attach(client_id, clean_start, attachment, now, effects);
             }
-            Op::AttachFrom { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now } => {
+            Op::AttachOwn { incarnation, client_id, user, epoch, .. }
+                if self.is_foreign(&client_id, user.as_deref()) =>
+            {
+                effects.push(Effect::NotAttached { incarnation, epoch });
+            }
+            Op::AttachFrom { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
+            | Op::AttachOwn { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now } => {
                 let attachment = Attachment { incarnation, user, expiry, epoch, will, limits };
                 self.attach(client_id, clean_start, attachment, now, effects);
             }

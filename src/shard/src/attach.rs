@@ -23,6 +23,11 @@ pub(crate) struct Attachment {
 }
 
 impl Shard {
+    /// Whether this client has a session of another user. One that was left without a name belongs to nobody.
+    pub(crate) fn is_foreign(&self, client_id: &str, user: Option<&str>) -> bool {
+        self.session_by_client(client_id).and_then(Session::user).is_some_and(|owner| Some(&**owner) != user)
+    }
+
     /// Attaches a connection to the session of its client, which is created if there is none to resume.
     pub(crate) fn attach(
         &mut self,

@@ -22,7 +22,7 @@ pub enum Effect {
         /// Whether the session existed before.
         present: bool,
     },
-    /// An `AttachFrom` was ignored: the session is at another incarnation, or owes a will.
+    /// An attachment was ignored: the session is at another incarnation, owes a will, or is another user's.
     NotAttached {
         /// The incarnation of the connection.
         incarnation: u64,

@@ -332,6 +332,28 @@ pub enum Op {
         /// The commands.
         commands: Vec<Command>,
     },
+    /// [`Op::AttachFrom`], which does nothing either if the session belongs to another user. That one may have made it after
+    /// the node has looked.
+    AttachOwn {
+        /// The process that has the connection.
+        incarnation: u64,
+        /// The client identifier.
+        client_id: Arc<str>,
+        /// The authenticated user, if there is one.
+        user: Option<Arc<str>>,
+        /// Whether to end an existing session first.
+        clean_start: bool,
+        /// Session expiry interval in seconds.
+        expiry: u32,
+        /// The connection's number.
+        epoch: u64,
+        /// The connection's will.
+        will: Option<Box<Will>>,
+        /// The bounds of the session's queue.
+        limits: QueueLimits,
+        /// When.
+        now: Wall,
+    },
 }
 
 /// The parts of a publication that most do without.
@@ -389,7 +411,9 @@ impl Op {
             Self::Subscribe { subscriptions, .. } => PLAIN + subscriptions.len() * 128,
             Self::ChangeUsers { commands, .. } => PLAIN + commands.iter().map(Command::weight).sum::<usize>(),
             Self::Attach { will: Some(will), .. } => PLAIN + will.message.size(),
-            Self::AttachFrom { will: Some(will), .. } => PLAIN + will.message.size(),
+            Self::AttachFrom { will: Some(will), .. } | Self::AttachOwn { will: Some(will), .. } => {
+                PLAIN + will.message.size()
+            }
             _ => PLAIN,
         }
     }

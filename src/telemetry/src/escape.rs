@@ -7,19 +7,25 @@ const MAX_CHARS: usize = 200;
 
 /// Text in quotes on one line, without anything that a terminal or a log reader would interpret.
 #[derive(Clone, Copy, Debug)]
-pub struct Escaped<'a>(&'a str);
+pub struct Escaped<'a>(&'a str, usize);
 
 /// Makes `text` safe to log. Control characters, quotes, backslashes, invisible characters and those that change the
 /// direction of writing are escaped. Long text is cut, followed by its length.
 #[must_use]
 pub fn escape(text: &str) -> Escaped<'_> {
-    Escaped(text)
+    Escaped(text, MAX_CHARS)
+}
+
+/// The same however long it is, for what only administrators can write and must be told in full.
+#[must_use]
+pub fn escape_whole(text: &str) -> Escaped<'_> {
+    Escaped(text, usize::MAX)
 }
 
 impl fmt::Display for Escaped<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_char('"')?;
-        for character in self.0.chars().take(MAX_CHARS) {
+        for character in self.0.chars().take(self.1) {
             match character {
                 '"' => f.write_str("\\\"")?,
                 '\\' => f.write_str("\\\\")?,
@@ -28,7 +34,7 @@ impl fmt::Display for Escaped<'_> {
             }
         }
         f.write_char('"')?;
-        if self.0.chars().nth(MAX_CHARS).is_some() {
+        if self.0.chars().nth(self.1).is_some() {
             write!(f, "... ({} bytes)", self.0.len())?;
         }
         Ok(())

@@ -9,8 +9,8 @@ mod log_throttle;
 mod writer;
 
 pub use crate::log_throttle::LogThrottle;
-pub use escape::{Escaped, escape, percent_encode, plain};
-pub use writer::flush;
+pub use escape::{Escaped, escape, escape_whole, percent_encode, plain};
+pub use writer::{flush, written};
 
 use nightjar_config::{Format, Level, Log};
 use parking_lot::Mutex;
@@ -21,6 +21,9 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{Registry, reload};
+
+/// The target of lines that are written at every level, and for which there is far more room than for others.
+pub const AUDIT: &str = "audit";
 
 /// Writes the remaining lines of the log when it is dropped.
 #[derive(Debug)]
@@ -119,5 +122,5 @@ fn filter(level: Level) -> Targets {
         Level::Debug => (LevelFilter::DEBUG, LevelFilter::WARN),
         Level::Trace => (LevelFilter::TRACE, LevelFilter::DEBUG),
     };
-    Targets::new().with_default(nightjar).with_target("openraft", raft)
+    Targets::new().with_default(nightjar).with_target("openraft", raft).with_target(AUDIT, LevelFilter::INFO)
 }

@@ -14,6 +14,11 @@ use tracing_subscriber::fmt::MakeWriter;
 
 /// Maximum number of lines in the queue.
 const MAX_QUEUED_LINES: usize = 8_192;
+/// So many times as many may wait if the next is one of the audit: a request may have many thousand commands.
+const AUDIT_ROOM: usize = 32;
+/// How often [`written`] looks, and how many times.
+const WRITTEN_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const WRITTEN_POLLS: usize = 500;
 /// How long lines are collected before they are written together. Waking the thread and writing for each line would
 /// cost more than the connection that the line is about.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
@@ -67,6 +72,23 @@ pub(super) fn start(out: Box<dyn Write + Send>, with_priorities: bool, lost: For
 pub fn flush() {
     if let Some(log) = LOG.get() {
         log.flush();
+    }
+}
+
+/// Like [`flush`], for a task.
+pub async fn written() {
+    let Some(Sender(log)) = LOG.get() else { return };
+    let wanted = log.queue.lock().accepted;
+    for _ in 0..WRITTEN_POLLS {
+        {
+            let mut queue = log.queue.lock();
+            if queue.written >= wanted {
+                return;
+            }
+            queue.is_flushing = true;
+            log.wakeup.notify_one();
+        }
+        task::sleep(WRITTEN_POLL_INTERVAL).await;
     }
 }
 
@@ -124,9 +146,9 @@ fn priority(level: Level) -> &'static str {
 }
 
 impl Sender {
-    fn push(&self, line: &[u8]) {
+    fn push(&self, line: &[u8], is_audit: bool) {
         let mut queue = self.0.queue.lock();
-        if queue.lines >= self.0.max_lines {
+        if queue.lines >= self.0.max_lines * if is_audit { AUDIT_ROOM } else { 1 } {
             queue.lost += 1;
             return;
         }
@@ -156,18 +178,19 @@ pub(super) struct Event<'a> {
     sender: &'a Sender,
     line: Vec<u8>,
     is_error: bool,
+    is_audit: bool,
 }
 
 impl<'a> MakeWriter<'a> for Sender {
     type Writer = Event<'a>;
 
     fn make_writer(&'a self) -> Event<'a> {
-        Event { sender: self, line: Vec::new(), is_error: false }
+        Event { sender: self, line: Vec::new(), is_error: false, is_audit: false }
     }
 
     fn make_writer_for(&'a self, event: &Metadata<'_>) -> Event<'a> {
         let line = if self.0.with_priorities { priority(*event.level()).into() } else { Vec::new() };
-        Event { sender: self, line, is_error: *event.level() == Level::ERROR }
+        Event { sender: self, line, is_error: *event.level() == Level::ERROR, is_audit: event.target() == crate::AUDIT }
     }
 }
 
@@ -185,7 +208,7 @@ impl Write for Event<'_> {
 impl Drop for Event<'_> {
     fn drop(&mut self) {
         if !self.line.is_empty() {
-            self.sender.push(&self.line);
+            self.sender.push(&self.line, self.is_audit);
             if self.is_error {
                 self.sender.flush();
             }

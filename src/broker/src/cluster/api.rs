@@ -81,6 +81,11 @@ pub trait ClusterHandle: Send + Sync {
     fn user_connections(&self, _: UserRange) -> BoxFuture<Vec<(String, String)>> {
         Box::pin(std::future::ready(Vec::new()))
     }
+
+    /// Whether another node is still giving its sessions the rights that a change of users has brought.
+    fn others_follow_users(&self) -> BoxFuture<bool> {
+        Box::pin(std::future::ready(false))
+    }
 }
 
 /// What a SUBSCRIBE concerns.

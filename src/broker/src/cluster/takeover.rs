@@ -49,6 +49,8 @@ pub(crate) struct AttachRequest {
     pub(crate) epoch: u64,
     pub(crate) will: Option<Will>,
     pub(crate) limits: QueueLimits,
+    /// Whether a session of another user may be resumed or ended.
+    pub(crate) takes_foreign: bool,
 }
 
 /// What became of an attachment.
@@ -136,7 +138,7 @@ pub(crate) fn fence_on_all_shards(store: &Store, shard: ShardId, now: Wall) {
 }
 
 /// Whether this node may acknowledge, or may do so again within a moment: another node may just begin to lead the cluster.
-async fn has_lease_soon(cluster: &dyn ClusterHandle) -> bool {
+pub(crate) async fn has_lease_soon(cluster: &dyn ClusterHandle) -> bool {
     let lease = async {
         while !cluster.may_acknowledge() {
             task::sleep(LEASE_POLL_INTERVAL).await;
@@ -148,14 +150,19 @@ async fn has_lease_soon(cluster: &dyn ClusterHandle) -> bool {
 impl Broker {
     /// The op for it.
     pub(crate) fn attach_op(&self, attaching: AttachRequest) -> Op {
-        let AttachRequest { client_id, user, clean_start, expiry, epoch, will, limits } = attaching;
+        let AttachRequest { client_id, user, clean_start, expiry, epoch, will, limits, takes_foreign } = attaching;
         // For whether there is a session to resume.
         let now = self.steps().expired_before();
         match &self.cluster {
             None => Op::Attach { client_id, user, clean_start, expiry, epoch, will, limits, now },
             Some(cluster) => {
                 let (incarnation, will) = (cluster.incarnation().0, will.map(Box::new));
-                Op::AttachFrom { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
+                // Older nodes cannot compare the owner where the log decides.
+                if takes_foreign || !self.knows_users() {
+                    Op::AttachFrom { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
+                } else {
+                    Op::AttachOwn { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
+                }
             }
         }
     }
@@ -291,22 +298,19 @@ impl Broker {
 
     /// A connection, of any node, was attached to its session.
     pub(crate) fn attached(&self, attached: &AttachedSession<'_>) {
-        let Some(cluster) = &self.cluster else { return };
         let AttachedSession { shard, session, client_id, incarnation, epoch, present } = *attached;
-        if incarnation == cluster.incarnation().0 {
+        let is_here = incarnation == self.own_incarnation();
+        if is_here && self.cluster.is_some() {
             self.pending_attaches.note(epoch, AttachOutcome::Attached { present });
-            if let Some(subscriber) = self.subscriber(shard, session) {
-                subscriber.set_remote_incarnation(None);
-            }
-            return;
         }
         let subscriber = self.subscriber(shard, session).or_else(|| {
-            let store = self.store.lock(shard);
+            let store = (!is_here).then(|| self.store.lock(shard))?;
             let session = store.session(session).filter(|session| is_persistent(session))?;
             Some(self.add_subscriber(shard, session.id(), client_id, session.user()))
         });
         if let Some(subscriber) = subscriber {
-            subscriber.set_remote_incarnation(Some(IncarnationId(incarnation)));
+            subscriber.set_remote_incarnation((!is_here).then_some(IncarnationId(incarnation)));
+            self.follow_login(&subscriber, is_here);
         }
     }
 

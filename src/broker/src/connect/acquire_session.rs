@@ -2,7 +2,7 @@
 
 use crate::access::{Access, ForeignSession, belongs_to_another};
 use crate::cluster::takeover::{AttachOutcome, AttachRequest, IN_USE, MAX_TAKEOVER_TRIES, NO_QUORUM};
-use crate::connect::authenticate::Authenticated;
+use crate::connect::authenticate::{Authenticated, reason_of};
 use crate::connect::listener::Ingress;
 use crate::connection::SessionBinding;
 use crate::limits::Limits;
@@ -113,18 +113,22 @@ impl Broker {
             self.unless_it_leaves(&newcomer.socket, self.disk_has_room()).await?;
         }
         let may_take = |owner: Option<&str>, holder: Option<IncarnationId>| {
+            self.check_login(newcomer)?;
             self.check_owner(newcomer, owner)?;
             let name = |holder| self.cluster.as_ref().and_then(|cluster| cluster.node_name(holder));
             let holder = holder.map(|holder| name(holder).unwrap_or_else(|| "another node".into()));
             holder.map_or(Ok(()), |holder| self.check_takeover(newcomer, client_id, &holder))
         };
         self.take_over_session(client_id, may_take).await?;
-        let (existing, another) = {
+        let (existing, owner) = {
             let store = self.store.lock(shard);
             let existing = store.session_id_by_client(client_id);
             let owner = existing.and_then(|id| store.session(id)?.user().cloned());
-            (existing, belongs_to_another(owner.as_deref(), newcomer.owner().map(|user| &**user)))
+            (existing, owner)
         };
+        // It may have been made since.
+        self.check_owner(newcomer, owner.as_deref())?;
+        let another = belongs_to_another(owner.as_deref(), newcomer.owner().map(|user| &**user));
         // Where another user's session may be taken, nothing of it is.
         let clean_start = connect.clean_start || another;
         let resumes = existing.is_some() && !clean_start;
@@ -152,7 +156,16 @@ impl Broker {
         };
         let epoch = self.new_connection_epoch();
         let (client, user, queue) = (Arc::clone(client_id), newcomer.owner().cloned(), limits.queue);
-        let attach = AttachRequest { client_id: client, user, clean_start, expiry, epoch, will, limits: queue };
+        let attach = AttachRequest {
+            client_id: client,
+            user,
+            clean_start,
+            expiry,
+            epoch,
+            will,
+            limits: queue,
+            takes_foreign: another,
+        };
         ops.push((shard, self.attach_op(attach)));
         if self.has_group_queues() && (expiry > 0 || resumes) {
             let (client_id, window) = (Arc::clone(client_id), limits.window(connect));
@@ -214,6 +227,20 @@ impl Broker {
             self.store.submit(&mut vec![(shard, op)], None);
         }
         Ok(Some(start))
+    }
+
+    /// Refuses a client whose login was withdrawn after it was checked, or before by a node that was behind. A node with a
+    /// lease knows every change of users that was answered.
+    pub(crate) fn check_login(&self, newcomer: &AuthenticatedClient) -> Result<(), (ReasonCode, &'static str)> {
+        let access = self.access.load();
+        if Arc::ptr_eq(&access, &newcomer.access) && !self.dynsec.directory.has_been_on() {
+            return Ok(());
+        }
+        let AuthenticatedClient { authenticated, connect, ingress, .. } = newcomer;
+        access.check_again(&authenticated.identity, &connect.client_id, ingress).map_err(|denied| {
+            stats::add(|s| &s.refused_credentials, 1);
+            (reason_of(&denied, connect.version), "its login was withdrawn a moment ago")
+        })
     }
 
     /// Refuses a client whose client identifier has a session of another user, unless such sessions end

@@ -9,6 +9,7 @@ use crate::limits::half_sent::ArrivingShare;
 use crate::stats;
 use nightjar_auth::{Credentials, Denied, Exchange, Identity, Step};
 use nightjar_base::{Wall, millis};
+use nightjar_dynsec::KeptOut;
 use nightjar_mqtt::property::AuthProperties;
 use nightjar_mqtt::{Auth, ConnAck, Connect, Packet, ReasonCode, Version, decode, encode, frame};
 use nightjar_platform::task;
@@ -41,20 +42,18 @@ impl Broker {
         let connect = &opening.connect;
         let result = match &connect.properties.authentication_method {
             Some(method) => {
-                let data = connect.properties.authentication_data.clone().unwrap_or_default();
                 let method = method.clone();
+                let data = opening.connect.properties.authentication_data.take().unwrap_or_default();
                 self.exchange(access, socket, ingress, method, data, &mut opening.rest).await
             }
             None => Self::by_credentials(access, ingress, tls, connect).await,
         };
         let connect = &opening.connect;
         // Who is disabled, or bound to another client identifier, is kept out whatever way he comes.
-        let is_ours = ingress.listener.settings().known.is_some();
-        let result =
-            result.and_then(|found| match is_ours || access.auth.admits(&found.identity, &connect.client_id) {
-                true => Ok(found),
-                false => Err(Failed::Denied(Denied::BadCredentials)),
-            });
+        let result = result.and_then(|found| match access.auth.keeps_out(&found.identity, &connect.client_id) {
+            None => Ok(found),
+            Some(why) => Err(Failed::Denied(Denied::KeptOut(why))),
+        });
         match result {
             Ok(authenticated) => Ok(authenticated),
             Err(Failed::Denied(denied)) => {
@@ -90,11 +89,13 @@ impl Broker {
             address: ingress.client_address.ip(),
             listener: &ingress.listener.name,
             certificate_user: tls.and_then(|tls| tls.certificate_user.as_deref()),
-            anonymous: settings.takes_anonymous(ingress.is_local),
+            anonymous: access.takes_anonymous(ingress),
             methods: settings.methods.as_deref(),
         };
         let identity = access.auth.authenticate(&attempt).await.map_err(|denied| match denied {
-            Denied::NoCredentials if settings.anonymous => Failed::NotLocal,
+            Denied::NoCredentials if settings.anonymous && !access.auth.closes(&ingress.listener.name) => {
+                Failed::NotLocal
+            }
             denied => Failed::Denied(denied),
         })?;
         Ok(Authenticated { identity: identity.shared(), method: None, data: None })
@@ -163,11 +164,13 @@ async fn deny(access: &Access, socket: &Socket, connect: &Connect, reason: Reaso
     ConnectRefused::Denied { client_id, user: user.unwrap_or_default().to_owned(), reason: why }
 }
 
-fn reason_of(denied: &Denied, version: Version) -> ReasonCode {
+pub(super) fn reason_of(denied: &Denied, version: Version) -> ReasonCode {
     match denied {
+        // That is over in a moment.
+        Denied::KeptOut(KeptOut::BeingRemoved) => ReasonCode::ServerBusy,
         // Before v5 the code of that name is for credentials that are malformed (3.1.1 table 3.1).
-        Denied::BadCredentials if version != Version::V5 => ReasonCode::NotAuthorized,
-        Denied::BadCredentials => ReasonCode::BadUserNameOrPassword,
+        Denied::BadCredentials | Denied::KeptOut(_) if version != Version::V5 => ReasonCode::NotAuthorized,
+        Denied::BadCredentials | Denied::KeptOut(_) => ReasonCode::BadUserNameOrPassword,
         Denied::NoCredentials => ReasonCode::NotAuthorized,
         Denied::Banned { .. } => ReasonCode::Banned,
         Denied::Busy => ReasonCode::ServerBusy,

@@ -5,6 +5,7 @@
 //! ```
 //! A transient session without a will stores nothing, so it waits for nothing.
 
+use crate::cluster::takeover::{NO_QUORUM, has_lease_soon};
 use crate::connect::acquire_session::{AuthenticatedClient, FOREIGN_SESSION, SessionStart};
 use crate::connect::authenticate::Reauthentication;
 use crate::connect::connack::generated_id;
@@ -29,6 +30,7 @@ use nightjar_base::ClientId;
 use nightjar_flow::{Inbound, Liveness, Outbound};
 use nightjar_mqtt::topic::is_shared;
 use nightjar_mqtt::{ConnAck, Connect, Message, Packet, PacketType, ReasonCode, Version, encode};
+use nightjar_policy::Rights;
 use nightjar_shard::Will;
 use nightjar_telemetry::escape;
 use nightjar_transport::{Socket, TlsInfo};
@@ -54,6 +56,10 @@ impl Broker {
         let checked = match reserved {
             true => Err((ReasonCode::ClientIdentifierNotValid, "client ids that begin so are those of bridges")),
             false => checked,
+        };
+        let checked = match checked {
+            Ok(()) => self.has_newest_users().await,
+            refused => refused,
         };
         if let Err(refused) = checked {
             return Err(refuse(&socket, &opening.connect, refused).await);
@@ -97,8 +103,9 @@ impl Broker {
             Ok(client_lock) => client_lock,
             Err(refused) => return Err(refuse(&newcomer.socket, connect, refused).await),
         };
+        let allowed = self.has_newest_users().await.and_then(|()| self.check_login(&newcomer));
         let old = client_lock.current();
-        let allowed = self.may_take_over_here(old.as_deref(), &client_id, &newcomer);
+        let allowed = allowed.and_then(|()| self.may_take_over_here(old.as_deref(), &client_id, &newcomer));
         let (places, user_quota) = match allowed.and_then(|()| self.take_places(arrival, &newcomer, old.as_deref())) {
             Ok(start) => start,
             Err(refused) => return Err(refuse(&newcomer.socket, connect, refused).await),
@@ -119,8 +126,15 @@ impl Broker {
             Ok(start) => start,
             Err(refused) => return Err(refuse(&newcomer.socket, connect, refused).await),
         };
-        start.subscriber.set_owner(&newcomer.authenticated.identity, rights);
-        Ok((self.connect(newcomer, &client_lock, assigned, will, start, user_quota), places))
+        Ok((self.connect(newcomer, &client_lock, rights, will, start, user_quota), places))
+    }
+
+    /// Waits until this node knows every change of users that was answered: it does while it has a lease.
+    async fn has_newest_users(&self) -> Result<(), (ReasonCode, &'static str)> {
+        match &self.cluster {
+            Some(cluster) if self.dynsec.directory.has_been_on() && !has_lease_soon(&**cluster).await => Err(NO_QUORUM),
+            _ => Ok(()),
+        }
     }
 
     /// Checks that the client may take what this node has of its client identifier: the connection here, which it would
@@ -158,7 +172,7 @@ impl Broker {
         self: &Arc<Self>,
         newcomer: AuthenticatedClient,
         client_lock: &ClientLock<'_>,
-        assigned: bool,
+        rights: Rights,
         will: Option<Will>,
         start: SessionStart,
         user_quota: UserQuota,
@@ -166,14 +180,15 @@ impl Broker {
         let AuthenticatedClient { socket, ingress, tls, inbox, connect, rest, limits, access, authenticated } =
             newcomer;
         let connect = &*connect;
-        let version = connect.version;
+        let (version, assigned) = (connect.version, connect.client_id.is_empty());
         let session = start.binding.as_ref().filter(|binding| binding.queue).map(|d| (d.shard, d.session));
         let mut out = Outbound::new(limits.window(connect), start.head, start.subscriber.first_unsent());
         start.exchanges.packet_ids.iter().for_each(|(sequence, packet_id)| out.keep(*sequence, *packet_id));
         out.keep_sent(start.exchanges.sent.iter().copied());
         let mut state = limits.sending_state(connect, out, session);
         (state.certainly_sent, state.in_flight_before) = (start.certainly_sent, start.exchanges.in_flight_before);
-        state.set_rights(&start.subscriber.rights());
+        state.set_rights(&rights, None);
+        start.subscriber.set_owner(&authenticated.identity, rights);
         let connection_id = start.subscriber.id;
         let client_id = Arc::clone(&start.subscriber.client_id);
         // A persistent session's subscriber outlives connections, so each connection gets a number of its own.
@@ -244,9 +259,8 @@ impl Broker {
             trace::connected(self.clock.now(), &client, start.present);
         }
         client_lock.connect(&client);
-        let rights = start.subscriber.rights();
-        let is_member = |filter: &&Arc<str>| is_shared(filter) && !rights.mutes(filter);
-        let shares: Vec<Arc<str>> = start.filters.keys().filter(is_member).cloned().collect();
+        // Those that are muted too: they have no route, and may get one again.
+        let shares: Vec<Arc<str>> = start.filters.keys().filter(|filter| is_shared(filter)).cloned().collect();
         self.presence.connected(&client);
         *start.subscriber.filters() = start.filters;
         shares.iter().for_each(|share| self.join_group(share, &client));
@@ -260,7 +274,7 @@ impl Broker {
             let ceilings = RetainedReplay::ceilings(self);
             client.lock().replays.iter_mut().for_each(|replay| replay.asked_at(&ceilings));
         }
-        self.catch_up(&client, &access);
+        self.catch_up(&client, &start.subscriber, &access);
         let unusable = client.lock().close;
         // The broker may have begun to stop before this connection was registered.
         let stopping = self.is_stopping().then_some(CloseReason::ShuttingDown);

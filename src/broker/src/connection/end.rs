@@ -104,6 +104,15 @@ impl Connection {
         };
         self.broker.incidents.ended(&self.client, &end.describe(), &drops, self.broker.clock.now());
         let filters = self.subscriber.disconnected(&self.client, sent);
+        // All nodes queue the same for it, and the others do not know what its credentials grant. One of them may even have let
+        // somebody in while this connection was here.
+        let may_differ = |of| {
+            self.broker.access.load().may_be_granted_more(self.subscriber.user().as_deref())
+                || !self.broker.still_owns(&of, &self.subscriber)
+        };
+        if self.broker.cluster.is_some() && self.binding.filter(|of| of.queue).is_some_and(may_differ) {
+            self.broker.follow_login(&self.subscriber, false);
+        }
         if self.subscriber.session.is_some() && !self.subscriber.rights().is_open() {
             self.broker.routes_changed();
         }
@@ -134,11 +143,11 @@ impl Connection {
         ops: &mut Vec<(ShardId, Op)>,
         now: Wall,
     ) {
-        let mut discard_will =
-            matches!(end, DisconnectCause::Disconnected | DisconnectCause::Told(CloseReason::RightsChanged));
+        let mut discard_will = self.loses_will(end);
         // In a cluster the leader of the session's shard publishes it, as if this node had died.
         if let Some(will) = self.will.take()
             && self.broker.cluster.is_none()
+            && !discard_will
             && self.publishes_now(&will, end)
         {
             let message = &will.message;
@@ -157,11 +166,24 @@ impl Connection {
         ));
     }
 
+    /// Whether the will is never published. Whoever is put out by a change of users says no more, as with mosquitto.
+    fn loses_will(&self, end: &DisconnectCause) -> bool {
+        let identity = &self.client.info.identity;
+        match end {
+            DisconnectCause::Disconnected | DisconnectCause::Told(CloseReason::RightsChanged) => true,
+            // It would be judged by the roles of a user that it has not proved to be.
+            DisconnectCause::Told(CloseReason::Revoked)
+                if self.broker.access.load().auth.has_borrowed_name(identity) =>
+            {
+                true
+            }
+            _ => self.broker.access.load().auth.keeps_out(identity, &self.client.client_id).is_some(),
+        }
+    }
+
     /// Whether the will is published with the end of the connection [MQTT-3.1.2-8].
     fn publishes_now(&self, will: &Will, end: &DisconnectCause) -> bool {
         match end {
-            // Whoever is put out, as mosquitto does, says no more.
-            DisconnectCause::Disconnected | DisconnectCause::Told(CloseReason::RightsChanged) => false,
             // The subscribers are disconnected too, so they get it after the restart.
             DisconnectCause::Told(CloseReason::ShuttingDown) => false,
             // [MQTT-3.1.3-9]: at the end of the delay or of the session, whichever is first.

@@ -1,17 +1,17 @@
 //! Requests on `$CONTROL`: they are taken out of the path of messages, and never reach a subscriber, a queue, a bridge or the
 //! retained messages.
 
-use super::requests::Origin;
+use super::audit;
+use super::requests::{Asking, Origin};
 use crate::Broker;
 use crate::connect::listener::Listener;
 use crate::connection::{Connection, DisconnectCause};
 use crate::outbound::client::ClientHandle;
 use crate::outbound::send_state::{AckReason, DeliveryOptions};
-use crate::publish::deliver_live;
 use crate::publish::message_view::MessageView;
 use crate::session::subscriber::Subscriber;
 use nightjar_config::ListenAddress;
-use nightjar_dynsec::{Act, Endpoint, OpenListener, Reply, answer_about_broker, to_response};
+use nightjar_dynsec::{Act, AskingClient, Endpoint, OpenListener, Refusal, Response, answer_about_broker};
 use nightjar_mqtt::{Message, PublishRef, QoS, ReasonCode};
 use nightjar_platform::task;
 use nightjar_router::Recipient;
@@ -36,6 +36,9 @@ impl Connection {
         topic: &str,
     ) -> Result<AckReason, DisconnectCause> {
         if !self.subscriber.rights().allows_by_name(Act::Send, topic) {
+            if Endpoint::of(topic) == Some(Endpoint::Users) {
+                audit::log_denied(&origin_of(&self.client), self.broker.clock.tick());
+            }
             return Ok(self.denied()?.into());
         }
         let Some(endpoint) = Endpoint::of(topic) else {
@@ -62,27 +65,36 @@ impl Connection {
 
 /// Serves the requests of a connection, and those that it leaves behind.
 async fn serve(broker: Arc<Broker>, client: Arc<ClientHandle>, mut requests: Receiver<(Endpoint, Box<[u8]>)>) {
-    let user = client.info.identity.user.as_deref().unwrap_or_default();
-    let who = format!("user {user}, client {}", client.client_id);
-    let origin = Origin { who, address: client.info.ingress.client_address.to_string() };
+    let origin = origin_of(&client);
     while let Some((endpoint, request)) = requests.recv().await {
         // Somebody may have taken its rights while the request waited.
         if !broker.may_control(&client, endpoint) {
-            return;
+            return audit::log_denied(&origin, broker.clock.tick());
         }
-        match endpoint {
+        // Before the request, which may take the asker's own rights.
+        let own = broker.listeners_of(endpoint).into_iter().find(|receiver| is_of(receiver, &client));
+        let response = match endpoint {
             Endpoint::Users => {
-                let served = broker.serve_users_request(&request, &origin, client.id).await;
-                // Who changes its own rights gets the answer before it is disconnected.
-                broker.answer(&client, endpoint, &served.replies);
-                broker.settle(served);
+                broker.serve_users_request(&request, Asking { origin: &origin, client: Some(&client) }).await
             }
             Endpoint::Broker => {
                 let listeners: Vec<_> = broker.listeners.all().iter().flat_map(|one| entries_of(one)).collect();
-                broker.answer(&client, endpoint, &answer_about_broker(&request, &listeners));
+                answer_about_broker(&request, &listeners)
             }
-        }
+        };
+        broker.answer(&client, own, endpoint, response);
+        broker.dynsec.answered(&client);
     }
+}
+
+fn origin_of(client: &ClientHandle) -> Origin {
+    let user = client.info.identity.user.as_deref().map(nightjar_auth::shown_user).unwrap_or_default();
+    let who = format!("user {user}, client {}", client.client_id);
+    Origin { who, address: client.info.ingress.client_address.to_string() }
+}
+
+fn is_of(receiver: &Recipient<Arc<Subscriber>>, client: &ClientHandle) -> bool {
+    receiver.handle.client().as_ref().is_some_and(|of| of.id == client.id)
 }
 
 /// A listener as mosquitto tells about it, where each has one protocol.
@@ -108,34 +120,63 @@ impl Broker {
     /// Whether whoever sent a request may do so now.
     fn may_control(&self, client: &ClientHandle, endpoint: Endpoint) -> bool {
         let (access, identity) = (self.access.load(), &client.info.identity);
-        access.auth.admits(identity, &client.client_id)
+        access.check_again(identity, &client.client_id, &client.info.ingress).is_ok()
             && access.rights(&client.client_id, identity).allows_by_name(Act::Send, endpoint.topic())
     }
 
-    /// Sends the answer to the connection that asked, if it has subscribed to answers, and otherwise to all that have: a tool
-    /// in one window may ask, and one in another listen.
-    fn answer(&self, asker: &ClientHandle, endpoint: Endpoint, replies: &[Reply]) {
-        let payload = to_response(replies).to_string();
+    /// A client as the log is to know it, which decides whether it may change users.
+    pub(super) fn asking_client(&self, client: &ClientHandle, origin: &Origin) -> Result<AskingClient, Refusal> {
+        let user = client.info.identity.owner().cloned();
+        // Read first: if the client may after that, this is the login that has let it in.
+        let login = user.as_ref().and_then(|user| self.dynsec.directory.read().login(user));
+        if !self.may_control(client, Endpoint::Users) {
+            audit::log_denied(origin, self.clock.tick());
+            return Err(Refusal::NOT_AUTHORIZED);
+        }
+        Ok(AskingClient { user, client_id: Arc::clone(&client.client_id), login })
+    }
+
+    /// Those at this node who have subscribed to the answers of `endpoint`, and may have them.
+    fn listeners_of(&self, endpoint: Endpoint) -> Vec<Recipient<Arc<Subscriber>>> {
         let topic = endpoint.response_topic();
         let mut receivers = self.router.read().plan(topic, 0).receivers;
         receivers.retain(|receiver| {
             receiver.handle.rights().allows_by_name(Act::Receive, topic) && !receiver.handle.is_bridge_connection()
         });
-        let is_asker = |receiver: &Recipient<Arc<Subscriber>>| {
-            receiver.handle.client().as_ref().is_some_and(|client| client.id == asker.id)
-        };
-        if receivers.iter().any(is_asker) {
-            receivers.retain(is_asker);
+        receivers
+    }
+
+    /// Sends the answer to the connection that asked, if it has subscribed to answers, and otherwise to all that have: a tool
+    /// in one window may ask, and one in another listen. `own` is its subscription at the time of the request.
+    fn answer(
+        &self,
+        asker: &ClientHandle,
+        own: Option<Recipient<Arc<Subscriber>>>,
+        endpoint: Endpoint,
+        response: Response,
+    ) {
+        // Others would take it for the answer to a request of theirs.
+        let is_private = own.is_some() || response.is_denied();
+        let mut receivers = own.map_or_else(|| self.listeners_of(endpoint), |own| vec![own]);
+        if is_private || receivers.iter().any(|receiver| is_of(receiver, asker)) {
+            receivers.retain(|receiver| is_of(receiver, asker));
         }
+        let message = |text: &str| Arc::new(Message::new(endpoint.response_topic(), &[], text.as_bytes()));
+        let (whole, too_large) = (message(&response.to_text()), message(TOO_LARGE));
+        drop(response);
         for receiver in &receivers {
             let Some(client) = receiver.handle.client().clone() else { continue };
-            let fits = client.lock().takes(payload.len() + HEAD_BYTES);
-            let text = if fits { &payload } else { TOO_LARGE };
-            let message = Arc::new(Message::new(topic, &[], text.as_bytes()));
-            let source = MessageView::of_message(&message, self.clock.now());
+            let mut state = client.lock();
+            let message = if state.takes(whole.payload().len() + HEAD_BYTES) { &whole } else { &too_large };
             let identifiers = receiver.identifiers.as_slice();
             let copy = DeliveryOptions { qos: QoS::AtMostOnce, retain: false, identifiers, share: None };
-            deliver_live(&client, &source, &copy, false, &self.store);
+            if state.deliver_answer(&MessageView::of_message(message, self.clock.now()), &copy) {
+                client.schedule(&mut state);
+            }
+            if state.close.is_some() {
+                drop(state);
+                client.close_now();
+            }
         }
     }
 }

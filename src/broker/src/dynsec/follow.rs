@@ -1,156 +1,167 @@
 //! What a change does to those who are connected, and to those who are away.
 //!
 //! A connection ends if its user, or a role or group of the user, has changed: devices rely on that, since one that was refused
-//! a SUBSCRIBE tries again when it reconnects. All other rights hold at once. Subscriptions that are not allowed any more lose
-//! their routes, and have them again with the right.
+//! a SUBSCRIBE tries again when it reconnects. All other rights hold at once.
+//!
+//! A change that concerns few sessions is followed as a part of being applied. For many the log cannot wait: a task does it.
 
-use super::requests::NOBODY;
+use super::SHARD;
 use crate::Broker;
-use crate::access::{Access, hold_to, set_rights};
-use crate::outbound::client::{ClientHandle, CloseReason};
+use crate::outbound::client::CloseReason;
 use crate::session::subscriber::Subscriber;
+use nightjar_base::{ShardId, Wall};
 use nightjar_dynsec::Concerned;
-use nightjar_mqtt::SubscriptionOptions;
 use nightjar_platform::task;
+use parking_lot::Mutex;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
 
+/// So many sessions are seen to while the log waits.
+const MAX_AT_ONCE: usize = 256;
 /// Up to so many users are looked up one by one; for more it is quicker to look at every session.
 const MAX_LISTED: usize = 10_000;
 /// Sessions that are looked at before others have their turn.
 const AT_A_TIME: usize = 64;
+/// How often to look for users whose end has come.
+const PERIOD: Duration = Duration::from_millis(200);
 
-/// Connections that a change is to end. They have their new rights already, all but the one that asked for the change: that one
-/// is to get its answer first.
-#[derive(Default)]
-pub(crate) struct Leaving {
-    clients: Vec<Arc<ClientHandle>>,
-    asker: Option<Arc<Subscriber>>,
+/// The changes that the task has still to follow.
+pub(super) struct Backlog {
+    /// Whom they concern, and how many there have ever been.
+    waiting: Mutex<(Concerned, u64)>,
+    /// How many it has followed.
+    followed: watch::Sender<u64>,
+    changed: Notify,
+    /// No session had rights before this time.
+    since: Wall,
 }
 
-/// The task that sees to those whom changes concern.
+impl Backlog {
+    pub(super) fn new(since: Wall) -> Self {
+        Self { waiting: Mutex::default(), followed: watch::Sender::new(0), changed: Notify::new(), since }
+    }
+
+    fn add(&self, concerned: Concerned) {
+        let (all, count) = &mut *self.waiting.lock();
+        all.merge(concerned);
+        *count += 1;
+    }
+
+    /// Waits until all changes so far have been followed.
+    pub(super) async fn followed(&self) {
+        let wanted = self.waiting.lock().1;
+        // The sender is here, so this cannot fail.
+        let _ = self.followed.subscribe().wait_for(|followed| *followed >= wanted).await;
+    }
+}
+
+/// The task that sees to those whom large changes concern, and to what time brings about.
 pub(crate) async fn run(broker: Arc<Broker>) {
+    let (backlog, directory) = (&broker.dynsec.backlog, &broker.dynsec.directory);
+    let (mut before, mut removal, mut has_warned) = (backlog.since, None, false);
     loop {
-        broker.dynsec.changed.notified().await;
-        let concerned = std::mem::take(&mut *broker.dynsec.concerned.lock());
-        let leaving = broker.follow(&concerned, NOBODY).await;
-        broker.end(leaving);
+        match directory.has_been_on() {
+            true => drop(task::timeout(PERIOD, backlog.changed.notified()).await),
+            false => backlog.changed.notified().await,
+        }
+        let now = broker.clock.now();
+        let mut concerned = Concerned::by_time(&directory.read(), std::mem::replace(&mut before, now), now);
+        let count = {
+            let (waiting, count) = &mut *backlog.waiting.lock();
+            concerned.merge(std::mem::take(waiting));
+            *count
+        };
+        if !concerned.is_empty() {
+            broker.follow_in_turns(&concerned).await;
+        }
+        backlog.followed.send_replace(count);
+        broker.see_to_removed(&mut removal);
+        let note = broker.why_nobody_logs_in();
+        if let (Some(note), false) = (note, std::mem::replace(&mut has_warned, note.is_some())) {
+            tracing::warn!("{note}");
+        }
     }
 }
 
 impl Broker {
-    /// Gives those whom a change concerns at this node their new rights, and tells whose connection is to end.
-    pub(crate) async fn follow(&self, concerned: &Concerned, asker: u64) -> Leaving {
-        let mut leaving = Leaving::default();
-        if concerned.is_empty() {
-            return leaving;
+    /// Gives those whom a change concerns at this node their new rights, now or soon.
+    pub(super) fn follow(&self, concerned: Concerned) {
+        match self.few_concerned(&concerned) {
+            Some(few) => {
+                if few.iter().filter(|subscriber| self.hold_to_roles(subscriber, &concerned)).count() > 0 {
+                    self.rights_changed();
+                }
+            }
+            None => self.dynsec.backlog.add(concerned),
         }
+        // The routes of publishers that are not concerned may lack the check of rights.
+        self.routes_changed();
+        self.dynsec.backlog.changed.notify_one();
+    }
+
+    /// A snapshot of another node has replaced a shard. Its sessions may have other owners and logins now.
+    pub(crate) fn follow_replaced(&self, shard: ShardId) {
+        let all: Vec<_> = self.subscribers[usize::from(shard.0)].lock().values().cloned().collect();
+        all.iter().for_each(|subscriber| self.follow_login(subscriber, false));
+        if shard == SHARD && self.dynsec.directory.has_been_on() {
+            self.follow(Concerned::everyone());
+        }
+    }
+
+    /// Whether the task has yet to follow a change. Another node asks that before it answers one.
+    #[must_use]
+    pub fn is_following_users(&self) -> bool {
+        let backlog = &self.dynsec.backlog;
+        let count = backlog.waiting.lock().1;
+        *backlog.followed.borrow() < count
+    }
+
+    /// The sessions that a change may concern, if they are few.
+    fn few_concerned(&self, concerned: &Concerned) -> Option<Vec<Arc<Subscriber>>> {
+        let users = concerned.users(&self.dynsec.directory.read(), MAX_AT_ONCE);
+        let Some(users) = users else {
+            let stored: usize = self.subscribers.iter().map(|sessions| sessions.lock().len()).sum();
+            return (stored + self.connected() <= MAX_AT_ONCE).then(|| self.all_subscribers());
+        };
+        let few = self.dynsec.owners.of_users(&users, MAX_AT_ONCE + 1);
+        (few.len() <= MAX_AT_ONCE).then_some(few)
+    }
+
+    async fn follow_in_turns(&self, concerned: &Concerned) {
         let users = concerned.users(&self.dynsec.directory.read(), MAX_LISTED);
         let subscribers = match users {
-            Some(users) => users.iter().flat_map(|user| self.dynsec.owners.of(user.clone()..=user.clone())).collect(),
+            Some(users) => self.dynsec.owners.of_users(&users, usize::MAX),
             None => self.all_subscribers(),
         };
-        let mut has_changed = concerned.concerns_everyone();
         for some in subscribers.chunks(AT_A_TIME) {
             for subscriber in some {
-                has_changed |= self.hold_to_roles(subscriber, concerned, asker, &mut leaving);
+                self.hold_to_roles(subscriber, concerned);
             }
             task::yield_now().await;
         }
-        if has_changed {
-            self.groups.look_again();
-            self.routes_changed();
-        }
-        leaving
+        self.rights_changed();
     }
 
-    /// Ends connections, once whoever asked for it has been answered.
-    pub(crate) fn end(&self, leaving: Leaving) {
-        for client in &leaving.clients {
-            client.close(CloseReason::RightsChanged);
-        }
-        if let Some(asker) = leaving.asker {
-            self.set_rights_again(&asker, set_rights);
-            self.groups.look_again();
-            self.routes_changed();
-        }
+    /// What was decided by the old rights of sessions is decided again.
+    pub(crate) fn rights_changed(&self) {
+        self.groups.look_again();
+        self.routes_changed();
     }
 
-    /// Gives a session the rights of its owner, and notes its connection if that is to end. Returns whether it is concerned.
-    fn hold_to_roles(
-        &self,
-        subscriber: &Arc<Subscriber>,
-        concerned: &Concerned,
-        asker: u64,
-        leaving: &mut Leaving,
-    ) -> bool {
+    /// Gives a session the rights of its owner, and ends its connection if that is due. Returns whether it is concerned.
+    fn hold_to_roles(&self, subscriber: &Arc<Subscriber>, concerned: &Concerned) -> bool {
         let (user, client) = (subscriber.user(), subscriber.client().clone());
-        let method = client.as_ref().map_or("", |client| client.info.identity.method);
-        // Operators have no user name either.
-        let is_concerned = method != "admin" && concerned.ends(&self.dynsec.directory.read(), user.as_deref());
-        if !is_concerned && !concerned.concerns_everyone() {
+        let has_changed = concerned.ends(&self.dynsec.directory.read(), user.as_deref());
+        if !has_changed && !concerned.renews(user.as_deref()) {
             return false;
         }
-        // A bridge of our own with the rights of a user goes on with its new ones.
-        let ends = is_concerned && method != "bridge";
-        if let Some(client) = client.filter(|_| ends) {
-            let is_asker = client.id == asker;
-            leaving.clients.push(client);
-            if is_asker {
-                leaving.asker = Some(Arc::clone(subscriber));
-                return true;
-            }
+        // Operators have no user name either, and a bridge of our own goes on with its new rights.
+        let is_ours = |method| matches!(method, "admin" | "bridge");
+        if let Some(client) = client.filter(|client| has_changed && !is_ours(client.info.identity.method)) {
+            self.dynsec.put_out(&client, CloseReason::RightsChanged);
         }
-        self.set_rights_again(subscriber, if ends { set_rights } else { hold_to });
+        self.hold_to_access(subscriber);
         true
-    }
-
-    /// Gives a session the present rights of its owner, connected or not.
-    fn set_rights_again(&self, subscriber: &Arc<Subscriber>, set_rights: fn(&Access, &ClientHandle)) {
-        let access = self.access.load();
-        let client = subscriber.client().clone();
-        match &client {
-            Some(client) => set_rights(&access, client),
-            None => {
-                let rights = access.rights_of_absent(&subscriber.client_id, subscriber.user().as_deref());
-                subscriber.set_rights_while_away(rights);
-            }
-        }
-        self.dynsec.note_owner(subscriber);
-        self.correct_routes(subscriber);
-    }
-
-    /// Whether a subscription brings nothing, since it is not allowed any more. What a token allows is unknown while its owner
-    /// is away.
-    pub(crate) fn mutes(&self, subscriber: &Subscriber, filter: &str) -> bool {
-        subscriber.rights().mutes(filter)
-            && !(subscriber.may_have_more_rights()
-                && self.access.load().may_be_granted_more(subscriber.user().as_deref()))
-    }
-
-    /// Removes the routes of subscriptions that are not allowed any more, and adds those of others.
-    fn correct_routes(&self, subscriber: &Arc<Subscriber>) {
-        let correct = |filter: &str, options: SubscriptionOptions| match self.mutes(subscriber, filter) {
-            true => self.remove_route(subscriber, filter),
-            false => self.add_route(subscriber, filter, options),
-        };
-        let is_connected = subscriber.client().is_some();
-        {
-            // UNSUBSCRIBE removes a filter here first and its route then, so none comes back.
-            let filters = subscriber.filters();
-            filters.iter().for_each(|(filter, options)| correct(filter, *options));
-        }
-        let Some((shard, session)) = subscriber.session else { return };
-        let store = self.store.lock(shard);
-        for (filter, of) in store.session(session).into_iter().flat_map(|session| session.subscriptions()) {
-            if self.mutes(subscriber, filter) {
-                self.remove_route(subscriber, filter);
-            } else if !is_connected {
-                self.add_route(subscriber, filter, of.options);
-                // It may have come back meanwhile, and unsubscribed.
-                if subscriber.client().is_some() && !subscriber.filters().contains_key(filter) {
-                    self.remove_route(subscriber, filter);
-                }
-            }
-        }
     }
 }

@@ -4,108 +4,111 @@
 //! $CONTROL/… ─┐
 //! admin API  ─┴─► requests ─► passwords are hashed ─► Op::ChangeUsers in shard 0 ─► every node: applied
 //!                    ▲                                                                 │
-//!                    └── outcomes ◄─ the node that was asked ◄─────────────────────────┤
-//!                                    follow: rights, routes, connections to end ◄──────┘
+//!                    │                       audit; follow: rights, routes, connections to end
+//!                    └── answer ◄─ all nodes with a lease have followed ◄──────────────┘
 //! ```
 //!
 //! Shard 0 holds them, for a standalone node and for a cluster alike: its log makes a request durable, gives it the same outcome
 //! everywhere, applies it once whatever fails meanwhile, and founds or joins a cluster with all that it has.
 
+mod audit;
 pub(crate) mod control_topic;
 pub(crate) mod follow;
 mod owners;
+mod removed;
 pub(crate) mod requests;
 pub(crate) mod user_connections;
 
+use crate::Broker;
+use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::session::subscriber::Subscriber;
-use nightjar_base::ShardId;
-use nightjar_dynsec::{Applied, Concerned, Directory, Refusal, is_control_topic};
+use follow::Backlog;
+use nightjar_base::{ShardId, Wall};
+use nightjar_dynsec::{Applied, Directory, is_control_topic};
 use nightjar_store::Store;
 use owners::Owners;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Semaphore, oneshot};
 
 /// The shard that holds users, groups and roles.
 const SHARD: ShardId = ShardId(0);
+/// Requests of operators that are served at a time.
+const MAX_SERVED: usize = 64;
 
 /// Users, groups and roles, and what is under way with them.
 pub(crate) struct DynamicSecurity {
     pub(crate) directory: Directory,
-    /// The requests of this node that are on their way through the log.
-    pending: Mutex<HashMap<u64, oneshot::Sender<Outcome>>>,
-    /// Whom changes concern that nobody has looked at yet.
-    concerned: Mutex<Concerned>,
-    changed: Notify,
+    requests: Mutex<Requests>,
+    places: Arc<Semaphore>,
+    backlog: Backlog,
     owners: Owners,
 }
 
-/// What became of a request. If whoever asked has given up, and does not see to those whom it concerns, others do.
-pub(crate) struct Outcome {
-    outcomes: Vec<Result<(), Refusal>>,
-    concerned: Concerned,
-    dynsec: Arc<DynamicSecurity>,
-}
-
-impl Outcome {
-    /// Those whom it concerns have been seen to.
-    fn settle(mut self) {
-        self.concerned = Concerned::default();
-    }
-}
-
-impl Drop for Outcome {
-    fn drop(&mut self) {
-        self.dynsec.look_at(std::mem::take(&mut self.concerned));
-    }
+/// The requests of this node that have no answer yet.
+#[derive(Default)]
+struct Requests {
+    /// Those that are on their way through the log, with the connection that has asked.
+    pending: HashMap<u64, (Option<u64>, oneshot::Sender<Applied>)>,
+    /// Connections whose request was applied, and why they are to end when they have the answer.
+    answering: HashMap<u64, Option<CloseReason>>,
 }
 
 impl DynamicSecurity {
-    pub(crate) fn new(store: &Store) -> Self {
+    pub(crate) fn new(store: &Store, now: Wall) -> Self {
         Self {
             directory: store.lock(SHARD).directory().clone(),
-            pending: Mutex::default(),
-            concerned: Mutex::default(),
-            changed: Notify::new(),
+            requests: Mutex::default(),
+            places: Arc::new(Semaphore::new(MAX_SERVED)),
+            backlog: Backlog::new(now),
             owners: Owners::default(),
         }
     }
 
-    /// Whether `topic` is reserved for the control of the broker.
+    /// Whether `topic` is reserved for the control of the broker. It stays so while users are off, since tools go on sending
+    /// passwords there.
     #[inline]
     pub(crate) fn is_reserved(&self, topic: &str) -> bool {
-        self.directory.is_on() && is_control_topic(topic)
-    }
-
-    /// A request was applied, of whichever node. Runs on the journal's thread.
-    pub(crate) fn users_changed(self: &Arc<Self>, applied: Applied) {
-        let Applied { request, outcomes, concerned } = applied;
-        let outcome = Outcome { outcomes, concerned, dynsec: Arc::clone(self) };
-        let asker = self.pending.lock().remove(&request);
-        // Without an asker, or if it has given up, it is dropped here.
-        drop(asker.map(|asker| asker.send(outcome)));
-    }
-
-    /// A snapshot of another node has replaced a shard.
-    pub(crate) fn shard_replaced(&self, shard: ShardId) {
-        if shard == SHARD {
-            self.look_at(Concerned::everyone());
-        }
-    }
-
-    /// Has the connections and sessions looked at that a change concerns.
-    pub(crate) fn look_at(&self, concerned: Concerned) {
-        if !concerned.is_empty() {
-            self.concerned.lock().merge(concerned);
-            self.changed.notify_one();
-        }
+        self.directory.has_been_on() && is_control_topic(topic)
     }
 
     /// Notes whose session it is, so that a change of that user finds it.
-    pub(crate) fn note_owner(&self, subscriber: &Arc<Subscriber>) {
-        if self.directory.is_on() {
-            self.owners.note(subscriber);
+    pub(crate) fn note_owner(&self, user: Option<&Arc<str>>, subscriber: &Arc<Subscriber>) {
+        if let Some(user) = user.filter(|_| self.directory.has_been_on()) {
+            self.owners.note(user, subscriber);
+        }
+    }
+
+    /// Ends a connection. One that has changed its own rights gets the answer first.
+    pub(crate) fn put_out(&self, client: &ClientHandle, reason: CloseReason) {
+        let waits = self.requests.lock().answering.get_mut(&client.id).map(|later| *later.get_or_insert(reason));
+        if waits.is_none() {
+            client.close(reason);
+        }
+    }
+
+    /// A connection has the answer to its request.
+    fn answered(&self, client: &ClientHandle) {
+        let reason = self.requests.lock().answering.remove(&client.id).flatten();
+        reason.into_iter().for_each(|reason| client.close(reason));
+    }
+}
+
+impl Broker {
+    /// A request was applied, of whichever node. Runs on the journal's thread.
+    pub(crate) fn users_changed(&self, mut applied: Applied) {
+        audit::log(&applied);
+        let waiter = {
+            let mut requests = self.dynsec.requests.lock();
+            let (client, waiter) = requests.pending.remove(&applied.request).unzip();
+            requests.answering.extend(client.flatten().map(|client| (client, None)));
+            waiter
+        };
+        self.follow(std::mem::take(&mut applied.concerned));
+        if let Some(waiter) = waiter {
+            // Whoever has asked may have given up.
+            let _ = waiter.send(applied);
         }
     }
 }

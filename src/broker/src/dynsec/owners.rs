@@ -3,10 +3,10 @@
 use crate::session::subscriber::Subscriber;
 use nightjar_dynsec::UserRange;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
-/// Sessions by user, connected or not. Kept only while users, groups and roles count.
+/// Sessions by user, connected or not. Kept from the time when users, groups and roles first count.
 #[derive(Default)]
 pub(crate) struct Owners(Mutex<Sessions>);
 
@@ -19,23 +19,28 @@ struct Sessions {
 }
 
 impl Owners {
-    pub(crate) fn note(&self, subscriber: &Arc<Subscriber>) {
-        let Some(user) = subscriber.user() else { return };
+    pub(crate) fn note(&self, user: &Arc<str>, subscriber: &Arc<Subscriber>) {
         let Sessions { by_user, sweep_at } = &mut *self.0.lock();
-        by_user.insert((user, subscriber.id), Arc::downgrade(subscriber));
+        by_user.insert((Arc::clone(user), subscriber.id), Arc::downgrade(subscriber));
         if by_user.len() > *sweep_at {
             by_user.retain(|_, of| of.strong_count() > 0);
             *sweep_at = 2 * by_user.len() + 64;
         }
     }
 
-    /// The sessions of these users. One may have another owner by now.
-    pub(crate) fn of(&self, users: UserRange) -> Vec<Arc<Subscriber>> {
+    /// Up to `most` sessions of these users.
+    pub(crate) fn of_users(&self, users: &BTreeSet<Arc<str>>, most: usize) -> Vec<Arc<Subscriber>> {
+        users.iter().flat_map(|user| self.of(Arc::clone(user)..=Arc::clone(user), most)).take(most).collect()
+    }
+
+    /// The sessions of these users, and no more than `most`. One may have another owner by now.
+    pub(crate) fn of(&self, users: UserRange, most: usize) -> Vec<Arc<Subscriber>> {
         let (first, last) = users.into_inner();
         // A range that ends before it begins is none to the map.
         if first > last {
             return Vec::new();
         }
-        self.0.lock().by_user.range((first, 0)..=(last, u64::MAX)).filter_map(|(_, of)| of.upgrade()).collect()
+        let sessions = self.0.lock();
+        sessions.by_user.range((first, 0)..=(last, u64::MAX)).filter_map(|(_, of)| of.upgrade()).take(most).collect()
     }
 }

@@ -1,33 +1,35 @@
 //! Serves requests to change or to tell about users, groups and roles, wherever they come from.
 
-use super::follow::Leaving;
-use super::user_connections::UserConnections;
-use super::{Outcome, SHARD};
-use crate::{Broker, Handle, stats};
+use super::{SHARD, audit};
+use crate::outbound::client::ClientHandle;
+use crate::{Broker, Handle, SubscriptionScope, stats};
 use nightjar_auth::check_hashes;
 use nightjar_dynsec::{
-    Asked, Change, Command, Concerned, Directory, FileNotes, Refusal, RefusalKind, Reply, Task, read_file, read_request,
+    Applied, Asker, Change, Command, Directory, FileNotes, Query, Refusal, Reply, Response, Task, Told, read_file,
+    read_request,
 };
 use nightjar_platform::{entropy, task};
 use nightjar_shard::Op;
-use nightjar_telemetry::escape;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// How long the log may take. Tools wait for five seconds or more.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(4);
+/// So much longer for each command.
+const COMMAND_TIME: Duration = Duration::from_micros(500);
 const NOT_AGREED: Refusal = Refusal::invalid(
     "this cannot be made durable now (no majority of the nodes, or no space on the disk): it may still be done",
 );
 const OLD_NODES: Refusal =
     Refusal::invalid("a node of the cluster is too old for this: upgrade all, and it can be done");
 const BUSY: Refusal = Refusal::invalid("too many logins are being checked to hash a new password: try again");
+const FAILED: Refusal = Refusal::invalid("a fault in the broker: see its log");
 
 /// How long to wait before the log is asked again, when a node starts.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// The number of no client.
-pub(crate) const NOBODY: u64 = 0;
+/// How often other nodes are asked whether they have followed a large change.
+const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Who asks, for the log of changes.
 #[derive(Clone, Debug)]
@@ -38,62 +40,49 @@ pub struct Origin {
     pub address: String,
 }
 
-/// A request that was served. The new rights hold; [`Broker::settle`] ends connections, once the replies are on their way.
-pub(crate) struct Served {
-    pub(crate) replies: Vec<Reply>,
-    outcomes: Vec<Outcome>,
-    leaving: Leaving,
+/// Who asks, with its connection unless it is an operator.
+#[derive(Clone, Copy)]
+pub(super) struct Asking<'a> {
+    pub(super) origin: &'a Origin,
+    pub(super) client: Option<&'a ClientHandle>,
 }
 
-/// Changes that go through the log together, each with its place in the request.
-#[derive(Default)]
-struct Batch {
-    asked: Vec<(usize, Asked)>,
-    commands: Vec<Command>,
+/// The questions of a request, each with the number of changes before it.
+type Questions = Vec<(usize, Query)>;
+
+/// What became of each change and each question of a request.
+struct Outcomes {
+    changes: Vec<Result<(), Refusal>>,
+    questions: Vec<Result<Told, Refusal>>,
 }
 
 impl Broker {
-    /// Serves a request: all changes in a row are one entry of the log, and a question sees those before it.
-    /// When the replies are there the changes hold at this node, for all but the client `asker`.
-    pub(crate) async fn serve_users_request(&self, payload: &[u8], origin: &Origin, asker: u64) -> Served {
-        let (mut replies, mut outcomes, mut batch) = (Vec::new(), Vec::new(), Batch::default());
-        for (at, asked) in read_request(payload).into_iter().enumerate() {
-            replies.push(None);
+    /// Serves a request: its changes are one entry of the log, and a question sees those before it.
+    pub(super) async fn serve_users_request(&self, payload: &[u8], asking: Asking<'_>) -> Response {
+        let (mut all, mut commands, mut questions) = (read_request(payload), Vec::new(), Questions::new());
+        for asked in &mut all {
             match asked.task.clone() {
-                Err(refusal) => replies[at] = Some(Reply::changed(&asked, Err(refusal))),
-                Ok(Task::Query(query)) => {
-                    outcomes.extend(self.apply_batch(std::mem::take(&mut batch), &mut replies, origin).await);
-                    let connections = match self.dynsec.directory.users_told(&query) {
-                        Some(users) => self.user_connections(users).await,
-                        None => UserConnections::default(),
-                    };
-                    let result = self.dynsec.directory.answer(&query, &|user| connections.of(user));
-                    replies[at] = Some(Reply::told(&asked, &query, result));
-                }
+                Ok(Task::Query(query)) => questions.push((commands.len(), query)),
                 Ok(Task::Change(change)) => match self.with_hash(change).await {
-                    Ok(command) => {
-                        batch.commands.push(command);
-                        batch.asked.push((at, asked));
-                    }
-                    Err(refusal) => replies[at] = Some(Reply::changed(&asked, Err(refusal))),
+                    Ok(command) => commands.push(command),
+                    Err(refusal) => asked.task = Err(refusal),
                 },
+                Err(_) => {}
             }
         }
-        outcomes.extend(self.apply_batch(batch, &mut replies, origin).await);
-        let leaving = self.follow_all(&outcomes, asker).await;
-        Served { replies: replies.into_iter().flatten().collect(), outcomes, leaving }
-    }
-
-    async fn follow_all(&self, outcomes: &[Outcome], asker: u64) -> Leaving {
-        let mut concerned = Concerned::default();
-        outcomes.iter().for_each(|outcome| concerned.merge(outcome.concerned.clone()));
-        self.follow(&concerned, asker).await
-    }
-
-    /// Ends the connections that a request was to end.
-    pub(crate) fn settle(&self, served: Served) {
-        self.end(served.leaving);
-        served.outcomes.into_iter().for_each(Outcome::settle);
+        let Outcomes { changes, mut questions } = self.change_users(commands, questions, asking).await;
+        for told in questions.iter_mut().flatten() {
+            if let Some(users) = told.users() {
+                told.set_connections(self.user_connections(users).await);
+            }
+        }
+        let (mut changes, mut questions) = (changes.into_iter(), questions.into_iter());
+        let replies = all.iter().map(|asked| match &asked.task {
+            Err(refusal) => Reply::changed(asked, Err(refusal.clone())),
+            Ok(Task::Change(_)) => Reply::changed(asked, changes.next().unwrap_or(Err(FAILED))),
+            Ok(Task::Query(query)) => Reply::told(asked, query, questions.next().unwrap_or(Err(FAILED))),
+        });
+        Response { responses: replies.collect() }
     }
 
     /// The command with the hash of its password, which is made here and never by the replicas.
@@ -106,62 +95,125 @@ impl Broker {
         Ok(command)
     }
 
-    async fn apply_batch(&self, batch: Batch, replies: &mut [Option<Reply>], origin: &Origin) -> Option<Outcome> {
-        let Batch { asked, commands } = batch;
-        if commands.is_empty() {
-            return None;
+    /// Has the log apply commands, and waits until they hold at every node.
+    async fn change_users(&self, commands: Vec<Command>, questions: Questions, asking: Asking<'_>) -> Outcomes {
+        let ask_now = || self.dynsec.directory.ask(questions.iter().map(|(_, query)| query));
+        let count = commands.len();
+        if count == 0 {
+            return Outcomes { changes: Vec::new(), questions: ask_now() };
         }
-        let subjects: Vec<String> = commands.iter().map(Command::subject).collect();
-        let outcome = self.change_users(commands).await;
-        for (number, ((at, asked), subject)) in asked.iter().zip(subjects).enumerate() {
-            let result = match &outcome {
-                Ok(outcome) => outcome.outcomes.get(number).cloned().unwrap_or(Err(NOT_AGREED)),
-                Err(refusal) => Err(refusal.clone()),
-            };
-            log_change(origin, &asked.name, &subject, &result);
-            replies[*at] = Some(Reply::changed(asked, result));
-        }
-        outcome.ok()
+        let outcomes = match self.commit(commands, &questions, asking).await {
+            Ok(Applied { mut outcomes, told, .. }) => {
+                // If that takes too long, nodes have no majority and serve nobody.
+                let _ = task::timeout(time_for(count), self.holds_everywhere()).await;
+                nightjar_telemetry::written().await;
+                Outcomes { changes: outcomes.split_off(1), questions: told }
+            }
+            Err(refusal) if refusal == Refusal::NOT_AUTHORIZED => {
+                Outcomes { questions: vec![Err(refusal.clone()); questions.len()], changes: vec![Err(refusal); count] }
+            }
+            Err(refusal) => Outcomes { changes: vec![Err(refusal); count], questions: ask_now() },
+        };
+        let failed = outcomes.changes.iter().filter(|outcome| outcome.is_err()).count();
+        stats::add(|s| &s.user_changes_failed, failed as u64);
+        outcomes
     }
 
-    /// Has the log apply commands, and waits until this node has done so.
-    async fn change_users(&self, commands: Vec<Command>) -> Result<Outcome, Refusal> {
+    /// Puts commands into the log, behind one that says who asks. Waits until this node has applied them.
+    async fn commit(
+        &self,
+        mut commands: Vec<Command>,
+        questions: &Questions,
+        Asking { origin, client }: Asking<'_>,
+    ) -> Result<Applied, Refusal> {
         if !self.knows_users() {
             return Err(OLD_NODES);
         }
-        let (request, (asker, mut outcome)) = (entropy::u64(), oneshot::channel());
-        self.dynsec.pending.lock().insert(request, asker);
+        let asking_client = client.map(|client| self.asking_client(client, origin)).transpose()?;
+        let Origin { who, address } = origin.clone();
+        let asker = Asker { who, address, at: self.clock.now(), client: asking_client };
+        commands.insert(0, Command::AskedBy(Box::new(asker)));
+        let (request, directory) = (entropy::u64(), &self.dynsec.directory);
+        directory.ask_within(request, questions.iter().map(|(behind, query)| (behind + 1, query.clone())).collect());
+        let applied = self.apply_users(request, commands, client.map(|client| client.id)).await;
+        directory.ask_within(request, Vec::new());
+        applied.ok_or_else(|| {
+            audit::log_undecided(origin, request);
+            NOT_AGREED
+        })
+    }
+
+    /// Submits a request, and waits for a while until this node has applied it.
+    async fn apply_users(&self, request: u64, commands: Vec<Command>, client: Option<u64>) -> Option<Applied> {
+        let ((waiter, mut applied), limit) = (oneshot::channel(), time_for(commands.len()));
+        self.dynsec.requests.lock().pending.insert(request, (client, waiter));
         self.store.submit(&mut vec![(SHARD, Op::ChangeUsers { request, commands })], None);
-        let applied = task::timeout(COMMIT_TIMEOUT, &mut outcome).await;
-        self.dynsec.pending.lock().remove(&request);
-        match applied {
-            Ok(applied) => applied.ok(),
-            Err(_) => outcome.try_recv().ok(),
+        if let Ok(applied) = task::timeout(limit, &mut applied).await {
+            return applied.ok();
         }
-        .ok_or(NOT_AGREED)
+        // If it is not there any more, it is being applied.
+        self.dynsec.requests.lock().pending.remove(&request);
+        applied.await.ok()
+    }
+
+    /// Whether this node has applied all changes that were answered before, wherever that was.
+    async fn knows_all_users(&self) -> bool {
+        // When this has been applied here, so has all that there was before it.
+        self.knows_users() && self.apply_users(entropy::u64(), Vec::new(), None).await.is_some()
+    }
+
+    /// Waits until all that this node has applied holds at every node that may acknowledge, as SUBACK does: a right that was
+    /// given loses no message there, and one that was taken lets nobody in.
+    async fn holds_everywhere(&self) {
+        self.removed_are_gone().await;
+        self.dynsec.backlog.followed().await;
+        let Some(cluster) = &self.cluster else { return };
+        cluster.subscription_barrier_for(SubscriptionScope { session: Some(SHARD), ..Default::default() }).await;
+        while cluster.others_follow_users().await {
+            task::sleep(FOLLOW_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Why no user can log in by its password although users are on.
+    pub(super) fn why_nobody_logs_in(&self) -> Option<&'static str> {
+        let (access, listeners) = (self.access.load(), self.listeners.all());
+        let is_asked = listeners.iter().any(|listener| access.auth.asks_users(listener.settings().methods.as_deref()));
+        (self.dynsec.directory.is_on() && !listeners.is_empty() && !is_asked).then_some(
+            "no user can log in by its password: auth.chain, or `authentication` of every listener, leaves dynsec out",
+        )
     }
 }
 
-/// Who changed what, from where. Passwords are in none of these.
-fn log_change(origin: &Origin, command: &str, subject: &str, result: &Result<(), Refusal>) {
-    let (who, address) = (escape(&origin.who), escape(&origin.address));
-    let (command, subject) = (escape(command), escape(subject));
-    match result {
-        Ok(()) => tracing::info!(%who, %address, %command, %subject, "users changed"),
-        Err(why) => {
-            stats::add(|s| &s.user_changes_failed, 1);
-            tracing::info!(%who, %address, %command, %subject, %why, "users not changed");
-        }
-    }
+fn time_for(commands: usize) -> Duration {
+    COMMIT_TIMEOUT + COMMAND_TIME * u32::try_from(commands).unwrap_or(u32::MAX)
 }
 
 impl Handle {
-    /// Serves a request in the format of `$CONTROL/dynamic-security/v1`, whoever sends it.
-    pub async fn serve_users_request(&self, payload: &[u8], origin: &Origin) -> Vec<Reply> {
-        let mut served = self.broker.serve_users_request(payload, origin, NOBODY).await;
-        let replies = std::mem::take(&mut served.replies);
-        self.broker.settle(served);
-        replies
+    /// Does `work` to its end, even if whoever has asked for it leaves.
+    async fn to_the_end<T, F>(&self, work: impl FnOnce(Arc<Broker>) -> F) -> Result<T, Refusal>
+    where
+        T: Send + 'static,
+        F: Future<Output = T> + Send + 'static,
+    {
+        let place = Arc::clone(&self.broker.dynsec.places).acquire_owned().await;
+        let work = work(Arc::clone(&self.broker));
+        let done = task::spawn(async move {
+            let done = work.await;
+            drop(place);
+            done
+        });
+        done.await.map_err(|_| FAILED)
+    }
+
+    /// Serves a request of an operator in the format of `$CONTROL/dynamic-security/v1`.
+    ///
+    /// # Errors
+    /// When the code that serves it has failed.
+    pub async fn serve_users_request(&self, payload: Vec<u8>, origin: Origin) -> Result<Response, Refusal> {
+        self.to_the_end(|broker| async move {
+            broker.serve_users_request(&payload, Asking { origin: &origin, client: None }).await
+        })
+        .await
     }
 
     /// Users, groups and roles.
@@ -170,76 +222,82 @@ impl Handle {
         &self.broker.dynsec.directory
     }
 
-    /// Applies a change, and waits until it is durable.
+    /// Why users, groups and roles do not do what an operator who changes them may expect.
+    #[must_use]
+    pub fn users_note(&self) -> Option<&'static str> {
+        match self.directory() {
+            directory if directory.is_on() => self.broker.why_nobody_logs_in(),
+            directory if directory.has_been_on() => Some("users are off: nothing of this counts before `user on`"),
+            _ => Some("users are off: nothing of this counts before `user init`"),
+        }
+    }
+
+    /// Applies a change, and waits until it holds everywhere.
     ///
     /// # Errors
     /// When it is refused, or cannot be made durable now.
-    pub async fn change_users(&self, name: &str, change: Change, origin: &Origin) -> Result<(), Refusal> {
+    pub async fn change_users(&self, change: Change, origin: Origin) -> Result<(), Refusal> {
         let command = self.broker.with_hash(change).await?;
-        let subject = command.subject();
-        let result = self.change_all_users(vec![command]).await;
-        log_change(origin, name, &subject, &result);
-        result
+        self.change_all_users(vec![command], origin).await
     }
 
     /// Puts the content of mosquitto's `dynamic-security.json` in the place of all users, groups and roles, at once.
     ///
     /// # Errors
-    /// When it is no such file, or the change cannot be made durable now. Then nothing has changed.
-    pub async fn import_users(&self, text: &str, origin: &Origin) -> Result<FileNotes, Refusal> {
-        let (mut commands, mut notes) = read_file(text).map_err(Refusal::invalid_because)?;
+    /// When it is no such file, or the change cannot be made durable now.
+    pub async fn import_users(&self, text: String, origin: Origin) -> Result<FileNotes, Refusal> {
+        let (mut commands, mut notes) = read_file(&text).map_err(Refusal::invalid_because)?;
+        drop(text);
         check_hashes(&mut commands, &mut notes);
-        let result = self.change_all_users(commands).await;
-        log_change(origin, "import", "all users, groups and roles", &result);
-        result.map(|()| notes)
+        self.change_all_users(commands, origin).await.map(|()| notes)
+    }
+
+    /// Applies commands. Returns the first refusal.
+    async fn change_all_users(&self, commands: Vec<Command>, origin: Origin) -> Result<(), Refusal> {
+        let outcomes = self.to_the_end(|broker| async move {
+            broker.change_users(commands, Questions::new(), Asking { origin: &origin, client: None }).await
+        });
+        outcomes.await?.changes.into_iter().collect()
     }
 
     /// Waits until this node has all changes that were answered before, wherever that was: who was shut out while it was away
     /// is not to come in here. Returns false if the log cannot tell in time.
     pub async fn catch_up_with_users(&self, limit: Duration) -> bool {
-        // When this has been applied here, so has all that there was before it.
-        let has_caught_up = async || {
-            while self.broker.knows_users() && self.broker.change_users(Vec::new()).await.is_err() {
+        let has_caught_up = async {
+            while self.broker.knows_users() && !self.broker.knows_all_users().await {
                 task::sleep(RETRY_DELAY).await;
             }
+            self.broker.dynsec.backlog.followed().await;
         };
-        task::timeout(limit, has_caught_up()).await.is_ok()
+        task::timeout(limit, has_caught_up).await.is_ok()
     }
 
-    /// Makes the first administrator if there are no users. Waits until the log can tell, so in a cluster for a majority.
+    /// Makes the first administrator if users have never been on, or there are none. Waits until the log can tell, so in a
+    /// cluster for a majority.
     ///
     /// # Errors
     /// When it can never be made.
     pub async fn ensure_administrator(&self, name: &str, password: &str) -> Result<(), Refusal> {
         let origin = Origin { who: "auth.admin_password".to_owned(), address: String::new() };
+        let directory = self.directory();
         loop {
-            // When this has been applied here, so has all that there was before it.
-            let is_known = self.broker.change_users(Vec::new()).await.is_ok();
-            let has_users = self.directory().read().counts().0 > 0;
-            if is_known && has_users {
-                return Ok(());
-            }
-            if is_known {
-                match self.change_users("init", Change::initialize(name, password)?, &origin).await {
+            if self.broker.knows_all_users().await {
+                if directory.has_been_on() && directory.read().counts().0 > 0 {
+                    if !directory.is_on() {
+                        tracing::warn!(
+                            "auth.admin_password is set, but users were switched off: see `nightjar ctl user on`"
+                        );
+                    }
+                    return Ok(());
+                }
+                match self.change_users(Change::initialize(name, password)?, origin.clone()).await {
+                    Err(refusal) if [NOT_AGREED, BUSY].contains(&refusal) => {}
                     // Another node was quicker.
-                    Err(refusal) if refusal.kind == RefusalKind::Exists => return Ok(()),
-                    Ok(()) => return Ok(()),
-                    Err(_) => {}
+                    Err(_) if directory.is_on() && directory.read().counts().0 > 0 => return Ok(()),
+                    done => return done,
                 }
             }
             task::sleep(RETRY_DELAY).await;
         }
-    }
-}
-
-impl Handle {
-    /// Applies commands. Returns the first refusal.
-    async fn change_all_users(&self, commands: Vec<Command>) -> Result<(), Refusal> {
-        let outcome = self.broker.change_users(commands).await?;
-        let result = outcome.outcomes.iter().find(|done| done.is_err()).cloned().unwrap_or(Ok(()));
-        let outcomes = vec![outcome];
-        let leaving = self.broker.follow_all(&outcomes, NOBODY).await;
-        self.broker.settle(Served { replies: Vec::new(), outcomes, leaving });
-        result
     }
 }

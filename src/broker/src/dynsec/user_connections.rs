@@ -2,25 +2,12 @@
 
 use super::DynamicSecurity;
 use crate::{Broker, Handle};
-use nightjar_dynsec::UserRange;
-use std::collections::HashMap;
-
-/// The addresses of connections, by user.
-#[derive(Clone, Debug, Default)]
-pub struct UserConnections(HashMap<String, Vec<String>>);
-
-impl UserConnections {
-    /// Where this user is connected.
-    #[must_use]
-    pub fn of(&self, user: &str) -> Vec<String> {
-        self.0.get(user).cloned().unwrap_or_default()
-    }
-}
+use nightjar_dynsec::{UserConnections, UserRange};
 
 impl DynamicSecurity {
     /// The user and the address of each connection that these users have to this node.
     fn connections_here(&self, users: UserRange) -> Vec<(String, String)> {
-        let sessions = self.owners.of(users.clone()).into_iter();
+        let sessions = self.owners.of(users.clone(), usize::MAX).into_iter();
         let connections = sessions.filter_map(|of| {
             let user = of.user().filter(|user| users.contains(user))?;
             Some((user.to_string(), of.client().as_ref()?.info.ingress.client_address.to_string()))
@@ -38,7 +25,7 @@ impl Broker {
         };
         let mut connections = UserConnections::default();
         for (user, address) in self.dynsec.connections_here(users).into_iter().chain(elsewhere) {
-            connections.0.entry(user).or_default().push(address);
+            connections.entry(user).or_default().push(address);
         }
         connections
     }

@@ -115,10 +115,11 @@ impl Handle {
             steps.add("subscription", false, format!("none of its {} subscriptions matches", all.len()));
             return None;
         }
-        let rights = subscriber.rights();
-        if matching.iter().all(|one| rights.mutes(&one.filter)) {
+        if matching.iter().all(|one| self.broker.mutes(subscriber, &one.filter)) {
             let filters: Vec<&str> = matching.iter().map(|one| &*one.filter).collect();
-            let detail = format!("its roles do not allow {} any more: it brings nothing", filters.join(", "));
+            let action = Action::Subscribe { qos: QoS::AtMostOnce, shared: matching[0].share.is_some() };
+            let why = subscriber.rights().explain(action, filters[0]).why;
+            let detail = format!("its roles do not allow {} any more: it brings nothing ({why})", filters.join(", "));
             steps.add("subscription", false, detail);
             return None;
         }
@@ -181,6 +182,9 @@ fn rights_step(subscriber: &Subscriber, name: &str, steps: &mut Steps) {
         line => format!("{}:{line}: {}; ", rule.file, rule.text),
     });
     let rule = rule.unwrap_or_default();
+    if !verdict.allowed && subscriber.may_have_more_rights() {
+        return steps.add("rights", None, format!("only if its credentials allow it; {rule}{}", verdict.why));
+    }
     steps.add("rights", may_receive(subscriber, name), format!("{rule}{}", verdict.why));
 }
 

@@ -118,8 +118,11 @@ impl Handle {
             Subject::Client(client_id) => self.client_story(client_id),
             Subject::User(user) => {
                 let filter = ClientFilter { user: Some(user.to_owned()), ..ClientFilter::default() };
-                let user = short(user);
-                self.clients_story(&filter, |_, run| run.user.as_deref() == Some(&*user))
+                let kept = short(user);
+                let mut story = self.clients_story(&filter, |_, run| run.user.as_deref() == Some(&*kept));
+                story.state.extend(self.user_sentence(user));
+                story.is_known |= !story.state.is_empty();
+                story
             }
             Subject::Address(address) => {
                 let filter = ClientFilter { address: Some(address.to_string()), ..ClientFilter::default() };
@@ -275,6 +278,19 @@ impl Handle {
         story
     }
 
+    /// What is known of a user that changes while the broker runs.
+    fn user_sentence(&self, name: &str) -> Option<Sentence> {
+        let state = self.directory().read();
+        let only = state.user(name)?.client_id.as_deref();
+        let (ok, text) = match (state.keeps_out(name, only.unwrap_or_default(), self.broker.clock.now()), only) {
+            _ if !state.settings().is_on => (None, "is there, but users are off".to_owned()),
+            (Some(why), _) => (Some(false), format!("may not come in: {why}")),
+            (None, Some(only)) => (Some(true), format!("may come in as the client {}", named(only))),
+            (None, None) => (Some(true), "may come in".to_owned()),
+        };
+        Some(Sentence::new("clients", ok, format!("The user {} {text}.", named(name))))
+    }
+
     fn topic_story(&self, name: &str, tells_absent: bool) -> Story {
         let mut story = Story::default();
         story.events.extend(self.last_published(name));
@@ -369,7 +385,8 @@ fn connection_sentence(client: &ClientHandle) -> Sentence {
 pub(super) fn by_rule(verdict: &Verdict) -> String {
     match &verdict.rule {
         Some(rule) if rule.line > 0 => format!("{}:{}: {}", rule.file, rule.line, rule.text),
-        Some(rule) => rule.text.clone(),
+        Some(rule) if &*rule.file == "credentials" => rule.text.clone(),
+        Some(rule) => format!("{}: {}", rule.file, rule.text),
         None => verdict.why.clone(),
     }
 }

@@ -278,6 +278,8 @@ impl RetainedReplay {
                 || queued
                 || removed
                 || message.is_expired(now)
+                // It may have been retained before, and would pass for an answer.
+                || broker.dynsec.is_reserved(message.topic())
                 || !state.may_receive(message.topic())
             {
                 continue;

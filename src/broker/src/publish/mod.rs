@@ -333,8 +333,8 @@ pub(crate) struct InternalPublish {
 
 /// Removes recipients without the right to receive messages on `topic`.
 pub(crate) fn remove_unauthorized(plan: &mut Recipients<Arc<Subscriber>>, topic: &str) {
-    let permitted = |receiver: &Recipient<Arc<Subscriber>>| access::may_receive(&receiver.handle, topic);
-    plan.receivers.retain(|receiver| access::is_for(&receiver.handle, topic));
+    let permitted = |receiver: &Recipient<Arc<Subscriber>>| access::is_for(&receiver.handle, topic);
+    plan.receivers.retain(permitted);
     for group in &mut plan.groups {
         if !group.members.iter().all(permitted) {
             group.members = group.members.iter().filter(|member| permitted(member)).cloned().collect();

@@ -181,6 +181,8 @@ impl Handle {
             epoch,
             will: None,
             limits: wanted.limits,
+            // The configuration says whose it is.
+            takes_foreign: true,
         };
         let position = broker.store.submit(&mut vec![(shard, broker.attach_op(attach))], None);
         broker.store.wait(position).await;

@@ -2,6 +2,7 @@
 
 pub(crate) mod bridge;
 pub(crate) mod expiry;
+pub(crate) mod owner;
 pub(crate) mod registry;
 pub(crate) mod startup;
 pub(crate) mod subscriber;

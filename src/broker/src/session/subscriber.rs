@@ -19,10 +19,28 @@ pub(crate) type Filters = HashMap<Arc<str>, SubscriptionOptions, foldhash::fast:
 struct OwnerRights {
     user: Option<Arc<str>>,
     rights: Rights,
-    /// Whether credentials may have granted more than the rules. That is unknown while the owner is not connected.
+    /// Whether the last login had groups or grants, or may have had some.
     granted: bool,
-    /// The rights are those of the rules alone.
-    rules_only: bool,
+    source: Source,
+}
+
+/// Where rights come from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    /// A login at this node.
+    Login,
+    /// Rules and roles alone.
+    Stored {
+        /// Whether credentials may grant more. That is unknown until the owner connects here.
+        may_be_more: bool,
+    },
+}
+
+impl OwnerRights {
+    fn of_login(identity: &Identity, rights: Rights) -> Self {
+        let granted = identity.grants.is_some() || !identity.groups.is_empty();
+        Self { user: identity.owner().cloned(), rights, granted, source: Source::Login }
+    }
 }
 
 /// A session as the router knows it: the target of a route.
@@ -54,9 +72,9 @@ impl Subscriber {
         session: Option<(ShardId, SessionId)>,
         user: Option<Arc<str>>,
         rights: Rights,
-        granted: bool,
+        may_be_more: bool,
     ) -> Self {
-        let owner = Mutex::new(OwnerRights { user, rights, granted, rules_only: true });
+        let owner = Mutex::new(OwnerRights { user, rights, granted: true, source: Source::Stored { may_be_more } });
         let filters = Mutex::default();
         let (client, bridge_queue) = (Mutex::new(None), OnceLock::new());
         let (incarnation, first_unsent, is_bridge_connection) =
@@ -122,8 +140,7 @@ impl Subscriber {
 
     /// Whether the absent owner may come back with credentials that grant more than the known rights.
     pub(crate) fn may_have_more_rights(&self) -> bool {
-        let owner = self.owner.lock();
-        self.session.is_some() && owner.granted && owner.rules_only
+        self.session.is_some() && self.owner.lock().source == Source::Stored { may_be_more: true }
     }
 
     /// The owner may come back by a listener without rules.
@@ -131,20 +148,33 @@ impl Subscriber {
         self.owner.lock().granted = true;
     }
 
-    pub(crate) fn set_rights(&self, rights: Rights) {
-        let mut owner = self.owner.lock();
-        owner.rights = rights;
-        owner.rules_only = false;
+    /// Whether its rights are those of a login at this node.
+    pub(crate) fn has_rights_of_login(&self) -> bool {
+        self.owner.lock().source == Source::Login
     }
 
-    /// Sets the rights by new rules, unless the owner is connected.
-    pub(crate) fn set_rights_while_away(&self, rights: Rights) {
+    /// Sets the rights of `client`, unless its connection has ended.
+    pub(crate) fn set_rights_of(&self, client: &Arc<ClientHandle>, rights: Rights) {
+        let current = self.client.lock();
+        if current.as_ref().is_some_and(|current| Arc::ptr_eq(current, client)) {
+            self.set_owner(&client.info.identity, rights);
+        }
+    }
+
+    /// Sets the owner and its rights by rules and roles, unless it is connected here.
+    pub(crate) fn set_rights_while_away(&self, user: Option<Arc<str>>, rights: Rights, may_be_granted_more: bool) {
         let client = self.client.lock();
         if client.is_none() {
             let mut owner = self.owner.lock();
-            owner.rights = rights;
-            owner.rules_only = true;
+            let source = Source::Stored { may_be_more: owner.granted && may_be_granted_more };
+            *owner = OwnerRights { user, rights, granted: owner.granted, source };
         }
+    }
+
+    /// The owner has logged in elsewhere. Returns whether the rights went by an earlier login here.
+    pub(crate) fn forget_login(&self) -> bool {
+        let mut owner = self.owner.lock();
+        !std::mem::replace(&mut owner.granted, true) || owner.source == Source::Login
     }
 
     /// The owner's user name, if it has one.
@@ -154,8 +184,7 @@ impl Subscriber {
 
     /// Another connection takes the session.
     pub(crate) fn set_owner(&self, identity: &Identity, rights: Rights) {
-        let granted = identity.grants.is_some() || !identity.groups.is_empty();
-        *self.owner.lock() = OwnerRights { user: identity.owner().cloned(), rights, granted, rules_only: false };
+        *self.owner.lock() = OwnerRights::of_login(identity, rights);
     }
 
     /// The connection, if there is one. Held only while something is appended to its outbox.

@@ -352,6 +352,7 @@ impl Naive {
             }
             // They have tests of their own.
             Op::ChangeUsers { .. } => {}
+            Op::AttachOwn { .. } => unreachable!("the model knows no owners: see rules/users.rs"),
             Op::DropExpired { session, now } => {
                 let Some(session) = self.sessions.get_mut(&session.0) else { return };
                 for at in session.waiting() {

@@ -4,9 +4,10 @@ use crate::bench::{Bench, Rows};
 use bincode::Options;
 use nightjar_base::{ShardId, Wall};
 use nightjar_dynsec::{
-    Acl, AclKind, AclSpec, Act, Command, GroupDetails, List, PasswordHash, Refusal, RoleDetails, UserDetails,
+    Acl, AclKind, AclSpec, Act, Asker, AskingClient, Command, GroupDetails, List, Login, PasswordHash, Refusal,
+    RoleDetails, UserDetails,
 };
-use nightjar_shard::{Effect, Op, Shard};
+use nightjar_shard::{Effect, NEVER, Op, QueueLimits, Shard};
 use std::sync::Arc;
 
 /// One command of each kind, in an order in which each does something.
@@ -32,6 +33,8 @@ fn commands() -> Vec<Command> {
         groups: list("g", 3),
     };
     let name = |name: &str| -> Arc<str> { name.into() };
+    let login = Login { password: Some(PasswordHash("$6$".into())), client_id: None, disabled: false, expires: None };
+    let client = AskingClient { user: Some(name("admin")), client_id: name("c"), login: Some(login) };
     vec![
         Command::CreateRole(name("r"), Box::new(role)),
         Command::CreateGroup(name("g"), Box::new(group)),
@@ -58,6 +61,14 @@ fn commands() -> Vec<Command> {
         Command::DeleteRole(name("s")),
         Command::Initialize { user: name("admin"), password: PasswordHash("$6$".into()) },
         Command::Switch(true),
+        Command::AskedBy(Box::new(Asker { who: "w".into(), address: "a".into(), at: Wall(3), client: Some(client) })),
+        Command::PutUser(name("w"), Box::default()),
+        Command::PutUser(name("x"), Box::default()),
+        Command::PutGroup(name("g"), Box::default()),
+        Command::PutRole(name("r"), Box::default()),
+        Command::DeleteUser(name("w")),
+        Command::DeleteUser(name("x")),
+        Command::ForgetRemoved(vec![(name("w"), 9)]),
     ]
 }
 
@@ -101,6 +112,7 @@ fn a_checkpoint_holds_users_groups_and_roles() {
     let content = |shard: &Shard| {
         let state = shard.directory().read();
         let (users, groups): (Vec<_>, Vec<_>) = (state.users().cloned().collect(), state.groups().cloned().collect());
+        assert!(state.is_being_removed("x") && !state.is_being_removed("w"));
         (state.settings().clone(), users, groups, state.roles().cloned().collect::<Vec<_>>())
     };
     let before = content(&bench.shard);
@@ -125,7 +137,39 @@ fn a_checkpoint_holds_users_groups_and_roles() {
     }
     bench.apply(Op::ChangeUsers { request: 9, commands: vec![Command::Clear] });
     bench.checkpoint();
+    let removed: Vec<_> = bench.shard.directory().read().removed().cloned().collect();
+    assert_eq!(removed.iter().map(|(name, _)| &**name).collect::<Vec<_>>(), ["admin", "u", "x"]);
+    bench.apply(Op::ChangeUsers { request: 10, commands: vec![Command::ForgetRemoved(removed)] });
+    bench.checkpoint();
     assert_eq!(bench.tables.keys().filter(|key| key[2] == 10).count(), 1, "the settings");
+}
+
+/// Another user may make and leave a session after a node has looked, and before its attachment is applied.
+#[test]
+fn the_log_compares_the_owner_of_a_session() {
+    let attach = |user: Option<&str>, clean_start, epoch| Op::AttachOwn {
+        incarnation: 7,
+        client_id: "c".into(),
+        user: user.map(Arc::from),
+        clean_start,
+        expiry: NEVER,
+        epoch,
+        will: None,
+        limits: QueueLimits::UNLIMITED,
+        now: Wall(1),
+    };
+    let mut bench = Bench::new();
+    // One that was left without a name belongs to nobody.
+    for (epoch, user) in [(1, None), (2, Some("ann")), (3, Some("ann"))] {
+        let effects = bench.apply(attach(user, false, epoch));
+        let [Effect::Attached { session, present, .. }] = effects[..] else { panic!("{effects:?}") };
+        assert_eq!(present, epoch > 1);
+        bench.detach(session, epoch, 2);
+    }
+    for (user, clean_start) in [(Some("bob"), false), (Some("bob"), true), (None, false), (None, true)] {
+        assert_eq!(bench.apply(attach(user, clean_start, 4)), [Effect::NotAttached { incarnation: 7, epoch: 4 }]);
+        assert_eq!(bench.shard.session_by_client("c").unwrap().user().map(|user| &**user), Some("ann"));
+    }
 }
 
 /// While a snapshot is put in place, the shard is empty for a moment.
@@ -137,7 +181,7 @@ fn users_stay_until_others_are_there() {
     bench.shard.swap(&mut Shard::load(ShardId(0), &Rows::new()).unwrap());
     assert_eq!(bench.shard.applied(), 0);
     let may_publish = || {
-        let rights = handle.read().rights(Some("u"), "c");
+        let rights = handle.read().rights(Some("u"), "c", Wall(0));
         rights.unwrap().decide(Act::Send, "a/b").allows() == Some(true)
     };
     assert!(may_publish());

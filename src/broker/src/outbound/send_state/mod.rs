@@ -4,6 +4,7 @@ mod acks;
 mod held;
 mod live_retained;
 mod queue_entries;
+mod receivable;
 mod send_stats;
 mod shared_in_flight;
 mod slow_reader;
@@ -20,6 +21,8 @@ pub(crate) use crate::outbound::send_state::send_stats::SendStats;
 pub(crate) use crate::outbound::send_state::types::{
     AckReason, DeliveryOptions, OfferResult, PendingAck, Readiness, SendLimits, SharedInFlight,
 };
+pub(crate) use receivable::MutedFilters;
+use receivable::Receivable;
 
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::drops::{Drops, Reason};
@@ -68,7 +71,7 @@ pub(crate) struct SendState {
     aliases: Option<Box<Aliases>>,
     limits: SendLimits,
     /// What the client may receive; `None` for everything.
-    rights: Option<Box<Rights>>,
+    rights: Option<Box<Receivable>>,
     /// Everything before this in the session's queue was certainly sent before. It is sent again even if it has
     /// expired, or a right was withdrawn since [MQTT-4.3.3-7].
     pub(crate) certainly_sent: u64,
@@ -148,8 +151,8 @@ impl SendState {
     }
 
     /// Sets what the client may receive.
-    pub(crate) fn set_rights(&mut self, rights: &Rights) {
-        self.rights = (!rights.is_open()).then(|| Box::new(rights.clone()));
+    pub(crate) fn set_rights(&mut self, rights: &Rights, muted: Option<MutedFilters>) {
+        self.rights = (!rights.is_open()).then(|| Box::new(Receivable { rights: rights.clone(), muted }));
     }
 
     /// Counts and remembers a message that the client is not sent.
@@ -164,7 +167,7 @@ impl SendState {
 
     /// Whether the client may receive messages on `topic`. Checked again for queued messages.
     pub(crate) fn may_receive(&mut self, topic: &str) -> bool {
-        let may = self.rights.as_ref().is_none_or(|rights| rights.receive(topic));
+        let may = self.rights.as_ref().is_none_or(|of| of.rights.receive(topic));
         if !may {
             self.dropped(Reason::Denied, topic.as_bytes());
         }
@@ -173,7 +176,7 @@ impl SendState {
 
     /// The same, without a note of what is denied.
     pub(crate) fn may_have(&self, message: &Message) -> bool {
-        self.rights.as_ref().is_none_or(|rights| rights.receive(message.topic()))
+        self.rights.as_ref().is_none_or(|of| of.rights.receive(message.topic()))
     }
 
     /// Whether another QoS 1 or 2 message may be sent now.
@@ -263,6 +266,14 @@ impl SendState {
     pub(crate) fn may_replay(&self, replay: &RetainedReplay) -> bool {
         let has_room = self.has_room() && !(self.session.is_some() && self.lagging);
         !self.is_slow() && (has_room || !replay.waits_for_window())
+    }
+
+    /// Delivers the answer to a request of the client, even if that request has taken its rights.
+    pub(crate) fn deliver_answer(&mut self, source: &MessageView<'_>, copy: &DeliveryOptions<'_>) -> bool {
+        let rights = self.rights.take();
+        let has_grown = self.deliver(source, copy, false);
+        self.rights = rights;
+        has_grown
     }
 
     /// Delivers a live message: any at QoS 0, all of a transient session. Returns whether the outbox has grown.

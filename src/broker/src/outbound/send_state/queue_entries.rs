@@ -82,7 +82,14 @@ impl SendState {
         if expired {
             self.dropped(Reason::Expired, entry.message.topic_bytes());
         }
-        let denied = !expired && !self.may_receive(entry.message.topic());
+        let denied = !expired && self.rights.as_ref().is_some_and(|of| !of.allows(entry));
+        if denied {
+            // A client that is being put out keeps its queue: it may have its rights back when it returns.
+            if self.close.is_some() {
+                return OfferResult::Later;
+            }
+            self.dropped(Reason::Denied, entry.message.topic_bytes());
+        }
         if expired || denied || !self.fits(&source.parts(), &copy) {
             self.out.skip_to(entry.sequence + 1);
             return OfferResult::Done;

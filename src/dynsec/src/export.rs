@@ -1,0 +1,189 @@
+//! Writes mosquitto's `dynamic-security.json`. Where mosquitto cannot say the same, the file allows less if it can, and a note
+//! tells the difference.
+
+use crate::import::{FileNotes, has_name, is_wide};
+use crate::model::{Acl, Group, NO_PRIORITY, PasswordHash, Role, User};
+use crate::state::{Names, State};
+use crate::view::{GroupView, Member, RoleView, members};
+use nightjar_base::Wall;
+use nightjar_mqtt::topic::levels;
+use serde::{Serialize, Serializer};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The base64 text of 12 bytes of salt, which is all that mosquitto 2.0 takes.
+const SHORT_SALT: usize = 16;
+
+/// Which mosquitto reads a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Edition {
+    /// Mosquitto 2.0.
+    V20,
+    /// Mosquitto 2.1.
+    V21,
+}
+
+/// All users, groups and roles, as they were at one place in the log.
+#[derive(Debug, Serialize)]
+pub struct File {
+    #[serde(rename = "anonymousGroup", skip_serializing_if = "Option::is_none")]
+    anonymous_group: Option<Arc<str>>,
+    #[serde(rename = "changeIndex", skip_serializing_if = "Option::is_none")]
+    changes: Option<u64>,
+    clients: Users,
+    #[serde(rename = "defaultACLAccess")]
+    defaults: BTreeMap<&'static str, bool>,
+    groups: Vec<GroupView>,
+    roles: Vec<RoleView>,
+}
+
+/// Each becomes an entry only while it is written.
+#[derive(Debug)]
+struct Users {
+    all: Vec<Arc<User>>,
+    names: Arc<Names>,
+    edition: Edition,
+    now: Wall,
+}
+
+#[derive(Serialize)]
+struct Entry<'u> {
+    username: &'u str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    textname: Option<&'u str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    textdescription: Option<&'u str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    clientid: Option<&'u str>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    disabled: bool,
+    /// It is disabled only because it has ended, which mosquitto would not see.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    disabled_by_end: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires: Option<String>,
+    roles: Vec<Member>,
+    #[serde(flatten)]
+    password: Option<FilePassword<'u>>,
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum FilePassword<'u> {
+    Old { password: &'u str, salt: &'u str, iterations: u64 },
+    New { encoded_password: &'u str },
+}
+
+impl<'u> FilePassword<'u> {
+    /// `None` if the user has none, or this mosquitto has no place for it.
+    fn of(user: &'u User, edition: Edition) -> Option<Self> {
+        let PasswordHash(hash) = user.password.as_ref()?;
+        match (edition, &hash.split('$').collect::<Vec<_>>()[..]) {
+            (Edition::V21, _) => Some(Self::New { encoded_password: hash }),
+            (Edition::V20, &["", "7", iterations, salt, password]) if salt.len() == SHORT_SALT => {
+                Some(Self::Old { password, salt, iterations: iterations.parse().ok()? })
+            }
+            (Edition::V20, _) => None,
+        }
+    }
+}
+
+impl Serialize for Users {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.all.iter().map(|user| {
+            let has_ended = user.expires.is_some_and(|end| end <= self.now);
+            Entry {
+                username: &user.name,
+                textname: user.texts.name.as_deref(),
+                textdescription: user.texts.description.as_deref(),
+                clientid: user.client_id.as_deref(),
+                disabled: user.disabled || has_ended,
+                disabled_by_end: has_ended && !user.disabled,
+                expires: user.expires.map(Wall::to_date_time),
+                roles: members("rolename", &user.roles, &self.names),
+                password: FilePassword::of(user, self.edition),
+            }
+        }))
+    }
+}
+
+impl Users {
+    /// One note for each thing that mosquitto does otherwise, with all users whom it concerns.
+    fn note_differences(&self, notes: &mut FileNotes) {
+        let mut note = |what: &str, concerns: &dyn Fn(&User) -> bool| {
+            let users = self.all.iter().filter(|user| concerns(user));
+            let names = users.fold(String::new(), |names, user| names + &format!(" {:?}", user.name));
+            if !names.is_empty() {
+                notes.add(format!("{what}:{names}"));
+            }
+        };
+        note("mosquitto knows no end, and lets these in after theirs", &|user| {
+            !user.disabled && user.expires.is_some_and(|end| self.now < end)
+        });
+        match self.edition {
+            Edition::V21 => note("only a mosquitto 2.1 that has argon2 reads the passwords of these", &|user| {
+                user.password.as_ref().is_some_and(|PasswordHash(hash)| hash.starts_with("$argon2id$"))
+            }),
+            Edition::V20 => note("these need a new password, since mosquitto 2.0 cannot read their hashes", &|user| {
+                user.password.is_some() && FilePassword::of(user, Edition::V20).is_none()
+            }),
+        }
+    }
+}
+
+impl State {
+    /// The file that mosquitto reads, and what means something else there.
+    #[must_use]
+    pub fn to_file(&self, edition: Edition, now: Wall) -> (File, FileNotes) {
+        let mut notes = FileNotes::default();
+        let clients = Users { all: self.users().cloned().collect(), names: Arc::clone(&self.names), edition, now };
+        clients.note_differences(&mut notes);
+        let role = |role: &Arc<Role>| match edition {
+            Edition::V20 => old_role(role, &mut notes),
+            Edition::V21 => RoleView::of(role),
+        };
+        let mut defaults = self.settings.defaults;
+        let file = File {
+            anonymous_group: self.anonymous_group().map(|group| Arc::clone(&group.name)),
+            changes: (edition == Edition::V21).then_some(self.settings.changes),
+            clients,
+            defaults: defaults.each().into_iter().map(|(name, allow)| (name, *allow)).collect(),
+            groups: self.groups().map(|group| self.group_in_file(group)).collect(),
+            roles: self.roles().map(role).collect(),
+        };
+        (file, notes)
+    }
+
+    fn group_in_file(&self, group: &Group) -> GroupView {
+        self.group_view_with(group, |name| {
+            let held = self.user(name).and_then(|user| user.groups.iter().find(|held| held.id == group.id));
+            held.map_or(NO_PRIORITY, |held| held.priority)
+        })
+    }
+}
+
+/// A role for mosquitto 2.0, which compares filters in another way.
+fn old_role(role: &Role, notes: &mut FileNotes) -> RoleView {
+    let mut note = |text: String| notes.add(format!("role {:?}: {text}", role.name));
+    if !role.allows_wildcards {
+        note("mosquitto 2.0 does not know allowwildcardsubs, and grants filters with wildcards".to_owned());
+    }
+    let mut acls = Vec::with_capacity(role.acls.len());
+    for acl in &role.acls {
+        let mut acl = acl.clone();
+        if has_name(&acl) && acl.allow {
+            note(format!("{acl} allows nothing of use: %c and %u are letters to mosquitto 2.0"));
+        } else if has_name(&acl) {
+            let any = levels(&acl.topic).map(|level| if matches!(level, "%c" | "%u") { "+" } else { level });
+            let topic: Arc<str> = any.collect::<Vec<_>>().join("/").into();
+            note(format!("{acl} is written as {topic}: %c and %u are letters to mosquitto 2.0"));
+            acl = Acl { topic, ..acl };
+        } else if is_wide(&acl) {
+            note(format!("{acl} reaches $SYS, $CONTROL and $share as well with mosquitto 2.0"));
+        }
+        acls.push(acl);
+    }
+    let mut view = RoleView::of(&Role { acls: Role::sorted(acls), ..role.clone() });
+    view.allowwildcardsubs = None;
+    view
+}
