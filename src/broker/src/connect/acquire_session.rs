@@ -23,7 +23,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The client has closed its connection while it waited for the disk.
-const LEFT: (ReasonCode, &str) = (ReasonCode::ServerUnavailable, "it left while the disk was full");
+const LEFT: (ReasonCode, &str) = (ReasonCode::ServerUnavailable, "it left while it waited for the disk");
+/// The time for a sync, in milliseconds, from which on clients may give up and try again sooner than they are let in.
+const SLOW_SYNC_MS: u64 = 200;
 /// How often the connection of a client that waits for the disk is checked.
 const FULL_DISK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -75,6 +77,11 @@ pub(crate) struct AuthenticatedClient {
 }
 
 impl AuthenticatedClient {
+    /// Whether it has closed its connection, and nothing came with its CONNECT.
+    fn has_given_up(&self) -> bool {
+        self.rest.is_empty() && self.socket.has_ended()
+    }
+
     pub(crate) fn owner(&self) -> Option<&Arc<str>> {
         self.authenticated.identity.owner()
     }
@@ -113,6 +120,10 @@ impl Broker {
             self.unless_it_leaves(&newcomer.socket, self.disk_has_room()).await?;
         }
         let may_take = |owner: Option<&str>, holder: Option<IncarnationId>| {
+            if self.store.recent_sync_millis() >= SLOW_SYNC_MS && newcomer.has_given_up() {
+                // Its next attempts wait behind this one, which would cost them several commits.
+                return Err(LEFT);
+            }
             self.check_login(newcomer)?;
             self.check_owner(newcomer, owner)?;
             let name = |holder| self.cluster.as_ref().and_then(|cluster| cluster.node_name(holder));
