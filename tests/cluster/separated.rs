@@ -2,8 +2,8 @@
 
 use crate::links::LinkMode;
 use crate::support::broker::program;
-use crate::support::{Connect, Packet, Publish, secs, wait_until};
-use crate::{Cluster, RetryingPublisher, WAIT_TIMEOUT, subscriber};
+use crate::support::{Connect, Packet, Publish, ms, secs, wait_until};
+use crate::{Cluster, RetryingPublisher, WAIT_TIMEOUT, payloads, subscriber};
 use std::process::Command;
 
 /// The reason code that sends a client to another server.
@@ -84,4 +84,22 @@ fn a_fenced_process_that_runs_again_delivers_nothing_late() {
     publisher.publish("state", "5", 2);
     reader.expect_payload("5");
     reader.expect_nothing();
+}
+
+/// The old value waits on a link that is stuck for a moment, and its publisher goes to another node.
+#[test]
+fn a_publisher_that_moves_does_not_overtake_its_own_messages() {
+    let cluster = Cluster::with_links(3);
+    let mut reader = subscriber(&cluster, 2, &Connect::v5("reader"), "state");
+    let mut writer = cluster[0].v5("writer");
+    cluster.set_link(0, 2, LinkMode::Silent);
+    writer.publish("state", "old", 0);
+    writer.disconnect();
+    std::thread::scope(|scope| {
+        scope.spawn(|| cluster[1].v5("writer").publish("state", "new", 0));
+        // The time in which the new value would come.
+        std::thread::sleep(ms(150));
+        cluster.heal();
+    });
+    assert_eq!(payloads(&mut reader, 2), ["old", "new"]);
 }

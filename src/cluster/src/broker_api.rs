@@ -137,6 +137,10 @@ impl ClusterHandle for Member {
         }
     }
 
+    fn forwarded(&self) -> Option<BoxFuture<()>> {
+        self.wait_until_forwarded()
+    }
+
     fn node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>> {
         self.control.lock().node_of(incarnation).map(|node| Arc::clone(node.name()))
     }

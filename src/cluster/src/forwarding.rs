@@ -9,13 +9,13 @@ use crate::rpc::{ConnectionClass, RemoteError};
 use crate::safeguard::Safeguard;
 use bytes::Bytes;
 use nightjar_base::{IncarnationId, NodeId};
-use nightjar_broker::ClusterHandle as _;
+use nightjar_broker::{BoxFuture, ClusterHandle as _};
 use nightjar_platform::task;
 use nightjar_proposals::{ForwardDedup, ForwardQueue};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 /// The time after which a batch of forwarded messages is sent again.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -25,6 +25,8 @@ pub(super) struct ForwardPeer {
     node: NodeId,
     pub(super) queue: Mutex<ForwardQueue>,
     pub(super) wake: Notify,
+    /// The number of messages that the process has confirmed.
+    received: watch::Sender<u64>,
 }
 
 impl Member {
@@ -39,7 +41,12 @@ impl Member {
         }
         for &(node, incarnation) in nodes.iter().filter(|(node, _)| *node != self.node) {
             peers.entry(incarnation).or_insert_with(|| {
-                let peer = Arc::new(ForwardPeer { node, queue: Mutex::default(), wake: Notify::new() });
+                let peer = Arc::new(ForwardPeer {
+                    node,
+                    queue: Mutex::default(),
+                    wake: Notify::new(),
+                    received: watch::Sender::new(0),
+                });
                 let sender_task = task::spawn_owned(run_forward_peer(Arc::clone(self), Arc::clone(&peer), incarnation));
                 (peer, sender_task)
             });
@@ -72,6 +79,24 @@ impl Member {
         Ok(Bytes::new())
     }
 
+    /// Returns when the other processes have all that waits for them now, or are over. `None` if nothing waits.
+    pub(super) fn wait_until_forwarded(&self) -> Option<BoxFuture<()>> {
+        let waiting = |(peer, _): &(Arc<ForwardPeer>, _)| {
+            let pushed = peer.queue.lock().pushed();
+            (*peer.received.borrow() < pushed).then(|| (peer.received.subscribe(), pushed))
+        };
+        let waiting: Vec<_> = self.forward_peers.lock().values().filter_map(waiting).collect();
+        if waiting.is_empty() {
+            return None;
+        }
+        Some(Box::pin(async move {
+            for (mut received, pushed) in waiting {
+                // It fails when the queue is dropped.
+                let _ = received.wait_for(|received| *received >= pushed).await;
+            }
+        }))
+    }
+
     /// The bytes of messages that wait to be sent to other processes.
     pub(super) fn forward_waiting_bytes(&self) -> u64 {
         self.forward_peers.lock().values().map(|(peer, _)| peer.queue.lock().waiting_bytes() as u64).sum()
@@ -93,7 +118,11 @@ async fn run_forward_peer(member: Arc<Member>, peer: Arc<ForwardPeer>, incarnati
         }
         let request = ClusterRequest::Forward.to_node(batch);
         match running.network.call(peer.node, ConnectionClass::Bulk, request, FORWARD_TIMEOUT).await {
-            Ok(_) => drop(peer.queue.lock().acknowledge()),
+            Ok(_) => {
+                let mut queue = peer.queue.lock();
+                queue.acknowledge();
+                peer.received.send_replace(queue.sent());
+            }
             Err(_) => task::sleep(RETRY_INTERVAL).await,
         }
     }

@@ -69,6 +69,8 @@ pub struct ForwardQueue {
     /// The batch that was sent and not answered.
     in_flight: Option<Bytes>,
     last_number: u64,
+    /// The number of messages that were ever put into batches.
+    packed: u64,
 }
 
 impl ForwardQueue {
@@ -95,6 +97,18 @@ impl ForwardQueue {
         self.queued_bytes + self.in_flight.as_ref().map_or(0, Bytes::len)
     }
 
+    /// The number of messages that were ever appended.
+    #[must_use]
+    pub fn pushed(&self) -> u64 {
+        self.packed + self.waiting.len() as u64
+    }
+
+    /// The number of messages that were ever sent, those of the batch in flight included.
+    #[must_use]
+    pub fn sent(&self) -> u64 {
+        self.packed
+    }
+
     /// The batch to send from `from` to `to`: again the one in flight, or a new one.
     pub fn next_batch(&mut self, from: IncarnationId, to: IncarnationId) -> Option<Bytes> {
         if self.in_flight.is_none() && !self.waiting.is_empty() {
@@ -110,6 +124,7 @@ impl ForwardQueue {
                 out.extend_from_slice(next);
                 self.queued_bytes -= next.len();
                 self.waiting.pop_front();
+                self.packed += 1;
             }
             self.in_flight = Some(out.freeze());
         }
@@ -265,6 +280,7 @@ mod tests {
             assert_eq!(dedup.accept(A, batch.clone()), None, "it is for another process");
             assert_eq!(queue.next_batch(A, B), Some(batch), "until it is answered");
             queue.acknowledge();
+            assert_eq!((queue.sent(), queue.pushed()), (received.len() as u64, 9));
         }
         assert_eq!(received, all);
         assert_eq!(queue.queued_bytes, 0);

@@ -63,6 +63,11 @@ pub trait ClusterHandle: Send + Sync {
     /// Forwards `message` to the process `to`. Messages for one process arrive in order and once, as long as it lives.
     fn forward(&self, to: IncarnationId, message: Forwarded);
 
+    /// Returns when the other processes have what was forwarded to them until now, or are over. `None` if that is so already.
+    fn forwarded(&self) -> Option<BoxFuture<()>> {
+        None
+    }
+
     /// The name of the node that runs this process; `None` if the process has ended.
     fn node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>>;
 

@@ -19,6 +19,7 @@ pub(crate) use end::DisconnectCause;
 
 use super::limits::Limits;
 use super::publish::RouteCache;
+use crate::cluster::api::BoxFuture;
 use crate::connect::authenticate::Reauthentication;
 use crate::connection::flush_outbox::{discard, drain};
 use crate::connection::queued_jobs::QueuedJobs;
@@ -47,6 +48,8 @@ use std::time::Duration;
 
 /// How long the last bytes to a client may take once its connection ends.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the end of a connection waits for its messages to reach other nodes. A dead node is given up after two seconds.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The connection's durable side.
 #[derive(Clone, Copy, Debug)]
@@ -167,6 +170,10 @@ impl Connection {
         let end = self.run_until_end().await;
         Box::pin(self.send_disconnect(&end)).await;
         self.note_end(&end);
+        if let Some(forwarded) = self.forwarded() {
+            // After a timeout the link is so slow that the order cannot be kept: the client has to be let in again.
+            let _ = Box::pin(task::timeout(FORWARD_TIMEOUT, forwarded)).await;
+        }
         self.finish(&end);
         self.finished = true;
         if trace::is_enabled() {
@@ -180,6 +187,12 @@ impl Connection {
             // A timeout means that the client does not close, and it had its time.
             let _ = Box::pin(task::timeout(DISCONNECT_TIMEOUT, discard(Arc::clone(&self.client)))).await;
         }
+    }
+
+    /// Returns when the client's live messages have reached the other nodes. It keeps its session until then: what it publishes at
+    /// another node next, and its will, would overtake them.
+    fn forwarded(&self) -> Option<BoxFuture<()>> {
+        self.broker.cluster.as_ref().filter(|_| self.client.received() > 0)?.forwarded()
     }
 
     /// Whether to leave the client time to read the reason. A socket that is closed with bytes unread, or that gets
