@@ -22,13 +22,13 @@ pub(crate) enum Safeguard {
 #[cfg(test)]
 thread_local! {
     /// A simulated cluster runs on one thread.
-    pub(crate) static SWITCHED_OFF: std::cell::Cell<Option<Safeguard>> = const { std::cell::Cell::new(None) };
+    pub(crate) static SWITCHED_OFF: std::cell::RefCell<Vec<Safeguard>> = const { std::cell::RefCell::new(Vec::new()) };
 }
 
 impl Safeguard {
     pub(crate) fn is_on(self) -> bool {
         #[cfg(test)]
-        if SWITCHED_OFF.get() == Some(self) {
+        if SWITCHED_OFF.with_borrow(|off| off.contains(&self)) {
             return false;
         }
         true

@@ -43,6 +43,15 @@ impl Broker {
         self.replaced_shards.0.lock().contains_key(&shard)
     }
 
+    /// A fault that the simulation has to find: the routes to the sessions of a shard go as soon as a snapshot has emptied it.
+    #[cfg(feature = "simulation")]
+    pub fn drop_routes_too_early(&self) {
+        let shards: Vec<ShardId> = self.replaced_shards.0.lock().keys().copied().collect();
+        for shard in shards.into_iter().filter(|shard| self.store.lock(*shard).applied() == 0) {
+            self.shard_replaced(shard);
+        }
+    }
+
     /// Adds the routes of the new sessions, and removes those that are not there any more.
     pub(crate) fn shard_replaced(&self, shard: ShardId) {
         self.load_sessions(shard);

@@ -53,6 +53,8 @@ pub(super) enum InjectedFault {
     /// The end of a connection detaches its session before everything that it submitted is applied. Only the scripted
     /// scenario does this.
     EarlyDetach,
+    /// A node that lags goes on acknowledging, and has no routes to the sessions of a shard while it installs a snapshot.
+    NoRoutesDuringSnapshot,
     /// A safeguard within the cluster is switched off.
     Without(Safeguard),
 }
@@ -62,7 +64,7 @@ impl InjectedFault {
     pub(super) fn shows_in(self) -> Option<LastingFault> {
         Some(match self {
             Self::OwnClock => LastingFault::WrongClock,
-            Self::Without(Safeguard::LeaseForFollowers) => LastingFault::SlowLink,
+            Self::NoRoutesDuringSnapshot | Self::Without(Safeguard::LeaseForFollowers) => LastingFault::SlowLink,
             Self::Without(Safeguard::SetAside) => LastingFault::MissEachOther,
             Self::Without(Safeguard::FenceForwarded) => LastingFault::LateProcess,
             Self::Without(Safeguard::KeepLog) => LastingFault::Comeback,
@@ -75,16 +77,26 @@ impl InjectedFault {
 
     /// Switches off what this fault is without, for the nodes on this thread.
     pub(super) fn switch_safeguards(self) {
-        SWITCHED_OFF.set(if let Self::Without(safeguard) = self { Some(safeguard) } else { None });
+        SWITCHED_OFF.set(match self {
+            Self::Without(safeguard) => vec![safeguard],
+            Self::NoRoutesDuringSnapshot => vec![Safeguard::LeaseForFollowers, Safeguard::KeepLog],
+            _ => Vec::new(),
+        });
+    }
+
+    /// Whether a violation is the one that this fault stands for. One that switches several things off causes others too.
+    pub(super) fn is_shown_by(self, violation: &str) -> bool {
+        self != Self::NoRoutesDuringSnapshot || violation.contains("never gets")
     }
 }
 
 /// Found within a few seeds.
-pub(super) const FOUND: [InjectedFault; 11] = [
+pub(super) const FOUND: [InjectedFault; 12] = [
     InjectedFault::LyingDisk,
     InjectedFault::LostLog,
     InjectedFault::NoPublicationDedup,
     InjectedFault::OwnClock,
+    InjectedFault::NoRoutesDuringSnapshot,
     InjectedFault::Without(Safeguard::LeaseForFollowers),
     InjectedFault::Without(Safeguard::SetAside),
     InjectedFault::Without(Safeguard::FenceForwarded),
@@ -185,6 +197,10 @@ impl ClusterHandle for FaultyClusterHandle {
 
     fn forward(&self, to: IncarnationId, message: Forwarded) {
         self.with_member((), |member| member.forward(to, message));
+    }
+
+    fn forwarded(&self) -> Option<Future<()>> {
+        self.with_member(None, ClusterHandle::forwarded)
     }
 
     fn node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>> {

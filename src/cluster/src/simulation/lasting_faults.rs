@@ -295,6 +295,7 @@ async fn slow_link(world: &Arc<World>, random: &mut Random, service: &mut Servic
     world.history.record(|| format!("{id} is behind a slow link"));
     world.set_disk_latency(slow, 20 + random.below(200));
     set_speed(world, id, 50_000);
+    let _short_of_room = (random.below(2) == 0).then(|| keep_dropping_logs(world));
     task::sleep(Duration::from_millis(1_000 + random.below(5_000))).await;
     service.check(world.count() - 1).await;
     set_speed(world, id, 0);
@@ -317,6 +318,16 @@ async fn drop_logs(world: &World) {
     }
 }
 
+/// The journals are short of room, until the task is dropped.
+fn keep_dropping_logs(world: &Arc<World>) -> task::AbortOnDrop {
+    let world = Arc::clone(world);
+    task::spawn_owned(async move {
+        loop {
+            drop_logs(&world).await;
+        }
+    })
+}
+
 async fn come_back(world: &Arc<World>, random: &mut Random) {
     let away = random.below(world.count() as u64) as usize;
     let others: Vec<usize> = (0..world.count()).filter(|number| *number != away).collect();
@@ -333,13 +344,7 @@ async fn come_back(world: &Arc<World>, random: &mut Random) {
             task::sleep(Duration::from_millis(100)).await;
         }
     };
-    // The journals of the others are short of room all the time.
-    let short_of_room = Arc::clone(world);
-    let _compaction = task::spawn_owned(async move {
-        loop {
-            drop_logs(&short_of_room).await;
-        }
-    });
+    let _short_of_room = keep_dropping_logs(world);
     if task::timeout(COMEBACK_TIMEOUT, serves).await.is_err() {
         let id = world.ids()[away];
         world.history.violation(format!("{id} is not back after {COMEBACK_TIMEOUT:?}, while others publish"));

@@ -77,14 +77,18 @@ fn whatever_goes_wrong_the_promises_are_kept() {
     );
 }
 
+/// The seed and the violation by which it finds a fault, if it does.
+fn violation(seed: u64, fault: InjectedFault) -> Option<(u64, String)> {
+    Some((seed, simulate(seed, fault).violations.into_iter().find(|violation| fault.is_shown_by(violation))?))
+}
+
 /// `NIGHTJAR_SIM_FAULT=KeepLog` looks for one of them.
 #[test]
 #[ignore = "takes minutes: tests/long.sh simulate_nodes"]
 fn every_injected_fault_is_found() {
     let wanted = std::env::var("NIGHTJAR_SIM_FAULT").unwrap_or_default();
     for fault in injected_faults::FOUND.into_iter().filter(|fault| format!("{fault:?}").contains(&wanted)) {
-        let violation = |seed| Some((seed, simulate(seed, fault).violations.into_iter().next()?));
-        let found = (0..MAX_SEEDS_PER_FAULT).find_map(violation);
+        let found = (0..MAX_SEEDS_PER_FAULT).find_map(|seed| violation(seed, fault));
         let (seed, what) = found.unwrap_or_else(|| panic!("{fault:?} is not found in {MAX_SEEDS_PER_FAULT} seeds"));
         println!("{fault:?} is found by seed {seed}: {}", what.lines().next().unwrap_or_default());
     }
@@ -121,8 +125,7 @@ fn many() {
 fn how_soon_each_fault_is_found() {
     let seeds = seeds_from_env("0..100");
     for fault in injected_faults::FOUND.into_iter().chain(injected_faults::RARE) {
-        let violation = |seed| Some((seed, simulate(seed, fault).violations.into_iter().next()?));
-        let found: Vec<(u64, String)> = seeds.clone().filter_map(violation).collect();
+        let found: Vec<(u64, String)> = seeds.clone().filter_map(|seed| violation(seed, fault)).collect();
         println!("{fault:?}: {found:?}");
     }
 }

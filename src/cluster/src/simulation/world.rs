@@ -401,6 +401,9 @@ impl World {
             self.history.advance();
             let nodes = self.nodes();
             nodes.iter().for_each(|node| node.run_worker_tasks());
+            if self.fault == InjectedFault::NoRoutesDuringSnapshot {
+                nodes.iter().for_each(|node| node.broker.drop_routes_too_early());
+            }
             replicas.compare(&nodes, &self.history);
             task::sleep(TIME_STEP).await;
         }
