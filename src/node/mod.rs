@@ -255,6 +255,11 @@ impl Node {
             // In a cluster no bridge runs here until the cluster assigns it to this node.
             drop(node.shared.bridges.set_assignment(BTreeSet::new(), BTreeSet::new())?);
         }
+        if let (None, Some((bridges, _))) = (&node.membership, &mut node.not_opened) {
+            // Before clients can publish: earlier messages would be acknowledged but not forwarded. And before the API can
+            // change bridges, which their start would undo.
+            node.shared.bridges.start(std::mem::take(bridges))?;
+        }
         // Whoever is let in may ask the API as well.
         crate::node::admin_api::start_admin_api(&node.shared)?;
         if node.membership.is_none() && node.shared.state.lock().loaded.config.auth.admin_password.is_none() {
@@ -263,11 +268,9 @@ impl Node {
         Ok(node)
     }
 
-    /// Starts the bridges and opens the listeners.
+    /// Opens the listeners of a standalone node.
     fn start_serving(&mut self) -> Result<(), Error> {
-        if let Some((bridges, change)) = self.not_opened.take() {
-            // Bridges start before clients can publish: earlier messages would be acknowledged but not forwarded.
-            self.shared.bridges.start(bridges)?;
+        if let Some((_, change)) = self.not_opened.take() {
             self.shared.open_listeners(change)?;
         }
         Ok(())

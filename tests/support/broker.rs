@@ -224,7 +224,8 @@ impl Broker {
     /// Whether all listeners of the config file are open.
     fn listens(&self) -> bool {
         let config = fs::read_to_string(self.config_path()).expect("read the config");
-        self.log()[self.previous_log_length..].matches(" listening ").count() >= config.matches("[listeners.").count()
+        let log = self.log().split_off(self.previous_log_length).replace("the admin API is listening", "");
+        log.matches(" listening ").count() >= config.matches("[listeners.").count()
     }
 
     fn try_wait(&mut self) -> Option<ExitStatus> {
