@@ -44,6 +44,8 @@ pub(super) struct RemoteInfo {
     pub(super) nightjar: Option<String>,
     /// The highest number of its stamps.
     pub(super) clock: Option<String>,
+    /// How many milliseconds it took to connect, once that is known.
+    pub(super) round_trip_ms: u64,
 }
 
 /// Why the remote could not be reached.
@@ -179,7 +181,7 @@ pub(super) async fn connect(
         property.map(|(_, value)| value.clone())
     };
     let (nightjar, clock) = (told(BRIDGE_PROPERTY), told(CLOCK_PROPERTY));
-    Ok((wire, RemoteInfo { connack, protocol, nightjar, clock }))
+    Ok((wire, RemoteInfo { connack, protocol, nightjar, clock, round_trip_ms: 0 }))
 }
 
 /// Waits for CONNACK.

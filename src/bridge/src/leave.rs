@@ -2,23 +2,29 @@
 //!
 //! Messages may wait there, and go on arriving until the new session has subscriptions of its own. So the bridge subscribes
 //! under the new name first, connects once more under the old one, unsubscribes, takes what has waited, and ends the session.
+//! `splice::handover` has what becomes of the messages.
 
 use crate::connect_remote::{ConnectError, ConnectParams, RemoteInfo};
 use crate::connection::MqttConnection;
+use crate::opening::Filters;
 use crate::relay::Relay;
+use crate::splice::Overlaps;
 use crate::task::BridgeTask;
 use crate::{connect_remote, connection};
-use nightjar_base::Tick;
+use nightjar_base::{Tick, millis};
 use nightjar_config::Mode;
-use nightjar_mqtt::{Disconnect, Packet, ReasonCode, Subscribe, Version, encode};
+use nightjar_mqtt::{Disconnect, Packet, ReasonCode, Subscribe, Version};
 use nightjar_platform::task;
 use nightjar_policy::Direction;
 use nightjar_telemetry::escape;
 
-/// Without a message for so many milliseconds all that has waited is through, in at least so many round trips.
-const QUIET_MS: u64 = 500;
-/// Messages of this broker that are in flight to the old session are waited for at most so long.
-const MAX_LEAVE_MS: u64 = 10_000;
+/// The session of an old client identifier, which a bridge is leaving.
+#[derive(Clone, Debug)]
+pub(super) struct OldSession {
+    pub(super) client_id: String,
+    /// The remote had no session of the new identifier.
+    is_next_unused: bool,
+}
 
 impl BridgeTask {
     /// The client identifier of a session at this remote that the bridge has given up.
@@ -42,39 +48,40 @@ impl BridgeTask {
         let Some(old) = self.abandoned_session(remote).filter(|_| self.leaving.is_none()) else { return Ok(false) };
         let (bridge, version) = (&self.config.bridge, remote.protocol.version);
         tracing::info!(bridge = bridge.name, client_id = %escape(&old), "leaves the session of its old client identifier");
-        let filters = self.config.filters(Direction::In);
-        for (number, filters) in (1..).zip(filters.chunks(bridge.max_filters.max(1))) {
-            let packet = Subscribe { packet_id: number, properties: Default::default(), filters: filters.to_vec() };
-            encode(&Packet::Subscribe(packet), version, &mut connection.output);
+        let mut filters = self.config.filters(Direction::In);
+        if version != Version::V5 {
+            // This brings all retained messages.
+            self.unmarked.expect(filters.iter().map(|(filter, _)| filter));
         }
-        connection.flush_all().await?;
-        let mut unanswered = filters.chunks(bridge.max_filters.max(1)).count();
-        while unanswered > 0 {
-            // Messages that come already are not acknowledged, and come again.
-            if matches!(connection.receive(version).await?, Packet::SubAck(_)) {
-                unanswered -= 1;
-            }
+        // With the identifiers that they will have on the next connection, which tell their copies apart.
+        let has_identifiers = version == Version::V5 && remote.connack.properties.identifiers_available != Some(false);
+        let mut overlaps = if has_identifiers { Overlaps::take_from(&mut filters) } else { Overlaps::default() };
+        for filters in filters.chunks(bridge.max_filters.max(1)) {
+            subscribe(connection, filters.to_vec(), None, version).await?;
         }
-        self.leaving = Some(old);
+        while let Some((filter, identifier)) = overlaps.next() {
+            let is_granted = subscribe(connection, vec![filter.clone()], Some(identifier), version).await?;
+            overlaps.on_answer(&filter.0, is_granted);
+        }
+        self.leaving = Some(OldSession { client_id: old, is_next_unused: !remote.connack.session_present });
         connection.disconnect(&Packet::Disconnect(Disconnect::new(ReasonCode::Success)), version).await?;
         Ok(true)
     }
 
     /// The session of the old name is left, or cannot be had.
     pub(super) async fn end_leaving(&mut self, version: Option<Version>) {
-        if version.is_some_and(|version| version != Version::V5) {
-            self.end_old_session().await;
+        match version {
+            Some(Version::V5) => {}
+            Some(_) => self.end_remote_session().await,
+            // This broker may not have taken all that it has brought.
+            None => self.handover.clear(),
         }
-        self.leaving = None;
-        // The packet identifiers of both directions belonged to that session, so it is not forgotten: the next one is another.
-        if let Some(session) = &mut self.memory.session {
-            session.client_id.clear();
-        }
+        self.memory.left(self.leaving.take().is_some_and(|old| old.is_next_unused));
         self.note_session().await;
     }
 
     /// Before MQTT 5 a session ends only when a clean one takes its place.
-    async fn end_old_session(&self) {
+    pub(super) async fn end_remote_session(&self) {
         let mut bridge = self.config.bridge.clone();
         bridge.clean_start = true;
         let address = self.address();
@@ -99,14 +106,34 @@ impl BridgeTask {
     }
 }
 
+/// Subscribes, and waits for the answer. Returns whether the remote has granted all.
+async fn subscribe(
+    connection: &mut MqttConnection,
+    filters: Filters,
+    identifier: Option<u32>,
+    version: Version,
+) -> Result<bool, connection::ConnectionError> {
+    let mut packet = Subscribe { packet_id: 1, properties: Default::default(), filters };
+    packet.properties.identifier = identifier;
+    connection.send(&Packet::Subscribe(packet), version).await?;
+    loop {
+        // Messages that come already are not acknowledged, and come again.
+        if let Packet::SubAck(answer) = connection.receive(version).await? {
+            return Ok(answer.codes.iter().all(|code| !code.is_error()));
+        }
+    }
+}
+
 impl Relay {
-    /// Whether all that has waited in the old session has arrived, and the remote has what was in flight to it.
-    pub(super) fn has_left(&self, now: Tick) -> bool {
-        let begun = now.since(self.began_at);
+    /// Whether this is the session of an old client identifier.
+    pub(super) fn leaves(&self) -> bool {
+        self.splice.leaving.is_some()
+    }
+
+    /// Whether all that has waited in the old session has arrived, and all that was in flight to it is complete.
+    pub(super) fn has_left(&self, is_queue_empty: bool, now: Tick) -> bool {
         // On a slow line a message may be half here.
-        let is_quiet =
-            now.since(self.splice.retained.live_at.max(self.began_at)) >= QUIET_MS && self.remote.input.is_empty();
-        let is_answered = !self.opening.is_pending() && self.opening.unanswered().is_none();
-        self.leaves && is_quiet && is_answered && (self.splice.in_flight() == 0 || begun >= MAX_LEAVE_MS)
+        let is_answered = self.opening.unanswered().is_none() && self.remote.input.is_empty();
+        is_answered && self.splice.has_left(is_queue_empty, now, millis(self.config.bridge.ack_timeout))
     }
 }

@@ -14,7 +14,8 @@
 //! | `resume` | makes both sessions consistent before traffic flows |
 //! | `leave` | ends the session that the remote has for an old client identifier |
 //! | `opening`, `remote_traits` | subscribes at the remote and publishes the state there; what the remote refuses of that |
-//! | `retained_sync` | makes retained messages the same on both sides |
+//! | `retained_sync`, `replay` | makes retained messages the same on both sides; when the remote is asked for its own |
+//! | `backlog` | whether messages still wait at the remote |
 //! | `relay`, `ack_coalescer` | moves packets while both sides are up |
 //! | `splice`, `echo` | what becomes of each packet; no I/O |
 //! | `memory`, `notes` | what a bridge knows of its session at the remote; where it notes that |
@@ -24,6 +25,7 @@
 //! | `status`, `counts` | figures for the API |
 
 mod ack_coalescer;
+mod backlog;
 mod connect_local;
 mod connect_remote;
 mod connection;
@@ -42,6 +44,7 @@ mod reconnect;
 mod relay;
 mod relay_end;
 mod remote_traits;
+mod replay;
 mod resume;
 mod retained_sync;
 mod splice;
@@ -86,30 +89,35 @@ impl BridgeConfig {
             Direction::Out => QoS::ExactlyOnce,
             Direction::In => self.max_qos(),
         };
-        let mut filters: Vec<(String, SubscriptionOptions)> = Vec::new();
-        for rule in self.rules.rules().iter().filter(|rule| rule.carries(direction)) {
-            let qos = rule.qos().min(max_qos);
-            let filter = match direction {
-                Direction::Out => rule.local_filter(),
-                Direction::In => rule.remote_filter(),
-            };
-            match filters.iter_mut().find(|(known, _)| known == filter) {
-                Some((_, options)) => options.qos = options.qos.max(qos),
-                None => {
-                    let options = SubscriptionOptions {
-                        qos,
-                        no_local: true,
-                        retain_as_published: true,
-                        // They are asked for when it is time: see `retained_sync`.
-                        retain_handling: RetainHandling::Never,
-                        identifier: None,
-                    };
-                    filters.push((filter.to_owned(), options));
-                }
+        filters(&self.rules, direction, max_qos)
+    }
+}
+
+/// The subscriptions of these rules for messages in this `direction`, at no more than `max_qos`.
+fn filters(rules: &TopicRules, direction: Direction, max_qos: QoS) -> Vec<(String, SubscriptionOptions)> {
+    let mut filters: Vec<(String, SubscriptionOptions)> = Vec::new();
+    for rule in rules.rules().iter().filter(|rule| rule.carries(direction)) {
+        let qos = rule.qos().min(max_qos);
+        let filter = match direction {
+            Direction::Out => rule.local_filter(),
+            Direction::In => rule.remote_filter(),
+        };
+        match filters.iter_mut().find(|(known, _)| known == filter) {
+            Some((_, options)) => options.qos = options.qos.max(qos),
+            None => {
+                let options = SubscriptionOptions {
+                    qos,
+                    no_local: true,
+                    retain_as_published: true,
+                    // They are asked for when it is time: see `replay`.
+                    retain_handling: RetainHandling::Never,
+                    identifier: None,
+                };
+                filters.push((filter.to_owned(), options));
             }
         }
-        filters
     }
+    filters
 }
 
 /// What bridges need from the node.

@@ -72,6 +72,8 @@ pub(super) struct Opening {
     give_up_at: Option<Tick>,
     /// What this broker has noted of the remote's subscriptions.
     noted: NotedFilters,
+    /// Filters of earlier rules that overlap the present ones. They stay until those are there, so that nothing is missed.
+    replaced: Vec<String>,
     /// Whether the remote refuses a filter.
     pub(super) has_refused: bool,
 }
@@ -98,8 +100,8 @@ impl BridgeTask {
     /// else that the bridge has subscribed to before.
     pub(super) async fn open(&mut self, relay: &mut Relay, remote: &RemoteInfo) {
         let (properties, version) = (&remote.connack.properties, remote.protocol.version);
-        let is_draining = self.config.bridge.mode == Mode::Draining || relay.leaves;
-        self.has_unsubscribed = is_draining && !relay.leaves;
+        let is_draining = self.config.bridge.mode == Mode::Draining || relay.leaves();
+        self.has_unsubscribed = is_draining && !relay.leaves();
         let mut wanted = if is_draining { Vec::new() } else { self.config.filters(Direction::In) };
         let known = self.update_subscriptions(relay, &wanted, remote.connack.session_present).await;
         if properties.wildcard_available == Some(false) {
@@ -117,6 +119,9 @@ impl BridgeTask {
         if version != Version::V5 && remote.connack.session_present {
             // Before MQTT 5 each SUBSCRIBE brings all retained messages, for which it is too early.
             wanted.retain(|(filter, _)| known.get(filter) != Some(&true));
+        }
+        if version != Version::V5 {
+            relay.splice.replay.unmarked.expect(wanted.iter().map(|(filter, _)| filter));
         }
         let mut packets: Vec<OwnPacket> = relay.remote_state.iter().map(|_| OwnPacket::State).collect();
         packets.extend(wanted.iter().map(|(filter, _)| OwnPacket::Subscription(filter.clone())));
@@ -153,7 +158,7 @@ impl BridgeTask {
         }
         let is_wanted = |filter: &String| wanted.iter().any(|(wanted, _)| wanted == filter);
         let mut unwanted: BTreeSet<String> = noted.keys().filter(|filter| !is_wanted(filter)).cloned().collect();
-        if self.config.bridge.mode == Mode::Draining || relay.leaves {
+        if self.config.bridge.mode == Mode::Draining || relay.leaves() {
             unwanted.extend(self.config.filters(Direction::In).into_iter().map(|(filter, _)| filter));
         }
         for filter in unwanted.iter().chain(wanted.iter().map(|(filter, _)| filter)) {
@@ -167,7 +172,10 @@ impl BridgeTask {
             let (bridge, filters) = (&self.config.bridge.name, unwanted.iter().cloned().collect::<Vec<_>>().join(", "));
             tracing::info!(bridge, filters = %escape(&filters), "unsubscribes at the remote");
         }
-        relay.unsubscribe(unwanted.into_iter().collect());
+        let is_replaced = |filter: &String| wanted.iter().any(|(wanted, _)| overlaps(wanted, filter));
+        let (replaced, others) = unwanted.into_iter().partition(is_replaced);
+        relay.opening.replaced = replaced;
+        relay.unsubscribe(others);
         relay.opening.noted.clone_from(&noted);
         noted
     }
@@ -204,6 +212,15 @@ impl Relay {
             self.send_own(packets);
             self.ping();
         }
+        self.unsubscribe_replaced();
+    }
+
+    /// Unsubscribes from the filters that others replace, right behind the last of those.
+    fn unsubscribe_replaced(&mut self) {
+        if self.opening.unsent.is_empty() && !self.splice.overlaps.has_more() {
+            let replaced = std::mem::take(&mut self.opening.replaced);
+            self.unsubscribe(replaced);
+        }
     }
 
     /// The remote has answered something. When there is nothing left, messages need not wait any longer.
@@ -217,6 +234,7 @@ impl Relay {
         match self.opening.unsent.pop_front() {
             Some(packet) => {
                 self.send_own(vec![packet]);
+                self.unsubscribe_replaced();
                 self.ping();
             }
             None => (self.opening.until, self.opening.give_up_at) = (None, None),
@@ -231,8 +249,10 @@ impl Relay {
         if self.opening.give_up_at.is_none_or(|at| now < at) {
             return Ok(());
         }
-        let until = self.received_at.plus_millis(millis(self.config.bridge.connect_timeout));
-        if self.splice.has_acknowledged() && now < until {
+        let timeout = millis(self.config.bridge.connect_timeout);
+        let until = self.received_at.plus_millis(timeout);
+        let is_busy = self.splice.has_acknowledged() || self.inflow.was_busy(now, timeout);
+        if is_busy && now < until {
             // It is busy with messages.
             self.opening.give_up_at = Some(until);
             return Ok(());
@@ -244,6 +264,7 @@ impl Relay {
     pub(super) fn ping(&mut self) {
         self.buffers.remote.extend_from_slice(&[(PacketType::PingReq as u8) << 4, 0]);
         self.ping.sent(self.position().queued);
+        self.splice.replay.backlog.ping_sent(self.clock.tick());
     }
 
     fn send_own(&mut self, packets: Vec<OwnPacket>) {
@@ -271,7 +292,7 @@ impl Relay {
         self.opening.unanswered.extend(packets);
         for filters in self.in_packets(filters, |(filter, _)| filter) {
             let names = filters.iter().map(|(filter, _)| filter.clone()).collect();
-            let packet_id = self.subscribe(filters, None, Vec::new());
+            let packet_id = self.subscribe(filters, self.splice.overlaps.plain_identifier(), Vec::new());
             self.pending_subscribes.push((packet_id, names));
         }
     }
@@ -353,6 +374,7 @@ impl Relay {
         let mut answers = filters.iter().zip(&answer.codes);
         if answers.any(|(filter, code)| self.splice.overlaps.on_answer(filter, !code.is_error())) {
             self.subscribe_next();
+            self.unsubscribe_replaced();
         }
         self.continue_opening();
     }
@@ -372,7 +394,7 @@ impl Relay {
             return;
         }
         self.is_announced = true;
-        if self.leaves {
+        if self.leaves() {
             return;
         }
         // A bridge that is draining takes no new messages, so another one has to.

@@ -1,25 +1,28 @@
-//! Who is at fault if the remote closes the connection at a message, or never acknowledges it: the message, or the remote?
+//! Who is at fault if the remote closes the connection at a message, refuses it "at present", or never acknowledges it: the
+//! message, or the remote?
 //!
 //! Before MQTT 5 a remote that does not want a message has no other word for it, and some close in MQTT 5 too. The message
 //! would be sent again at each connection, for ever, and nothing behind it would ever arrive. But a remote that takes nothing
 //! at all, because of its policy or its disk, is no reason to give up a message. So who is suspected is
 //!
 //! 1. sent alone, so that no other message is blamed,
-//! 2. sent without what the remote may not know: QoS 2, retain flags,
+//! 2. after closes, sent without what the remote may not know: QoS 2, retain flags,
 //! 3. held back while the remote is offered another message, and if it takes that one,
 //! 4. sent alone once more. If that fails too, it is the message.
 //!
 //! A link that merely fails convicts nobody: it would have to end just behind the same message each time.
 
-use crate::splice::Treatment;
+use crate::splice::{DeadLetterReason, Treatment};
+use nightjar_mqtt::ReasonCode;
 
 /// Closes without a reason after which the suspect is compared with others.
 const MAX_UNEXPLAINED_CLOSES: u32 = 5;
 /// The same for closes with a reason.
 const MAX_EXPLAINED_CLOSES: u32 = 3;
-/// The same for a message that the remote has left without an acknowledgement while it acknowledged later ones: that takes
-/// long, and no bad link does it.
-const MAX_SILENCES: u32 = 1;
+/// The same for refusals with a code that says "at present".
+const MAX_REFUSALS: u32 = 5;
+/// The same for connections on which the remote did not acknowledge it, nor anything behind it.
+const MAX_SILENCES: u32 = 3;
 /// Failures after which the message is sent alone, and named.
 const SEND_ALONE_AFTER: u32 = 2;
 
@@ -28,8 +31,10 @@ const SEND_ALONE_AFTER: u32 = 2;
 pub(super) enum Failure {
     /// The remote has closed it. `explained`: with a reason that blames a packet.
     Closed { explained: bool },
-    /// The remote has not acknowledged the message, but others that were sent after it.
-    Silent,
+    /// The remote has refused the message with a code that may pass.
+    Refused(ReasonCode),
+    /// The remote has not acknowledged the message. `is_overtaken`: but others that were sent after it, which no bad link does.
+    Silent { is_overtaken: bool },
 }
 
 /// What the next connection does.
@@ -51,12 +56,14 @@ pub(super) struct PoisonMessage {
     /// Its packet identifier.
     suspect: Option<u16>,
     failures: u32,
-    /// After how many failures it is treated.
-    max_failures: u32,
+    /// The last of them.
+    last: Option<Failure>,
     /// How many treatments it has had.
     treatments: u32,
     /// The remote takes others.
     others_taken: bool,
+    /// It has been refused once after that already.
+    was_compared: bool,
     /// It has failed alone after that.
     is_convicted: bool,
 }
@@ -67,22 +74,22 @@ impl PoisonMessage {
         let step = self.next();
         if let Step::Others(_) = step {
             // It does not take the other one either: everything stays. The suspect goes first again.
-            (self.failures, self.treatments) = (SEND_ALONE_AFTER, 0);
+            self.record_no_others();
             return;
         }
         if oldest.is_none() || oldest != self.suspect {
             *self = Self { suspect: oldest, ..Self::default() };
         }
         self.failures += u32::from(oldest.is_some());
-        self.max_failures = match failure {
-            Failure::Closed { explained: true } => MAX_EXPLAINED_CLOSES,
-            Failure::Closed { explained: false } => MAX_UNEXPLAINED_CLOSES,
-            Failure::Silent => MAX_SILENCES,
-        };
+        self.last = Some(failure);
         match step {
             Step::Treat(..) => self.treatments += 1,
+            // Space may have come between the two messages, and gone again.
+            Step::Alone if self.others_taken && matches!(failure, Failure::Refused(_)) && !self.was_compared => {
+                (self.others_taken, self.was_compared) = (false, true);
+            }
             Step::Alone if self.others_taken => self.is_convicted = true,
-            _ => self.others_taken |= failure == Failure::Silent,
+            _ => self.others_taken |= failure == Failure::Silent { is_overtaken: true },
         }
     }
 
@@ -93,7 +100,7 @@ impl PoisonMessage {
 
     /// Nothing else is in the queue: the suspect is tried again.
     pub(super) fn record_no_others(&mut self) {
-        (self.failures, self.treatments) = (SEND_ALONE_AFTER, 0);
+        (self.failures, self.treatments, self.was_compared) = (SEND_ALONE_AFTER, 0, false);
     }
 
     /// The suspect, if it has failed more than once.
@@ -104,15 +111,22 @@ impl PoisonMessage {
     /// What to do on the next connection.
     pub(super) fn next(&self) -> Step {
         let Some(suspect) = self.suspect else { return Step::All };
+        let (max_failures, why) = match self.last {
+            Some(Failure::Closed { explained: true }) => (MAX_EXPLAINED_CLOSES, DeadLetterReason::ClosedAt),
+            Some(Failure::Closed { explained: false }) | None => (MAX_UNEXPLAINED_CLOSES, DeadLetterReason::ClosedAt),
+            Some(Failure::Refused(reason)) => (MAX_REFUSALS, DeadLetterReason::Refused(reason)),
+            Some(Failure::Silent { .. }) => (MAX_SILENCES, DeadLetterReason::ClosedAt),
+        };
         if self.is_convicted {
-            return Step::Treat(suspect, Treatment::GiveUp);
+            return Step::Treat(suspect, Treatment::GiveUp(why));
         }
         if self.others_taken {
             return Step::Alone;
         }
-        match (self.failures >= self.max_failures, self.treatments) {
+        let is_closed = matches!(self.last, Some(Failure::Closed { .. }));
+        match (self.failures >= max_failures, self.treatments) {
             // First without QoS 2, then without the retain flag.
-            (true, 0 | 1) => Step::Treat(suspect, Treatment::Simplify),
+            (true, 0 | 1) if is_closed => Step::Treat(suspect, Treatment::Simplify),
             (true, _) => Step::Others(suspect),
             (false, _) if self.failures >= SEND_ALONE_AFTER => Step::Alone,
             (false, _) => Step::All,
@@ -131,18 +145,22 @@ mod tests {
 
     const CLOSED: Failure = Failure::Closed { explained: false };
 
-    /// A remote that closes the connection at each message that it does not take. Returns the steps until the first message
+    const GIVE_UP: Step = Step::Treat(7, Treatment::GiveUp(DeadLetterReason::ClosedAt));
+    const REFUSED: Failure = Failure::Refused(ReasonCode::QuotaExceeded);
+    const SILENT: Failure = Failure::Silent { is_overtaken: false };
+
+    /// A remote that fails in this way at each message that it does not take. Returns the steps until the first message
     /// is given up, or until `most` connections have ended.
-    fn steps(takes: impl Fn(u16) -> bool, most: usize) -> Vec<Step> {
+    fn steps(failure: Failure, takes: impl Fn(u16) -> bool, most: usize) -> Vec<Step> {
         let (mut poison, mut steps) = (PoisonMessage::default(), Vec::new());
         while steps.len() < most {
             let step = poison.next();
             steps.push(step);
             match step {
-                Step::Treat(_, Treatment::GiveUp) => break,
+                Step::Treat(_, Treatment::GiveUp(_)) => break,
                 Step::Others(_) if takes(8) => poison.record_others_taken(),
                 _ if takes(7) => poison.clear(),
-                _ => poison.record_failure(Some(7), CLOSED),
+                _ => poison.record_failure(Some(7), failure),
             }
         }
         steps
@@ -152,13 +170,18 @@ mod tests {
     fn a_message_is_given_up_if_the_remote_takes_others() {
         let simplify = Step::Treat(7, Treatment::Simplify);
         let all = [Step::All, Step::All, Step::Alone, Step::Alone, Step::Alone, simplify, simplify];
-        let end = [Step::Others(7), Step::Alone, Step::Treat(7, Treatment::GiveUp)];
-        assert_eq!(steps(|message| message != 7, 20), [&all[..], &end].concat());
+        let end = [Step::Others(7), Step::Alone, GIVE_UP];
+        assert_eq!(steps(CLOSED, |message| message != 7, 20), [&all[..], &end].concat());
+        assert_eq!(steps(SILENT, |message| message != 7, 20), [&all[..3], &end].concat());
+        let refused = Step::Treat(7, Treatment::GiveUp(DeadLetterReason::Refused(ReasonCode::QuotaExceeded)));
+        assert_eq!(steps(REFUSED, |message| message != 7, 20), [&all[..5], &end[..2], &end[..2], &[refused]].concat());
     }
 
     #[test]
     fn a_remote_that_takes_nothing_is_no_reason_to_give_up_a_message() {
-        assert!(!steps(|_| false, 100).contains(&Step::Treat(7, Treatment::GiveUp)));
+        for failure in [CLOSED, REFUSED, SILENT] {
+            assert_eq!(steps(failure, |_| false, 100).len(), 100, "{failure:?}");
+        }
     }
 
     #[test]
@@ -176,9 +199,9 @@ mod tests {
     #[test]
     fn a_message_that_is_never_acknowledged_is_tried_alone_once() {
         let mut poison = PoisonMessage::default();
-        poison.record_failure(Some(7), Failure::Silent);
+        poison.record_failure(Some(7), Failure::Silent { is_overtaken: true });
         assert_eq!(poison.next(), Step::Alone);
-        poison.record_failure(Some(7), Failure::Silent);
-        assert_eq!(poison.next(), Step::Treat(7, Treatment::GiveUp));
+        poison.record_failure(Some(7), Failure::Silent { is_overtaken: true });
+        assert_eq!(poison.next(), GIVE_UP);
     }
 }

@@ -1,13 +1,49 @@
 //! Whether the remote takes too long. As for clients, time counts only from the last byte that the system has taken: a packet
-//! that is still being sent cannot be answered, however slow the line is.
+//! that is still being sent cannot be answered, however slow the line is. Nor does it count while the answer may be behind what
+//! the remote is still sending.
 
 use nightjar_base::Tick;
+
+/// A line on which so many bytes a second arrive is busy.
+const BUSY_BYTES_PER_SECOND: u64 = 256;
 
 /// Positions in the stream of bytes to the remote: how much was written, and how much there is to write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Position {
     pub(super) written: u64,
     pub(super) queued: u64,
+}
+
+/// How fast bytes arrive from the remote.
+#[derive(Debug, Default)]
+pub(super) struct Inflow {
+    /// Those since the last check.
+    bytes: u64,
+    checked_at: Tick,
+    busy_at: Option<Tick>,
+}
+
+impl Inflow {
+    pub(super) fn new(now: Tick) -> Self {
+        Self { checked_at: now, ..Self::default() }
+    }
+
+    pub(super) fn add(&mut self, bytes: usize) {
+        self.bytes += bytes as u64;
+    }
+
+    /// Called now and then.
+    pub(super) fn check(&mut self, now: Tick) {
+        if std::mem::take(&mut self.bytes) * 1_000 > now.since(self.checked_at) * BUSY_BYTES_PER_SECOND {
+            self.busy_at = Some(now);
+        }
+        self.checked_at = now;
+    }
+
+    /// Whether the line was busy within the last `time` milliseconds.
+    pub(super) fn was_busy(&self, now: Tick, time: u64) -> bool {
+        self.busy_at.is_some_and(|at| now.since(at) < time)
+    }
 }
 
 /// A packet that waits for an answer.
@@ -45,12 +81,19 @@ impl Oldest {
         self.awaited.update(position, now);
         oldest.is_some() && self.awaited.written_at.is_some_and(|at| now.since(at) >= timeout)
     }
+
+    /// Whether the remote has answered a PINGREQ that was sent after the message: then its acknowledgement is behind nothing.
+    pub(super) fn is_passed_by(&self, ping: &Ping) -> bool {
+        ping.answered_end > self.awaited.end
+    }
 }
 
 /// The PINGREQ that waits for an answer.
 #[derive(Debug)]
 pub(super) struct Ping {
     awaited: Option<Awaited>,
+    /// The position behind the last one that was answered.
+    answered_end: u64,
     written: u64,
     /// When bytes were written last.
     progress_at: Tick,
@@ -58,7 +101,7 @@ pub(super) struct Ping {
 
 impl Ping {
     pub(super) fn new(now: Tick) -> Self {
-        Self { awaited: None, written: 0, progress_at: now }
+        Self { awaited: None, answered_end: 0, written: 0, progress_at: now }
     }
 
     /// PINGREQ was queued; it ends at this position.
@@ -67,7 +110,7 @@ impl Ping {
     }
 
     pub(super) fn answered(&mut self) {
-        self.awaited = None;
+        self.answered_end = self.awaited.take().map_or(self.answered_end, |awaited| awaited.end);
     }
 
     pub(super) fn is_pending(&self) -> bool {
@@ -107,6 +150,23 @@ mod tests {
         assert!(oldest.is_overdue(Some(1), at(200, 900), Tick(1_011), 10), "what is sent behind it does not matter");
         assert!(!oldest.is_overdue(Some(2), at(200, 900), Tick(1_011), 10));
         assert!(!oldest.is_overdue(None, at(900, 900), Tick(9_000), 10));
+    }
+
+    #[test]
+    fn an_acknowledgement_may_be_behind_what_arrives_until_a_later_ping_is_answered() {
+        let (mut oldest, mut ping, mut inflow) = (Oldest::default(), Ping::new(Tick(0)), Inflow::new(Tick(0)));
+        ping.sent(50);
+        oldest.is_overdue(Some(1), at(100, 100), Tick(0), 10);
+        ping.answered();
+        assert!(!oldest.is_passed_by(&ping));
+        ping.sent(102);
+        ping.answered();
+        assert!(oldest.is_passed_by(&ping));
+        for (bytes, now, is_busy) in [(100, 1_000, false), (5_000, 2_000, true), (0, 3_000, true), (9, 4_000, false)] {
+            inflow.add(bytes);
+            inflow.check(Tick(now));
+            assert_eq!(inflow.was_busy(Tick(now), 2_000), is_busy, "{now}");
+        }
     }
 
     #[test]

@@ -73,7 +73,7 @@ impl BridgeTask {
         self.status.update(|status| status.retry_at = Some(Wall(until)));
         let deadline = self.clock.tick().plus_millis(wait);
         while self.clock.tick() < deadline {
-            self.queue_state();
+            self.queue_state().await;
             let remaining = deadline.since(self.clock.tick()).min(millis(POLL_INTERVAL));
             tokio::select! {
                 _ = self.commands.changed() => return true,

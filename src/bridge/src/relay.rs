@@ -5,9 +5,8 @@ use crate::ack_coalescer::AckCoalescer;
 use crate::connection::{ConnectionError, MqttConnection};
 use crate::notes::{BridgeTopic, ValueNotes};
 use crate::opening::{Opening, RemoteState};
-use crate::progress::{Oldest, Ping, Position};
+use crate::progress::{Inflow, Oldest, Ping, Position};
 use crate::relay_end::{RelayEnd, socket_error, splice_error};
-use crate::retained_sync::ReplayRequest;
 use crate::splice::{Buffers, DeadLetterReason, Splice, SpliceEvent};
 use crate::status::BridgeStatus;
 use crate::task::BridgeCommand;
@@ -32,6 +31,11 @@ const MAX_BUFFERED: usize = 16 * HIGH_WATERMARK;
 const BUSY_IN_FLIGHT: usize = 128;
 /// How often a draining or lazy bridge checks whether it is finished.
 const CHECK_INTERVAL_MS: u64 = 500;
+/// How often values of QoS 0 are looked for, in milliseconds.
+const CONFIRM_INTERVAL_MS: u64 = 5_000;
+/// How long a message waits for the copy that the remote's own bridge has carried: milliseconds, and round trips.
+const REVERSE_WAIT_MS: u64 = 2_000;
+const REVERSE_ROUND_TRIPS: u64 = 4;
 /// Messages that were not relayed are logged once in this time, with a count.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -55,9 +59,8 @@ pub(super) struct Relay {
     /// The packet identifier of the last of them.
     pub(super) last_packet_id: u16,
     pub(super) opening: Opening,
-    /// When the remote is asked for its retained messages, and the subscription identifier that they get.
-    pub(super) replay: ReplayRequest,
-    pub(super) replay_identifier: Option<u32>,
+    /// Whether the remote has subscription identifiers.
+    pub(super) has_identifiers: bool,
     /// Until when this broker has the retained messages of the remote, if that knows what changed since.
     pub(super) synced_at: Option<Tick>,
     /// The state topic at the remote, if the bridge publishes its state there.
@@ -78,11 +81,14 @@ pub(super) struct Relay {
     /// Only one message is in flight at a time, since one is suspected to be a poison message.
     pub(super) one_at_a_time: bool,
     pub(super) began_at: Tick,
-    /// This is the session of an old client identifier, which the bridge leaves.
-    pub(super) leaves: bool,
+    /// When values of QoS 0 were last looked for.
+    pub(super) confirmed_at: Tick,
+    /// The last round trip to the remote, in milliseconds.
+    pub(super) round_trip_ms: u64,
     /// The oldest message that the remote has not acknowledged.
     pub(super) oldest: Oldest,
     pub(super) ping: Ping,
+    pub(super) inflow: Inflow,
     pub(super) sent_at: Tick,
     pub(super) received_at: Tick,
     pub(super) last_traffic_at: Tick,
@@ -132,6 +138,7 @@ impl Relay {
             if !self.is_announced {
                 self.announce_if_ready().await;
             }
+            self.ask_for_backlog();
             if let Err(ending) = self.flush() {
                 return ending;
             }
@@ -181,7 +188,17 @@ impl Relay {
         }
     }
 
+    /// Sends PINGREQ if its answer may show that nothing waits at the remote any more.
+    fn ask_for_backlog(&mut self) {
+        let backlog = &self.splice.replay.backlog;
+        let may_ping = backlog.is_watched() && !self.ping.is_pending() && self.opening.unanswered().is_none();
+        if may_ping && backlog.wants_ping(self.clock.tick()) {
+            self.ping();
+        }
+    }
+
     fn read_remote(&mut self) -> Result<(), RelayEnd> {
+        let before = self.remote.input.len();
         match self.remote.read() {
             Ok(false) => return Ok(()),
             Ok(true) => {}
@@ -192,6 +209,7 @@ impl Relay {
             Err(error) => return Err(RelayEnd::Lost(error.to_string())),
         }
         self.received_at = self.clock.tick();
+        self.inflow.add(self.remote.input.len() - before);
         self.handle_remote()?;
         if self.splice.in_flight() >= BUSY_IN_FLIGHT {
             self.ack_coalescer.schedule_pause(self.buffers.local.len() / ACK_BYTES);
@@ -209,6 +227,7 @@ impl Relay {
             self.last_traffic_at = now;
         }
         if let Some(time) = self.splice.round_trip_ms.take() {
+            self.round_trip_ms = time;
             self.handle.record_round_trip(time);
         }
         self.remote.consume(result.map_err(splice_error)?);
@@ -300,6 +319,8 @@ impl Relay {
         let queue = self.handle.bridge_queue(&self.client_id);
         self.status.record_queue(&queue, now);
         self.status.update(|status| status.in_flight = self.splice.in_flight());
+        self.inflow.check(now);
+        self.splice.retained.has_other_ways = self.handle.has_several_bridges();
         let position = self.position();
         if self.keep_alive > 0 {
             if self.ping.is_overdue(position, self.received_at, now, self.keep_alive) {
@@ -310,9 +331,13 @@ impl Relay {
                 self.ping();
             }
         }
+        if now.since(self.confirmed_at) >= CONFIRM_INTERVAL_MS {
+            self.confirmed_at = now;
+            self.splice.retained.confirm_values();
+        }
         self.value_notes.write(&self.handle, &self.config.bridge.name, &mut self.splice.retained.values, now);
         self.check_trial(now)?;
-        if self.has_left(now) {
+        if self.has_left(queue.messages == 0, now) {
             return Err(RelayEnd::Left);
         }
         self.check_replay(now);
@@ -337,12 +362,18 @@ impl Relay {
 
     /// Ends the connection if an acknowledgement is overdue. The remote gets the message again only on a new one.
     fn check_acknowledgements(&mut self, now: Tick) -> Result<(), RelayEnd> {
-        if let Some(reason) = self.splice.refusals.iter().find_map(|tracker| tracker.timed_out(now)) {
-            return Err(RelayEnd::Lost(format!("the remote or this broker temporarily refuses a message: {reason:?}")));
+        if let Some(reason) = self.splice.refusals.timed_out(now) {
+            return Err(RelayEnd::Lost(format!("this broker temporarily refuses a message: {reason:?}")));
         }
         let (oldest, timeout) = (self.splice.oldest_unacknowledged(), millis(self.config.bridge.ack_timeout));
-        if self.oldest.is_overdue(oldest, self.position(), now, timeout) {
+        if !self.oldest.is_overdue(oldest, self.position(), now, timeout) {
+            return Ok(());
+        }
+        if !self.inflow.was_busy(now, timeout) || self.oldest.is_passed_by(&self.ping) {
             return Err(RelayEnd::Silent("the remote does not acknowledge a message".to_owned()));
+        }
+        if !self.ping.is_pending() {
+            self.ping();
         }
         Ok(())
     }
@@ -378,6 +409,7 @@ impl Relay {
             SpliceEvent::RemoteBridge { client_id, connected: there } => {
                 let address = self.remote.socket.peer_ip();
                 self.handle.record_reverse_bridge(&self.client_id, &client_id, there, address);
+                self.watch_reverse_bridge(there);
             }
             SpliceEvent::Subscribed(answer) => {
                 self.on_suback(&answer);
@@ -398,7 +430,7 @@ impl Relay {
                 );
                 self.without_retain = true;
             }
-            SpliceEvent::Outdated(topic) => self.send_retained_again(&topic),
+            SpliceEvent::Outdated { topic, stamp } => self.send_retained_again(&topic, stamp),
             SpliceEvent::ReplayStarted => self.awaits_replay = false,
             SpliceEvent::Rejected { topic, why } => {
                 if let Some(held_back) = self.log_throttle.admit(self.clock.tick()) {
@@ -416,6 +448,17 @@ impl Relay {
             }
         }
         Ok(())
+    }
+
+    /// From now on each message asks whether a bridge of the remote carries it too, if one `is_connected` to this broker.
+    fn watch_reverse_bridge(&mut self, is_connected: bool) {
+        if is_connected && self.handle.has_reverse_bridge(&self.client_id) {
+            let (handle, client_id) = (self.handle.clone(), self.client_id.clone());
+            let patience = REVERSE_WAIT_MS + REVERSE_ROUND_TRIPS * self.round_trip_ms;
+            self.splice.reverse_bridge = Some(Box::new(move |topic, payload, comes_back| {
+                handle.other_way(&client_id, (topic, payload), comes_back.then_some(patience))
+            }));
+        }
     }
 
     /// Logs that the remote will never accept this message, and publishes it under the `dead_letter` prefix if there is

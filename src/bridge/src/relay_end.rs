@@ -11,8 +11,8 @@ pub(super) enum RelayEnd {
     Lost(String),
     /// The remote does not answer.
     Silent(String),
-    /// The remote closed the connection for a reason that no packet need be to blame for.
-    Refused(String),
+    /// The remote refused a message, or closed the connection, for a reason that no packet need be to blame for.
+    Refused { why: String, reason: ReasonCode },
     /// The remote closed the connection. `explained`: its DISCONNECT gave a reason that blames a packet.
     Closed { why: String, explained: bool },
     /// The manager sent another command.
@@ -75,7 +75,10 @@ pub(super) fn splice_error(broken: SpliceError) -> RelayEnd {
         SpliceError::RemoteClosed(disconnect) if blames_packet(disconnect.reason) => {
             RelayEnd::Closed { why, explained: true }
         }
-        SpliceError::RemoteClosed(disconnect) if may_pass(disconnect.reason) => RelayEnd::Refused(why),
+        SpliceError::RemoteClosed(disconnect) if may_pass(disconnect.reason) => {
+            RelayEnd::Refused { why, reason: disconnect.reason }
+        }
+        SpliceError::RemoteBusy(reason) => RelayEnd::Refused { why, reason },
         SpliceError::RemoteClosed(disconnect) if disconnect.reason == ReasonCode::SessionTakenOver => {
             RelayEnd::TakenOver(why)
         }

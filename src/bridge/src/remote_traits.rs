@@ -5,6 +5,7 @@
 //! then does without these packets, and if that does not help, it subscribes to one filter after the other until it is
 //! clear which one the remote means. Messages of users are not blamed for any of that.
 
+use crate::splice::Proven;
 use nightjar_base::Tick;
 use nightjar_mqtt::{QoS, ReasonCode};
 
@@ -49,6 +50,8 @@ pub(super) struct RemoteTraits {
     pub(super) max_qos: Option<QoS>,
     /// Whether the remote closes the connection at a retained message.
     pub(super) without_retain: bool,
+    /// What it has taken.
+    pub(super) proven: Proven,
     /// Whether only subscriptions of the rules are sent.
     only_subscriptions: bool,
     /// Filters at which the remote fails.

@@ -9,13 +9,14 @@ use crate::memory::RemoteSession;
 use crate::notes::ValueNotes;
 use crate::opening::Opening;
 use crate::poison_message::Step;
-use crate::progress::{Oldest, Ping};
+use crate::progress::{Inflow, Oldest, Ping};
 use crate::relay::Relay;
-use crate::retained_sync::{REPLAY_IDENTIFIER, ReplayRequest, RetainedHere};
-use crate::splice::{Buffers, LocalLimits, RefusalTracker, RemoteLimits, SendRateLimit, Splice, Treatment, Trial};
+use crate::replay::Replay;
+use crate::retained_sync::RetainedHere;
+use crate::splice::{Buffers, Leaving, LocalLimits, Proven, RemoteLimits, SendRateLimit, Splice, Treatment, Trial};
 use crate::task::BridgeTask;
 use crate::ways::OwnWay;
-use nightjar_base::{fnv1a, millis};
+use nightjar_base::{Wall, fnv1a, millis};
 use nightjar_broker::{BridgeSessionState, bridge_state_topic};
 use nightjar_config::{Mode, Remote, Start};
 use nightjar_mqtt::{Disconnect, MAX_PACKET_SIZE, Packet, QoS, ReasonCode, Version};
@@ -95,6 +96,8 @@ impl BridgeTask {
             self.handle.observe_clock(clock);
         }
         let inbound = self.reconcile(remote).await;
+        let is_queue_empty = self.handle.bridge_queue(&self.client_id).messages == 0;
+        let queued_since = if is_queue_empty { self.clock.now() } else { Wall(0) };
         let step = self.poison.next();
         let one_at_a_time = matches!(step, Step::Alone | Step::Treat(_, Treatment::Simplify));
         let window = properties.receive_maximum.unwrap_or(u16::MAX).min(self.config.bridge.max_inflight);
@@ -119,7 +122,12 @@ impl BridgeTask {
         let mut splice = Splice::new(rules, self.status.counts(), self.remote_limits(remote), local_limits, retained);
         splice.rate_limit = SendRateLimit::new(self.config.bridge.publish_rate, self.config.bridge.publish_bytes);
         splice.refusals = std::mem::take(&mut self.refusals);
-        splice.refusals.iter_mut().for_each(RefusalTracker::start_connection);
+        splice.refusals.start_connection();
+        splice.gaps = self.memory.gaps;
+        // What was too old is not counted.
+        splice.gaps.has_dropped |= self.config.bridge.queue_age.is_some();
+        splice.leaving = self.leaving.as_ref().map(|_| Leaving::default());
+        splice.handover = std::mem::take(&mut self.handover);
         splice.identifiers = std::mem::take(&mut self.memory.identifiers);
         splice.way = self.own_way(remote);
         match step {
@@ -132,12 +140,13 @@ impl BridgeTask {
         let keep_alive = properties.server_keep_alive.unwrap_or(self.config.bridge.keep_alive);
         let has_identifiers = version == Version::V5 && properties.identifiers_available != Some(false);
         let now = self.clock.tick();
+        // Before MQTT 5 a new session has the retained messages with the first SUBSCRIBE.
+        splice.replay = Replay::new(present, !present && version != Version::V5, now);
         if present {
-            splice.retained.expect_backlog();
-        } else if version != Version::V5 {
-            // The first SUBSCRIBE brings them.
-            splice.retained.begin_unmarked(now);
+            splice.expect_backlog(queued_since, std::mem::take(&mut self.unmarked));
         }
+        splice.retained.has_other_ways = self.handle.has_several_bridges();
+        splice.retained.values.expect_replay();
         let mut relay = Relay {
             config: self.config.clone(),
             handle: self.handle.clone(),
@@ -153,14 +162,8 @@ impl BridgeTask {
             own_packets: 0,
             last_packet_id: 0,
             opening: Opening::default(),
-            // Before MQTT 5 a new session has them with the first SUBSCRIBE.
-            replay: if present || version == Version::V5 {
-                ReplayRequest::AfterOurs
-            } else {
-                ReplayRequest::Asked(now)
-            },
-            replay_identifier: has_identifiers.then_some(REPLAY_IDENTIFIER),
-            synced_at: self.synced_at.filter(|_| present && remote.nightjar.is_some()),
+            has_identifiers,
+            synced_at: self.synced_at.filter(|_| present && remote.nightjar.is_some() && !self.memory.gaps.has_lost),
             remote_state: self.remote_state(remote),
             subscriptions_topic: self.subscriptions_topic(),
             without_qos2: false,
@@ -172,7 +175,9 @@ impl BridgeTask {
             state_topic: self.config.bridge.notifications.then(|| self.state_topic()),
             one_at_a_time,
             began_at: now,
-            leaves: self.leaving.is_some(),
+            confirmed_at: now,
+            round_trip_ms: remote.round_trip_ms,
+            inflow: Inflow::new(now),
             sent_at: now,
             ping: Ping::new(now),
             received_at: now,
@@ -253,6 +258,8 @@ impl BridgeTask {
             takes_pubrel: self.announced_qos(remote) == QoS::ExactlyOnce,
             retain: self.sends_retain(remote),
             knows_order: remote.nightjar.is_some(),
+            // The CONNACK of a Nightjar says all that it lacks.
+            proven: if remote.nightjar.is_some() { Proven { qos2: true, retain: true } } else { self.traits.proven },
             max_topic_length: bridge.max_topic_length,
             max_topic_levels: bridge.max_topic_levels,
             echo_window_ms: bridge.loop_window.filter(|_| may_echo).map(millis),
@@ -268,7 +275,7 @@ impl BridgeTask {
     pub(super) fn remote_id(&self) -> String {
         let bridge = &self.config.bridge;
         let own = || format!("{}.{}", bridge.name, self.handle.lasting_id());
-        self.leaving.clone().or_else(|| bridge.client_id.clone()).unwrap_or_else(own)
+        self.leaving.as_ref().map(|old| old.client_id.clone()).or_else(|| bridge.client_id.clone()).unwrap_or_else(own)
     }
 
     /// The state topic at the remote, if the bridge publishes its state there.

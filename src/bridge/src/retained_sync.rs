@@ -1,56 +1,23 @@
 //! Makes retained messages the same on both sides.
 //!
 //! What was published while the connection was down is in the two sessions, but not everything: a remote keeps no messages
-//! of QoS 0, and what was on its way is lost. So the remote is asked for its retained messages at each connection. That
-//! happens when it has acknowledged everything that waited here. What still waits there may be older than that: it arrives, but
-//! not as the retained value, until the remote was asked once more.
+//! of QoS 0, and what was on its way is lost. So the remote is asked for its retained messages at each connection (`replay`).
+//! What still waits there may be older than its answer, or than ours: it arrives, but not as the retained value.
 //!
 //! Its values are not always the newer ones: a remote that lost power has older ones again, and a message of ours may have
 //! expired, or was dropped or refused on its way. So each is judged by the time of publishing, if both have one, else by
 //! what the remote had before. Where ours is the newer one, it is sent again.
 
-use crate::connect_local;
 use crate::memory::{RemoteValues, hash_topic, hash_value};
-use crate::opening::Filters;
-use crate::relay::Relay;
 use nightjar_base::{Tick, Wall, fnv1a};
-use nightjar_broker::{RETAINED_WITHIN_PROPERTY, RetainedValue};
-use nightjar_mqtt::{QoS, RetainHandling, SubscriptionOptions};
-use nightjar_policy::{Direction, Stamp};
+use nightjar_broker::RetainedValue;
+use nightjar_policy::Stamp;
 use std::collections::{HashMap, HashSet};
 
-/// The subscription identifier by which the remote sends its retained messages once more. No other subscription has it.
-pub(super) const REPLAY_IDENTIFIER: u32 = 268_435_455;
 /// For how many milliseconds a message counts that may not be retained here yet.
 const PENDING_MS: u64 = 10_000;
 /// Beyond so many they are forgotten early.
 const MAX_PENDING: usize = 16_384;
-/// Without a message for so many milliseconds a replay is over.
-const QUIET_MS: u64 = 10_000;
-/// How much more than the time since the last sign of a Nightjar is asked for, in seconds.
-const MARGIN: u64 = 10;
-/// After an outage of so many milliseconds a Nightjar is asked for everything: it may have come back with older data.
-const MAX_OUTAGE_MS: u64 = 30_000;
-/// After so many milliseconds without a message the remote's backlog is through. It is taken for that after the longer time
-/// in any case.
-const BACKLOG_QUIET_MS: u64 = 500;
-const BACKLOG_MS: u64 = 30_000;
-/// Without subscription identifiers a replay can only be told by its place: it follows SUBSCRIBE without such a pause.
-const UNMARKED_QUIET_MS: u64 = 2_000;
-
-/// When the remote is asked for its retained messages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ReplayRequest {
-    /// When this broker has queued its own for the remote, and the remote has acknowledged them.
-    AfterOurs,
-    /// When the remote has acknowledged everything before this sequence of the queue.
-    After(u64),
-    /// It was asked at that time, and messages that have waited there may still come.
-    Asked(Tick),
-    /// It was asked for the last time.
-    Done(Tick),
-}
-
 /// How many topics are remembered that the remote has sent, and values that it has refused.
 const MAX_TOPICS: usize = 1_000_000;
 const MAX_REFUSED: usize = 4_096;
@@ -65,8 +32,38 @@ pub(super) enum Replayed {
     News,
     /// It is here, or ours is on its way.
     Known,
+    /// It has not been here, but ours is on its way, and will replace it.
+    Overtaken,
     /// Ours is newer: the remote gets it again.
     Outdated,
+}
+
+/// The remote's last retained message on a topic, which may not be stored yet.
+#[derive(Clone, Copy, Debug)]
+struct Pending {
+    value: u32,
+    at: (Tick, Wall),
+    /// Whether it says when it was published.
+    is_timed: bool,
+}
+
+/// A value that has come with QoS 0, so that nobody says whether this broker has taken it.
+#[derive(Clone, Copy, Debug)]
+struct Unconfirmed {
+    /// Hashes of the topic and of the value, and what the remote was known to have before.
+    entry: (u64, u32),
+    before: Option<u32>,
+    at: Wall,
+}
+
+/// What messages that wait at the remote may be older than.
+#[derive(Debug, Default)]
+struct Newer {
+    /// What was retained here since this time may be on its way to the remote.
+    queued_since: Wall,
+    /// Hashes of the topics whose value was sent to the remote, or has come from it with QoS 0, which overtakes.
+    sent: HashSet<u64>,
+    overtaken: HashSet<u64>,
 }
 
 /// Tells which of the remote's retained messages are news here.
@@ -76,31 +73,31 @@ pub(super) struct RetainedHere {
     node: u64,
     /// What the remote has.
     pub(super) values: RemoteValues,
-    /// Hashes of the topics that the remote has sent on this connection.
-    of_remote: HashSet<u64>,
-    /// The last retained message of the remote on each topic that was passed on and may not be stored yet.
-    pending: HashMap<u64, (u32, Tick)>,
-    /// Retained messages of the remote that this broker has not answered yet: packet identifier, and hash of the topic there.
-    unanswered: HashMap<u16, u64>,
+    /// Hashes of the topics that the remote has sent on this connection, and of their last values.
+    of_remote: HashMap<u64, u32>,
+    /// By the hash of the topic.
+    pending: HashMap<u64, Pending>,
+    /// Retained messages of the remote that this broker has not answered yet: packet identifier, hashes of topic and value.
+    unanswered: HashMap<u16, (u64, u32)>,
+    /// By the topic here.
+    unconfirmed: HashMap<String, Unconfirmed>,
     /// Values of ours that the remote has refused: hashes of topic and payload.
     refused: HashSet<u64>,
+    /// Hashes of the topics that the remote gets again because of this replay.
+    sent_again: HashSet<u64>,
     /// Since when this broker has messages that the remote does not have yet.
     asked_at: Wall,
-    /// When the last message of a replay came.
-    replayed_at: Tick,
-    /// Topics that a replay without an identifier has brought.
-    unmarked: Option<HashSet<u64>>,
-    /// Hashes of the topics that the replay has brought, while messages may come that have waited at the remote.
-    replayed: Option<HashSet<u64>>,
+    /// `None` if nothing waits at the remote.
+    newer: Option<Newer>,
     /// Hashes of the topics on which a message of QoS 0 has come since the remote was asked. It did not wait, and may have
     /// overtaken the replay.
     just_published: HashSet<u64>,
-    /// Such a message has come on one of these topics.
+    /// A message has come of which it is not known whether it is the remote's newest.
     has_doubt: bool,
     /// The remote has an older value again than it had.
     has_gone_back: bool,
-    /// When the last message came that was no replay.
-    pub(super) live_at: Tick,
+    /// This broker has other bridges.
+    pub(super) has_other_ways: bool,
 }
 
 impl RetainedHere {
@@ -109,24 +106,54 @@ impl RetainedHere {
             lookup,
             node,
             values,
-            of_remote: HashSet::new(),
+            of_remote: HashMap::new(),
             pending: HashMap::new(),
             unanswered: HashMap::new(),
+            unconfirmed: HashMap::new(),
             refused: HashSet::new(),
+            sent_again: HashSet::new(),
             asked_at: Wall(u64::MAX),
-            replayed_at: Tick::default(),
-            unmarked: None,
-            replayed: None,
+            newer: None,
             just_published: HashSet::new(),
             has_doubt: false,
             has_gone_back: false,
-            live_at: Tick::default(),
+            has_other_ways: false,
         }
     }
 
-    /// The remote has kept the session, and may have messages that wait there.
-    pub(super) fn expect_backlog(&mut self) {
-        self.replayed = Some(HashSet::new());
+    /// The remote has kept the session, and may have messages that wait there. What was retained here before `queued_since` does
+    /// not wait here. `sent`: topics whose values it has got on an earlier connection, after something that still waits.
+    pub(super) fn expect_backlog(&mut self, queued_since: Wall, sent: HashSet<u64>) {
+        self.newer = Some(Newer { queued_since, sent, ..Newer::default() });
+    }
+
+    /// Those topics, at the end of a connection.
+    pub(super) fn take_sent(&mut self) -> HashSet<u64> {
+        self.newer.take().map(|newer| newer.sent).unwrap_or_default()
+    }
+
+    /// Whether a value that has crossed another one is passed on without the retain flag. Where it may come by another way too, it
+    /// would arrive twice for that: there it is left to the next replay, except just after an outage.
+    pub(super) fn minds_crossings(&self) -> bool {
+        !self.has_other_ways || self.newer.is_some()
+    }
+
+    /// The remote is asked when it has what was retained here until `now`: what is retained later is newer than its answer.
+    pub(super) fn record_queued_until(&mut self, now: Wall) {
+        self.asked_at = now;
+    }
+
+    /// The remote is asked for its retained messages.
+    pub(super) fn begin_replay(&mut self) {
+        self.just_published.clear();
+        self.sent_again.clear();
+        self.has_doubt = false;
+    }
+
+    /// Nothing waits at the remote any more. Returns whether it has to be asked again, and whether it has older data than it had.
+    pub(super) fn end_backlog(&mut self) -> (bool, bool) {
+        self.newer = None;
+        (std::mem::take(&mut self.has_doubt), std::mem::take(&mut self.has_gone_back))
     }
 
     /// Whether a stamp is this broker's.
@@ -134,51 +161,74 @@ impl RetainedHere {
         stamp.node == self.node
     }
 
-    /// A replay begins whose messages have no subscription identifier.
-    pub(super) fn begin_unmarked(&mut self, now: Tick) {
-        (self.unmarked, self.replayed_at) = (Some(HashSet::new()), now);
-    }
-
-    /// Whether a retained message without the identifier of replays belongs to one all the same. Each topic comes once.
-    pub(super) fn is_unmarked_replay(&mut self, topic: &str, now: Tick) -> bool {
-        let Some(seen) = &mut self.unmarked else { return false };
-        if now.since(self.replayed_at) >= UNMARKED_QUIET_MS || seen.len() >= MAX_TOPICS {
-            self.unmarked = None;
-            return false;
-        }
-        seen.insert(hash(topic))
-    }
-
-    /// Records a retained message for this broker: its topic at the remote, and here. `packet_id` is `None` at QoS 0: then nobody
-    /// says whether this broker takes it, and the value counts as known only when it is found here later.
-    pub(super) fn record(&mut self, (there, here): (&str, &str), payload: &[u8], packet_id: Option<u16>, now: Tick) {
-        let value = hash_value(payload);
+    /// Records a retained message for this broker: its topic at the remote, and here. The value counts as known when
+    /// this broker has answered. `packet_id` is `None` at QoS 0: then only when it is found here later.
+    pub(super) fn record(
+        &mut self,
+        (there, here): (&str, &str),
+        payload: &[u8],
+        (packet_id, is_timed): (Option<u16>, bool),
+        at: (Tick, Wall),
+    ) {
+        let (topic, value) = (hash_topic((there, here)), hash_value(payload));
         if let Some(packet_id) = packet_id {
-            self.values.record((there, here), value);
-            self.unanswered.insert(packet_id, hash_topic((there, here)));
+            self.unanswered.insert(packet_id, (topic, value));
+        } else {
+            let unconfirmed = Unconfirmed { entry: (topic, value), before: self.values.get_entry(topic), at: at.1 };
+            if let Some(known) = self.unconfirmed.get_mut(here) {
+                *known = unconfirmed;
+            } else if self.unconfirmed.len() < MAX_PENDING {
+                self.unconfirmed.insert(here.to_owned(), unconfirmed);
+            }
         }
         if self.pending.len() >= MAX_PENDING {
             self.pending.clear();
         }
-        self.pending.insert(hash(here), (value, now));
+        let here = hash(here);
+        self.pending.insert(here, Pending { value, at, is_timed });
         if self.of_remote.len() < MAX_TOPICS {
-            self.of_remote.insert(hash(here));
+            self.of_remote.insert(here, value);
+        }
+    }
+
+    /// Looks which of the values of QoS 0 this broker has taken: it has them, or later ones.
+    pub(super) fn confirm_values(&mut self) {
+        for (here, Unconfirmed { entry: (topic, value), before, at }) in self.unconfirmed.drain() {
+            let is_taken = match (self.lookup)(&here) {
+                Some(ours) => ours.at > at || hash_value(ours.message.payload()) == value,
+                None => value == hash_value(b""),
+            };
+            if is_taken && self.values.get_entry(topic) == before {
+                self.values.record_theirs((topic, value));
+            }
         }
     }
 
     /// This broker has answered a message of the remote. What it has refused was never here, so that it is missing here later
     /// says nothing.
     pub(super) fn record_answer(&mut self, packet_id: u16, is_taken: bool) {
-        let topic = self.unanswered.remove(&packet_id);
-        if let (Some(topic), false) = (topic, is_taken) {
-            self.values.forget(topic);
+        match self.unanswered.remove(&packet_id) {
+            Some(entry) if is_taken => self.values.record_theirs(entry),
+            Some((topic, _)) => self.values.forget(topic),
+            None => {}
         }
     }
 
-    /// The remote's newest value of `topic` has come.
-    pub(super) fn record_published(&mut self, topic: &str) {
-        if self.just_published.len() < MAX_TOPICS {
-            self.just_published.insert(hash(topic));
+    /// A value of `topic` has come with QoS 0, in a replay or not.
+    pub(super) fn record_overtaking(&mut self, topic: &str, is_replay: bool) {
+        if !is_replay {
+            remember(&mut self.just_published, hash(topic));
+        }
+        if let Some(newer) = &mut self.newer {
+            remember(&mut newer.overtaken, hash(topic));
+        }
+    }
+
+    /// A value of `topic` was sent to the remote.
+    #[inline]
+    pub(super) fn record_sent(&mut self, topic: &str) {
+        if let Some(newer) = &mut self.newer {
+            remember(&mut newer.sent, hash(topic));
         }
     }
 
@@ -191,8 +241,13 @@ impl RetainedHere {
         times: (Tick, Wall),
     ) -> Replayed {
         let judged = self.compare((there, here), payload, stamp, times);
-        if judged != Replayed::News {
-            self.values.record((there, here), hash_value(payload));
+        let topic = hash_topic((there, here));
+        self.values.record_shown(topic);
+        // What is pending may not be taken.
+        if matches!(judged, Replayed::Known | Replayed::Outdated)
+            && !(self.pending.contains_key(&hash(here)) && self.is_unanswered(hash_value(payload)))
+        {
+            self.values.record_theirs((topic, hash_value(payload)));
         }
         judged
     }
@@ -204,15 +259,12 @@ impl RetainedHere {
         stamp: Option<&Stamp>,
         (now, wall): (Tick, Wall),
     ) -> Replayed {
-        self.replayed_at = now;
-        if let Some(replayed) = self.replayed.as_mut().filter(|replayed| replayed.len() < MAX_TOPICS) {
-            replayed.insert(hash(here));
-        }
         if self.just_published.contains(&hash(here)) {
             return Replayed::Known;
         }
-        let (value, before) = (hash_value(payload), self.values.get((there, here)));
-        let is_pending = |(last, at): &(u32, Tick)| *last == value && now.since(*at) < PENDING_MS;
+        let coming = self.pending.get(&hash(here)).map(|last| last.value).filter(|value| self.is_unanswered(*value));
+        let (value, before) = (hash_value(payload), coming.or_else(|| self.values.get((there, here))));
+        let is_pending = |last: &Pending| last.value == value && now.since(last.at.0) < PENDING_MS;
         if self.pending.get(&hash(here)).is_some_and(is_pending) {
             return Replayed::Known;
         }
@@ -220,6 +272,11 @@ impl RetainedHere {
         // A message of ours that it had replaced before.
         let has_changed = is_own && before.is_some_and(|before| before != value);
         let Some(ours) = (self.lookup)(here) else {
+            let is_deleted_since = self.newer.as_ref().is_some_and(|newer| newer.sent.contains(&hash(here)));
+            if is_deleted_since && before == Some(hash_value(b"")) && stamp.is_some() {
+                // The deletion has crossed it. What was published after that arrives by itself.
+                return Replayed::Overtaken;
+            }
             // It was deleted here, or has expired. A data folder that was restored knows of neither.
             let is_old = before == Some(value) || (is_own && before.is_some());
             self.has_gone_back |= is_old && has_changed;
@@ -228,10 +285,12 @@ impl RetainedHere {
         if ours.message.payload() == payload {
             return Replayed::Known;
         }
-        let is_queued = ours.at >= self.asked_at && !self.of_remote.contains(&hash(here));
+        let is_other = |last: &u32| ours.published.is_some() && *last != hash_value(ours.message.payload());
+        let is_queued = ours.at >= self.asked_at && self.of_remote.get(&hash(here)).is_none_or(is_other);
         match (stamp.and_then(|stamp| stamp.published(wall)), ours.published) {
             (Some(theirs), Some(ours)) if theirs > ours => Replayed::News,
-            _ if is_queued => Replayed::Known,
+            _ if is_queued && before == Some(value) => Replayed::Known,
+            _ if is_queued => Replayed::Overtaken,
             // Ours came without a time, from a broker that gives none: it was published before it was retained here.
             (Some(theirs), None) if theirs.is_after(ours.at) => Replayed::News,
             (theirs, ours_at) if is_own || before == Some(value) || (theirs.is_some() && ours_at.is_some()) => {
@@ -242,14 +301,45 @@ impl RetainedHere {
         }
     }
 
-    /// Whether a newer message than the one with this stamp is retained here on `topic`.
-    pub(super) fn has_newer(&self, topic: &str, stamp: impl FnOnce() -> Option<Stamp>, now: Wall) -> bool {
-        let Some(published) = stamp().and_then(|stamp| stamp.published(now)) else { return false };
-        (self.lookup)(topic).is_some_and(|ours| ours.published > Some(published))
+    /// Whether the message with this stamp would replace a later one at the remote. One of the remote that tells no time is as new
+    /// as its arrival: since it has replaced ours here, ours must not replace it there.
+    pub(super) fn has_newer(&self, (there, here): (&str, &str), stamp: Option<Stamp>, now: Wall) -> bool {
+        let Some((stamp, published)) = stamp.and_then(|stamp| Some((stamp, stamp.published(now)?))) else {
+            return false;
+        };
+        let last = self.pending.get(&hash(here));
+        if self.minds_crossings() && last.is_some_and(|last| !last.is_timed && !published.is_after(last.at.1)) {
+            return true;
+        }
+        let Some(ours) = (self.lookup)(here).filter(|ours| ours.published > Some(published)) else { return false };
+        // What has replaced a message of a client here follows it in the queue, unless the remote has it already.
+        let value = Some(hash_value(ours.message.payload()));
+        !self.is_own(&stamp) || self.values.get((there, here)) == value || last.map(|last| last.value) == value
     }
 
-    fn outdated(&self, topic: &str, ours: &[u8]) -> Replayed {
-        if self.refused.contains(&hash_message(topic, ours)) { Replayed::Known } else { Replayed::Outdated }
+    /// Whether the remote was last known to have this value, and another one is here.
+    pub(super) fn is_old(&self, (there, here): (&str, &str), payload: &[u8]) -> bool {
+        self.values.get((there, here)) == Some(hash_value(payload)) && self.is_replaced(here, payload)
+    }
+
+    /// Whether `payload` is not the value of `topic` any more.
+    pub(super) fn is_replaced(&self, topic: &str, payload: &[u8]) -> bool {
+        let is_coming = |last: &Pending| last.value != hash_value(payload) && self.is_unanswered(last.value);
+        self.pending.get(&hash(topic)).is_some_and(is_coming)
+            || (self.lookup)(topic).is_none_or(|ours| ours.message.payload() != payload)
+    }
+
+    fn is_unanswered(&self, value: u32) -> bool {
+        self.unanswered.values().any(|(_, of)| *of == value)
+    }
+
+    fn outdated(&mut self, topic: &str, ours: &[u8]) -> Replayed {
+        // Overlapping filters bring a topic more than once.
+        if self.refused.contains(&hash_message(topic, ours)) || self.sent_again.contains(&hash(topic)) {
+            return Replayed::Known;
+        }
+        remember(&mut self.sent_again, hash(topic));
+        Replayed::Outdated
     }
 
     /// The remote never accepts this value of ours: it is not sent again.
@@ -259,22 +349,34 @@ impl RetainedHere {
         }
     }
 
-    /// Whether a retained message may have waited at the remote, and be older than the value that the replay has brought, or
-    /// than ours, which the remote does not have yet. Its stamp may tell that by itself.
-    pub(super) fn is_doubtful(&mut self, (there, here): (&str, &str), is_timed: impl FnOnce() -> bool) -> bool {
-        let Some(replayed) = &self.replayed else { return false };
+    /// Whether a retained message without a time is older than the value that the remote has by now, or gets from here.
+    /// `has_waited`: it has probably waited at the remote. `is_value`: it is no deletion. `goes_out`: whether a rule
+    /// carries the topic there.
+    pub(super) fn is_doubtful(
+        &mut self,
+        (there, here): (&str, &str),
+        (has_waited, is_value): (bool, bool),
+        goes_out: impl FnOnce() -> bool,
+    ) -> bool {
+        let Some(newer) = &self.newer else { return false };
+        let topic = hash(here);
         let is_on_its_way = || {
-            let ours = (self.lookup)(here).filter(|ours| ours.published.is_some());
+            let ours = (self.lookup)(here).filter(|ours| ours.published.is_some() && ours.at >= newer.queued_since);
             ours.is_some_and(|ours| self.values.get((there, here)) != Some(hash_value(ours.message.payload())))
         };
-        let is_doubtful = !is_timed() && (replayed.contains(&hash(here)) || is_on_its_way());
-        self.has_doubt |= is_doubtful;
+        let is_overtaken = newer.overtaken.contains(&topic);
+        // The next replay can bring a value back, but cannot tell of a deletion.
+        let is_known = (is_overtaken && is_value) || newer.sent.contains(&topic);
+        let is_doubtful =
+            has_waited && (is_known || (!self.of_remote.contains_key(&topic) && goes_out() && is_on_its_way()));
+        self.has_doubt |= is_overtaken || is_known || is_doubtful;
         is_doubtful
     }
+}
 
-    /// Whether all has arrived that waited at the remote when it was asked.
-    fn is_backlog_through(&self, asked_at: Tick, now: Tick) -> bool {
-        now.since(self.live_at.max(asked_at)) >= BACKLOG_QUIET_MS || now.since(asked_at) >= BACKLOG_MS
+fn remember(topics: &mut HashSet<u64>, topic: u64) {
+    if topics.len() < MAX_TOPICS {
+        topics.insert(topic);
     }
 }
 
@@ -284,103 +386,6 @@ fn hash(topic: &str) -> u64 {
 
 fn hash_message(topic: &str, payload: &[u8]) -> u64 {
     fnv1a(topic.as_bytes().iter().chain(payload))
-}
-
-impl Relay {
-    /// Asks the remote for its retained messages when it is time.
-    pub(super) fn check_replay(&mut self, now: Tick) {
-        if self.opening.is_pending() || !self.pending_subscribes.is_empty() {
-            return;
-        }
-        if self.replay == ReplayRequest::AfterOurs && self.handle.bridge_replays(&self.client_id).is_empty() {
-            self.replay = ReplayRequest::After(self.handle.bridge_queue(&self.client_id).next);
-            // What is retained here from now on is newer than what the remote has.
-            self.splice.retained.asked_at = self.clock.now();
-        }
-        match self.replay {
-            ReplayRequest::After(sequence) if self.handle.bridge_queue(&self.client_id).head >= sequence => {
-                self.replay = ReplayRequest::Asked(now);
-                self.splice.retained.has_doubt = false;
-                self.request_replay(now);
-            }
-            ReplayRequest::Asked(at) if self.splice.retained.is_backlog_through(at, now) => {
-                self.replay = ReplayRequest::Done(now);
-                self.splice.retained.replayed = None;
-                if std::mem::take(&mut self.splice.retained.has_doubt) {
-                    self.request_replay(now);
-                }
-                if std::mem::take(&mut self.splice.retained.has_gone_back) {
-                    self.restore_remote();
-                }
-            }
-            _ => {}
-        }
-    }
-
-    /// The remote has come back with older data. What it had got since then is missing there, and it may hold packet identifiers
-    /// of that time.
-    fn restore_remote(&mut self) {
-        tracing::warn!(
-            bridge = self.config.bridge.name,
-            "the remote has older data again: it gets what is retained here"
-        );
-        self.splice.doubt_identifiers(self.handle.bridge_queue(&self.client_id).next);
-        connect_local::request_retained(&self.config, |_| true, &mut self.buffers.local);
-    }
-
-    /// Sends what is retained here on `topic` to the remote again, if a rule carries it.
-    pub(super) fn send_retained_again(&self, topic: &str) {
-        let Some((number, _)) = self.config.rules.map(Direction::Out, topic) else { return };
-        let qos = self.config.rules.rules()[number].qos().max(QoS::AtLeastOnce);
-        self.handle.send_retained_again(&self.client_id, topic, qos);
-    }
-
-    /// Subscribes once more. With MQTT 5 the replay has an identifier of its own, which a second SUBSCRIBE takes back.
-    fn request_replay(&mut self, now: Tick) {
-        let with = |retain_handling: RetainHandling| {
-            move |(filter, options): &(String, SubscriptionOptions)| {
-                (filter.clone(), SubscriptionOptions { retain_handling, ..*options })
-            }
-        };
-        let filters = self.opening.filters.clone();
-        let identifier = self.replay_identifier;
-        self.splice.retained.just_published.clear();
-        if identifier.is_none() {
-            self.splice.retained.begin_unmarked(now);
-        }
-        let outage = self.synced_at.map(|at| now.since(at)).filter(|outage| *outage < MAX_OUTAGE_MS);
-        let within = outage.map(|outage| outage / 1_000 + MARGIN);
-        let within: Vec<(String, String)> =
-            within.map(|seconds| (RETAINED_WITHIN_PROPERTY.to_owned(), seconds.to_string())).into_iter().collect();
-        let all: Filters = filters.iter().map(with(RetainHandling::Always)).collect();
-        for filters in self.in_packets(all, |(filter, _)| filter) {
-            let names = filters.iter().map(|(filter, _)| filter.clone()).collect();
-            let packet_id = self.subscribe(filters, identifier, within.clone());
-            self.pending_subscribes.push((packet_id, names));
-        }
-        if identifier.is_none() {
-            return;
-        }
-        let overlapping = self.splice.overlaps.granted();
-        let is_plain =
-            |(filter, _): &&(String, SubscriptionOptions)| !overlapping.iter().any(|((other, _), _)| other == filter);
-        let plain: Filters = filters.iter().filter(is_plain).map(with(RetainHandling::Never)).collect();
-        for filters in self.in_packets(plain, |(filter, _)| filter) {
-            self.subscribe(filters, None, Vec::new());
-        }
-        for (filter, identifier) in &overlapping {
-            self.subscribe(vec![with(RetainHandling::Never)(filter)], Some(*identifier), Vec::new());
-        }
-    }
-
-    /// Until when this broker has all retained messages of the remote, as far as one can tell.
-    pub(super) fn synced_until(&self) -> Option<Tick> {
-        let (ReplayRequest::Asked(asked_at) | ReplayRequest::Done(asked_at)) = self.replay else {
-            return self.synced_at;
-        };
-        let last = self.splice.retained.replayed_at.max(asked_at);
-        if self.received_at.since(last) >= QUIET_MS { Some(self.received_at) } else { self.synced_at }
-    }
 }
 
 #[cfg(test)]

@@ -4,13 +4,15 @@
 use crate::connect_remote;
 use crate::connect_remote::{ConnectError, ConnectParams, ProtocolVariant, RemoteInfo, protocol_variants};
 use crate::connection::MqttConnection;
+use crate::leave::OldSession;
 use crate::memory::RemoteMemory;
 use crate::poison_message::PoisonMessage;
 use crate::reconnect::ProtocolChoice;
 use crate::relay::Relay;
 use crate::relay_end::RelayEnd;
 use crate::remote_traits::RemoteTraits;
-use crate::splice::RefusalTracker;
+use crate::replay::Unmarked;
+use crate::splice::{Handover, Leaving, RefusalTracker};
 use crate::status::{BridgeState, BridgeStatus};
 use crate::ways::Ways;
 use crate::{BridgeConfig, BridgeHost, connect_local};
@@ -62,8 +64,12 @@ pub(super) struct BridgeTask {
     pub(super) memory: RemoteMemory,
     /// The connected bridges of this broker.
     pub(super) ways: Arc<Ways>,
-    /// The old client identifier, while the bridge leaves its session.
-    pub(super) leaving: Option<String>,
+    /// Set while the bridge leaves the session of an old client identifier.
+    pub(super) leaving: Option<OldSession>,
+    /// What that session has brought last.
+    pub(super) handover: Handover,
+    /// Replays that the remote has been asked for on an earlier connection, and that may wait there.
+    pub(super) unmarked: Unmarked,
     /// A removed bridge of the same name. Its channel closes when it has finished, and only then this one starts.
     predecessor: Option<mpsc::Sender<()>>,
     /// Dropped when the session at this broker exists and queues messages.
@@ -84,8 +90,8 @@ pub(super) struct BridgeTask {
     /// A connection was established, and lost later.
     pub(super) was_lost: bool,
     pub(super) poison: PoisonMessage,
-    /// Messages that the remote refuses temporarily, and messages that this broker refuses.
-    pub(super) refusals: [RefusalTracker; 2],
+    /// Messages of the remote that this broker refuses temporarily.
+    pub(super) refusals: RefusalTracker,
     /// How often a working connection was given up for the first address, which then did not accept the bridge.
     primary_returns: u32,
 }
@@ -114,6 +120,8 @@ impl BridgeTask {
             memory: RemoteMemory::default(),
             ways: Arc::default(),
             leaving: None,
+            handover: Handover::new(),
+            unmarked: Unmarked::default(),
             predecessor,
             startup_guard: None,
             _alive: alive,
@@ -207,8 +215,13 @@ impl BridgeTask {
     }
 
     /// Reads the queue's state and records it in the status, which derives the age of the oldest message from it.
-    pub(super) fn queue_state(&self) -> BridgeQueue {
+    pub(super) async fn queue_state(&mut self) -> BridgeQueue {
         let queue = self.handle.bridge_queue(&self.client_id);
+        let had_dropped = self.memory.gaps.has_dropped;
+        self.memory.gaps.record_overflow(queue.overflowed);
+        if self.memory.gaps.has_dropped && !had_dropped {
+            self.note_session().await;
+        }
         self.status.record_queue(&queue, self.clock.tick());
         queue
     }
@@ -216,7 +229,7 @@ impl BridgeTask {
     /// Updates the status until there is another command.
     async fn watch_queue(&mut self) {
         loop {
-            self.queue_state();
+            self.queue_state().await;
             tokio::select! {
                 _ = self.commands.changed() => return,
                 () = task::sleep(POLL_INTERVAL) => {}
@@ -227,7 +240,7 @@ impl BridgeTask {
     /// Waits until the queue has reached `lazy_threshold`. False if there is another command.
     async fn reached_lazy_threshold(&mut self) -> bool {
         loop {
-            if self.queue_state().messages >= self.config.bridge.lazy_threshold {
+            if self.queue_state().await.messages >= self.config.bridge.lazy_threshold {
                 return true;
             }
             self.set_state(BridgeState::Idle);
@@ -294,8 +307,9 @@ impl BridgeTask {
                 self.next_address();
                 self.back_off().await
             }
-            Ok((connection, remote)) => {
-                self.handle.record_round_trip(self.clock.tick().since(begin));
+            Ok((connection, mut remote)) => {
+                remote.round_trip_ms = self.clock.tick().since(begin);
+                self.handle.record_round_trip(remote.round_trip_ms);
                 self.connected(connection, remote, &address.to_string()).await
             }
         }
@@ -386,7 +400,7 @@ impl BridgeTask {
             }
             RelayEnd::Lost(why)
             | RelayEnd::TakenOver(why)
-            | RelayEnd::Refused(why)
+            | RelayEnd::Refused { why, .. }
             | RelayEnd::Silent(why)
             | RelayEnd::Closed { why, .. } => {
                 self.connection_lost(&format!("{address}: {why}"));
@@ -408,18 +422,22 @@ impl BridgeTask {
         let end = relay.run(&mut commands, primary_reachable).await;
         self.keep_memory(relay).await;
         self.judge_end(relay, &end);
+        // Also if the connection was lost: what this broker has not taken of it comes again on the next one.
+        self.handover.extend(relay.splice.leaving.take().map(Leaving::into_handover).unwrap_or_default());
         if matches!(end, RelayEnd::TakenOver(_)) {
             // The session is not this bridge's alone: with another client identifier it leaves it as it is.
             self.memory.session = None;
             self.note_session().await;
         } else if !matches!(
             end,
-            RelayEnd::Lost(_) | RelayEnd::Refused(_) | RelayEnd::Silent(_) | RelayEnd::Closed { .. }
+            RelayEnd::Lost(_) | RelayEnd::Refused { .. } | RelayEnd::Silent(_) | RelayEnd::Closed { .. }
         ) {
-            let is_final = matches!(*self.commands.borrow(), BridgeCommand::Remove)
-                || self.config.bridge.mode == Mode::Draining
-                || matches!(end, RelayEnd::Left);
+            let is_removed = matches!(*self.commands.borrow(), BridgeCommand::Remove);
+            let is_final = is_removed || self.config.bridge.mode == Mode::Draining || matches!(end, RelayEnd::Left);
             let _ = task::timeout(DISCONNECT_TIMEOUT, self.disconnect(relay, is_final)).await;
+            if is_removed && relay.splice.version() != Version::V5 {
+                let _ = task::timeout(DISCONNECT_TIMEOUT, self.end_remote_session()).await;
+            }
         }
         end
     }

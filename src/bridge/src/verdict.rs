@@ -15,11 +15,15 @@ impl BridgeTask {
         self.ways.disconnected(&self.config.bridge.name);
         self.refusals = std::mem::take(&mut relay.splice.refusals);
         self.memory.identifiers = std::mem::take(&mut relay.splice.identifiers);
+        self.handover = std::mem::take(&mut relay.splice.handover);
+        self.unmarked = relay.splice.take_unfinished();
+        relay.splice.retained.confirm_values();
         self.memory.values = std::mem::take(&mut relay.splice.retained.values);
         self.note_values();
         // Filters that the remote has refused have changed the identifiers of the others.
         let list = relay.splice.overlaps.list();
-        if !list.is_empty() && self.memory.note_list(list) {
+        let has_other_list = !list.is_empty() && self.memory.note_list(list);
+        if std::mem::replace(&mut self.memory.gaps, relay.splice.gaps) != relay.splice.gaps || has_other_list {
             self.note_session().await;
         }
     }
@@ -29,7 +33,7 @@ impl BridgeTask {
         let unanswered = relay.opening.unanswered();
         let never_acknowledged = relay.splice.in_flight() > 0 && !relay.splice.has_acknowledged();
         match (end, unanswered) {
-            (RelayEnd::Closed { .. } | RelayEnd::Refused(_) | RelayEnd::Silent(_), Some(packets)) => {
+            (RelayEnd::Closed { .. } | RelayEnd::Refused { .. } | RelayEnd::Silent(_), Some(packets)) => {
                 self.opening_failed(packets);
             }
             // It has answered PINGREQ, but stands still all the same.
@@ -40,6 +44,7 @@ impl BridgeTask {
             _ => {}
         }
         self.synced_at = relay.synced_until().filter(|_| !relay.opening.has_refused);
+        self.traits.proven = relay.splice.proven();
         if relay.without_qos2 {
             self.traits.max_qos = Some(QoS::AtLeastOnce);
             self.traits.learned(self.clock.tick());
@@ -55,15 +60,17 @@ impl BridgeTask {
             RelayEnd::Closed { explained, .. } => {
                 self.poison.record_failure(oldest, Failure::Closed { explained: *explained });
             }
-            RelayEnd::Silent(_) if oldest.is_some() && (relay.splice.has_overtaken_oldest() || step != Step::All) => {
-                self.poison.record_failure(oldest, Failure::Silent);
+            RelayEnd::Refused { reason, .. } => self.poison.record_failure(oldest, Failure::Refused(*reason)),
+            RelayEnd::Silent(_) if oldest.is_some() => {
+                self.poison
+                    .record_failure(oldest, Failure::Silent { is_overtaken: relay.splice.has_overtaken_oldest() });
             }
             RelayEnd::Cleared => self.poison.clear(),
             RelayEnd::OthersTaken => self.poison.record_others_taken(),
             RelayEnd::NoOthers => self.poison.record_no_others(),
             _ => {}
         }
-        if matches!(step, Step::Treat(_, crate::splice::Treatment::GiveUp)) && !relay.splice.waits_for_suspect() {
+        if matches!(step, Step::Treat(_, crate::splice::Treatment::GiveUp(_))) && !relay.splice.waits_for_suspect() {
             self.poison.clear();
         }
         if matches!(self.poison.next(), Step::Others(_)) {

@@ -52,11 +52,11 @@ pub use crate::limits::quotas::{RateLimit, Rates};
 #[cfg(feature = "simulation")]
 pub use crate::outbound::backlog::run_once as read_backlog_once;
 pub use crate::outbound::flush::flush as flush_outboxes;
-pub use crate::publish::loops::{CLOCK_PROPERTY, LoopDrops, STAMP_PROPERTY};
+pub use crate::publish::loops::{CLOCK_PROPERTY, LoopDrops, OtherWay, STAMP_PROPERTY};
 pub use crate::session::bridge::{
     BRIDGE_PREFIX, BRIDGE_PROPERTY, BridgeQueue, BridgeSession, BridgeSessionState, ORIGINAL_EXPIRY_PROPERTY,
-    RETAINED_WITHIN_PROPERTY, RetainedValue, bridge_of, bridge_session_topic, bridge_state_topic,
-    bridge_subscriptions_topic, bridge_values_topic,
+    OVERLAPPING_IDENTIFIER, REPLAYED_IDENTIFIER, RETAINED_WITHIN_PROPERTY, RetainedValue, bridge_of,
+    bridge_session_topic, bridge_state_topic, bridge_subscriptions_topic, bridge_values_topic,
 };
 pub use access::{Access, DeniedPublish, ForeignSession};
 pub use dynsec::requests::Origin;

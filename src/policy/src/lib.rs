@@ -34,7 +34,7 @@ pub use acl::Acl;
 pub use bridge::{Direction, RuleDirection, TopicRule, TopicRules};
 pub use bucket::Bucket;
 pub use grants::Grants;
-pub use loops::{LoopGuard, PublisherKind, Quality};
+pub use loops::{LoopGuard, PublisherKind, Quality, Way};
 pub use rights::{Action, Rights, RuleRef, Verdict};
 pub use rules::Rules;
 pub use stamps::{Published, Stamp};

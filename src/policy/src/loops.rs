@@ -1,7 +1,7 @@
 //! Detects messages that go around a loop of bridged brokers, so that each is accepted once.
 //!
 //! Between Nightjars with MQTT 5, messages carry a [`Stamp`]. Each node recognises messages that it has seen, and its own,
-//! however long a link was away: what was seen is forgotten by number, not by time.
+//! however long a link was away: `seen` keeps them as ranges of numbers, which do not age.
 //!
 //! Without stamps (before MQTT 5, or behind a broker that drops them) only the content can be compared. A loop delivers
 //! each message once by each path. So within a time window, each message accepted from one source excuses one identical
@@ -16,21 +16,25 @@
 //!
 //! A link that was away delivers what came by the other path long ago. It is passed on as a new message, and comes back at
 //! once, again and again. So the sources of a content are remembered beyond the window, but count only against a message
-//! that comes back so soon.
+//! that comes back so soon. What circles by one bridge alone is found by `streak`.
+
+mod seen;
+mod streak;
+
+pub use seen::Way;
 
 use crate::stamps::{Published, Stamp};
 use nightjar_base::Tick;
 use nightjar_mqtt::QoS;
+use seen::SeenStamps;
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
+use streak::{INNOCENT_MS, Step, Streak};
 
 /// Maximum number of contents remembered within the window. Beyond it the oldest are forgotten early.
 const MAX_REMEMBERED: usize = 262_144;
 /// How many of them are remembered beyond it.
 const KEPT_CONTENTS: usize = 16_384;
-/// Stamps that are remembered at least: what a link brings that was away is known among so many. Seven eighths of a power
-/// of two, which is what a map holds before it grows.
-const KEPT_STAMPS: usize = 114_688;
 /// Topics whose newest value is remembered, until it is in the store and beyond.
 const KEPT_VALUES: usize = 14_336;
 /// How many messages must come back, each within a lap and all within [`EVIDENCE_WINDOW_MS`], to detect a loop.
@@ -61,6 +65,8 @@ pub enum PublisherKind {
 pub struct Quality {
     is_acknowledged: bool,
     retain: bool,
+    /// It has QoS 0, which may overtake.
+    is_live: bool,
 }
 
 impl Quality {
@@ -68,7 +74,8 @@ impl Quality {
     /// QoS does not matter.
     #[must_use]
     pub const fn new(qos: QoS, retain: bool) -> Self {
-        Self { is_acknowledged: retain || !matches!(qos, QoS::AtMostOnce), retain }
+        let is_live = matches!(qos, QoS::AtMostOnce);
+        Self { is_acknowledged: retain || !is_live, retain, is_live }
     }
 
     /// Whether nothing is lost without a copy of this `other` quality. A second copy is worth its repetition only where the
@@ -83,15 +90,27 @@ impl Quality {
     }
 }
 
+/// How a message has come.
+#[derive(Clone, Copy, Debug)]
+struct Arrival {
+    by: PublisherKind,
+    stamped: bool,
+    is_original: bool,
+    quality: Quality,
+}
+
 /// Remembers messages and their sources.
 #[derive(Debug)]
 pub struct LoopGuard {
     hasher: RandomState,
-    /// The bridge that delivered a stamped message first, and how well.
-    stamps: RecentMap<(u64, Quality)>,
+    stamps: SeenStamps,
     /// The newest value of a topic.
     values: RecentMap<Published>,
     contents: ExpiringMap<Content>,
+    /// When a content was found to be repeated by a client, and not by a loop.
+    innocent: RecentMap<Tick>,
+    /// Topics on which a repetition was dropped.
+    looping_topics: RecentMap<()>,
     evidence: LoopEvidence,
     /// The slowest recent round trip to a remote, in milliseconds, and when it was measured.
     round_trip: (u64, Tick),
@@ -120,6 +139,9 @@ struct Content {
     passed_at: Option<Tick>,
     /// The best of those.
     best: Quality,
+    /// The source of the last one that came.
+    last_by: Option<PublisherKind>,
+    streak: Streak,
 }
 
 /// The messages of one source, in the present window and in the one before.
@@ -170,9 +192,11 @@ impl Default for LoopGuard {
     fn default() -> Self {
         Self {
             hasher: RandomState::new(),
-            stamps: RecentMap::new(KEPT_STAMPS),
+            stamps: SeenStamps::default(),
             values: RecentMap::new(KEPT_VALUES),
             contents: ExpiringMap::default(),
+            innocent: RecentMap::new(KEPT_VALUES),
+            looping_topics: RecentMap::new(KEPT_VALUES),
             evidence: LoopEvidence::default(),
             round_trip: (0, Tick::default()),
         }
@@ -180,17 +204,15 @@ impl Default for LoopGuard {
 }
 
 impl LoopGuard {
+    /// A guard that knows only the last `kept` stamps one by one, and the others by their ranges.
+    #[must_use]
+    pub fn with_recent_stamps(kept: usize) -> Self {
+        Self { stamps: SeenStamps::new(kept), ..Self::default() }
+    }
+
     /// Whether another bridge has delivered this stamped message before, under the same topic and no worse.
-    pub fn is_duplicate(&mut self, stamp: &Stamp, topic: &str, link: u64, quality: Quality) -> bool {
-        let key = self.hasher.hash_one((stamp.node, stamp.number, stamp.payload_hash, topic));
-        if let Some((first, known)) = self.stamps.get(key)
-            && known.covers(quality)
-        {
-            // From the same bridge it is a repetition, which QoS 1 allows: the first one may have been refused.
-            return *first != link;
-        }
-        self.stamps.insert(key, (link, quality));
-        false
+    pub fn is_duplicate(&mut self, stamp: &Stamp, topic: &str, way: Way, quality: Quality) -> bool {
+        self.stamps.is_duplicate(stamp, topic, way, quality)
     }
 
     /// Whether a newer value than this one of `topic` has been here: the `stored` one, or one that is on its way to the
@@ -215,6 +237,24 @@ impl LoopGuard {
         now: Tick,
         window: u64,
     ) -> bool {
+        self.compare(content, Arrival { by, stamped, is_original: false, quality }, now, window)
+    }
+
+    /// The same for a message whose stamp has the time of publishing. It has had it since then, at another broker, so it is not
+    /// that of a client here.
+    pub fn is_repetition_of_original(
+        &mut self,
+        content: (&str, &[u8]),
+        by: PublisherKind,
+        quality: Quality,
+        now: Tick,
+        window: u64,
+    ) -> bool {
+        self.compare(content, Arrival { by, stamped: true, is_original: true, quality }, now, window)
+    }
+
+    fn compare(&mut self, content: (&str, &[u8]), arrival: Arrival, now: Tick, window: u64) -> bool {
+        let (Arrival { by, stamped, is_original, quality }, topic) = (arrival, content.0);
         let (key, max_lap) = (self.hasher.hash_one(content), self.max_lap().min(window));
         self.contents.remove_expired(now, window);
         let content = self.contents.entry(key, now).get_or_insert_with(|| Content { since: now, ..Content::default() });
@@ -222,7 +262,9 @@ impl LoopGuard {
         // No message comes back that was not passed on.
         let comes_back = content.passed_at.is_some_and(|at| now.since(at) <= max_lap);
         let (mut accepted_elsewhere, mut earlier, mut from_client) = (0_u32, 0_u32, false);
-        for other in content.sources.iter().filter(|other| other.source != by && !(stamped && other.stamped)) {
+        let is_other_message =
+            |other: &SourceCounts| (stamped && other.stamped) || (is_original && other.source == PublisherKind::Client);
+        for other in content.sources.iter().filter(|other| other.source != by && !is_other_message(other)) {
             accepted_elsewhere = accepted_elsewhere.saturating_add(other.accepted[0]).saturating_add(other.accepted[1]);
             earlier = earlier.saturating_add(other.earlier);
             from_client |= other.source == PublisherKind::Client;
@@ -246,6 +288,29 @@ impl LoopGuard {
             }
         }
         let is_dropped = is_equal && self.evidence.is_valid(now) && content.best.covers(quality);
+        let is_same_source = content.last_by.replace(by) == Some(by);
+        if is_dropped {
+            self.looping_topics.insert(self.hasher.hash_one(topic), ());
+        } else if !stamped && by != PublisherKind::Client && is_same_source {
+            // Many messages that circle make the lap longer.
+            let is_looping =
+                self.evidence.is_valid(now) && self.looping_topics.get(self.hasher.hash_one(topic)).is_some();
+            let longest = if is_looping { window } else { max_lap };
+            let goes_on = content.passed_at.is_some_and(|at| now.since(at) <= longest);
+            // A retained value that is repeated changes nothing, so no other evidence is needed.
+            let may_try = || {
+                (quality.retain || self.evidence.has_any(now))
+                    && self.innocent.get(key).is_none_or(|at| now.since(*at) > INNOCENT_MS)
+            };
+            match content.streak.next(goes_on, now, (max_lap, longest), may_try) {
+                Step::Pass => {}
+                Step::Drop => return true,
+                Step::Innocent => self.innocent.insert(key, now),
+            }
+        }
+        if !is_same_source {
+            content.streak = Streak::default();
+        }
         if is_dropped {
             source.dropped[0] = source.dropped[0].saturating_add(1);
         } else {
@@ -299,6 +364,11 @@ impl LoopEvidence {
         self.confirmed_at = Some(now);
     }
 
+    /// Whether a message has come back at all, even if that is not enough.
+    fn has_any(&self, now: Tick) -> bool {
+        self.is_valid(now) || self.returns.back().is_some_and(|at| now.since(*at) <= EVIDENCE_TTL_MS)
+    }
+
     fn is_valid(&self, now: Tick) -> bool {
         self.confirmed_at.is_some_and(|since| now.since(since) <= EVIDENCE_TTL_MS)
     }
@@ -322,10 +392,23 @@ impl<T> RecentMap<T> {
     }
 
     fn insert(&mut self, key: u64, value: T) {
+        self.make_room();
+        self.newer.insert(key, value);
+    }
+
+    /// The value of `key`, which is among the newer ones from now on.
+    fn entry(&mut self, key: u64) -> &mut T
+    where
+        T: Default,
+    {
+        self.make_room();
+        self.newer.entry(key).or_insert_with(|| self.older.remove(&key).unwrap_or_default())
+    }
+
+    fn make_room(&mut self) {
         if self.newer.len() >= self.kept {
             self.older = std::mem::take(&mut self.newer);
         }
-        self.newer.insert(key, value);
     }
 }
 

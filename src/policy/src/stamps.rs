@@ -65,6 +65,13 @@ impl Stamp {
         Self { node, number, hops: 0, payload_hash: Self::hash_payload(payload), is_timed: true }
     }
 
+    /// The stamp with which `node` deletes this value, long after it has lost its own: just later, so that it deletes nothing
+    /// that was published since.
+    #[must_use]
+    pub fn of_deletion(&self, node: u64) -> Self {
+        Self { node, number: self.number.saturating_add(1), hops: 0, payload_hash: Self::hash_payload(&[]), ..*self }
+    }
+
     /// When the message was published, if the stamp says so in a way that can be believed at `now`.
     #[must_use]
     pub fn published(&self, now: Wall) -> Option<Published> {

@@ -5,6 +5,7 @@
 //! | [`RemoteSession`] | which session that is: packet identifiers mean something only within one |
 //! | [`Identifiers`] | which of them the remote may hold for messages that are given up |
 //! | [`RemoteValues`] | whether a retained message of the remote is news |
+//! | [`Gaps`] | whether it needs retained messages of ours again |
 //! | [`FilterList`] | which copy counts of a message that waited there while other rules held |
 //!
 //! Pure: `notes` reads and writes it.
@@ -13,7 +14,7 @@ mod identifiers;
 mod values;
 
 pub(crate) use identifiers::Identifiers;
-pub(crate) use values::{RemoteValues, VALUE_PARTS, hash_topic, hash_value};
+pub(crate) use values::{OUT_ONLY, RemoteValues, VALUE_PARTS, hash_topic, hash_value};
 
 use nightjar_broker::BridgeSessionState;
 use serde_json::{Value, json};
@@ -51,6 +52,24 @@ impl RemoteSession {
     }
 }
 
+/// Why the remote may lack retained messages of ours. Its replay does not show those that it lacks altogether.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Gaps {
+    /// It has lost its session or has older data, and has not got what it lacks since.
+    pub(crate) has_lost: bool,
+    /// The queue here has dropped messages.
+    pub(crate) has_dropped: bool,
+    /// How many it had dropped when that was last looked at.
+    pub(crate) overflowed: u64,
+}
+
+impl Gaps {
+    /// The queue has dropped so many messages in this process.
+    pub(crate) fn record_overflow(&mut self, overflowed: u64) {
+        self.has_dropped |= overflowed > std::mem::replace(&mut self.overflowed, overflowed);
+    }
+}
+
 /// What is known of the session that the remote has for the bridge.
 #[derive(Debug, Default)]
 pub(crate) struct RemoteMemory {
@@ -62,6 +81,9 @@ pub(crate) struct RemoteMemory {
     pub(crate) lists: VecDeque<FilterList>,
     /// The queue of this broker was deleted since the last connection.
     pub(crate) is_queue_new: bool,
+    /// The next session is known to hold no packet identifiers: it has only subscribed so far.
+    pub(crate) is_next_unused: bool,
+    pub(crate) gaps: Gaps,
 }
 
 /// What a new connection means for the session at this broker.
@@ -91,11 +113,17 @@ impl RemoteMemory {
         }
         let has_changed = self.session.as_ref() != Some(&session) || (!is_present && !self.lists.is_empty());
         self.session = Some(session);
+        let is_unused = std::mem::take(&mut self.is_next_unused) && !is_same;
         if !is_present {
+            let had_values = !self.values.is_empty() && !std::mem::replace(&mut self.gaps.has_lost, true);
             let was_unsure = self.identifiers.since().is_some();
             self.identifiers.clear();
             self.lists.clear();
-            return Continuation { releases_inbound: true, has_changed: has_changed || was_unsure };
+            return Continuation { releases_inbound: true, has_changed: has_changed || was_unsure || had_values };
+        }
+        if is_unused {
+            self.identifiers.clear();
+            return Continuation { releases_inbound: true, has_changed: true };
         }
         // If the queue of this broker is new, and the session there is not, that may hold identifiers of an older queue.
         if !is_same || is_new_here {
@@ -104,6 +132,15 @@ impl RemoteMemory {
             return Continuation { releases_inbound: !is_same, has_changed: true };
         }
         Continuation { releases_inbound: false, has_changed }
+    }
+
+    /// The session of an old client identifier was left. `is_next_unused`: that of the new one has only subscribed so far.
+    pub(crate) fn left(&mut self, is_next_unused: bool) {
+        // The packet identifiers of both directions belonged to that session, so it is not forgotten: the next one is another.
+        if let Some(session) = &mut self.session {
+            session.client_id.clear();
+        }
+        self.is_next_unused = is_next_unused;
     }
 
     /// The remote is subscribed to these overlapping filters from now on. Returns whether that is new.
@@ -123,7 +160,14 @@ impl RemoteMemory {
             let RemoteSession { address, node, client_id, user } = session;
             json!({ "address": address, "node": node, "client_id": client_id, "user": user })
         });
-        json!({ "session": session, "unsure_since": self.identifiers.since(), "lists": self.lists }).to_string()
+        json!({
+            "session": session,
+            "unsure_since": self.identifiers.since(),
+            "lists": self.lists,
+            "has_lost": self.gaps.has_lost,
+            "has_dropped": self.gaps.has_dropped,
+        })
+        .to_string()
     }
 
     /// Restores what [`Self::to_text`] has written. `head`: the sequence of the oldest message in the queue here.
@@ -140,6 +184,7 @@ impl RemoteMemory {
         if let Some(since) = noted["unsure_since"].as_u64() {
             self.identifiers = Identifiers::unsure_since(since, head);
         }
+        (self.gaps.has_lost, self.gaps.has_dropped) = (noted["has_lost"] == true, noted["has_dropped"] == true);
         self.lists = serde_json::from_value(noted["lists"].clone()).unwrap_or_default();
     }
 }

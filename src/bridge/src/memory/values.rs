@@ -4,7 +4,7 @@
 //! one, whatever became of it on its way.
 
 use nightjar_base::fnv1a;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 /// Into how many parts the values are divided. A part is written as a whole when something in it has changed.
 pub(crate) const VALUE_PARTS: usize = 16;
@@ -12,6 +12,10 @@ pub(crate) const VALUE_PARTS: usize = 16;
 const MAX_TOPICS: usize = 16_384;
 /// The hash of a deleted value.
 const DELETED: u32 = 0;
+/// The bit beside the hash of a value that has come from the remote, and of a deletion that a replay has followed.
+const THEIRS: u32 = 1 << 31;
+/// The bit in the hash of a topic that no rule brings in, so that no replay shows it.
+pub(crate) const OUT_ONLY: u64 = 1 << 63;
 /// Bytes of a topic's hash, and of a value's.
 const TOPIC_BYTES: usize = 8;
 const ENTRY_BYTES: usize = TOPIC_BYTES + 4;
@@ -23,6 +27,8 @@ pub(crate) struct RemoteValues {
     parts: [HashMap<u64, u32>; VALUE_PARTS],
     /// Parts that have changed, one bit for each.
     changed: u16,
+    /// The topics that the remote has been seen to have on this connection, until its replay is over.
+    shown: Option<HashSet<u64>>,
 }
 
 /// The hash of a payload. An empty one deletes the value.
@@ -31,12 +37,12 @@ pub(crate) fn hash_value(payload: &[u8]) -> u32 {
         return DELETED;
     }
     let hash = fnv1a(payload);
-    ((hash >> 32 ^ hash) as u32).max(DELETED + 1)
+    ((hash >> 32 ^ hash) as u32 & !THEIRS).max(DELETED + 1)
 }
 
 /// The hash of a topic by its names there and here.
 pub(crate) fn hash_topic((there, here): (&str, &str)) -> u64 {
-    fnv1a(there.as_bytes().iter().chain(b"\0").chain(here.as_bytes()))
+    fnv1a(there.as_bytes().iter().chain(b"\0").chain(here.as_bytes())) & !OUT_ONLY
 }
 
 impl RemoteValues {
@@ -46,22 +52,75 @@ impl RemoteValues {
 
     /// The hash of the value that the remote last had on `topic`, if that is known.
     pub(crate) fn get(&self, topic: (&str, &str)) -> Option<u32> {
-        let topic = hash_topic(topic);
-        self.parts[Self::part_of(topic)].get(&topic).copied()
+        self.get_entry(hash_topic(topic))
+    }
+
+    /// The same for the hash of a topic.
+    pub(crate) fn get_entry(&self, topic: u64) -> Option<u32> {
+        self.parts[Self::part_of(topic)].get(&topic).map(|value| value & !THEIRS)
     }
 
     /// The remote has this value from now on.
+    #[cfg(test)]
     pub(crate) fn record(&mut self, topic: (&str, &str), value: u32) {
         self.record_entry((hash_topic(topic), value));
     }
 
-    /// The same for the hash of a topic.
+    /// The remote has sent this value, by the hash of the topic. If it has got it from here, it stays ours.
+    pub(crate) fn record_theirs(&mut self, (topic, value): (u64, u32)) {
+        match self.get_entry(topic) == Some(value) {
+            true => self.record_shown(topic),
+            false if value == DELETED => self.record_entry((topic, value)),
+            false => self.record_entry((topic, value | THEIRS)),
+        }
+    }
+
+    /// The remote has this value from now on, by the hash of the topic.
     pub(crate) fn record_entry(&mut self, (topic, value): (u64, u32)) {
+        self.record_shown(topic);
         let number = Self::part_of(topic);
         let part = &mut self.parts[number];
         if (part.len() < MAX_TOPICS || part.contains_key(&topic)) && part.insert(topic, value) != Some(value) {
             self.changed |= 1 << number;
         }
+    }
+
+    /// A connection begins, on which the remote shows what it has.
+    pub(crate) fn expect_replay(&mut self) {
+        self.shown = Some(HashSet::new());
+    }
+
+    /// The remote has something on this topic.
+    pub(crate) fn record_shown(&mut self, topic: u64) {
+        if let Some(shown) = self.shown.as_mut().filter(|shown| shown.len() < 2 * VALUE_PARTS * MAX_TOPICS) {
+            shown.insert(topic);
+        }
+    }
+
+    /// The replay is over. Forgets the values that it has not shown, so that they are sent again; returns whether there were any.
+    /// Unless the remote `has_lost` data, these are only ours, and only after a replay that `is_whole`: its own it may have deleted.
+    pub(crate) fn end_replay(&mut self, has_lost: bool, is_whole: bool) -> bool {
+        let is_gone = |topic: u64, value: u32| has_lost || (is_whole && topic & OUT_ONLY == 0 && value & THEIRS == 0);
+        let (Some(shown), mut changed) = (self.shown.take(), 0) else { return false };
+        for (number, part) in self.parts.iter_mut().enumerate() {
+            let before = part.len();
+            // A deletion may have come late, and deleted a newer value.
+            let is_new_deletion = |topic: u64, value: u32| value == DELETED && is_gone(topic, value);
+            for (_, value) in part.iter_mut().filter(|(topic, value)| is_new_deletion(**topic, **value)) {
+                *value |= THEIRS;
+                changed |= 1 << number;
+            }
+            part.retain(|topic, value| {
+                *value & !THEIRS == DELETED || shown.contains(topic) || !is_gone(*topic, *value)
+            });
+            changed |= u16::from(part.len() < before) << number;
+        }
+        self.changed |= changed;
+        changed != 0
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.parts.iter().all(HashMap::is_empty)
     }
 
     /// Nothing is known of this topic any more.
@@ -105,6 +164,27 @@ impl RemoteValues {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn what_a_replay_does_not_show_is_forgotten_if_the_remote_should_have_it() {
+        let (shown, ours, theirs, deleted, out_only) = (1, 2, 3, 4, 5 | OUT_ONLY);
+        for (has_lost, is_whole, left) in [
+            (false, false, vec![shown, ours, theirs, deleted, out_only]),
+            (false, true, vec![shown, theirs, deleted, out_only]),
+            (true, true, vec![shown, deleted]),
+        ] {
+            let mut values = RemoteValues::default();
+            [(shown, 7), (ours, 7), (deleted, DELETED), (out_only, 7)]
+                .into_iter()
+                .for_each(|of| values.record_entry(of));
+            [ours, theirs].into_iter().for_each(|topic| values.record_theirs((topic, 7)));
+            values.expect_replay();
+            values.record_shown(shown);
+            assert_eq!(values.end_replay(has_lost, is_whole), left.len() < 5);
+            let all = [shown, ours, theirs, deleted, out_only].into_iter();
+            assert_eq!(all.filter(|topic| values.get_entry(*topic).is_some()).collect::<Vec<_>>(), left);
+        }
+    }
 
     #[test]
     fn values_outlive_a_restart() {

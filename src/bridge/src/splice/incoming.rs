@@ -1,20 +1,31 @@
 //! From the remote to this broker.
 
-use crate::retained_sync::{REPLAY_IDENTIFIER, Replayed};
-use crate::splice::refusals::{Answer, INCOMING};
+use crate::memory::hash_topic;
+use crate::retained_sync::Replayed;
+use crate::splice::refusals::Answer;
 use crate::splice::{Buffers, Splice, SpliceError, SpliceEvent};
 use nightjar_broker::{STAMP_PROPERTY, bridge_of};
 use nightjar_mqtt::{
-    Delivery, Frame, PacketType, PublishParts, QoS, ReasonCode, Version, decode_publish_from_server, encode_ack,
-    encode_publish, frame, publish_size, topic, without_user,
+    Delivery, Frame, PacketType, PublishParts, PublishRef, QoS, ReasonCode, Version, decode_publish_from_server,
+    encode_ack, encode_publish, frame, publish_size, topic, without_user,
 };
 use nightjar_policy::{Direction, Stamp};
+
+/// How a message of the remote is passed on.
+#[derive(Clone, Copy, Debug)]
+struct Passing {
+    retain: bool,
+    loses_stamp: bool,
+}
 
 impl Splice {
     /// Handles a PUBLISH of the remote.
     pub(super) fn publish_in(&mut self, frame: &Frame<'_>, out: &mut Buffers) -> Result<(), SpliceError> {
         let publish = decode_publish_from_server(frame, self.remote.version).map_err(SpliceError::Remote)?;
         let name = topic::validate_name(publish.topic).map_err(SpliceError::Remote)?;
+        if publish.qos > QoS::AtMostOnce {
+            self.replay.backlog.opened(publish.packet_id, self.now);
+        }
         if self.overlaps.has_better(name, publish.properties.identifiers()) {
             self.ack_remote(publish.packet_id, publish.qos, out);
             return Ok(());
@@ -41,45 +52,14 @@ impl Splice {
             self.ack_remote(publish.packet_id, publish.qos, out);
             return Ok(());
         }
-        let mut retain = publish.retain && self.local.retain && !self.rules.rules()[number].drops_retain();
-        let is_replay = publish.retain
-            && (publish.properties.identifiers().any(|id| id == REPLAY_IDENTIFIER)
-                || (retain && self.retained.is_unmarked_replay(name, self.now)));
-        // Whether the stamp says when a message of another broker was published.
-        let mut tells_time = false;
-        let stamp = || publish.properties.user(STAMP_PROPERTY).and_then(|stamp| stamp.parse::<Stamp>().ok());
-        if is_replay {
-            let stamp = stamp();
-            let names = (name, &*renamed);
-            let judged = match retain {
-                true => self.retained.judge(names, publish.payload, stamp.as_ref(), (self.now, self.wall)),
-                false => Replayed::Known,
-            };
-            if judged == Replayed::Outdated {
-                self.events.push(SpliceEvent::Outdated(renamed.clone()));
-            }
-            if judged != Replayed::News {
-                self.ack_remote(publish.packet_id, publish.qos, out);
-                return Ok(());
-            }
-            tells_time = stamp.is_some_and(|stamp| stamp.is_timed && !self.retained.is_own(&stamp));
-        } else {
-            self.retained.live_at = self.now;
-            let is_timed = || stamp().is_some_and(|stamp| stamp.is_timed);
-            if retain && publish.qos == QoS::AtMostOnce {
-                self.retained.record_published(&renamed);
-            } else {
-                retain = retain && !self.retained.is_doubtful((name, &renamed), is_timed);
-            }
-        }
-        if retain {
-            let packet_id = (publish.qos != QoS::AtMostOnce).then_some(publish.packet_id);
-            self.retained.record((name, &renamed), publish.payload, packet_id, self.now);
-        }
+        let retain = publish.retain && self.local.retain && !self.rules.rules()[number].drops_retain();
+        let Some(Passing { retain, loses_stamp }) = self.passing(&publish, (name, &renamed), retain) else {
+            self.ack_remote(publish.packet_id, publish.qos, out);
+            return Ok(());
+        };
         let mut scratch = std::mem::take(&mut self.scratch);
         let properties = self.forwarded_properties(Direction::In, &publish, &mut scratch);
         let mut unstamped = Vec::new();
-        let loses_stamp = is_replay && !tells_time;
         if loses_stamp {
             // The message may have been published here, and comes back as the value that counts.
             without_user(properties, STAMP_PROPERTY, &mut unstamped);
@@ -114,6 +94,89 @@ impl Splice {
         Ok(())
     }
 
+    /// Whether and how a message is passed on, by its topic at the remote and here. `retain`: whether it may be retained here.
+    #[inline]
+    fn passing(&mut self, publish: &PublishRef<'_>, names: (&str, &str), retain: bool) -> Option<Passing> {
+        // No replay has a deletion.
+        let is_value = publish.retain && !publish.payload.is_empty();
+        let is_marked = is_value && publish.properties.identifiers().any(|id| self.overlaps.is_replay(id));
+        if !is_marked && self.came_by_old_session(publish) {
+            return None;
+        }
+        if !retain {
+            return (!is_marked).then_some(Passing { retain, loses_stamp: false });
+        }
+        let stamp = publish.properties.user(STAMP_PROPERTY).and_then(|stamp| stamp.parse::<Stamp>().ok());
+        let (is_timed, times) = (stamp.is_some_and(|stamp| stamp.is_timed), (self.now, self.wall));
+        let packet_id = (publish.qos != QoS::AtMostOnce).then_some(publish.packet_id);
+        let is_replay = is_marked
+            || (is_value && self.replay.may_be_unmarked(names.0, publish.dup, self.now))
+            || (is_value && self.replay.expects_unmarked() && self.retained.is_old(names, publish.payload));
+        if is_replay {
+            let judged = self.retained.judge(names, publish.payload, stamp.as_ref(), times);
+            self.record_replayed(names, publish, is_marked, judged);
+            match judged {
+                Replayed::News => {}
+                // What comes before the question is of an earlier one, and ours may be on its way.
+                Replayed::Outdated if self.replay.is_asked() => {
+                    self.events.push(SpliceEvent::Outdated { topic: names.1.to_owned(), stamp });
+                    return None;
+                }
+                // It may as well be a new message.
+                Replayed::Overtaken if !is_marked => return Some(Passing { retain: false, loses_stamp: false }),
+                _ => return None,
+            }
+        }
+        // The answer to this connection's question is behind all of ours. Any other replay is as old as what has waited.
+        let is_answer = is_marked && self.replay.is_asked();
+        let may_be_old = !is_answer && !is_timed && (packet_id.is_some() || is_replay);
+        if may_be_old && self.is_replaced_there(names, (is_replay || self.replay.backlog.is_running(), is_value)) {
+            return Some(Passing { retain: false, loses_stamp: false });
+        }
+        if packet_id.is_none() {
+            self.retained.record_overtaking(names.1, is_replay);
+        }
+        let loses_stamp = is_replay && !stamp.is_some_and(|stamp| stamp.is_timed && !self.retained.is_own(&stamp));
+        self.retained.record(names, publish.payload, (packet_id, is_timed && !loses_stamp), times);
+        Some(Passing { retain, loses_stamp })
+    }
+
+    /// Records a message that belongs to a replay: for certain if it `is_marked`.
+    fn record_replayed(
+        &mut self,
+        (there, here): (&str, &str),
+        publish: &PublishRef<'_>,
+        is_marked: bool,
+        judged: Replayed,
+    ) {
+        let is_known = matches!(judged, Replayed::Known | Replayed::Outdated);
+        self.replay.last_at = self.now;
+        if !is_marked && !publish.dup {
+            self.replay.record_unmarked(there, !is_known);
+        }
+        if publish.qos == QoS::AtMostOnce {
+            if is_known {
+                self.retained.record_overtaking(here, true);
+            }
+        } else if (is_marked || (is_known && !self.replay.unmarked.is_carried_over)) && self.replay.is_asked() {
+            self.replay.backlog.end_seen();
+        }
+    }
+
+    /// Whether the remote has another value by now than the one that has just come, or will have when it has ours.
+    /// `has_waited` and `is_value` are those of [`RetainedHere::is_doubtful`](crate::retained_sync::RetainedHere::is_doubtful).
+    fn is_replaced_there(&mut self, names: (&str, &str), (has_waited, is_value): (bool, bool)) -> bool {
+        let goes_out = || self.remote.retain && self.rules.map(Direction::Out, names.1).is_some();
+        if self.retained.is_doubtful(names, (has_waited, is_value), goes_out) {
+            return true;
+        }
+        // The two have crossed: the remote has sent this one before it has acknowledged ours.
+        let topic = hash_topic(names);
+        !self.remote.knows_order
+            && self.retained.minds_crossings()
+            && self.unacknowledged.iter().any(|sent| sent.value.is_some_and(|(of, _)| of == topic))
+    }
+
     /// Handles a PUBACK, PUBREC or PUBCOMP of this broker, which confirms that the message is durable.
     pub(super) fn handle_local_ack(
         &mut self,
@@ -122,8 +185,7 @@ impl Splice {
         reason: ReasonCode,
         out: &mut Buffers,
     ) -> Result<(), SpliceError> {
-        let answers =
-            self.refusals[INCOMING].handle_answer((kind, packet_id, reason), may_take_later(reason), self.now);
+        let answers = self.refusals.handle_answer((kind, packet_id, reason), may_take_later(reason), self.now);
         answers.answers.into_iter().flatten().for_each(|answer| self.finish_incoming(answer, out));
         answers.close_reason.map_or(Ok(()), |reason| Err(SpliceError::LocalBusy(reason)))
     }
@@ -135,6 +197,9 @@ impl Splice {
             self.counts.refused_here.add(1);
             let why = format!("refused here: {reason:?} (0x{:02x})", reason.as_u8());
             self.events.push(SpliceEvent::Rejected { topic: String::new(), why });
+        }
+        if kind != PacketType::PubRec {
+            self.replay.backlog.completed(packet_id, self.now);
         }
         // Without the reason: no remote can do anything about it, and Azure Event Grid closes the connection at one.
         encode_ack(kind, self.remote.version, packet_id, ReasonCode::Success, &mut out.remote);
@@ -175,12 +240,15 @@ impl Splice {
 
     /// Acknowledges a message to the remote that this broker does not get. At QoS 2 the remote's PUBREL is passed on,
     /// and this broker answers that it does not know the identifier.
-    fn ack_remote(&self, packet_id: u16, qos: QoS, out: &mut Buffers) {
+    fn ack_remote(&mut self, packet_id: u16, qos: QoS, out: &mut Buffers) {
         let kind = match qos {
             QoS::AtMostOnce => return,
             QoS::AtLeastOnce => PacketType::PubAck,
             QoS::ExactlyOnce => PacketType::PubRec,
         };
+        if kind == PacketType::PubAck {
+            self.replay.backlog.completed(packet_id, self.now);
+        }
         encode_ack(kind, self.remote.version, packet_id, ReasonCode::Success, &mut out.remote);
     }
 }

@@ -14,6 +14,7 @@
 //! remote's, and each end repeats what it has to under the identifier it had: a message of QoS 2 is exactly once from end
 //! to end because each half of the way is. Pure: bytes in, bytes and events out.
 
+mod handover;
 mod incoming;
 mod outgoing;
 mod overlap;
@@ -21,21 +22,24 @@ mod rate_limit;
 mod refusals;
 mod trial;
 
-pub(super) use self::overlap::Overlaps;
+pub(super) use self::handover::{Handover, Leaving};
+pub(super) use self::overlap::{Overlaps, of_replay};
 use super::counts::Counts;
 use super::echo::Echoes;
 use super::retained_sync::RetainedHere;
-use crate::memory::Identifiers;
+use crate::memory::{Gaps, Identifiers};
+use crate::replay::Replay;
 pub(super) use crate::splice::rate_limit::SendRateLimit;
 pub(super) use crate::splice::refusals::RefusalTracker;
 pub(super) use crate::splice::trial::Trial;
 use crate::ways::OwnWay;
 use nightjar_base::{Tick, Wall};
+use nightjar_broker::OtherWay;
 use nightjar_mqtt::{
     DecodeError, Disconnect, Message, Packet, PacketType, PublishRef, QoS, ReasonCode, SubAck, Version, decode,
-    encode_ack, frame,
+    decode_publish_from_server, encode_ack, frame,
 };
-use nightjar_policy::{Direction, TopicRules};
+use nightjar_policy::{Direction, Stamp, TopicRules};
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
@@ -52,11 +56,27 @@ pub(super) struct RemoteLimits {
     pub(super) retain: bool,
     /// Whether it keeps the newest retained message, not the last one that comes: a Nightjar does.
     pub(super) knows_order: bool,
+    /// What it is known to take: a connection that ends at a message does not end because of that.
+    pub(super) proven: Proven,
     pub(super) max_topic_length: usize,
     pub(super) max_topic_levels: usize,
     /// For how many milliseconds sent messages are remembered, if the remote may send them back.
     pub(super) echo_window_ms: Option<u64>,
 }
+
+/// What a remote has acknowledged before.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Proven {
+    pub(super) qos2: bool,
+    pub(super) retain: bool,
+}
+
+/// Asks what the remote's own bridge does with a message of this topic and payload. The last argument says whether the rules
+/// would bring it back.
+pub(super) type ReverseBridge = Box<dyn Fn(&str, &[u8], bool) -> OtherWay + Send>;
+
+/// How many milliseconds a message waits before that is asked again.
+const OTHER_WAY_WAIT_MS: u64 = 5;
 
 /// What this broker accepts.
 #[derive(Clone, Copy, Debug)]
@@ -95,7 +115,7 @@ pub(super) enum SpliceEvent {
     /// The remote may close the connection at retain flags: messages are sent without them from now on.
     WithoutRetain,
     /// The remote has an older retained message than this broker on this topic.
-    Outdated(String),
+    Outdated { topic: String, stamp: Option<Stamp> },
     /// A message of the remote was too large for this broker, or refused by it.
     Rejected { topic: String, why: String },
 }
@@ -137,7 +157,7 @@ pub(super) enum Treatment {
     /// Send it without what the remote may not know: QoS 2, or the retain flag.
     Simplify,
     /// Make it a dead letter.
-    GiveUp,
+    GiveUp(DeadLetterReason),
 }
 
 /// Why the two connections can no longer be spliced.
@@ -195,14 +215,28 @@ pub(super) struct Splice {
     downgraded_ids: HashSet<u16>,
     /// Limits what is sent to the remote.
     pub(super) rate_limit: SendRateLimit,
-    /// Until when the rate limit holds back messages of this broker.
+    /// Until when messages of this broker are held back: by the rate limit, or for the remote's own bridge.
     pub(super) paused_until: Option<Tick>,
-    /// Messages that the remote refuses temporarily, and messages that this broker refuses.
-    pub(super) refusals: [RefusalTracker; 2],
+    /// Messages of the remote that this broker refuses temporarily.
+    pub(super) refusals: RefusalTracker,
     /// Overlapping filters that the remote was subscribed to.
     pub(super) overlaps: Overlaps,
     /// Which of the remote's retained messages are news here.
     pub(super) retained: RetainedHere,
+    /// When the remote is asked for them.
+    pub(super) replay: Replay,
+    /// What the remote may lack of ours.
+    pub(super) gaps: Gaps,
+    /// Set when this broker sends its retained messages once more, so that the remote gets those that it lacks.
+    pub(super) is_filling: bool,
+    /// Hashes of the topics and values that overlapping rules bring more than once, and that were sent.
+    pub(super) overlapping_values: HashSet<(u64, u32)>,
+    /// Set if this is the session of an old client identifier.
+    pub(super) leaving: Option<Leaving>,
+    /// What such a session has brought last.
+    pub(super) handover: Handover,
+    /// Set if the remote has a bridge to here.
+    pub(super) reverse_bridge: Option<ReverseBridge>,
     /// Packet identifiers that [`Self::release_inbound`] has released: this broker's PUBCOMP for them is not passed on.
     unsolicited_ids: HashSet<u16>,
     /// Remaining bytes of an oversized packet of the remote.
@@ -248,6 +282,13 @@ impl Splice {
             refusals: Default::default(),
             overlaps: Overlaps::default(),
             retained,
+            replay: Replay::default(),
+            gaps: Gaps::default(),
+            is_filling: false,
+            overlapping_values: HashSet::new(),
+            leaving: None,
+            handover: Handover::new(),
+            reverse_bridge: None,
             unsolicited_ids: HashSet::new(),
             bytes_to_skip: 0,
             acknowledged: false,
@@ -296,9 +337,19 @@ impl Splice {
         self.acknowledged
     }
 
-    /// The remote may hold any packet identifier, except those of messages in flight, which it knows. Messages from the
-    /// sequence `next` on are new to it.
-    pub(super) fn doubt_identifiers(&mut self, next: u64) {
+    /// Whether the remote is a Nightjar.
+    pub(super) fn knows_order(&self) -> bool {
+        self.remote.knows_order
+    }
+
+    /// What the remote has acknowledged, on this connection or before.
+    pub(super) fn proven(&self) -> Proven {
+        self.remote.proven
+    }
+
+    /// The remote has come back with older data. It may hold any packet identifier,
+    /// except those of messages in flight, which it knows. Messages from the sequence `next` on are new to it.
+    pub(super) fn remote_has_gone_back(&mut self, next: u64) {
         self.identifiers.doubt(next);
         for sent in &self.unacknowledged {
             self.identifiers.needs_release(sent.packet_id);
@@ -357,9 +408,20 @@ impl Splice {
                 if self.paused_until.is_some() {
                     return Ok(consumed);
                 }
+                let other_way = self.other_way(&frame)?;
+                if other_way == OtherWay::Unknown {
+                    self.paused_until = Some(self.now.plus_millis(OTHER_WAY_WAIT_MS));
+                    return Ok(consumed);
+                }
                 let bytes = &input[consumed..consumed + frame.size];
                 consumed += frame.size;
-                if self.holds_back(&frame, bytes)? {
+                if other_way == OtherWay::Same {
+                    self.leave_out(&decode_publish_from_server(&frame, Version::V5).map_err(SpliceError::Local)?, out);
+                    continue;
+                }
+                if self.leaving.as_mut().is_some_and(|leaving| leaving.holds_back(bytes[0]))
+                    || self.holds_back(&frame, bytes)?
+                {
                     continue;
                 }
                 let before = out.remote.len();
@@ -412,13 +474,21 @@ impl Splice {
                 Packet::PubRec(ack) => self.handle_remote_ack(PacketType::PubRec, ack.packet_id, ack.reason, out)?,
                 Packet::PubComp(ack) if self.released_ids.remove(&ack.packet_id) => {}
                 Packet::PubComp(ack) => {
+                    if let Some(leaving) = &mut self.leaving {
+                        leaving.incomplete.remove(&ack.packet_id);
+                        self.replay.backlog.moved(self.now);
+                    }
                     encode_ack(PacketType::PubComp, Version::V5, ack.packet_id, ReasonCode::Success, &mut out.local);
                 }
                 Packet::PubRel(ack) => {
+                    self.replay.backlog.opened(ack.packet_id, self.now);
                     encode_ack(PacketType::PubRel, Version::V5, ack.packet_id, ReasonCode::Success, &mut out.local);
                 }
                 Packet::SubAck(answer) => self.events.push(SpliceEvent::Subscribed(answer)),
-                Packet::PingResp => self.events.push(SpliceEvent::Pong),
+                Packet::PingResp => {
+                    self.replay.backlog.ping_answered();
+                    self.events.push(SpliceEvent::Pong);
+                }
                 Packet::UnsubAck(answer) => self.events.push(SpliceEvent::Unsubscribed(answer.packet_id)),
                 Packet::Disconnect(disconnect) if self.remote.version == Version::V5 => {
                     return Err(SpliceError::RemoteClosed(Box::new(disconnect)));

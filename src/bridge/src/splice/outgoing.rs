@@ -1,19 +1,61 @@
 //! From this broker to the remote.
 
-use crate::memory::{hash_topic, hash_value};
-use crate::splice::refusals::{Answer, OUTGOING};
+use crate::memory::{OUT_ONLY, hash_topic, hash_value};
+use crate::splice::refusals::Answer;
 use crate::splice::{Buffers, DeadLetterReason, Sent, Splice, SpliceError, SpliceEvent, Treatment};
 use nightjar_base::Wall;
-use nightjar_broker::{ORIGINAL_EXPIRY_PROPERTY, STAMP_PROPERTY};
+use nightjar_broker::{ORIGINAL_EXPIRY_PROPERTY, OVERLAPPING_IDENTIFIER, OtherWay, STAMP_PROPERTY};
 use nightjar_mqtt::{
     Delivery, Frame, Message, PacketType, PublishParts, PublishRef, QoS, ReasonCode, Version,
     decode_publish_from_server, encode_ack, encode_publish, publish_size, topic, without_user,
 };
-use nightjar_policy::Direction;
+use nightjar_policy::{Direction, Stamp, TopicRule};
 use std::borrow::Cow;
 use std::collections::HashSet;
 
+/// How many values are remembered that overlapping rules bring more than once.
+const MAX_OVERLAPPING: usize = 1_000_000;
+
 impl Splice {
+    /// What the remote's own bridge does with a PUBLISH of this broker.
+    #[inline]
+    pub(super) fn other_way(&self, frame: &Frame<'_>) -> Result<OtherWay, SpliceError> {
+        let Some(ask) = &self.reverse_bridge else { return Ok(OtherWay::None) };
+        let publish = decode_publish_from_server(frame, Version::V5).map_err(SpliceError::Local)?;
+        let name = String::from_utf8_lossy(publish.topic);
+        Ok(ask(&name, publish.payload, self.rules.map(Direction::In, &name).is_some()))
+    }
+
+    /// Acknowledges a message that the remote does not need.
+    pub(super) fn leave_out(&mut self, publish: &PublishRef<'_>, out: &mut Buffers) {
+        Self::ack_dropped(publish.packet_id, publish.qos, out);
+        self.release_given_up(publish, out);
+    }
+
+    /// Hashes of the topic, by its names at the remote and here, and of the value of a retained message.
+    fn value(&self, names: (&str, &str), payload: &[u8]) -> (u64, u32) {
+        let comes_in = |rule: &TopicRule| rule.carries(Direction::In) && topic::matches(rule.remote_filter(), names.0);
+        let kind = if self.rules.rules().iter().any(comes_in) { 0 } else { OUT_ONLY };
+        (hash_topic(names) | kind, hash_value(payload))
+    }
+
+    /// Whether the remote needs a message that this broker has retained before. `retain`: it would be retained there.
+    fn needs_replayed(&mut self, publish: &PublishRef<'_>, names: (&str, &str), retain: bool) -> bool {
+        let value = self.value(names, publish.payload);
+        let overlaps = publish.properties.identifiers().any(|identifier| identifier == OVERLAPPING_IDENTIFIER);
+        let had_it = self.retained.values.get_entry(value.0) == Some(value.1)
+            || self.unacknowledged.iter().any(|sent| sent.value == Some(value));
+        let is_needed = match (self.is_filling, value.0 & OUT_ONLY == 0) {
+            (true, _) => retain && !had_it,
+            // If it has not any more, it may have a newer one: its replay will tell.
+            (false, true) => !had_it,
+            (false, false) => !(had_it && overlaps) || self.gaps.has_lost,
+        };
+        is_needed
+            && (value.0 & OUT_ONLY != 0 || !self.retained.is_replaced(names.1, publish.payload))
+            && (!overlaps || self.overlapping_values.len() >= MAX_OVERLAPPING || self.overlapping_values.insert(value))
+    }
+
     /// Handles a PUBLISH of this broker.
     pub(super) fn publish_out(&mut self, frame: &Frame<'_>, out: &mut Buffers) -> Result<(), SpliceError> {
         let publish = decode_publish_from_server(frame, Version::V5).map_err(SpliceError::Local)?;
@@ -21,30 +63,36 @@ impl Splice {
         let Some((number, renamed)) = self.rules.map(Direction::Out, &name) else {
             // It was queued for a rule that was deleted since.
             self.counts.unmatched.add(1);
-            Self::ack_dropped(publish.packet_id, publish.qos, out);
-            self.release_given_up(&publish, out);
+            self.leave_out(&publish, out);
             return Ok(());
         };
-        if self.way.has_better(&self.rules, Direction::Out, (&name, &renamed)) {
-            Self::ack_dropped(publish.packet_id, publish.qos, out);
+        let retain = publish.retain && self.remote.retain && !self.rules.rules()[number].drops_retain();
+        let is_replayed = publish.properties.identifiers > 0;
+        if (is_replayed && !self.needs_replayed(&publish, (&renamed, &name), retain))
+            || self.way.has_better(&self.rules, Direction::Out, (&name, &renamed))
+        {
+            self.leave_out(&publish, out);
             return Ok(());
         }
         // The poison message is the first one of a connection. If another comes first, it is no longer in the queue.
         let suspect = if publish.qos == QoS::AtMostOnce { None } else { self.suspect.take() };
         match suspect.filter(|(packet_id, _)| *packet_id == publish.packet_id) {
             Some((_, Treatment::Simplify)) => self.simplify(&publish),
-            Some((_, Treatment::GiveUp)) => {
-                self.counts.closed_at.add(1);
-                self.dead_letter(&publish, &name, DeadLetterReason::ClosedAt);
+            Some((_, Treatment::GiveUp(why))) => {
+                let count =
+                    if why == DeadLetterReason::ClosedAt { &self.counts.closed_at } else { &self.counts.refused };
+                count.add(1);
+                self.dead_letter(&publish, &name, why);
                 self.release_given_up(&publish, out);
                 return Ok(());
             }
             None => {}
         }
         let qos = publish.qos.min(self.remote.max_qos);
-        let retain = publish.retain && self.remote.retain && !self.rules.rules()[number].drops_retain();
-        let stamp = || publish.properties.user(STAMP_PROPERTY).and_then(|stamp| stamp.parse().ok());
-        let retain = retain && (self.remote.knows_order || !self.retained.has_newer(&name, stamp, self.wall));
+        let is_newest =
+            || self.remote.knows_order || !self.retained.has_newer((&renamed, &name), stamp(&publish), self.wall);
+        // A suspect may have changed what the remote is sent.
+        let retain = retain && self.remote.retain && is_newest();
         let mut scratch = std::mem::take(&mut self.scratch);
         let properties = self.forwarded_properties(Direction::Out, &publish, &mut scratch);
         let (properties, expiry) = match publish.properties.user(ORIGINAL_EXPIRY_PROPERTY) {
@@ -87,7 +135,10 @@ impl Splice {
         if let Some(echoes) = &mut self.echoes {
             echoes.record_sent(&renamed, publish.payload, self.now);
         }
-        let value = retain.then(|| (hash_topic((&renamed, &name)), hash_value(publish.payload)));
+        if retain {
+            self.retained.record_sent(&name);
+        }
+        let value = retain.then(|| self.value((&renamed, &name), publish.payload));
         if qos == QoS::AtMostOnce {
             // The remote does not acknowledge QoS 0.
             value.into_iter().for_each(|value| self.retained.values.record_entry(value));
@@ -105,10 +156,17 @@ impl Splice {
     /// Handles a PUBREL of this broker.
     pub(super) fn forward_pubrel(&mut self, packet_id: u16, out: &mut Buffers) {
         if self.remote.takes_pubrel {
+            self.expect_pubcomp(packet_id);
             encode_ack(PacketType::PubRel, self.remote.version, packet_id, ReasonCode::Success, &mut out.remote);
         } else {
             // The remote received the message with QoS 1 and has acknowledged it.
             encode_ack(PacketType::PubComp, Version::V5, packet_id, ReasonCode::Success, &mut out.local);
+        }
+    }
+
+    fn expect_pubcomp(&mut self, packet_id: u16) {
+        if let Some(leaving) = &mut self.leaving {
+            leaving.incomplete.insert(packet_id);
         }
     }
 
@@ -120,10 +178,12 @@ impl Splice {
         reason: ReasonCode,
         out: &mut Buffers,
     ) -> Result<(), SpliceError> {
-        let for_now = reason.is_error() && !is_permanent(reason);
-        let answers = self.refusals[OUTGOING].handle_answer((kind, packet_id, reason), for_now, self.now);
-        answers.answers.into_iter().flatten().for_each(|answer| self.finish_outgoing(answer, out));
-        answers.close_reason.map_or(Ok(()), |reason| Err(SpliceError::RemoteBusy(reason)))
+        if reason.is_error() && !is_permanent(reason) {
+            // The refusal is not passed on, so this broker keeps the message and sends it again.
+            return Err(SpliceError::RemoteBusy(reason));
+        }
+        self.finish_outgoing((kind, packet_id, reason), out);
+        Ok(())
     }
 
     /// Passes a final answer of the remote to this broker.
@@ -141,6 +201,10 @@ impl Splice {
         if let Some((_, sent)) = self.timed_message.take_if(|(timed, _)| *timed == packet_id) {
             self.round_trip_ms = Some(self.now.since(sent));
         }
+        if kind == PacketType::PubRec && !reason.is_error() {
+            self.remote.proven.qos2 = true;
+            self.expect_pubcomp(packet_id);
+        }
         let kind = if self.downgraded_ids.remove(&packet_id) { PacketType::PubRec } else { kind };
         let qos = if kind == PacketType::PubRec { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
         if reason.is_error() {
@@ -155,7 +219,10 @@ impl Splice {
         }
         self.counts.acknowledged.add(1);
         self.acknowledged = true;
-        sent.and_then(|sent| sent.value).into_iter().for_each(|value| self.retained.values.record_entry(value));
+        if let Some(value) = sent.and_then(|sent| sent.value) {
+            self.retained.values.record_entry(value);
+            self.remote.proven.retain = true;
+        }
         if let Some(trial) = &mut self.trial {
             trial.acknowledged(packet_id);
         }
@@ -172,9 +239,9 @@ impl Splice {
 
     /// Sends without what the remote may not know. Before MQTT 5 it can say so in no other way than by closing.
     fn simplify(&mut self, publish: &PublishRef<'_>) {
-        if publish.qos.min(self.remote.max_qos) == QoS::ExactlyOnce {
+        if publish.qos.min(self.remote.max_qos) == QoS::ExactlyOnce && !self.remote.proven.qos2 {
             self.lower_qos();
-        } else if publish.retain && self.remote.retain {
+        } else if publish.retain && self.remote.retain && !self.remote.proven.retain {
             self.remote.retain = false;
             self.events.push(SpliceEvent::WithoutRetain);
         }
@@ -192,6 +259,10 @@ impl Splice {
         let (packet_id, qos, message) = (publish.packet_id, publish.qos, Some(original_message(publish, name)));
         self.events.push(SpliceEvent::DeadLetter { packet_id, qos, why, message });
     }
+}
+
+fn stamp(publish: &PublishRef<'_>) -> Option<Stamp> {
+    publish.properties.user(STAMP_PROPERTY)?.parse().ok()
 }
 
 /// Makes the remote forget a packet identifier.

@@ -4,16 +4,25 @@
 //! subscription [MQTT-3.3.4-4]. So each of these filters has an identifier of its own, which stands for *it and all
 //! before it*: a copy that carries it was made when all of them were subscribed to, so that there is another copy by the
 //! first of them that matches, and that is the one that counts. A copy of an earlier time, when other rules held, carries
-//! an identifier of that time, so the lists of earlier times are remembered.
+//! an identifier of that time, so the lists of earlier times are remembered. While its retained messages are asked for, a filter
+//! has a second identifier, which stands for the same.
 
 use crate::memory::FilterList;
-use crate::retained_sync::REPLAY_IDENTIFIER;
+use crate::replay::REPLAY_IDENTIFIER;
 use nightjar_base::fnv1a;
 use nightjar_mqtt::{SubscriptionOptions, topic};
 use nightjar_policy::overlaps;
 
 /// The highest subscription identifier that a filter may have [MQTT5 3.8.2.1.2]; the last one marks replays.
 const MAX_IDENTIFIER: u64 = REPLAY_IDENTIFIER as u64 - 1;
+
+/// An identifier that stands for no list.
+const PLAIN_IDENTIFIER: u32 = 1;
+
+/// The identifier that a filter with this one has while its retained messages are asked for.
+pub(crate) fn of_replay(identifier: u32) -> u32 {
+    identifier % (REPLAY_IDENTIFIER - 1) + 1
+}
 
 /// Overlapping filters. The remote is subscribed to them one after the other, each after it has granted the one before.
 #[derive(Debug, Default)]
@@ -73,6 +82,24 @@ impl Overlaps {
         Some(((asked.filter.clone(), asked.options), asked.identifier))
     }
 
+    /// The identifier for filters that overlap no others, while those of an earlier list may still be there. A remote may send one
+    /// copy for both, and with nothing but the identifier of the old filter it would not count.
+    pub(crate) fn plain_identifier(&self) -> Option<u32> {
+        self.earlier.iter().skip(1).any(|list| !list.is_empty()).then_some(PLAIN_IDENTIFIER)
+    }
+
+    /// Whether more filters follow the next one.
+    pub(crate) fn has_more(&self) -> bool {
+        self.granted + 1 < self.filters.len()
+    }
+
+    /// Whether a retained message with this subscription identifier belongs to a replay.
+    pub(super) fn is_replay(&self, identifier: u32) -> bool {
+        let earlier = self.earlier.iter().flatten().map(|(_, known)| *known);
+        let mut known = self.filters.iter().map(|asked| asked.identifier).chain(earlier);
+        identifier == REPLAY_IDENTIFIER || known.any(|known| of_replay(known) == identifier)
+    }
+
     /// All filters that the remote has granted, with their subscription identifiers.
     pub(crate) fn granted(&self) -> Vec<((String, SubscriptionOptions), u32)> {
         let all = self.filters[..self.granted].iter();
@@ -111,11 +138,12 @@ impl Overlaps {
 
     /// Whether a filter before the one with this identifier matches `name`, in the list that it belongs to.
     fn comes_by_earlier_filter(&self, name: &str, identifier: u32) -> bool {
-        if let Some(place) = self.filters.iter().position(|asked| asked.identifier == identifier) {
+        let is_it = |known: u32| known == identifier || of_replay(known) == identifier;
+        if let Some(place) = self.filters.iter().position(|asked| is_it(asked.identifier)) {
             return self.filters[..place].iter().any(|asked| topic::matches(&asked.filter, name));
         }
         let mut places = self.earlier.iter().filter_map(|list| {
-            let place = list.iter().position(|(_, known)| *known == identifier)?;
+            let place = list.iter().position(|(_, known)| is_it(*known))?;
             Some(&list[..place])
         });
         places.next().is_some_and(|before| before.iter().any(|(filter, _)| topic::matches(filter, name)))
@@ -157,6 +185,8 @@ mod tests {
         assert!(!has_better("a/b", &[of_b]) && has_better("a/b", &[of_a]) && has_better("a/b", &[of_all]));
         assert!(!has_better("a/c", &[of_a]) && has_better("a/c", &[of_all]));
         assert!(!has_better("c", &[of_all]));
+        assert!(!has_better("a/c", &[&of_replay(*of_a)]) && has_better("a/c", &[&of_replay(*of_all)]));
+        assert!(overlaps.is_replay(of_replay(*of_a)) && !overlaps.is_replay(*of_a));
         assert!(!has_better("a/b", &[of_all, of_b]), "one copy for all of them");
         assert!(!has_better("a/b", &[]) && !has_better("a/b", &[&7]), "of a time when other rules held");
     }

@@ -1,6 +1,7 @@
-//! A message that its receiver refuses "at present", again and again.
+//! A message of the remote that this broker refuses "at present", again and again. Unlike ours (`poison_message`), it cannot be
+//! set aside: the remote decides what it sends.
 //!
-//! A receiver that has no space for anything refuses every message, and none of them is to blame. One that refuses this
+//! A broker that has no space for anything refuses every message, and none of them is to blame. One that refuses this
 //! message each time, and takes others, will never take it; and as long as each connection ends at it, nothing behind it
 //! arrives. So once enough connections have ended, its refusal waits to see whether another message is taken, on two
 //! connections in a row: the space might have come between the two.
@@ -12,10 +13,6 @@ use nightjar_mqtt::{PacketType, ReasonCode};
 const MAX_REFUSALS: u32 = 5;
 /// How many milliseconds a refusal waits for the answer to another message.
 const RETRY_AFTER_MS: u64 = 5_000;
-
-/// Indices of [`Splice::refusals`](super::Splice): messages to the remote, and messages from it.
-pub(super) const OUTGOING: usize = 0;
-pub(super) const INCOMING: usize = 1;
 
 /// An acknowledgement: packet type, packet identifier and reason.
 pub(super) type Answer = (PacketType, u16, ReasonCode);

@@ -1,6 +1,6 @@
 use super::*;
 use crate::memory::RemoteValues;
-use crate::retained_sync::REPLAY_IDENTIFIER;
+use crate::replay::REPLAY_IDENTIFIER;
 use nightjar_broker::{RetainedValue, STAMP_PROPERTY};
 use nightjar_mqtt::{Ack, Delivery, PublishParts, decode_publish_from_server, encode, encode_publish};
 
@@ -28,6 +28,7 @@ fn remote(version: Version) -> RemoteLimits {
         takes_pubrel: true,
         retain: true,
         knows_order: false,
+        proven: Proven::default(),
         max_topic_length: 100,
         max_topic_levels: 8,
         echo_window_ms: None,
@@ -129,7 +130,8 @@ fn a_remote_that_answers_qos2_with_puback_gets_qos1() {
 
 #[test]
 fn a_remote_that_closes_at_qos2_gets_qos1_before_the_message_is_given_up() {
-    for (treatment, wanted) in [(Treatment::Simplify, vec!["PUBLISH 7 q1 a".to_owned()]), (Treatment::GiveUp, vec![])] {
+    let give_up = Treatment::GiveUp(DeadLetterReason::ClosedAt);
+    for (treatment, wanted) in [(Treatment::Simplify, vec!["PUBLISH 7 q1 a".to_owned()]), (give_up, vec![])] {
         let mut splice = splice(&["# out 2"], remote(Version::V311));
         splice.suspect(7, treatment);
         assert_eq!(pass(&mut splice, true, &publish(V5, "a", QoS::ExactlyOnce, 7, b"")).1, wanted);
@@ -211,7 +213,7 @@ fn what_is_published_just_after_a_connection_keeps_its_retain_flag() {
         let mut splice = splice(&["kept in 1", "dropped in 1 retain=drop"], remote(version));
         if version != V5 {
             // The messages look like those of the first SUBSCRIBE.
-            splice.retained.begin_unmarked(Tick(0));
+            splice.replay.unmarked.expect(["#".to_owned()].iter());
         }
         for payload in [&b"m1"[..], b"", b"m2"] {
             for (topic, keeps) in [("kept", true), ("dropped", false)] {
@@ -280,27 +282,44 @@ fn a_temporary_refusal_keeps_the_message_in_the_queue() {
 }
 
 #[test]
-fn a_message_refused_temporarily_for_ever_becomes_a_dead_letter() {
+fn a_message_that_this_broker_refuses_temporarily_for_ever_is_dropped() {
     let mut splice = splice(&["# both 2"], remote(V5));
     for connection in 1..=7 {
-        splice.refusals.iter_mut().for_each(RefusalTracker::start_connection);
-        for from_local in [true, false] {
-            for packet_id in [3, 4] {
-                pass(&mut splice, from_local, &publish(V5, "a", QoS::AtLeastOnce, packet_id, b""));
-            }
-            let mut answers = ack(PacketType::PubAck, 3, ReasonCode::QuotaExceeded);
-            answers.extend(ack(PacketType::PubAck, 4, ReasonCode::Success));
-            let mut out = Buffers::default();
-            let consumed = match from_local {
-                true => splice.handle_remote(&answers, &mut out),
-                false => splice.handle_local(&answers, &mut out),
-            };
-            assert_eq!(consumed.is_ok(), connection == 7, "{connection}: {consumed:?}");
+        splice.refusals.start_connection();
+        for packet_id in [3, 4] {
+            pass(&mut splice, false, &publish(V5, "a", QoS::AtLeastOnce, packet_id, b""));
         }
+        let mut answers = ack(PacketType::PubAck, 3, ReasonCode::QuotaExceeded);
+        answers.extend(ack(PacketType::PubAck, 4, ReasonCode::Success));
+        let consumed = splice.handle_local(&answers, &mut Buffers::default());
+        assert_eq!(consumed.is_ok(), connection == 7, "{connection}: {consumed:?}");
     }
-    let [out, back] = &splice.events[..] else { panic!("{:?}", splice.events) };
-    assert!(matches!(out, SpliceEvent::DeadLetter { packet_id: 3, why: DeadLetterReason::Refused(_), .. }));
-    assert!(matches!(back, SpliceEvent::Rejected { .. }));
+    assert!(matches!(splice.events[..], [SpliceEvent::Rejected { .. }]), "{:?}", splice.events);
+}
+
+#[test]
+fn the_session_of_an_old_name_completes_what_it_knows_and_gets_nothing_new() {
+    let mut splice = splice(&["# both 2"], remote(V5));
+    (splice.leaving, splice.replay) = (Some(Leaving::default()), Replay::new(true, false, Tick(0)));
+    let has_left = |splice: &mut Splice| {
+        splice.replay.backlog.ping_sent(Tick(2_000));
+        splice.replay.backlog.ping_answered();
+        splice.has_left(false, Tick(2_000), 60_000)
+    };
+    assert!(!has_left(&mut splice), "this broker has not yet sent what was in flight");
+    let bytes = [republish("a", 3), publish(V5, "a", QoS::ExactlyOnce, 4, b""), republish("a", 5)].concat();
+    assert_eq!(pass(&mut splice, true, &bytes).1, ["PUBLISH 3 q2 a"]);
+    for (from_local, kind) in [(false, PacketType::PubRec), (true, PacketType::PubRel), (false, PacketType::PubComp)] {
+        assert!(!has_left(&mut splice), "before {kind:?}");
+        pass(&mut splice, from_local, &ack(kind, 3, ReasonCode::Success));
+    }
+    assert!(has_left(&mut splice));
+    pass(&mut splice, false, &publish(V5, "a", QoS::ExactlyOnce, 9, b""));
+    for (from_local, kind) in [(true, PacketType::PubRec), (false, PacketType::PubRel), (true, PacketType::PubComp)] {
+        assert!(!has_left(&mut splice), "before {kind:?}");
+        pass(&mut splice, from_local, &ack(kind, 9, ReasonCode::Success));
+    }
+    assert!(has_left(&mut splice));
 }
 
 #[test]
@@ -421,7 +440,7 @@ fn response_topics_are_renamed_for_the_other_side() {
     properties.extend([9, 0, 1, 5]);
     let parts = PublishParts { topic: b"ask", properties: &properties, payload: b"?", expiry: Some(9) };
     let delivery =
-        Delivery { qos: QoS::AtLeastOnce, retain: false, dup: false, packet_id: 3, identifiers: &[4], alias: None };
+        Delivery { qos: QoS::AtLeastOnce, retain: false, dup: false, packet_id: 3, identifiers: &[], alias: None };
     let (mut bytes, mut out) = (Vec::new(), Buffers::default());
     encode_publish(V5, &parts, &delivery, &mut bytes);
     splice.handle_local(&bytes, &mut out).expect("spliced");

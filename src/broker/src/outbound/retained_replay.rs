@@ -256,12 +256,14 @@ impl RetainedReplay {
         let mut entries = Vec::new();
         let subscriber = client.subscriber.upgrade();
         let is_bridge = subscriber.as_ref().is_some_and(|subscriber| subscriber.is_bridge_connection());
+        let overlaps = subscriber.as_ref().map(|of| of.overlapping_rules(&self.filter)).unwrap_or_default();
         let mut state = client.lock();
         let mut complete = true;
         for RetainedMessage { message, present_since_index, at } in page {
             let mut message = state.newest_retained(message);
             let now = broker.now_for(message.expires, now);
-            let qos = message.qos.min(self.options.qos);
+            let options = overlaps.options(self.options, message.topic());
+            let qos = message.qos.min(options.qos);
             let qos = subscriber.as_ref().map_or(qos, |subscriber| subscriber.copy_qos(qos, true));
             let is_other_part = match self.part {
                 Part::Whole => false,
@@ -289,7 +291,7 @@ impl RetainedReplay {
             }
             let message = &message;
             if self.durable && qos > QoS::AtMostOnce {
-                let identifiers = self.options.identifier.into_iter().collect();
+                let identifiers = options.identifier.into_iter().collect();
                 entries.push(RetainedDelivery { message: Arc::clone(message), qos, identifiers });
                 self.uses_window = true;
             } else if state.has_room() || (qos == QoS::AtMostOnce && !state.is_slow()) {

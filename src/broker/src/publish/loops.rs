@@ -5,20 +5,22 @@
 //! *bridge connection* is one of our own bridges, or of another broker's. The latter says so by the bridge flag before
 //! MQTT 5, and by a user property from then on.
 
+mod reverse_bridges;
+
+pub use reverse_bridges::OtherWay;
+
 use crate::connection::Connection;
 use crate::publish::{Route, is_reserved_topic};
 use crate::session::bridge::{bridge_of, is_bridge, is_nightjar};
-use crate::session::subscriber::Subscriber;
 use crate::{Broker, Handle, stats};
 use nightjar_base::{ClientId, Tick, Wall};
 use nightjar_mqtt::property::{Forwarded, append_user, forwarded_in};
 use nightjar_mqtt::{Connect, Message, PublishRef, without_user};
-use nightjar_policy::{LoopGuard, Published, PublisherKind, Quality, Stamp};
-use nightjar_router::{Recipient, Recipients};
+use nightjar_policy::{LoopGuard, Published, PublisherKind, Quality, Stamp, Way};
 use nightjar_telemetry::escape;
 use parking_lot::Mutex;
+use reverse_bridges::ReverseBridges;
 use std::collections::HashMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -41,15 +43,6 @@ const MAX_WAYS: usize = 1_024;
 /// The part of a number that tells the processes of a cluster apart.
 const PROCESS_BITS: u64 = 0x3f_f000;
 
-/// Two bridge connections to one broker: a bridge of ours to it, and one of its own to us.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct ReverseBridge {
-    /// The client identifier here of our bridge.
-    ours: ClientId,
-    /// That of theirs.
-    theirs: ClientId,
-}
-
 /// What a bridge has brought that had come by another way.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LoopDrops {
@@ -63,9 +56,7 @@ pub struct LoopDrops {
 /// The state of loop detection.
 pub(crate) struct LoopDetection {
     guard: Mutex<LoopGuard>,
-    reverse_bridges: Mutex<Vec<ReverseBridge>>,
-    /// How many there are, to be asked without a lock.
-    reverse_bridge_count: AtomicUsize,
+    pub(super) reverse_bridges: ReverseBridges,
     /// Bridges of our own.
     own: AtomicUsize,
     /// Connections of bridges of others.
@@ -99,8 +90,7 @@ impl LoopDetection {
     pub(crate) fn new(process: u64) -> Self {
         Self {
             guard: Mutex::default(),
-            reverse_bridges: Mutex::default(),
-            reverse_bridge_count: AtomicUsize::new(0),
+            reverse_bridges: ReverseBridges::default(),
             own: AtomicUsize::new(0),
             incoming: AtomicUsize::new(0),
             window: AtomicU64::new(WINDOW),
@@ -137,47 +127,11 @@ impl LoopDetection {
         if ids.get(client_id) == Some(&subscriber) {
             ids.remove(client_id);
             // The connection that is left carries everything again.
-            let mut reverse_bridges = self.reverse_bridges.lock();
-            reverse_bridges
-                .retain(|reverse_bridge| reverse_bridge.ours != *client_id && reverse_bridge.theirs != *client_id);
-            self.reverse_bridge_count.store(reverse_bridges.len(), Ordering::Relaxed);
+            self.reverse_bridges.forget(client_id);
         }
         if !own {
             self.incoming.fetch_sub(1, Ordering::Relaxed);
         }
-    }
-
-    /// If two bridge connections lead to one broker, one of them carries a message there: that with the higher QoS, or ours.
-    /// A message does not go back by the other one.
-    pub(crate) fn keep_one_way(&self, plan: &mut Recipients<Arc<Subscriber>>, publisher: u64) {
-        if self.reverse_bridge_count.load(Ordering::Relaxed) == 0 {
-            return;
-        }
-        for ReverseBridge { ours, theirs } in &*self.reverse_bridges.lock() {
-            let is = |receiver: &Recipient<Arc<Subscriber>>, id: &ClientId| receiver.handle.client_id == *id;
-            let came_by = |id: &ClientId, links: &HashMap<ClientId, u64>| links.get(id) == Some(&publisher);
-            let links = self.bridge_connections.lock();
-            let qos = |id: &ClientId| plan.receivers.iter().find(|receiver| is(receiver, id)).map(|found| found.qos);
-            let (by_ours, by_theirs) = (qos(ours), qos(theirs));
-            if came_by(theirs, &links) || (!came_by(ours, &links) && by_ours.is_some() && by_theirs > by_ours) {
-                plan.receivers.retain(|receiver| !is(receiver, ours));
-            } else if came_by(ours, &links) || by_ours.is_some() {
-                plan.receivers.retain(|receiver| !is(receiver, theirs));
-            }
-        }
-    }
-
-    /// Records whether two bridge connections lead to one broker. Returns whether that changed.
-    fn pair(&self, reverse_bridge: &ReverseBridge, is_connected: bool) -> bool {
-        let mut all = self.reverse_bridges.lock();
-        let before = all.len();
-        all.retain(|known| known != reverse_bridge);
-        let known = all.len() < before;
-        if is_connected {
-            all.push(reverse_bridge.clone());
-        }
-        self.reverse_bridge_count.store(all.len(), Ordering::Relaxed);
-        known != is_connected
     }
 
     fn bridge_count(&self) -> usize {
@@ -227,13 +181,22 @@ impl LoopDetection {
 
     /// Whether the content shows that the message arrived on another way before. With one bridge connection there is no
     /// other way.
-    fn is_known(&self, content: (&str, &[u8]), by: (PublisherKind, bool), quality: Quality, now: Tick) -> bool {
+    fn is_known(
+        &self,
+        content: (&str, &[u8]),
+        (by, stamp): (PublisherKind, Option<&Stamp>),
+        quality: Quality,
+        now: Tick,
+    ) -> bool {
         let window = self.window();
         if window == 0 || self.bridge_count() <= 1 {
             return false;
         }
         let mut guard = self.guard.lock();
-        let known = guard.is_repetition(content, by, quality, now, window);
+        let known = match stamp {
+            Some(stamp) if stamp.is_timed => guard.is_repetition_of_original(content, by, quality, now, window),
+            _ => guard.is_repetition(content, (by, stamp.is_some()), quality, now, window),
+        };
         if guard.first_report() {
             tracing::warn!(
                 topic = %escape(content.0),
@@ -265,22 +228,27 @@ impl Connection {
         let stamp = carried.and_then(|text| text.parse::<Stamp>().ok());
         let stamp = stamp.filter(|stamp| stamp.payload_hash == Stamp::hash_payload(publish.payload));
         let quality = Quality::new(publish.qos, publish.retain);
+        if self.is_bridge_connection && loops.reverse_bridges.record_arrival(self.subscriber.id, content) {
+            broker.routes_changed();
+        }
         let known = match &stamp {
             Some(stamp) => {
                 // A message of this node's own has come back.
                 stamp.node == broker.broker_id() || u64::from(stamp.hops) >= loops.hops.load(Ordering::Relaxed) || {
-                    loops.guard.lock().is_duplicate(stamp, topic, self.subscriber.id, quality)
+                    let way = Way { bridge: self.subscriber.id, connection: self.client.info.since.0 };
+                    loops.guard.lock().is_duplicate(stamp, topic, way, quality)
                 }
             }
             None => false,
         };
         // A repetition is no other message.
         let counts = !publish.dup && (self.is_bridge_connection || route.has_bridge_receiver);
-        if known || (counts && loops.is_known(content, (by, stamp.is_some()), quality, now)) {
+        if known || (counts && loops.is_known(content, (by, stamp.as_ref()), quality, now)) {
             stats::add(|s| &s.dropped_loop, 1);
             loops.count_drop(&self.subscriber.client_id, topic, now);
             return LoopVerdict::Known;
         }
+        loops.reverse_bridges.record_routed(route, publish, now);
         let stamp = match stamp {
             Some(stamp) => Stamp { hops: stamp.hops.saturating_add(1), ..stamp },
             None if route.has_bridge_receiver || (publish.retain && self.is_bridge_connection) => {
@@ -315,6 +283,12 @@ impl Handle {
         self.broker.loops.drops.lock().get(client_id).cloned().unwrap_or_default()
     }
 
+    /// Whether there are several bridges, ours and those of others, so that a message may have two ways.
+    #[must_use]
+    pub fn has_several_bridges(&self) -> bool {
+        self.broker.loops.bridge_count() > 1
+    }
+
     /// A remote has told the highest number of its stamps, by [`CLOCK_PROPERTY`].
     pub fn observe_clock(&self, told: &str) {
         let (node, now) = (self.broker.broker_id(), self.broker.clock.now());
@@ -328,26 +302,6 @@ impl Handle {
     /// A remote took this many milliseconds to answer.
     pub fn record_round_trip(&self, time: u64) {
         self.broker.loops.guard.lock().record_round_trip(time, self.broker.clock.tick());
-    }
-
-    /// Records what the remote of our bridge `ours`, at `address`, says: whether a bridge of its own is connected here,
-    /// as `theirs`. That is trusted only for a connection from its own address.
-    pub fn record_reverse_bridge(&self, ours: &str, theirs: &str, is_connected: bool, address: Option<IpAddr>) {
-        let loops = &self.broker.loops;
-        let client = self.broker.registry.find(theirs).filter(|client| !client.info.ingress.listener.settings().bridge);
-        let same = client.is_some_and(|client| address.is_some() && client.info.ingress.client_address.ip() == address);
-        let known = same && loops.bridge_connections.lock().contains_key(theirs);
-        let reverse_bridge = ReverseBridge { ours: ours.into(), theirs: theirs.into() };
-        if (known || !is_connected) && loops.pair(&reverse_bridge, is_connected) {
-            if is_connected {
-                loops.guard.lock().confirm_loop(self.broker.clock.tick());
-                tracing::warn!(
-                    bridge = ours, client = %escape(theirs),
-                    "the remote has a bridge to here too: one of the two would do; ours carries what both could"
-                );
-            }
-            self.broker.routes_changed();
-        }
     }
 }
 
@@ -390,7 +344,7 @@ impl Broker {
     }
 }
 
-fn with_stamp(message: &Message, stamp: &Stamp) -> Arc<Message> {
+pub(crate) fn with_stamp(message: &Message, stamp: &Stamp) -> Arc<Message> {
     let mut properties = Vec::new();
     without_user(message.properties(), STAMP_PROPERTY, &mut properties);
     append_user(STAMP_PROPERTY, &stamp.to_string(), &mut properties);

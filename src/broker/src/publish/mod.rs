@@ -67,7 +67,7 @@ impl Broker {
         if !matches!(self.access.load().policy, Policy::Open) || self.dynsec.directory.is_on() {
             remove_unauthorized(&mut plan, topic);
         }
-        self.loops.keep_one_way(&mut plan, publisher);
+        self.loops.reverse_bridges.keep_one_way(&mut plan, topic, publisher);
         let limits = self.limits.load();
         let has_bridge_receiver = plan.receivers.iter().any(|receiver| receiver.handle.is_bridge_connection());
         let has_queues = self.has_group_queues();

@@ -3,14 +3,15 @@
 
 use crate::cluster::takeover::AttachRequest;
 use crate::outbound::flush;
+use crate::publish::loops::with_stamp;
 use crate::session::subscriber::Subscriber;
 use crate::{Broker, Handle};
 use nightjar_auth::Identity;
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_flow::sequence_of;
 use nightjar_mqtt::property::append_user;
-use nightjar_mqtt::{Connect, Message, QoS, RetainHandling, SubscriptionOptions};
-use nightjar_policy::Published;
+use nightjar_mqtt::{Connect, Message, QoS, RetainHandling, SubscriptionOptions, topic};
+use nightjar_policy::{Published, Stamp, overlaps};
 use nightjar_shard::{NEVER, Op, QueueLimits, RetainedMessage, Session, Subscription, Target};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -296,14 +297,18 @@ impl Handle {
     }
 
     /// Queues what is retained on `topic` for the bridge `client_id` once more, at `qos`; a deletion if there is nothing.
-    pub fn send_retained_again(&self, client_id: &str, topic: &str, qos: QoS) {
+    /// `older`: the stamp of what the remote has.
+    pub fn send_retained_again(&self, client_id: &str, topic: &str, qos: QoS, older: Option<Stamp>) {
         let (store, now) = (&self.broker.store, self.broker.clock.now());
         let message = match self.broker.retained_message(topic) {
             Some((message, at)) => self.broker.retained_for_bridge(&message, at),
             None => {
                 let mut deletion = Message::new(topic, &[], &[]);
                 (deletion.qos, deletion.retain) = (qos, true);
-                self.broker.stamped(&Arc::new(deletion))
+                match older.filter(|older| older.published(now).is_some()) {
+                    Some(older) => with_stamp(&deletion, &older.of_deletion(self.broker_id())),
+                    None => self.broker.stamped(&Arc::new(deletion)),
+                }
             }
         };
         let shard = store.shard_of(client_id);
@@ -414,7 +419,37 @@ impl Broker {
     }
 }
 
+/// The subscription identifier with which a bridge of our own gets a message that was retained before, and the one if several
+/// of its filters bring it. Its other messages have none.
+pub const REPLAYED_IDENTIFIER: u32 = 1;
+/// See [`REPLAYED_IDENTIFIER`].
+pub const OVERLAPPING_IDENTIFIER: u32 = 2;
+
+/// The filters that overlap the one whose retained messages a bridge of our own gets, with their QoS. `None` for other clients.
+#[derive(Debug, Default)]
+pub(crate) struct OverlappingRules(Option<Vec<(Arc<str>, QoS)>>);
+
+impl OverlappingRules {
+    /// The options of a retained message on `name`. Each copy has the highest QoS, since the bridge sends only the first.
+    pub(crate) fn options(&self, options: SubscriptionOptions, name: &str) -> SubscriptionOptions {
+        let Some(others) = &self.0 else { return options };
+        let best = others.iter().filter(|(filter, _)| topic::matches(filter, name)).map(|(_, qos)| *qos).max();
+        let identifier = Some(if best.is_some() { OVERLAPPING_IDENTIFIER } else { REPLAYED_IDENTIFIER });
+        SubscriptionOptions { qos: options.qos.max(best.unwrap_or_default()), identifier, ..options }
+    }
+}
+
 impl Subscriber {
+    /// What overlaps `filter`, if this is a bridge of our own.
+    pub(crate) fn overlapping_rules(&self, filter: &str) -> OverlappingRules {
+        if !is_bridge(&self.client_id) {
+            return OverlappingRules::default();
+        }
+        let filters = self.filters();
+        let others = filters.iter().filter(|(other, _)| &***other != filter && overlaps(other, filter));
+        OverlappingRules(Some(others.map(|(other, options)| (Arc::clone(other), options.qos)).collect()))
+    }
+
     fn set_bridge_queue_policy(&self, max_age: u64, queue_qos0: bool) {
         let policy = self.bridge_queue_policy_or_default();
         self.set_bridge_connection(true);

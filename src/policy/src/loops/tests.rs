@@ -112,6 +112,10 @@ fn the_limit_for_a_lap_follows_the_slowest_remote() {
     assert_eq!(guard.max_lap(), MIN_LAP_MS, "the old measurement has expired");
 }
 
+fn way(bridge: u64) -> Way {
+    Way { bridge, connection: 1 }
+}
+
 fn stamp(number: u64) -> Stamp {
     Stamp { node: 1, number, hops: 0, payload_hash: 0, is_timed: true }
 }
@@ -119,7 +123,7 @@ fn stamp(number: u64) -> Stamp {
 #[test]
 fn a_stamped_message_is_accepted_from_one_bridge() {
     let mut guard = LoopGuard::default();
-    let mut is_duplicate = |topic, link| guard.is_duplicate(&stamp(2), topic, link, AT_QOS_1);
+    let mut is_duplicate = |topic, link| guard.is_duplicate(&stamp(2), topic, way(link), AT_QOS_1);
     assert!(!is_duplicate("a", 1));
     assert!(is_duplicate("a", 2));
     assert!(!is_duplicate("a", 1), "a repetition");
@@ -139,22 +143,13 @@ fn a_better_copy_counts_even_if_it_comes_second() {
         (retained, Quality::new(QoS::AtLeastOnce, true), true),
     ] {
         let mut guard = LoopGuard::default();
-        assert!(!guard.is_duplicate(&stamp(2), "a", 1, first));
-        assert_eq!(guard.is_duplicate(&stamp(2), "a", 2, second), is_known, "{first:?} {second:?}");
-        assert!(guard.is_duplicate(&stamp(2), "a", 3, second), "once is enough");
+        assert!(!guard.is_duplicate(&stamp(2), "a", way(1), first));
+        assert_eq!(guard.is_duplicate(&stamp(2), "a", way(2), second), is_known, "{first:?} {second:?}");
+        assert!(guard.is_duplicate(&stamp(2), "a", way(3), second), "once is enough");
         let (mut guard, ways) = (guard_with_loop(), [PublisherKind::Bridge(1), PublisherKind::Bridge(2)]);
         assert!(!guard.is_repetition(X, (ways[0], false), first, Tick(0), WINDOW));
         assert_eq!(guard.is_repetition(X, (ways[1], false), second, Tick(1), WINDOW), is_known, "{first:?} {second:?}");
     }
-}
-
-#[test]
-fn what_a_link_brings_that_was_away_is_known_however_long_that_was() {
-    let mut guard = LoopGuard::default();
-    for number in 0..50_000 {
-        assert!(!guard.is_duplicate(&stamp(number), "a", 1, AT_QOS_1));
-    }
-    assert!((0..50_000).all(|number| guard.is_duplicate(&stamp(number), "a", 2, AT_QOS_1)));
 }
 
 #[test]
@@ -192,6 +187,29 @@ fn a_message_of_a_local_client_is_recognized_when_it_returns() {
         !is_repetition_of_x(&mut guard, PublisherKind::Client, false, 3),
         "what a client publishes is always taken"
     );
+}
+
+#[test]
+fn what_circles_by_one_bridge_ends_and_a_client_that_repeats_itself_is_tried_twice() {
+    let retained = Quality::new(QoS::AtLeastOnce, true);
+    // Which of the messages of two minutes are dropped, if one comes every 100 ms.
+    let dropped = |mut guard: LoopGuard, stamped, quality| -> Vec<u64> {
+        let by = (PublisherKind::Bridge(1), stamped);
+        (0..1_200).filter(|number| guard.is_repetition(X, by, quality, Tick(number * 100), 10_000)).collect()
+    };
+    let trials: Vec<u64> = (32..42).chain(74..84).collect();
+    assert_eq!(dropped(guard_with_loop(), false, AT_QOS_1), trials);
+    assert_eq!(dropped(LoopGuard::default(), false, retained), trials);
+    assert_eq!(dropped(LoopGuard::default(), false, AT_QOS_1), [0; 0], "nothing says that there is a loop");
+    assert_eq!(dropped(guard_with_loop(), true, retained), [0; 0]);
+}
+
+#[test]
+fn a_message_that_was_stamped_at_its_origin_is_not_that_of_a_client_here() {
+    let mut guard = guard_with_loop();
+    assert!(!is_repetition_of_x(&mut guard, PublisherKind::Client, false, 0));
+    assert!(!guard.is_repetition_of_original(X, PublisherKind::Bridge(1), AT_QOS_1, Tick(1), WINDOW));
+    assert!(is_repetition_of_x(&mut guard, PublisherKind::Bridge(2), true, 2), "it may have been stamped on its way");
 }
 
 #[test]

@@ -1,0 +1,224 @@
+//! Two bridge connections to one broker: a bridge of ours to it, and one of its own to us. One of them carries what both could.
+//!
+//! But theirs may rename topics, which nothing here shows: then the two carry different messages. So at first a message is routed
+//! to both, and our bridge holds its copy back. If the other copy returns under the same topic, that filter of theirs renames
+//! nothing, and one way is enough from then on. If it does not return, both carry.
+
+use crate::Handle;
+use crate::publish::Route;
+use crate::session::subscriber::Subscriber;
+use nightjar_base::{ClientId, Tick, fnv1a};
+use nightjar_mqtt::{PublishRef, QoS, topic};
+use nightjar_router::{Recipient, Recipients};
+use nightjar_telemetry::escape;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// Messages that are followed at a time. Beyond it they are forgotten, and carried by both.
+const MAX_FOLLOWED: usize = 16_384;
+
+/// What the remote's own bridge does with a message that ours is about to send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OtherWay {
+    /// It does not carry it, or not as well, or under another topic.
+    None,
+    /// It has carried it, and the remote has not yet shown under which topic.
+    Unknown,
+    /// It has brought it to the remote under the same topic.
+    Same,
+}
+
+/// The messages with one topic and payload that were routed to both bridges.
+#[derive(Debug)]
+struct Followed {
+    /// The filter of their bridge that has matched.
+    filter: Arc<str>,
+    at: Tick,
+    /// How many of them our bridge has still to deal with.
+    held: u32,
+}
+
+#[derive(Debug)]
+struct Pair {
+    /// Client identifier here and subscriber of our bridge, and of theirs.
+    ours: (ClientId, u64),
+    theirs: (ClientId, u64),
+    /// For the filters of theirs of which that is known: whether topics stay as they are.
+    keeps_topics: HashMap<Arc<str>, bool>,
+    followed: HashMap<u64, Followed>,
+}
+
+/// The pairs that are connected.
+#[derive(Debug, Default)]
+pub(crate) struct ReverseBridges {
+    pairs: Mutex<Vec<Pair>>,
+    /// How many there are, to be asked without a lock.
+    count: AtomicUsize,
+}
+
+fn hash((topic, payload): (&str, &[u8])) -> u64 {
+    fnv1a(topic.as_bytes().iter().chain(b"\0").chain(payload))
+}
+
+fn find(plan: &Recipients<Arc<Subscriber>>, subscriber: u64) -> Option<&Recipient<Arc<Subscriber>>> {
+    plan.receivers.iter().find(|receiver| receiver.handle.id == subscriber)
+}
+
+impl ReverseBridges {
+    #[inline]
+    fn is_empty(&self) -> bool {
+        self.count.load(Ordering::Relaxed) == 0
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut Vec<Pair>) -> T) -> T {
+        let mut pairs = self.pairs.lock();
+        let changed = change(&mut pairs);
+        self.count.store(pairs.len(), Ordering::Relaxed);
+        changed
+    }
+
+    /// A bridge has disconnected.
+    pub(super) fn forget(&self, client_id: &ClientId) {
+        self.change(|pairs| pairs.retain(|pair| pair.ours.0 != *client_id && pair.theirs.0 != *client_id));
+    }
+
+    /// Of two ways to one topic of the remote, leaves that with the higher QoS, or ours. A message does not go back by the other
+    /// one.
+    pub(crate) fn keep_one_way(&self, plan: &mut Recipients<Arc<Subscriber>>, name: &str, publisher: u64) {
+        if self.is_empty() {
+            return;
+        }
+        for Pair { ours: (_, ours), theirs: (_, theirs), keeps_topics, .. } in &*self.pairs.lock() {
+            let is_same = || keeps_topics.iter().any(|(filter, keeps)| *keeps && topic::matches(filter, name));
+            let left_out = match (find(plan, *ours), find(plan, *theirs)) {
+                _ if publisher == *theirs => *ours,
+                _ if publisher == *ours => *theirs,
+                (Some(by_ours), Some(by_theirs)) if is_same() && by_theirs.qos > by_ours.qos => *ours,
+                (Some(_), Some(_)) if is_same() => *theirs,
+                _ => continue,
+            };
+            plan.receivers.retain(|receiver| receiver.handle.id != left_out);
+        }
+    }
+
+    /// Follows a message if it is routed to both bridges of a pair.
+    #[inline]
+    pub(super) fn record_routed(&self, route: &Route, publish: &PublishRef<'_>, now: Tick) {
+        if self.is_empty() {
+            return;
+        }
+        for pair in &mut *self.pairs.lock() {
+            let (Some(ours), Some(theirs)) = (find(route.plan(), pair.ours.1), find(route.plan(), pair.theirs.1))
+            else {
+                continue;
+            };
+            let filter = theirs.handle.filters().keys().find(|filter| topic::matches(filter, &route.topic)).cloned();
+            let Some(filter) = filter.filter(|filter| pair.keeps_topics.get(filter) != Some(&false)) else { continue };
+            if pair.followed.len() >= MAX_FOLLOWED {
+                pair.followed.clear();
+            }
+            let new = Followed { filter, at: now, held: 0 };
+            let followed = pair.followed.entry(hash((&route.topic, publish.payload))).or_insert(new);
+            // A copy of QoS 0 is no reason to leave out a better one.
+            followed.held += u32::from(theirs.qos >= publish.qos.min(ours.qos).min(QoS::AtLeastOnce));
+        }
+    }
+
+    /// A bridge has brought this message. Returns whether routes change by that.
+    #[inline]
+    pub(super) fn record_arrival(&self, subscriber: u64, content: (&str, &[u8])) -> bool {
+        if self.is_empty() {
+            return false;
+        }
+        let mut is_news = false;
+        for pair in self.pairs.lock().iter_mut().filter(|pair| !pair.followed.is_empty()) {
+            if (subscriber == pair.ours.1 || subscriber == pair.theirs.1)
+                && let Some(followed) = pair.followed.get_mut(&hash(content))
+            {
+                is_news |= pair.keeps_topics.insert(Arc::clone(&followed.filter), true) != Some(true);
+                if followed.held == 0 {
+                    pair.followed.remove(&hash(content));
+                }
+            }
+        }
+        is_news
+    }
+
+    fn other_way(&self, ours: &str, content: (&str, &[u8]), patience: Option<u64>, now: Tick) -> OtherWay {
+        let mut pairs = self.pairs.lock();
+        let mut following = pairs.iter_mut().filter(|pair| &*pair.ours.0 == ours && !pair.followed.is_empty());
+        let Some(pair) = following.next() else { return OtherWay::None };
+        let key = hash(content);
+        let Some(followed) = pair.followed.get_mut(&key).filter(|followed| followed.held > 0) else {
+            return OtherWay::None;
+        };
+        let keeps_topics = pair.keeps_topics.get(&followed.filter).copied();
+        if let (None, Some(patience)) = (keeps_topics, patience) {
+            if now.since(followed.at) < patience {
+                return OtherWay::Unknown;
+            }
+            // It is followed on: the remote may only be slow.
+            pair.keeps_topics.insert(Arc::clone(&followed.filter), false);
+        }
+        followed.held -= 1;
+        if keeps_topics != Some(true) {
+            return OtherWay::None;
+        }
+        if followed.held == 0 {
+            pair.followed.remove(&key);
+        }
+        OtherWay::Same
+    }
+}
+
+impl Handle {
+    /// Records what the remote of our bridge `ours`, at `address`, says: whether a bridge of its own is connected here,
+    /// as `theirs`. That is trusted only for a connection from its own address.
+    pub fn record_reverse_bridge(&self, ours: &str, theirs: &str, is_connected: bool, address: Option<IpAddr>) {
+        let loops = &self.broker.loops;
+        let client = self.broker.registry.find(theirs).filter(|client| !client.info.ingress.listener.settings().bridge);
+        let same = client.is_some_and(|client| address.is_some() && client.info.ingress.client_address.ip() == address);
+        // Held to the end, so that neither disconnects unnoticed.
+        let connections = loops.bridge_connections.lock();
+        let connected = |client_id: &str| Some((ClientId::from(client_id), *connections.get(client_id)?));
+        let is_this = |pair: &Pair| (&*pair.ours.0, &*pair.theirs.0) == (ours, theirs);
+        let has_changed = loops.reverse_bridges.change(|pairs| {
+            match (pairs.iter().position(is_this), connected(ours).zip(connected(theirs))) {
+                (Some(known), _) if !is_connected => drop(pairs.remove(known)),
+                (None, Some((ours, theirs))) if is_connected && same => {
+                    pairs.push(Pair { ours, theirs, keeps_topics: HashMap::new(), followed: HashMap::new() });
+                }
+                _ => return false,
+            }
+            true
+        });
+        drop(connections);
+        if !has_changed {
+            return;
+        }
+        self.broker.routes_changed();
+        if is_connected {
+            loops.guard.lock().confirm_loop(self.broker.clock.tick());
+            tracing::warn!(
+                bridge = ours, client = %escape(theirs),
+                "the remote has a bridge to here too: one of the two carries what both could"
+            );
+        }
+    }
+
+    /// Whether the remote of our bridge `ours` has a bridge to here.
+    #[must_use]
+    pub fn has_reverse_bridge(&self, ours: &str) -> bool {
+        self.broker.loops.reverse_bridges.pairs.lock().iter().any(|pair| &*pair.ours.0 == ours)
+    }
+
+    /// What has become of a message with this topic and payload that our bridge `ours` is about to send. `patience`: how many
+    /// milliseconds the other copy may take to return, if the bridge's rules bring it back at all.
+    #[must_use]
+    pub fn other_way(&self, ours: &str, content: (&str, &[u8]), patience: Option<u64>) -> OtherWay {
+        self.broker.loops.reverse_bridges.other_way(ours, content, patience, self.broker.clock.tick())
+    }
+}
