@@ -2,8 +2,9 @@
 //!
 //! `NIGHTJAR_LOOP_SECONDS` makes each of them run for so long.
 
-use super::support::{ABSENCE_TIME, Broker, Client, Connect, Mosquitto, Packet, Read, ms, wait_until};
-use super::{WAIT_TIMEOUT, config, mosquitto_bridge, subscriber, wait_until_bridged};
+use super::memory::expect_value;
+use super::support::{ABSENCE_TIME, Broker, Client, Connect, Mosquitto, Packet, Proxy, Read, ms, wait_until};
+use super::{WAIT_TIMEOUT, config, hub, mosquitto_bridge, publish, subscriber, wait_state, wait_until_bridged};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -205,4 +206,91 @@ fn two_bridges_in_opposite_directions_with_a_mosquitto() {
         wait_until_bridged(ports[1], ports[0], "joined/2", "joined/2");
         each_message_once(&ports, false);
     }
+}
+
+/// Mosquitto's bridge takes `t/#` here to `site/t/#` there, at a higher QoS than ours or at the same.
+#[test]
+fn a_bridge_of_the_remote_that_renames_topics_takes_nothing_from_ours() {
+    for theirs in [2, 1] {
+        let broker = nightjar("");
+        let mosquitto = Mosquitto::with(&mosquitto_bridge(broker.port(), &format!("topic t/# in {theirs} site/ \"\"")));
+        wait_until_bridged(broker.port(), mosquitto.port(), "t/joined", "site/t/joined");
+        broker.configure(&config(&hub(mosquitto.port(), r##"["t/# both 1"]"##, "")));
+        broker.reload();
+        broker.wait_log(&["the remote has a bridge to here too"]);
+        let mut there = ["t/x", "site/t/x"].map(|topic| subscriber(mosquitto.port(), topic, &[topic]));
+        for payload in ["before it is known", "after"] {
+            publish(broker.port(), "t/x", payload, 1);
+            there.iter_mut().for_each(|client| drop(client.expect_payload(payload)));
+        }
+        there.iter_mut().for_each(Client::expect_nothing);
+    }
+}
+
+#[test]
+fn of_two_bridges_in_opposite_directions_the_better_one_carries() {
+    let broker = nightjar("");
+    let mosquitto = Mosquitto::with(&mosquitto_bridge(broker.port(), "topic t/# both 1"));
+    wait_until_bridged(broker.port(), mosquitto.port(), "t/joined", "t/joined");
+    broker.configure(&config(&hub(mosquitto.port(), r##"["t/# both 0"]"##, "")));
+    broker.reload();
+    broker.wait_log(&["the remote has a bridge to here too"]);
+    let mut there = subscriber(mosquitto.port(), "there", &["t/x"]);
+    for number in 0..5 {
+        publish(broker.port(), "t/x", &number.to_string(), 1);
+        assert_eq!(there.expect_payload(number.to_string()).qos, 1);
+    }
+    there.expect_nothing();
+}
+
+/// Two Nightjars with bridges to a hub, and one to the other. A link to the hub is away while messages take the other way.
+fn after_a_link_was_away(hub: u16, version: &str) -> Vec<usize> {
+    let (link, lines) = (Proxy::to(hub), format!("version = \"{version}\"\nloop_window = \"1s\""));
+    let first = nightjar(&both("hub", hub, &lines));
+    let second = nightjar(&(both("hub", link.port(), &lines) + &both("first", first.port(), &lines)));
+    [&first, &second].into_iter().for_each(|broker| wait_state(broker, "1"));
+    wait_until("both are there", WAIT_TIMEOUT, || second.log().matches("connected bridge=").count() > 1);
+    link.down();
+    wait_state(&second, "0");
+    let mut seen = [hub, first.port(), second.port()].map(Collector::connect);
+    publish(hub, "loop/hub", "waits", 2);
+    publish(second.port(), "loop/second", "waits", 2);
+    // Longer than the window.
+    std::thread::sleep(ms(2_200));
+    link.up();
+    wait_state(&second, "1");
+    let count = |seen: &mut Collector| {
+        seen.read(|count| match count {
+            0 | 1 => WAIT_TIMEOUT,
+            2..100 => ABSENCE_TIME * 5,
+            _ => panic!("they circle"),
+        });
+        seen.count
+    };
+    seen.iter_mut().map(count).collect()
+}
+
+#[test]
+fn what_has_waited_for_a_link_of_a_ring_does_not_circle() {
+    assert_eq!(after_a_link_was_away(Broker::start().port(), "5"), [2, 2, 2]);
+    for version in ["5", "3.1.1"] {
+        let counts = after_a_link_was_away(Mosquitto::start().port(), version);
+        assert!(counts.iter().all(|count| (2..40).contains(count)), "{version}: {counts:?}");
+    }
+}
+
+#[test]
+fn a_ring_agrees_on_the_newest_of_three_values() {
+    let brokers = [nightjar(""), nightjar(""), nightjar("")];
+    for (number, broker) in brokers.iter().enumerate() {
+        broker.v5("client").retain("t/x", number.to_string(), 1);
+        // Clocks count milliseconds.
+        std::thread::sleep(ms(5));
+    }
+    for (number, broker) in brokers.iter().enumerate() {
+        broker.configure(&config(&both("hub", brokers[(number + 1) % 3].port(), "")));
+        broker.reload();
+    }
+    brokers.iter().for_each(|broker| wait_state(broker, "1"));
+    expect_value(brokers.each_ref().map(Broker::port), "t/x", Some("2"));
 }

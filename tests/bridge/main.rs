@@ -18,6 +18,8 @@ mod retained;
 mod reverse;
 mod servers;
 mod settings;
+mod streams;
+mod upgrade;
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;

@@ -1,8 +1,12 @@
 //! What a bridge remembers of its remote: a link that was away, a remote that comes back with older data, another name.
 
+use super::lying::{packet, start_fake_remote};
+use super::streams::{Guarantee, Streams, check};
 use super::support::wire::prop;
 use super::support::{ABSENCE_TIME, Broker, Connect, Mosquitto, Proxy, Publish, Read, ms, wait_until};
-use super::{WAIT_TIMEOUT, bridged, config, hub, payloads, publish, subscriber, wait_state};
+use super::{WAIT_TIMEOUT, bridged, config, hub, payloads, publish, queued, subscriber, wait_state};
+use std::collections::HashSet;
+use std::io::Write as _;
 use std::process::Command;
 
 /// What a new subscriber finds on `topic`.
@@ -16,9 +20,9 @@ fn retained(port: u16, topic: &str) -> Option<String> {
     found
 }
 
-/// Waits until both sides have this value, and checks that it stays.
+/// Waits until all these brokers have this value, and checks that it stays.
 #[track_caller]
-fn expect_value(ports: [u16; 2], topic: &str, value: Option<&str>) {
+pub(crate) fn expect_value<const N: usize>(ports: [u16; N], topic: &str, value: Option<&str>) {
     let is_there = || ports.iter().all(|port| retained(*port, topic).as_deref() == value);
     wait_until(&format!("{value:?} on both sides"), WAIT_TIMEOUT, is_there);
     std::thread::sleep(ABSENCE_TIME);
@@ -114,4 +118,189 @@ fn a_second_way_at_qos_0_takes_nothing_away() {
     std::thread::sleep(ABSENCE_TIME);
     let found = payloads(&mut away.open(&broker), 50);
     assert_eq!(found, (0..50).map(|number| number.to_string()).collect::<Vec<_>>());
+}
+
+/// Changes the bridge three times under steady load: `lines` has its settings for each number.
+fn change_under_load(remote: u16, inwards: Guarantee, lines: impl Fn(usize) -> String) {
+    let broker = Broker::configured(&config(&lines(0)), &[]);
+    wait_state(&broker, "1");
+    let mut state = subscriber(broker.port(), "state", &["$SYS/broker/connection/hub/state"]);
+    state.expect_payload("1");
+    let streams = Streams::run(&[broker.port()], &[remote], || {
+        for number in 1..=3 {
+            broker.configure(&config(&lines(number)));
+            broker.reload();
+            while state.expect_publish().payload != b"1" {}
+        }
+    });
+    streams.out.iter().for_each(|stream| check(stream, Guarantee::Order, &HashSet::new()));
+    streams.inwards.iter().for_each(|stream| check(stream, inwards, &HashSet::new()));
+    streams.check_values(&[broker.port(), remote]);
+}
+
+fn patient_mosquitto() -> Mosquitto {
+    Mosquitto::with("max_queued_messages 0\nmax_inflight_messages 1000\nset_tcp_nodelay true\n")
+}
+
+#[test]
+fn a_new_name_loses_nothing_under_load() {
+    let (nightjar, mosquitto) = (Broker::start(), patient_mosquitto());
+    for (port, inwards) in [(nightjar.port(), Guarantee::Order), (mosquitto.port(), Guarantee::All)] {
+        change_under_load(port, inwards, |name| hub(port, r##"["# both 2"]"##, &format!("client_id = \"n{name}\"")));
+    }
+}
+
+#[test]
+fn a_rule_that_replaces_another_loses_nothing_under_load() {
+    let remote = Broker::start();
+    let rules = [r##"["# both 2"]"##, r##"["out/# out 2", "in/# in 2", "in/+ in 1"]"##];
+    change_under_load(remote.port(), Guarantee::Order, |number| hub(remote.port(), rules[number % 2], ""));
+}
+
+#[test]
+fn what_is_retained_around_a_reconnect_arrives_once() {
+    for version in ["5", "3.1.1"] {
+        let remote = patient_mosquitto();
+        let proxy = Proxy::to(remote.port());
+        let broker = bridged(&hub(proxy.port(), r##"["t/# both 1"]"##, &format!("version = \"{version}\"\n")));
+        wait_state(&broker, "1");
+        let (mut here, mut there) = (subscriber(broker.port(), "here", &["t/#"]), remote.client(5, "there"));
+        there.retain("t/x", "first", 1);
+        here.expect_payload("first");
+        proxy.down();
+        wait_state(&broker, "0");
+        // Its acknowledgement may have been lost.
+        there.retain("t/x", "waits", 1);
+        proxy.up();
+        while here.expect_publish().payload != b"waits" {}
+        for number in 0..60 {
+            there.retain("t/x", number.to_string(), 1);
+            here.expect_payload(number.to_string());
+            // So that they spread over the replay.
+            here.expect_nothing_for(ms(15));
+        }
+        here.expect_nothing_for(ms(1_500));
+        assert_eq!(retained(broker.port(), "t/x").as_deref(), Some("59"), "{version}");
+    }
+}
+
+#[test]
+fn a_value_of_qos_0_is_not_replaced_by_what_has_waited_before_it() {
+    let remote = patient_mosquitto();
+    let proxy = Proxy::to(remote.port());
+    let broker = bridged(&hub(proxy.port(), r##"["t/# in 1"]"##, "receive_maximum = 5\n"));
+    wait_state(&broker, "1");
+    proxy.down();
+    wait_state(&broker, "0");
+    let mut there = remote.client(5, "there");
+    (0..300).for_each(|number| assert_eq!(there.retain("t/x", number.to_string(), 1), 0));
+    there.retain("t/x", "last", 0);
+    there.ping();
+    proxy.up();
+    expect_value([broker.port(), remote.port()], "t/x", Some("last"));
+}
+
+#[test]
+fn overlapping_rules_carry_a_retained_message_once_also_after_a_change() {
+    for version in ["5", "3.1.1"] {
+        let (remote, broker) = (Mosquitto::start(), bridged(""));
+        broker.v5("client").retain("t/here", "ours", 2);
+        remote.client(5, "client").retain("t/there", "theirs", 2);
+        let (mut here, mut there) =
+            (subscriber(broker.port(), "here", &["t/there"]), subscriber(remote.port(), "there", &["t/here"]));
+        let lines = format!("version = \"{version}\"\n");
+        broker.configure(&config(&hub(remote.port(), r##"["# both 0", "t/# both 2"]"##, &lines)));
+        broker.reload();
+        assert_eq!(there.expect_payload("ours").qos, 2);
+        here.expect_payload("theirs");
+        // Until the replays are over.
+        there.expect_nothing_for(ms(2_500));
+        broker.configure(&config(&hub(remote.port(), r##"["# both 0", "t/# both 2", "t/+ both 1"]"##, &lines)));
+        broker.reload();
+        wait_until("it is back", WAIT_TIMEOUT, || broker.log().matches("connected bridge=").count() > 1);
+        there.expect_nothing_for(ms(1_000));
+        here.expect_nothing();
+    }
+}
+
+#[test]
+fn values_that_a_full_queue_has_dropped_are_sent_again_and_no_others() {
+    let remote = Mosquitto::start();
+    let proxy = Proxy::to(remote.port());
+    let mut broker = bridged(&hub(proxy.port(), r##"["t/# both 1"]"##, "queue_messages = 10\n"));
+    wait_state(&broker, "1");
+    let mut client = broker.v5("client");
+    for topic in ["t/same", "t/changed"] {
+        client.retain(topic, "old", 1);
+        expect_value([broker.port(), remote.port()], topic, Some("old"));
+    }
+    let mut same = subscriber(remote.port(), "same", &["t/same"]);
+    same.expect_payload("old");
+    // Until the replay is over.
+    same.expect_nothing_for(ms(2_000));
+    proxy.down();
+    wait_state(&broker, "0");
+    client.retain("t/changed", "new", 1);
+    client.retain("t/first", "new", 1);
+    for number in 0..20 {
+        client.publish("t/other", number.to_string(), 1);
+    }
+    let mut notes = subscriber(broker.port(), "notes", &["$SYS/broker/connection/hub/session"]);
+    while !notes.expect_publish().text().contains("\"has_dropped\":true") {}
+    // So that the note before it is durable.
+    client.retain("other", "x", 1);
+    broker.crash();
+    proxy.up();
+    for topic in ["t/changed", "t/first"] {
+        expect_value([broker.port(), remote.port()], topic, Some("new"));
+    }
+    same.expect_nothing();
+}
+
+#[test]
+fn an_acknowledgement_behind_a_large_message_on_a_slow_line_is_waited_for() {
+    let remote = Broker::start();
+    let proxy = Proxy::to(remote.port());
+    let broker = bridged(&hub(proxy.port(), r##"["t/# both 1"]"##, "ack_timeout = \"1s\"\n"));
+    wait_state(&broker, "1");
+    let mut here = subscriber(broker.port(), "here", &["t/large"]);
+    // 16 KiB in this time.
+    proxy.delay(ms(100));
+    publish(remote.port(), "t/large", &"x".repeat(600_000), 1);
+    publish(broker.port(), "t/small", "its acknowledgement is behind the large one", 1);
+    assert_eq!(here.expect_publish().payload.len(), 600_000);
+    wait_until("nothing is left", WAIT_TIMEOUT, || queued(&broker) == 0);
+    assert_eq!(proxy.accepted(), 1, "no connection was given up");
+}
+
+#[test]
+fn a_bridge_that_is_removed_ends_its_session_before_mqtt_5_too() {
+    let remote = Broker::start();
+    let broker = bridged(&hub(remote.port(), r##"["t/# both 1"]"##, "version = \"3.1.1\"\nclient_id = \"gone\"\n"));
+    wait_state(&broker, "1");
+    broker.configure(&config(""));
+    broker.reload();
+    remote.wait_log(&["connected client=\"gone\"", "clean=true"]);
+    assert!(!Connect::v311("gone").clean(false).open(&remote).session_present);
+}
+
+#[test]
+fn two_remotes_do_not_share_packet_identifiers() {
+    // Each sends the same message of QoS 2 with the identifier 1. The first one is lost before PUBREL.
+    let remote = || {
+        start_fake_remote(move |mut stream, number| {
+            if packet(&mut stream).is_some() && number == 0 {
+                stream.write_all(&[0x20, 2, 1, 0, 0x34, 6, 0, 1, b't', 0, 1, b'1']).unwrap();
+                while packet(&mut stream).is_some_and(|(first, _)| first != 0x50) {}
+            }
+        })
+    };
+    let [first, second] = [remote().0, remote().0];
+    let broker = bridged("");
+    let mut here = subscriber(broker.port(), "here", &["t"]);
+    let addresses = format!("[\"mqtt://127.0.0.1:{first}\", \"mqtt://127.0.0.1:{second}\"]");
+    let table = hub(first, r#"["t in 2"]"#, "version = \"3.1.1\"\nround_robin = true\n");
+    broker.configure(&config(&table.replace(&format!("\"mqtt://127.0.0.1:{first}\""), &addresses)));
+    broker.reload();
+    assert_eq!(payloads(&mut here, 2), ["1", "1"]);
 }

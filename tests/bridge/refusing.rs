@@ -20,7 +20,7 @@ enum Reaction {
     Close,
     /// It says nothing.
     Silence,
-    /// It refuses with this code: a CONNECT, or a subscription.
+    /// It refuses with this code: a CONNECT, a subscription, or with MQTT 5 a message.
     Refuse(u8),
 }
 
@@ -49,7 +49,8 @@ fn start_remote(
                     let properties = if is_v5 { 1 + usize::from(body[end + 2]) } else { 0 };
                     let payload = String::from_utf8_lossy(&body[end + 2 + properties..]).into_owned();
                     let _ = sender.lock().unwrap().send((first >> 1 & 3, payload));
-                    [&[if first & 4 == 0 { 0x40 } else { 0x50 }, 2], &body[end..end + 2]].concat()
+                    let (kind, code) = (if first & 4 == 0 { 0x40 } else { 0x50 }, Vec::from_iter(refused));
+                    [&[kind, 2 + code.len() as u8], &body[end..end + 2], &code].concat()
                 }
                 6 => [&[0x70, 2], &body[..2]].concat(),
                 8 => with(&[0x90, 3 + properties.len() as u8], &body[..2], &[refused.unwrap_or(1)]),
@@ -108,6 +109,19 @@ fn a_remote_that_closes_at_the_state_topic_gets_all_messages() {
         broker.wait_log(&["the remote does not go on after this packet", "state"]);
         assert_eq!(shown(&broker, "limitations"), "the bridge's state topic");
     }
+}
+
+#[test]
+fn a_bridge_without_notifications_names_no_topic_of_its_own() {
+    let is_named = Arc::new(AtomicBool::new(false));
+    let named = Arc::clone(&is_named);
+    let (port, arrived) = start_remote(false, move |_, body| {
+        named.fetch_or(has(body, "$SYS"), Ordering::Relaxed);
+        Reaction::Usual
+    });
+    let broker = bridged(&hub(port, r##"["a/# both 1"]"##, "version = \"3.1.1\"\nnotifications = false\n"));
+    expect_all(&broker, &arrived);
+    assert!(!is_named.load(Ordering::Relaxed));
 }
 
 #[test]
@@ -283,6 +297,57 @@ fn a_remote_that_closes_at_qos_2_gets_qos_1() {
     wait_until("nothing is left", WAIT_TIMEOUT, || queued(&broker) == 0);
     assert_eq!(shown(&broker, "set_aside.closed_at"), "0");
     assert_eq!(shown(&broker, "limitations"), "QoS 2 (messages are sent with QoS 1)");
+}
+
+#[test]
+fn lost_connections_are_not_taken_for_a_remote_without_qos_2() {
+    let losses = [0, 0].map(|count| Arc::new(AtomicUsize::new(count)));
+    let [at_ping, at_message] = losses.clone();
+    let (port, arrived) = start_remote(false, move |first, _| {
+        let left = match first >> 4 {
+            12 => &at_ping,
+            3 => &at_message,
+            _ => return Reaction::Usual,
+        };
+        match left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)) {
+            // The message is sent a second after the connection has begun, though PINGREQ has no answer.
+            Ok(_) if first >> 4 == 12 => Reaction::Silence,
+            Ok(_) => Reaction::Close,
+            Err(_) => Reaction::Usual,
+        }
+    });
+    // At the beginning of as many connections as would lower the QoS later, and later when the remote has taken QoS 2.
+    losses.iter().for_each(|left| left.store(5, Ordering::Relaxed));
+    let lines = "version = \"3.1.1\"\nnotifications = false\n";
+    let broker = bridged(&hub(port, r##"["a/# out 2", "b/# in 1"]"##, lines).replace("\"500ms\"", "\"100ms\""));
+    publish(broker.port(), "a/x", "first", 2);
+    assert_eq!(arrived.recv_timeout(2 * WAIT_TIMEOUT), Ok((2, "first".to_owned())));
+    wait_until("nothing is left", WAIT_TIMEOUT, || queued(&broker) == 0);
+    losses.iter().zip([0, 6]).for_each(|(left, count)| left.store(count, Ordering::Relaxed));
+    publish(broker.port(), "a/x", "second", 2);
+    assert_eq!(arrived.recv_timeout(WAIT_TIMEOUT), Ok((2, "second".to_owned())));
+}
+
+#[test]
+fn a_message_that_is_refused_for_the_present_again_and_again_is_named_and_given_up() {
+    let (port, arrived) =
+        start_remote(
+            true,
+            |first, body| {
+                if first >> 4 == 3 && has(body, "bad") { Reaction::Refuse(0x97) } else { Reaction::Usual }
+            },
+        );
+    let lines = "version = \"5\"\ndead_letter = \"dead/\"\n";
+    let broker = bridged(&hub(port, r##"["a/# out 1"]"##, lines).replace("\"500ms\"", "\"100ms\""));
+    let mut dead = subscriber(broker.port(), "dead", &["dead/#"]);
+    publish(broker.port(), "a/x", "bad", 1);
+    wait_until("it is named", WAIT_TIMEOUT, || shown(&broker, "suspect") == "a/x");
+    (0..8).for_each(|_| assert_eq!(arrived.recv_timeout(WAIT_TIMEOUT), Ok((1, "bad".to_owned()))));
+    assert_eq!(shown(&broker, "set_aside.refused"), "0", "the remote has taken no other");
+    (0..3).for_each(|number| publish(broker.port(), "a/y", &number.to_string(), 1));
+    assert_eq!(dead.expect_payload("bad").topic, "dead/a/x");
+    wait_until("nothing is left", WAIT_TIMEOUT, || queued(&broker) == 0);
+    assert_eq!(shown(&broker, "set_aside.refused"), "1");
 }
 
 #[test]

@@ -165,7 +165,8 @@ fn overlapping_rules_send_one_copy() {
 fn overlapping_rules_receive_one_copy_with_the_highest_qos() {
     let topics = [("a/b", 2), ("a/c", 1), ("x/b", 2)];
     for of in BOTH {
-        let mosquitto = Mosquitto::start();
+        // The default of mosquitto 2.0, which concerns only the versions before MQTT 5.
+        let mosquitto = Mosquitto::with("allow_duplicate_messages false");
         let rules = r##"["# in 0", "a/# in 1", "+/b in 2"]"##;
         let mut broker = bridged(&hub(mosquitto.port(), rules, &version(of)));
         wait_state(&broker, "1");

@@ -49,12 +49,17 @@ fn change_during_an_outage(remote: u16, version: &str, qos: u8, keeps_qos0: bool
     wait_equal(here, remote, &old);
     proxy.down();
     wait_state(&broker, "0");
+    // The remote has noticed it too: until then it writes QoS 0 to a dead connection.
+    let mut state = subscriber(remote, "state", &["$SYS/broker/connection/+/state"]);
+    while state.expect_publish().payload != b"0" {}
     set(&mut ours, "ours", "new");
     set(&mut ours, "gone-here", "");
     set(&mut theirs, "theirs", "new");
     set(&mut theirs, "both", "theirs");
     // Until the remote has handled it: the one published last applies, and QoS 0 is not acknowledged.
     theirs.publish("done", "", 1);
+    // Clocks count milliseconds, each process from its own start: closer values have no order.
+    std::thread::sleep(ms(5));
     set(&mut ours, "both", "ours");
     if qos > 0 || keeps_qos0 {
         set(&mut theirs, "gone-there", "");
@@ -109,4 +114,20 @@ fn a_first_transfer_that_is_interrupted_is_completed() {
         proxy.cut();
         wait_until("all are there", WAIT_TIMEOUT, || retained(to).len() == count);
     }
+}
+
+/// In a ring the copy that comes by the other way would be a better one than one without the flag, and arrive too.
+#[test]
+fn a_bridge_that_is_behind_sends_each_value_with_its_retain_flag() {
+    let remote = Mosquitto::start();
+    let broker = bridged(&hub(remote.port(), r##"["r/# both 1"]"##, "max_inflight = 1\n"));
+    wait_state(&broker, "1");
+    let mut there = remote.client(5, "there");
+    // QoS 1, with the retain flag as it was published.
+    there.subscribe("r/#", 0b1001);
+    let mut client = broker.v5("client");
+    for number in 0..20 {
+        client.retain("r/x", number.to_string(), 0);
+    }
+    assert!((0..20).all(|number| there.expect_payload(number.to_string()).retain));
 }

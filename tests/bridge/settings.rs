@@ -179,6 +179,8 @@ fn with_round_robin_each_reconnect_uses_the_next_address() {
         });
         assert_eq!(cases.each_ref().map(Proxy::accepted), connections);
         cases.iter().for_each(Proxy::cut);
+        // The first state may have come twice: when it was published, and as the retained one.
+        while state.expect_publish().payload != b"0" {}
     }
 }
 

@@ -1,11 +1,16 @@
 //! A bridge of a cluster, which one node runs at a time: what the remote and the clients see when another takes it over.
 
+#[path = "../bridge/streams.rs"]
+#[allow(dead_code, reason = "the tests of bridges use the rest")]
+mod streams;
+
 use crate::support::{
-    Broker, Client, Connect, Mosquitto, Packet, Proxy, Read, WAIT_TIMEOUT, mosquitto, ms, secs, wait_until,
+    Broker, Client, Connect, Mosquitto, Packet, Proxy, Random, Read, WAIT_TIMEOUT, mosquitto, ms, secs, wait_until,
 };
 use crate::{Cluster, leave_session};
 use serde_json::Value;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use streams::{Guarantee, Streams, check, number};
 
 const STATE: &str = "$SYS/broker/connection/hub/state";
 
@@ -123,6 +128,30 @@ fn f45_the_backlog_is_sent_completely_when_another_node_runs_the_bridge() {
         }
     }
     assert_eq!(first_times, all, "at QoS 1");
+}
+
+/// `NIGHTJAR_BRIDGE_ROUNDS` (2) rounds; `NIGHTJAR_BRIDGE_SEED` repeats a run.
+#[test]
+fn nothing_is_lost_or_repeated_when_the_owner_is_killed_under_load() {
+    let seed = number("NIGHTJAR_BRIDGE_SEED", u64::from(std::process::id()));
+    println!("seed {seed}");
+    let (mut random, remote) = (Random(seed), Broker::start());
+    let mut cluster = Cluster::bridged(remote.port(), r##"["out/# out 2", "in/# in 2"]"##, "");
+    cluster.wait_bridge(&[0, 1, 2]);
+    let ports = cluster.ports();
+    let streams = Streams::run(&ports, &[remote.port()], || {
+        for round in 0..number("NIGHTJAR_BRIDGE_ROUNDS", 2) {
+            let owner = cluster.wait_bridge(&[0, 1, 2]);
+            std::thread::sleep(ms(200 + random.below(600)));
+            println!("round {round}: node {owner}");
+            cluster.kill(owner);
+            cluster.wait_bridge(&cluster.others(owner));
+            cluster.start_again(owner);
+            cluster.wait_for_voters();
+        }
+    });
+    streams.out.iter().chain(&streams.inwards).for_each(|stream| check(stream, Guarantee::Order, &HashSet::new()));
+    streams.check_values(&[&ports[..], &[remote.port()]].concat());
 }
 
 /// The remote sees the same client.

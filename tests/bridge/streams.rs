@@ -1,0 +1,291 @@
+//! Numbered messages through a bridge in both directions, by clients that go on whatever fails, and what has to be true of them.
+
+use crate::support::client::ack_bytes;
+use crate::support::proxy::MessageKey;
+use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL};
+use crate::support::{Client, Connect, Packet, Publish, Read, WAIT_TIMEOUT, ms, secs, wait_until};
+use std::collections::{HashMap, HashSet};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
+
+/// A publisher slows down when so many of its messages have not arrived.
+const MAX_AHEAD: u64 = 2_000;
+
+pub(crate) fn number(name: &str, default: u64) -> u64 {
+    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
+}
+
+/// Messages with one topic and QoS, numbered from 0 without gaps in the order of their acknowledgement.
+pub(crate) struct Stream {
+    topic: String,
+    qos: u8,
+    /// How many were acknowledged.
+    acknowledged: Mutex<u64>,
+    /// The numbers that arrived at the other side, in order.
+    arrived: Mutex<Vec<u64>>,
+}
+
+/// Ends the clients of a run, also when it fails: a scope waits for its threads.
+struct StopOnDrop<'a> {
+    running: &'a AtomicBool,
+    stopped: &'a AtomicBool,
+}
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.running.store(false, Ordering::Relaxed);
+        self.stopped.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Connects to one of these ports.
+fn open(connect: &Connect, ports: &[u16]) -> Option<Client> {
+    ports.iter().find_map(|port| connect.try_open(*port, secs(5)))
+}
+
+/// Publishes on one of the `ports` while it is `running`, and until the last message is acknowledged. After a disconnect it continues
+/// with the unacknowledged message, with the same session and identifier.
+fn publish(ports: &[u16], stream: &Stream, running: &AtomicBool, stopped: &AtomicBool) {
+    let connect = Connect::v5(&format!("publishes {}", stream.topic)).persistent();
+    let (mut next, is_retained) = (0, stream.topic.ends_with("kept"));
+    // The message in flight: its identifier, and whether PUBREC has arrived.
+    let mut under_way: Option<(u16, bool)> = None;
+    while !stopped.load(Ordering::Relaxed) && (running.load(Ordering::Relaxed) || under_way.is_some()) {
+        let Some(mut client) = open(&connect, ports) else {
+            std::thread::sleep(ms(20));
+            continue;
+        };
+        while running.load(Ordering::Relaxed) || under_way.is_some() {
+            let (id, received) = under_way.unwrap_or_else(|| (client.fresh_id(), false));
+            let again = under_way.is_some();
+            under_way = Some((id, received));
+            if !received {
+                let mut message = Publish::new(&stream.topic, next.to_string()).qos(stream.qos).id(id);
+                (message.dup, message.retain) = (again, is_retained);
+                if !client.try_send(&message.encode(5)) || !wait_for_first_ack(&mut client, stream.qos, id) {
+                    break;
+                }
+                if stream.qos == 2 {
+                    under_way = Some((id, true));
+                }
+            }
+            if stream.qos == 2 && (!client.try_send(&ack_bytes(PUBREL, id)) || !wait_for_pubcomp(&mut client, id)) {
+                break;
+            }
+            under_way = None;
+            next += 1;
+            // Limits the backlog at mosquitto: with more messages than packet identifiers it would use one identifier
+            // for two messages.
+            let is_ahead = next > stream.arrived.lock().unwrap().last().unwrap_or(&0) + MAX_AHEAD;
+            std::thread::sleep(ms(if is_retained || is_ahead { 50 } else { 1 }));
+            *stream.acknowledged.lock().unwrap() = next;
+        }
+    }
+}
+
+fn wait_for_first_ack(client: &mut Client, qos: u8, id: u16) -> bool {
+    wait_for_ack(client, if qos == 1 { PUBACK } else { PUBREC }, id)
+}
+
+fn wait_for_pubcomp(client: &mut Client, id: u16) -> bool {
+    wait_for_ack(client, PUBCOMP, id)
+}
+
+/// Whether this acknowledgement arrives before the connection ends.
+fn wait_for_ack(client: &mut Client, kind: u8, id: u16) -> bool {
+    let begin = Instant::now();
+    while begin.elapsed() < secs(5) {
+        match client.read_packet(ms(500)) {
+            Read::Packet(Packet::Ack { kind: k, id: i, .. }) if (k, i) == (kind, id) => return true,
+            Read::Packet(_) | Read::Timeout => {}
+            Read::Closed => return false,
+        }
+    }
+    false
+}
+
+/// Receives the messages on one of the `ports` with a persistent session that acknowledges by itself.
+fn receive(ports: &[u16], name: &str, streams: &[Stream], stopped: &AtomicBool) {
+    let connect = Connect::v5(name).persistent().manual();
+    // QoS 2 messages without PUBREL. The same identifier is the same message until then.
+    let mut seen: HashMap<u16, u64> = HashMap::new();
+    while !stopped.load(Ordering::Relaxed) {
+        let Some(mut client) = open(&connect, ports) else {
+            std::thread::sleep(ms(20));
+            continue;
+        };
+        if !client.resumed() {
+            seen.clear();
+            for stream in streams {
+                client.send_subscribe(&[(&stream.topic, 2)], &[]);
+            }
+        }
+        loop {
+            match client.read_packet(ms(300)) {
+                Read::Packet(Packet::Publish(message)) => {
+                    if message.qos > 0 {
+                        client.try_send(&ack_bytes(if message.qos == 1 { PUBACK } else { PUBREC }, message.id));
+                    }
+                    let Some(stream) = streams.iter().find(|stream| stream.topic == message.topic) else { continue };
+                    let number: u64 = String::from_utf8_lossy(&message.payload).parse().unwrap();
+                    if message.qos == 2 && seen.insert(message.id, number).is_some() {
+                        continue;
+                    }
+                    stream.arrived.lock().unwrap().push(number);
+                }
+                Read::Packet(Packet::Ack { kind: PUBREL, id, .. }) => {
+                    seen.remove(&id);
+                    client.try_send(&ack_bytes(PUBCOMP, id));
+                }
+                Read::Packet(_) => {}
+                Read::Timeout if stopped.load(Ordering::Relaxed) => return,
+                Read::Timeout => {}
+                Read::Closed => break,
+            }
+        }
+    }
+}
+
+/// What a remote guarantees for its messages.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Guarantee {
+    /// Every message, in order, at QoS 2 once.
+    Order,
+    /// Every message, at QoS 2 once.
+    Once,
+    /// Every message, possibly repeated.
+    All,
+    /// Nothing that is only in its memory. Only messages that both sides have acknowledged count.
+    Nothing,
+}
+
+/// Checks that everything arrived that the proxy has seen acknowledged.
+pub(crate) fn check_passed(stream: &Stream, is_due: impl Fn(&MessageKey) -> bool) {
+    let arrived: HashSet<u64> = stream.arrived.lock().unwrap().iter().copied().collect();
+    let acknowledged = *stream.acknowledged.lock().unwrap();
+    let passed = |number: &u64| (stream.topic.clone(), number.to_string().into_bytes());
+    let due: Vec<u64> = (0..acknowledged).filter(|number| is_due(&passed(number))).collect();
+    let lost: Vec<&u64> = due.iter().filter(|number| !arrived.contains(number)).collect();
+    println!("{}: {acknowledged} acknowledged, {} arrived, {} had to", stream.topic, arrived.len(), due.len());
+    assert!(acknowledged > 0 && lost.is_empty(), "{}: the bridge has lost {lost:?}", stream.topic);
+}
+
+/// `again`: the messages that the remote repeated itself, as the proxy has seen.
+pub(crate) fn check(stream: &Stream, guarantee: Guarantee, again: &HashSet<(String, Vec<u8>)>) {
+    let (acknowledged, arrived) = (*stream.acknowledged.lock().unwrap(), stream.arrived.lock().unwrap());
+    let excused = |number: u64| again.contains(&(stream.topic.clone(), number.to_string().into_bytes()));
+    let repeated = again.iter().filter(|(topic, _)| *topic == stream.topic).count();
+    println!(
+        "{}: {acknowledged} acknowledged, {} arrived, {repeated} published again by the remote after their release",
+        stream.topic,
+        arrived.len()
+    );
+    assert!(acknowledged > 0, "{}: nothing was acknowledged", stream.topic);
+    let mut sorted = arrived.clone();
+    if guarantee != Guarantee::Order {
+        sorted.sort_unstable();
+    }
+    let mut next = 0;
+    for number in &sorted {
+        // Repetitions are allowed at QoS 1, gaps are not.
+        if *number < next && (stream.qos == 1 || guarantee == Guarantee::All || excused(*number)) {
+            continue;
+        }
+        if *number != next {
+            let place = arrived.iter().position(|at| at == number).unwrap_or(0);
+            let later = arrived.iter().filter(|at| **at == next).count();
+            panic!(
+                "{}: expected {next}, which arrived {later} times, and not before {:?}",
+                stream.topic,
+                &arrived[place.saturating_sub(5)..arrived.len().min(place + 30)]
+            );
+        }
+        next += 1;
+    }
+    assert!(next >= acknowledged, "{}: {acknowledged} were acknowledged, {next} arrived", stream.topic);
+}
+
+/// The streams to the remote and from it, at QoS 1 and 2, and one of retained values each way.
+pub(crate) struct Streams {
+    pub(crate) out: [Stream; 2],
+    pub(crate) inwards: [Stream; 2],
+    kept: [Stream; 2],
+}
+
+impl Streams {
+    /// Runs them between the nodes on these ports, until `meanwhile` is over and all messages have arrived.
+    pub(crate) fn run(here: &[u16], there: &[u16], meanwhile: impl FnOnce()) -> Self {
+        let stream = |topic: &str, qos| Stream {
+            topic: topic.to_owned(),
+            qos,
+            acknowledged: Mutex::new(0),
+            arrived: Mutex::default(),
+        };
+        let all = Self {
+            out: [stream("out/1", 1), stream("out/2", 2)],
+            inwards: [stream("in/1", 1), stream("in/2", 2)],
+            kept: [stream("out/kept", 1), stream("in/kept", 1)],
+        };
+        let (running, stopped) = (&AtomicBool::new(true), &AtomicBool::new(false));
+        std::thread::scope(|scope| {
+            let _end = StopOnDrop { running, stopped };
+            let mut publishers = Vec::new();
+            for (from, to, streams, kept) in
+                [(here, there, &all.out, &all.kept[0]), (there, here, &all.inwards, &all.kept[1])]
+            {
+                let mut client = Connect::v5("receives").persistent().try_open(to[0], WAIT_TIMEOUT).expect("let in");
+                streams.iter().for_each(|stream| assert_eq!(client.subscribe(&stream.topic, 2), 2));
+                client.disconnect();
+                scope.spawn(move || receive(to, "receives", streams, stopped));
+                for stream in streams.iter().chain([kept]) {
+                    publishers.push(scope.spawn(move || publish(from, stream, running, stopped)));
+                }
+            }
+            meanwhile();
+            running.store(false, Ordering::Relaxed);
+            let is_there = |stream: &Stream| {
+                let wanted = *stream.acknowledged.lock().unwrap();
+                let arrived: HashSet<u64> = stream.arrived.lock().unwrap().iter().copied().collect();
+                arrived.contains(&wanted.saturating_sub(1))
+            };
+            let is_over =
+                || publishers.iter().all(|of| of.is_finished()) && all.out.iter().chain(&all.inwards).all(is_there);
+            let count = || all.out.iter().chain(&all.inwards).map(|of| of.arrived.lock().unwrap().len()).sum::<usize>();
+            // Until nothing arrives any more: repetitions count too, and in a circle they would never end.
+            let (begin, mut last, mut last_at) = (Instant::now(), 0, Instant::now());
+            while last_at.elapsed() < if is_over() { secs(1) } else { secs(30) } {
+                assert!(begin.elapsed() < secs(600), "messages do not stop arriving");
+                std::thread::sleep(ms(100));
+                if std::mem::replace(&mut last, count()) != last {
+                    last_at = Instant::now();
+                }
+            }
+        });
+        all
+    }
+
+    /// Checks that the last values become the retained ones at the brokers on these ports.
+    #[track_caller]
+    pub(crate) fn check_values(&self, ports: &[u16]) {
+        Self::check_kept(&self.kept, ports);
+    }
+
+    /// The same for the values that are sent to the remote.
+    #[track_caller]
+    pub(crate) fn check_our_values(&self, ports: &[u16]) {
+        Self::check_kept(&self.kept[..1], ports);
+    }
+
+    #[track_caller]
+    fn check_kept(kept: &[Stream], ports: &[u16]) {
+        for (stream, port) in kept.iter().flat_map(|stream| ports.iter().map(move |port| (stream, *port))) {
+            let last = (*stream.acknowledged.lock().unwrap() - 1).to_string();
+            wait_until(&format!("{last} is retained on {} at {port}", stream.topic), 4 * WAIT_TIMEOUT, || {
+                let mut client = Connect::v5("").try_open(port, WAIT_TIMEOUT).expect("let in");
+                client.subscribe(&stream.topic, 0);
+                matches!(client.read_packet(ms(500)), Read::Packet(Packet::Publish(message)) if message.text() == last)
+            });
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! A bridge of the release `5e8adba` goes on after the upgrade, with its sessions and what waits in them.
+//!
+//! `5e8adba.tar.gz` has the data folders that this release left when it was killed: a site with a bridge, and its hub. Messages
+//! wait on both sides, the first ones in flight. `NIGHTJAR_OLD_BIN=PROGRAM cargo test --test bridge upgrade -- --ignored` writes
+//! it anew.
+
+use super::memory::expect_value;
+use super::support::{ABSENCE_TIME, Broker, Connect, Proxy, ms, wait_until};
+use super::{WAIT_TIMEOUT, config, hub, payloads, publish, queued, wait_state};
+use std::process::Command;
+
+const ARCHIVE: &str = "tests/bridge/5e8adba.tar.gz";
+const RULES: &str = r##"["out/# out 2", "in/# in 2", "in/+ in 1", "kept/# both 1"]"##;
+const COUNT: usize = 40;
+
+fn reader() -> Connect {
+    Connect::v5("reads").clean(false).expiry(u32::MAX)
+}
+
+fn run(command: &mut Command) {
+    assert!(command.status().unwrap().success(), "{command:?}");
+}
+
+#[test]
+#[ignore = "NIGHTJAR_OLD_BIN must name the program of the release"]
+fn write_the_data_folders() {
+    let old = std::env::var("NIGHTJAR_OLD_BIN").unwrap();
+    let start = |mut broker: Broker| {
+        broker.set_program(Some(&old));
+        broker.start_again();
+        broker
+    };
+    let mut remote = start(Broker::prepare(&[]));
+    let proxy = Proxy::to(remote.port());
+    let mut site = start(Broker::prepare_with_config(&config(&hub(proxy.port(), RULES, "")), &[]));
+    wait_state(&site, "1");
+    for (broker, filter) in [(&site, "in/#"), (&remote, "out/#")] {
+        let mut client = reader().open(broker);
+        client.subscribe(filter, 2);
+        client.disconnect();
+    }
+    let (mut ours, mut theirs) = (site.v5("ours"), remote.v5("theirs"));
+    for topic in ["kept/same", "kept/ours", "kept/theirs", "kept/gone"] {
+        ours.retain(topic, "old", 1);
+        expect_value([site.port(), remote.port()], topic, Some("old"));
+    }
+    // Exchanges of QoS 2 are cut at each of their steps.
+    proxy.delay(ms(100));
+    for number in 0..COUNT {
+        ours.publish("out/x", number.to_string(), 2);
+        theirs.publish("in/x", number.to_string(), 2);
+        std::thread::sleep(ms(30));
+        if number == COUNT / 2 {
+            proxy.down();
+        }
+    }
+    ours.retain("kept/ours", "new", 1);
+    ours.retain("kept/gone", "", 1);
+    theirs.retain("kept/theirs", "new", 1);
+    let folder = tempfile::tempdir().unwrap();
+    for (broker, name) in [(&mut site, "site"), (&mut remote, "hub")] {
+        broker.kill();
+        run(Command::new("cp").arg("-r").arg(broker.data()).arg(folder.path().join(name)));
+    }
+    run(Command::new("tar")
+        .args(["--numeric-owner", "--exclude=admin.*", "-czf", ARCHIVE, "-C"])
+        .arg(folder.path())
+        .args(["site", "hub"]));
+}
+
+#[test]
+fn a_bridge_of_the_last_release_goes_on_with_what_has_waited() {
+    let start = |mut broker: Broker, name: &str| {
+        run(Command::new("tar").args(["-xzf", ARCHIVE, "-C"]).arg(broker.scratch()).arg(name));
+        std::fs::rename(broker.scratch().join(name), broker.data()).unwrap();
+        broker.start_again();
+        broker
+    };
+    let remote = start(Broker::prepare(&[]), "hub");
+    let site = start(Broker::prepare_with_config(&config(&hub(remote.port(), RULES, "")), &[]), "site");
+    site.wait_log(&["connected bridge=", "session_present=true"]);
+    for (from, to, topic) in [(&site, &remote, "out/x"), (&remote, &site, "in/x")] {
+        publish(from.port(), topic, &COUNT.to_string(), 2);
+        let mut client = reader().open(to);
+        assert_eq!(payloads(&mut client, COUNT + 1), (0..=COUNT).map(|number| number.to_string()).collect::<Vec<_>>());
+        client.expect_nothing_for(ABSENCE_TIME);
+    }
+    for (topic, value) in [("same", Some("old")), ("ours", Some("new")), ("theirs", Some("new")), ("gone", None)] {
+        expect_value([site.port(), remote.port()], &format!("kept/{topic}"), value);
+    }
+    wait_until("nothing is left", WAIT_TIMEOUT, || queued(&site) == 0);
+}
