@@ -47,8 +47,12 @@ impl RemoteSession {
         }
     }
 
+    /// A broker that was restored, or has become a cluster, has its sessions still, and the first half of its id.
     fn is_same(&self, other: &Self) -> bool {
-        self.is_at_same_broker(other) && self.client_id == other.client_id && self.user == other.user
+        let lasting =
+            |session: &Self| Some(u64::from_str_radix(session.node.as_deref()?, 16).ok()? & nightjar_broker::LASTING);
+        let goes_on = lasting(self).is_some() && lasting(self) == lasting(other);
+        (goes_on || self.is_at_same_broker(other)) && self.client_id == other.client_id && self.user == other.user
     }
 }
 
@@ -228,9 +232,10 @@ mod tests {
     fn the_nodes_of_a_cluster_have_one_session() {
         let node = |address, node: &str| RemoteSession { node: Some(node.to_owned()), ..session(address, "x") };
         let mut memory = RemoteMemory::default();
-        memory.connected(node("a:1", "7"), true, true, QUEUE);
-        assert!(!memory.connected(node("b:1", "7"), true, true, QUEUE).releases_inbound);
-        assert!(memory.connected(node("b:1", "8"), true, true, QUEUE).releases_inbound);
+        memory.connected(node("a:1", "700000001"), true, true, QUEUE);
+        assert!(!memory.connected(node("b:1", "700000001"), true, true, QUEUE).releases_inbound);
+        assert!(!memory.connected(node("b:1", "700000002"), true, true, QUEUE).releases_inbound, "it was restored");
+        assert!(memory.connected(node("b:1", "800000002"), true, true, QUEUE).releases_inbound);
     }
 
     #[test]
