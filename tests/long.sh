@@ -19,6 +19,8 @@ cargo_test() {
 kill_a_process() { NIGHTJAR_CRASH_ROUNDS=100 cargo_test --test crash --; }
 cut_the_power() { NIGHTJAR_CRASH_POWER_CUTS=60 cargo_test --test power power_cut --; }
 fail_disks() { NIGHTJAR_CRASH_FAILING_DISKS=100 cargo_test --test power failing --; }
+spare_neighbours() { cargo_test --test power neighbours -- --ignored --test-threads 1; }
+grow() { cargo_test --test growth -- --ignored; }
 kill_at_start() { NIGHTJAR_CRASH_STARTUP_KILLS=150 cargo_test --test power startup --; }
 fill_the_disk() { NIGHTJAR_CRASH_FULL_ROUNDS=6 cargo_test --test power full_disk --; }
 kill_bridges() { NIGHTJAR_BRIDGE_ROUNDS=60 cargo_test --test bridge crash --; }
@@ -35,7 +37,7 @@ simulate_nodes() {
         cargo_test -p nightjar-cluster --lib simulation::tests -- --ignored many every_injected
 }
 
-parts=(build_clients kill_a_process cut_the_power fail_disks kill_at_start fill_the_disk kill_bridges kill_nodes keep_leaders
+parts=(build_clients kill_a_process cut_the_power fail_disks spare_neighbours grow kill_at_start fill_the_disk kill_bridges kill_nodes keep_leaders
     part_networks break_machines attack simulate_nodes back_up)
 [ $# -gt 0 ] || set -- "${parts[@]}"
 for part in "$@"; do

@@ -149,7 +149,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The memory of {{ $labels.instance }} is above its mark"
+          summary: "The memory of {{ $labels.instance }} is near or above its mark"
           description: "New connections, subscriptions and retained topics are refused."
           runbook: docs/alerts.md#memory_high
       - alert: NightjarQueueFull

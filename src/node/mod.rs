@@ -436,7 +436,8 @@ fn unix_mode(config: &Config, listener: &str) -> u32 {
 
 fn store_config(config: &Config) -> StoreConfig {
     let store = &config.store;
-    // A checkpoint has its changes in memory twice, and sled's cache lies beside them: together a small part of what there is.
+    // A checkpoint has its changes in memory twice, sled's cache lies beside them, and a start reads a whole segment: together a
+    // small part of what there is.
     let most = memory::available_bytes() / 16;
     StoreConfig {
         durability: match store.durability {
@@ -445,7 +446,7 @@ fn store_config(config: &Config) -> StoreConfig {
             nightjar_config::Durability::Memory => Durability::Memory,
         },
         shards: store.shards,
-        segment_bytes: store.segment_size,
+        segment_bytes: store.segment_size.min(most),
         journal_budget: store.journal_budget,
         checkpoint_overlay_bytes: usize::try_from(store.checkpoint_size.min(most)).unwrap_or(usize::MAX),
         checkpoint_interval: store.checkpoint_interval,

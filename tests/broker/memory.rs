@@ -1,6 +1,8 @@
 //! What clients can make the broker hold in memory, and how much of it.
 
-use crate::support::{Broker, Client, Connect, Packet, Publish, Read, V5, secs, wait_until};
+use crate::support::burst::publish_all;
+use crate::support::service::peak_mib;
+use crate::support::{Broker, Client, Connect, Packet, Publish, Read, V5, prop, secs, wait_until};
 use std::io::Read as _;
 
 /// Memory in MiB that the broker has more than `before`, in KiB.
@@ -30,8 +32,10 @@ fn unfinished_packets_have_a_limit_together() {
     for client in &mut begun {
         client.try_send(&publish[..publish.len() - 10]);
     }
-    begun.last_mut().unwrap().expect_cut(&[0x97]);
+    // Who has held its memory for longest makes room, also for one who brings more than any of them.
+    begun[0].expect_cut(&[0x97]);
     assert!(growth(&broker, before) < 60, "{} MiB", growth(&broker, before));
+    assert_eq!(honest.publish("t", vec![1; 3 << 20], 1), 0x10);
     drop(begun);
     let whole = Publish::new("t", vec![1; 1 << 20]).qos(1).id(1).encode(V5);
     wait_until("there is room again", secs(10), || {
@@ -80,4 +84,71 @@ fn a_large_message_for_slow_readers_is_in_memory_once() {
         client.stream().read_exact(&mut [0; 64]).expect("the message begins");
     }
     assert!(growth(&broker, before) < most, "retained: {} MiB", growth(&broker, before));
+}
+
+/// A client without a session that has subscribed with QoS 1, and reads nothing until the test does.
+fn stalled(broker: &Broker, id: &str, filter: &str) -> Client {
+    let mut client = Connect::v5(id).receive_buffer(4096).keep_alive(0).open(broker);
+    assert_eq!(client.subscribe(filter, 1), 1);
+    client
+}
+
+/// A quarter of it is 32 MiB.
+const MARK: &str = "limits.memory_high_watermark=128MiB";
+
+/// Each of the queues is within its own limit. Those of one topic share their messages.
+#[test]
+fn transient_queues_have_a_limit_together() {
+    const MESSAGES: usize = 800;
+    let broker = Broker::with(&[MARK]);
+    let before = peak_mib(&broker);
+    let mut slow: Vec<Client> =
+        (0..16).map(|number| stalled(&broker, &format!("slow-{number}"), &format!("t/{}", number % 4))).collect();
+    let mut modest = Connect::v5("modest").receive_maximum(1).open(&broker);
+    modest.subscribe("modest", 1);
+    let mut publisher = broker.v5("p");
+    publish_all(&mut publisher, (0..100).map(|number| Publish::new("modest", format!("{number:1000}"))));
+    let message = |number: usize| Publish::new(&format!("t/{}", number % 4), format!("{:50000}", number / 4));
+    assert_eq!(publish_all(&mut publisher, (0..4 * MESSAGES).map(message)), 0);
+    assert!(peak_mib(&broker) - before < 80, "{} MiB for 160 MB", peak_mib(&broker) - before);
+
+    // The largest have lost their oldest messages, and the modest one nothing.
+    (0..100).for_each(|number| drop(modest.expect_payload(format!("{number:1000}"))));
+    let mut received = vec![];
+    while received.last() != Some(&(MESSAGES - 1)) {
+        received.push(slow[0].expect_publish().text().trim().parse().unwrap());
+    }
+    assert!(received.is_sorted() && (50..MESSAGES / 2).contains(&received.len()), "{received:?}");
+}
+
+/// Nothing of an outbox can be dropped, and by `refuse` nothing of a queue.
+#[test]
+fn who_cannot_give_memory_up_is_disconnected() {
+    for (policy, messages, bytes) in [("refuse", 60, 50_000), ("drop_oldest", 1, 6 << 20)] {
+        let broker = Broker::with(&[MARK, &format!("session.queue_overflow={policy}"), "session.max_inflight=1"]);
+        let before = peak_mib(&broker);
+        let _slow: Vec<Client> =
+            (0..30).map(|number| stalled(&broker, &format!("slow-{number}"), &format!("t/{number}"))).collect();
+        let message = |number: usize| Publish::new(&format!("t/{}", number % 30), vec![7; bytes]);
+        assert_eq!(publish_all(&mut broker.v5("p"), (0..30 * messages).map(message)), 0);
+        broker.wait_log(&["disconnected", "slow-", "limits.memory_high_watermark"]);
+        assert!(peak_mib(&broker) - before < 85, "{policy}: {} MiB", peak_mib(&broker) - before);
+        assert!(broker.log().matches("it held most").count() < 30, "{policy}: some may stay");
+        broker.v5("new").ping();
+    }
+}
+
+#[test]
+fn slow_readers_share_properties_and_smaller_messages_too() {
+    let broker = Broker::with(&[MARK, "session.max_inflight=10000"]);
+    let mut slow: Vec<Client> = (0..60).map(|number| stalled(&broker, &format!("slow-{number}"), "t")).collect();
+    let before = peak_mib(&broker);
+    let properties: Vec<_> = (0..100).map(|number| prop::user(&format!("key-{number}"), &"v".repeat(60_000))).collect();
+    let mut publisher = broker.v5("p");
+    publisher.publish_as(Publish { props: properties.clone(), ..Publish::new("t", "wide").qos(1) });
+    publish_all(&mut publisher, (0..200).map(|number| Publish::new("t", format!("{number:7000}"))));
+    assert!(peak_mib(&broker) - before < 45, "{} MiB", peak_mib(&broker) - before);
+    assert!(slow[59].expect_payload("wide").props == properties);
+    (0..200).for_each(|number| drop(slow[59].expect_payload(format!("{number:7000}"))));
+    assert!(!broker.log().contains("it held most"), "nobody had to go");
 }

@@ -1,99 +1,158 @@
 //! The rows of the table.
 
-use crate::Row;
-use crate::support::{Broker, Client, Connect, Packet, Publish};
+use crate::support::burst::{absent_subscriber, absent_subscribers, publish_all};
+use crate::support::{Broker, Client, Connect, Packet, Publish, wire};
+use crate::{Row, Run};
 
 pub(crate) const ROWS: &[Row] = &[
-    Row { what: "retained messages, stored and sent to one client", size: 5_000, work: retained },
-    Row { what: "filters of one client, and a message for each", size: 2_000, work: filters },
-    Row { what: "clients with filters that one message matches", size: 60, work: fan_out },
-    Row { what: "bytes of one message for 20 clients", size: 200_000, work: large_message },
-    Row { what: "messages that wait for a client, then sent", size: 20_000, work: queue },
-    Row { what: "persistent sessions, each opened and left", size: 100, work: sessions },
-    Row { what: "members of a group, a job for each", size: 90, work: members },
+    Row { what: "messages that wait for a client, then sent", size: 100_000, work: queue },
+    Row { what: "a start with messages that wait", size: 100_000, work: start_with_queue },
+    Row { what: "persistent sessions, each opened, left and sent a message", size: 10_000, work: sessions },
+    Row { what: "a start with sessions", size: 10_000, work: start_with_sessions },
+    Row { what: "retained messages, stored and sent to one client", size: 50_000, work: retained },
+    Row { what: "filters of one session, and a message for each", size: 10_000, work: filters },
+    Row { what: "filters in one SUBSCRIBE, again, and in one UNSUBSCRIBE", size: 10_000, work: filters_at_once },
+    Row { what: "filters in one SUBSCRIBE, each with a retained message", size: 2_000, work: filters_with_retained },
+    Row { what: "clients that get the same 100 messages", size: 1_000, work: fan_out },
+    Row { what: "bytes of a queued and a retained message for 25 sessions", size: 1_000_000, work: large_message },
+    Row { what: "members of a group, a job for each, that end together", size: 1_000, work: members },
+    Row { what: "jobs for one member, beside as many busy members", size: 500, work: busy_members },
 ];
 
-/// Sends many messages of QoS 1, 500 at a time.
-pub(crate) fn publish_all(client: &mut Client, messages: impl Iterator<Item = Publish>) {
-    let messages: Vec<Publish> = messages.map(|message| message.qos(1)).collect();
-    for part in messages.chunks(500) {
-        let version = client.version();
-        let bytes = (1..).zip(part).flat_map(|(id, message)| message.clone().id(id).encode(version));
-        client.send(&bytes.collect::<Vec<u8>>());
-        part.iter().for_each(|_| assert!(matches!(client.recv(), Packet::Ack { .. })));
+fn receive(client: &mut Client, count: usize) {
+    (0..count).for_each(|_| drop(client.expect_publish()));
+}
+
+fn publish(broker: &Broker, messages: impl Iterator<Item = Publish>) {
+    assert_eq!(publish_all(&mut broker.v5("publisher"), messages), 0);
+}
+
+/// Clients that have subscribed with QoS 1, and need not say anything however long it takes.
+fn subscribers(broker: &Broker, count: usize, filter: &str, connect: impl Fn(Connect) -> Connect) -> Vec<Client> {
+    let subscriber = |number: usize| {
+        let mut client = connect(Connect::v5(&format!("client-{number}")).keep_alive(0)).open(broker);
+        assert_eq!(client.subscribe(filter, 1), 1);
+        client
+    };
+    (0..count).map(subscriber).collect()
+}
+
+fn fill_queue(run: &Run, size: usize) -> Connect {
+    let reader = absent_subscriber(&run.broker, "reader", "jobs");
+    publish(&run.broker, (0..size).map(|_| Publish::new("jobs", [7; 100])));
+    run.settle();
+    reader
+}
+
+fn queue(run: &mut Run, size: usize) {
+    receive(&mut fill_queue(run, size).open(&run.broker), size);
+}
+
+fn start_with_queue(run: &mut Run, size: usize) {
+    fill_queue(run, size);
+    run.start_again();
+}
+
+fn sessions(run: &mut Run, size: usize) {
+    absent_subscribers(&run.broker, size, |number| format!("to/{number}"));
+    publish(&run.broker, (0..size).map(|number| Publish::new(&format!("to/{number}"), "x")));
+}
+
+fn start_with_sessions(run: &mut Run, size: usize) {
+    sessions(run, size);
+    run.start_again();
+}
+
+fn retain(run: &Run, size: usize) {
+    publish(&run.broker, (0..size).map(|number| Publish::new(&format!("plant/{number}/value"), "21.5").retain()));
+}
+
+fn retained(run: &mut Run, size: usize) {
+    retain(run, size);
+    receive(&mut subscribers(&run.broker, 1, "plant/#", |connect| connect)[0], size);
+}
+
+fn filter_names(size: usize) -> Vec<String> {
+    (0..size).map(|number| format!("plant/{number}/+")).collect()
+}
+
+fn subscribe(client: &mut Client, names: &[String]) {
+    let filters: Vec<(&str, u8)> = names.iter().map(|name| (&name[..], 1)).collect();
+    assert!(client.subscribe_many(&filters, &[]).iter().all(|&code| code == 1));
+}
+
+fn filters(run: &mut Run, size: usize) {
+    let mut reader = Connect::v5("reader").persistent().open(&run.broker);
+    filter_names(size).chunks(500).for_each(|names| subscribe(&mut reader, names));
+    publish(&run.broker, (0..size).map(|number| Publish::new(&format!("plant/{number}/value"), "x")));
+    receive(&mut reader, size);
+}
+
+/// Something is retained, so that each filter has to look.
+fn filters_at_once(run: &mut Run, size: usize) {
+    let (mut reader, names) = (run.broker.v5("reader"), filter_names(size));
+    reader.retain("other", "x", 1);
+    subscribe(&mut reader, &names);
+    subscribe(&mut reader, &names);
+    let body = [0, 9, 0].into_iter().chain(names.iter().flat_map(|name| wire::field(name.as_bytes())));
+    reader.send(&wire::packet(0xa2, &body.collect::<Vec<u8>>()));
+    assert!(matches!(reader.recv(), Packet::Unsuback { .. }));
+}
+
+/// The client's window is small, so that most filters wait for it.
+fn filters_with_retained(run: &mut Run, size: usize) {
+    retain(run, size);
+    run.begin();
+    let mut reader = Connect::v5("reader").receive_maximum(10).open(&run.broker);
+    subscribe(&mut reader, &filter_names(size));
+    receive(&mut reader, size);
+}
+
+fn fan_out(run: &mut Run, size: usize) {
+    let mut readers = subscribers(&run.broker, size, "all", |connect| connect);
+    for _ in 0..5 {
+        publish(&run.broker, (0..20).map(|_| Publish::new("all", "x")));
+        readers.iter_mut().for_each(|reader| receive(reader, 20));
     }
 }
 
-fn retained(broker: &Broker, size: usize) {
-    let topic = |number: usize| format!("house/{}/room/{number}", number % 100);
-    publish_all(&mut broker.v5("p"), (0..size).map(|number| Publish::new(&topic(number), "21.5").retain()));
-    let mut reader = broker.v5("reader");
-    reader.subscribe("house/#", 0);
-    (0..size).for_each(|_| drop(reader.expect_publish()));
-}
-
-fn filters(broker: &Broker, size: usize) {
-    let (mut reader, names) =
-        (broker.v5("reader"), (0..size).map(|number| format!("a/{number}/+")).collect::<Vec<_>>());
-    for part in names.chunks(500) {
-        let filters: Vec<(&str, u8)> = part.iter().map(|name| (&name[..], 0)).collect();
-        reader.subscribe_many(&filters, &[]);
+/// All of them are sent it at the same time, from their queues and then as a retained one.
+fn large_message(run: &mut Run, size: usize) {
+    let broker = &run.broker;
+    let readers: Vec<Connect> =
+        (0..25).map(|number| absent_subscriber(broker, &format!("reader-{number}"), "large")).collect();
+    broker.v5("publisher").retain("large", vec![7; size], 1);
+    run.settle();
+    let mut readers: Vec<Client> = readers.iter().map(|reader| reader.open(broker)).collect();
+    for reader in &mut readers {
+        assert_eq!(reader.expect_publish().payload.len(), size);
     }
-    let mut publisher = broker.v5("p");
-    for number in 0..size {
-        publisher.publish(&format!("a/{number}/x"), "x", 0);
-        reader.expect_publish();
+    readers.iter_mut().for_each(|reader| assert_eq!(reader.subscribe("large", 1), 1));
+    for reader in &mut readers {
+        assert_eq!(reader.expect_publish().payload.len(), size);
     }
 }
 
-fn fan_out(broker: &Broker, size: usize) {
-    let mut readers: Vec<Client> = (0..size).map(|number| broker.v5(&format!("reader-{number}"))).collect();
-    readers.iter_mut().for_each(|reader| assert_eq!(reader.subscribe("all", 1), 1));
-    let mut publisher = broker.v5("p");
-    for _ in 0..200 {
-        publisher.publish("all", "x", 1);
-        readers.iter_mut().for_each(|reader| drop(reader.expect_publish()));
+/// Members with persistent sessions, each of which holds a job.
+fn members_with_a_job(run: &Run, size: usize) -> Vec<Client> {
+    let connect = |connect: Connect| connect.persistent().manual().receive_maximum(1);
+    let mut members = subscribers(&run.broker, size, "$share/all/jobs", connect);
+    publish(&run.broker, (0..size).map(|_| Publish::new("jobs", "x")));
+    members.iter_mut().for_each(|member| receive(member, 1));
+    members
+}
+
+fn members(run: &mut Run, size: usize) {
+    for member in members_with_a_job(run, size) {
+        member.disconnect_with(0, &[wire::prop::session_expiry(0)]);
     }
 }
 
-/// The message waits for all of them, is sent from their queues, and is retained.
-fn large_message(broker: &Broker, size: usize) {
-    let reader = |number: usize| Connect::v5(&format!("reader-{number}")).persistent();
-    for number in 0..20 {
-        let mut client = reader(number).open(broker);
-        client.subscribe("large", 1);
-        client.disconnect();
-    }
-    broker.v5("p").publish_as(Publish::new("large", vec![7; size]).retain().qos(1));
-    for number in 0..20 {
-        let mut client = reader(number).open(broker);
-        assert_eq!(client.expect_publish().payload.len(), size);
-        client.subscribe("large", 1);
-        assert_eq!(client.expect_publish().payload.len(), size);
-    }
-}
-
-fn queue(broker: &Broker, size: usize) {
-    let reader = Connect::v5("reader").persistent();
-    let mut client = reader.open(broker);
-    client.subscribe("jobs", 1);
-    client.disconnect();
-    publish_all(&mut broker.v5("p"), (0..size).map(|_| Publish::new("jobs", "x")));
-    let mut client = reader.open(broker);
-    (0..size).for_each(|_| drop(client.expect_publish()));
-}
-
-fn sessions(broker: &Broker, size: usize) {
-    for number in 0..size {
-        let mut client = Connect::v5(&format!("session-{number}")).persistent().open(broker);
-        client.subscribe(&format!("to/{number}"), 1);
-        client.disconnect();
-    }
-}
-
-fn members(broker: &Broker, size: usize) {
-    let mut members: Vec<Client> = (0..size).map(|number| broker.v5(&format!("member-{number}"))).collect();
-    members.iter_mut().for_each(|member| assert_eq!(member.subscribe("$share/all/jobs", 1), 1));
-    publish_all(&mut broker.v5("p"), (0..size).map(|_| Publish::new("jobs", "x")));
-    members.into_iter().for_each(Client::disconnect);
+fn busy_members(run: &mut Run, size: usize) {
+    let _busy = members_with_a_job(run, size);
+    publish(&run.broker, (0..size).map(|_| Publish::new("jobs", "x")));
+    run.begin();
+    let mut worker = Connect::v5("worker").persistent().receive_maximum(1).open(&run.broker);
+    worker.subscribe("$share/all/jobs", 1);
+    receive(&mut worker, size);
 }

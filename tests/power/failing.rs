@@ -1,10 +1,12 @@
-//! A disk that cannot write some blocks for a while, as with a loose cable or a volume of the network, and then a power cut.
+//! A disk that cannot read and write some blocks for a while, as with a loose cable or a volume of the network, and then a power cut.
 //!
 //! Linux shows what it could not write to all who read, as if it had been written. Only the power cut takes it away: whoever
 //! has built on it loses everything since.
 
 use crate::load::Load;
-use crate::support::{Broker, Disk, missing, ms, secs};
+use crate::support::burst::{absent_subscriber, publish_all};
+use crate::support::service::BadReads;
+use crate::support::{Broker, Connect, Disk, Publish, copy_folder, missing, ms, secs, wait_until};
 use crate::{from_env, random};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -29,12 +31,13 @@ fn failing_disk_and_then_a_power_cut() {
     broker.start_again();
     let mut load = Load::start(broker.port(), &mut random);
     let rounds = from_env("NIGHTJAR_CRASH_FAILING_DISKS").unwrap_or(4);
-    let (mut round, mut failed, mut kills) = (0, 0, 0);
+    let (mut round, mut failed, mut failed_starts, mut kills) = (0, 0, 0, 0);
     // The disk may be whole again before anybody has met the error; in a short run that must not be always so.
     while round < rounds || (failed == 0 && round < 20) {
         std::thread::sleep(ms(200 + random.below(800)));
         let file = if round % 2 == 0 { newest_segment(&broker.data()) } else { broker.data().join("sled/db") };
-        disk.fail_behind(&file, end_of_content(&file) + random.below(32 << 10));
+        let end = end_of_content(&file);
+        let fails = disk.fail_behind(&file, end + random.below(32 << 10)) || disk.fail_behind(&file, end / 2);
         let (start, patience) = (Instant::now(), ms(100 + random.below(2000)));
         while broker.is_running() && start.elapsed() < patience {
             std::thread::sleep(ms(5));
@@ -46,6 +49,11 @@ fn failing_disk_and_then_a_power_cut() {
         } else {
             assert_eq!(broker.wait_exit(secs(1)).code(), Some(70), "{test}: exit code");
             failed += 1;
+        }
+        // A service manager starts it again, whether the disk is whole or not.
+        if fails && random.below(2) == 0 {
+            failed_starts += u64::from(!starts(&mut broker));
+            broker.kill();
         }
         disk.mend();
         broker.start_again();
@@ -62,9 +70,59 @@ fn failing_disk_and_then_a_power_cut() {
         load.read_retained();
         round += 1;
     }
-    println!("{test}: the disk failed {failed} times, {kills} kills, {round} power cuts");
+    println!("{test}: the disk ended {failed} brokers and {failed_starts} starts; {kills} kills, {round} power cuts");
     load.finish(test);
-    assert!(failed > 0, "{test}: the disk never failed, so this proves nothing");
+    assert!(failed > rounds / 10, "{test}: the disk failed too seldom, so this proves nothing");
+}
+
+/// sled takes a failed read for the end of its log, and would overwrite what follows.
+#[test]
+fn any_read_of_a_start_may_fail() {
+    const MESSAGES: usize = 1_500;
+    let mut broker = Broker::with(&["store.checkpoint_interval=20ms", "store.journal_budget=4MiB"]);
+    let reader = absent_subscriber(&broker, "reader", "t");
+    let message = |number: usize| Publish::new("t", format!("{number:10000}"));
+    assert_eq!(publish_all(&mut broker.v5("p"), (0..MESSAGES).map(message)), 0);
+    broker.terminate();
+    let (whole, tables) = (broker.scratch().join("whole"), broker.data().join("sled/db"));
+    assert!(tables.metadata().unwrap().len() > 16 << 20, "three segments, so that one in the middle can be missed");
+    copy_folder(&broker.data(), &whole);
+    let reads = BadReads::new(&mut broker);
+    let mut stopped_unchanged = 0;
+    // The first ones are those of sled's recovery, the later ones of pages.
+    for number in (1..=from_env("NIGHTJAR_CRASH_FAILING_READS").unwrap_or(20) as u32).chain([100]) {
+        reads.fail(number);
+        let started = starts(&mut broker);
+        broker.kill();
+        assert!(reads.were_met() && !started, "read {number} has failed, and so has the start");
+        reads.mend();
+        if std::fs::read(&tables).unwrap() == std::fs::read(whole.join("sled/db")).unwrap() {
+            stopped_unchanged += 1;
+            continue;
+        }
+        broker.start_again();
+        let mut client = reader.open(&broker);
+        (0..MESSAGES).for_each(|at| assert!(client.expect_publish().payload == message(at).payload, "read {number}"));
+        broker.kill();
+        std::fs::remove_dir_all(broker.data()).unwrap();
+        copy_folder(&whole, &broker.data());
+    }
+    assert!((9..20).contains(&stopped_unchanged), "{stopped_unchanged} reads were those of the recovery");
+}
+
+/// Starts the broker on a disk that fails. If it ends, it does not call its folder damaged.
+fn starts(broker: &mut Broker) -> bool {
+    broker.launch();
+    let mut answers = false;
+    wait_until("the broker answers or ends", secs(60), || {
+        answers = Connect::v311("probe").try_open(broker.port(), ms(500)).is_some();
+        answers || !broker.is_running()
+    });
+    if !answers {
+        let code = broker.wait_exit(secs(1)).code();
+        assert!(matches!(code, Some(1 | 70)), "exit code {code:?} on a disk that fails");
+    }
+    answers
 }
 
 fn newest_segment(data: &Path) -> PathBuf {

@@ -1,5 +1,6 @@
 //! What a disk can do to a broker: lose its power under load, fail to write, fill up, come back damaged, and be read by a process that
-//! is killed before it has finished. Afterwards everything that was acknowledged is counted.
+//! is killed before it has finished. Afterwards everything that was acknowledged is counted. Also what a slow disk
+//! and a limit on memory do to it.
 //!
 //! `cargo test --test power` runs short ones. The long ones:
 //!
@@ -8,9 +9,10 @@
 //! NIGHTJAR_CRASH_FAILING_DISKS=100 cargo test --test power failing -- --nocapture
 //! NIGHTJAR_CRASH_FULL_ROUNDS=20 cargo test --test power full_disk -- --nocapture
 //! NIGHTJAR_CRASH_STARTUP_KILLS=500 cargo test --test power startup -- --nocapture
+//! cargo test --test power neighbours -- --ignored --nocapture --test-threads 1
 //! ```
 //! `NIGHTJAR_CRASH_SEED=n` repeats a run's random choices. Cutting the power needs root, loop devices and python3;
-//! filling a disk needs root.
+//! filling a disk and limiting memory need root.
 // Tests use clocks and threads directly.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
@@ -24,6 +26,8 @@ mod damage;
 mod failing;
 mod full;
 mod load;
+mod memory;
+mod neighbours;
 mod small;
 mod startup;
 

@@ -1,6 +1,6 @@
 //! Publishes and receives messages as fast as possible with little work of its own, for measurements.
 
-use super::V311;
+use super::{Broker, Client, Connect, Packet, Publish, Read, V311, secs};
 use std::collections::VecDeque;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -15,6 +15,51 @@ pub struct Burst {
     pub time: Duration,
     /// How long each message waited for its acknowledgement.
     pub latencies: Vec<Duration>,
+}
+
+/// Sends messages with QoS 1, a few hundred or a megabyte at a time. Returns how many were refused.
+pub fn publish_all(client: &mut Client, messages: impl IntoIterator<Item = Publish>) -> usize {
+    let (mut messages, mut refused) = (messages.into_iter().peekable(), 0);
+    while messages.peek().is_some() {
+        let (mut bytes, mut count) = (Vec::new(), 0);
+        while let Some(message) = messages.next_if(|_| count < 500 && bytes.len() < 1 << 20) {
+            count += 1;
+            bytes.extend(message.qos(1).id(count).encode(client.version()));
+        }
+        client.send(&bytes);
+        for _ in 0..count {
+            match client.read_packet(secs(60)) {
+                Read::Packet(Packet::Ack { code, .. }) => refused += usize::from(code >= 0x80),
+                other => panic!("expected PUBACK, got {other:?}"),
+            }
+        }
+    }
+    refused
+}
+
+/// Leaves a persistent session behind that has subscribed to `filter` with QoS 1. Returns how to resume it.
+pub fn absent_subscriber(broker: &Broker, id: &str, filter: &str) -> Connect {
+    let connect = Connect::v5(id).persistent();
+    let mut client = connect.open(broker);
+    assert_eq!(client.subscribe(filter, 1), 1);
+    client.disconnect();
+    connect
+}
+
+/// The same for very many, a hundred at a time.
+pub fn absent_subscribers(broker: &Broker, count: usize, filter: impl Fn(usize) -> String) {
+    for first in (0..count).step_by(100) {
+        let begin = |number: usize| {
+            let mut client = Connect::v5(&format!("absent-{number}")).persistent().send_to(broker);
+            client.send_subscribe(&[(&filter(number), 1)], &[]);
+            client
+        };
+        for mut client in (first..count.min(first + 100)).map(begin).collect::<Vec<_>>() {
+            client.recv_where("SUBACK", |packet| matches!(packet, Packet::Suback { .. }).then_some(()));
+            // A reset leaves no port waiting.
+            client.rst();
+        }
+    }
 }
 
 /// A connection of MQTT 3.1.1; `clean` is its Clean Session.

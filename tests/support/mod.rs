@@ -17,6 +17,7 @@ pub mod mosquitto;
 pub mod persist;
 pub mod proxy;
 pub mod secrets;
+pub mod service;
 pub mod stream;
 pub mod wire;
 

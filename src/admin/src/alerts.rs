@@ -55,7 +55,7 @@ kinds! {
     Warning "bridge_nowhere" "no node runs a bridge";
     Warning "bridge_refused" "a bridge does not carry all that it should";
     Warning "publishers_held_back" "publishers wait for the store";
-    Warning "memory_high" "memory is above its mark";
+    Warning "memory_high" "memory is near or above its mark";
     Warning "queue_full" "the queue of a client is full, or was a moment ago";
     Warning "messages_dropped" "messages for a client are dropped";
     Warning "client_refused" "a client is refused again and again";

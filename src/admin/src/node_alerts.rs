@@ -119,8 +119,9 @@ fn disk(facts: &Facts, found: &mut Vec<Alert>) {
 
 fn memory(facts: &Facts, found: &mut Vec<Alert>) {
     let Memory { resident_bytes, mark_bytes, .. } = facts.memory;
-    if resident_bytes > mark_bytes {
-        let text = "Memory is above its mark: no new connections, subscriptions and retained topics are taken.";
+    // Where the first refusals begin.
+    if resident_bytes > mark_bytes - mark_bytes / 8 {
+        let text = "Memory is near or above its mark: new retained topics are refused first, then subscriptions and connections.";
         let next = "Raise limits.memory_high_watermark, or find out who takes so much: slow clients, most often.";
         let alert = alert("memory_high", text, next).command("nightjar ctl clients list");
         found.push(alert.link("#/clients?sort=queued&order=desc"));

@@ -82,9 +82,10 @@ section! {
         queued_messages_total: u64 = u64::MAX, OrUnlimited(u64::MAX, Count(1..=u64::MAX - 1));
         /// The largest size of all queues together.
         queued_bytes_total: u64 = u64::MAX, OrUnlimited(u64::MAX, Size(1 << 10..=1 << 50));
-        /// Memory of the process above which new work is refused: connections with 0x89, subscriptions and new retained
-        /// topics with 0x97. Incomplete packets may take a quarter of it. `"auto"` is four fifths of the machine's
-        /// memory, or of the limit of the service or container (MemoryMax, MemoryHigh).
+        /// Memory of the process above which new connections are refused with 0x89. New retained topics and subscriptions
+        /// are refused a little earlier, with 0x97. Incomplete packets may take a quarter of it, and so may the messages
+        /// that wait for connected clients. `"auto"` is four fifths of the machine's memory, or of the limit of the
+        /// service or container (MemoryMax, MemoryHigh).
         memory_mark: Option<u64> = None, Or("auto", Size(16 << 20..=1 << 50));
         /// Free disk space below which messages that must be stored are refused with 0x97 (before MQTT 5 by closing the
         /// publisher's connection). With `"0B"` they wait, unacknowledged, until there is space.

@@ -191,7 +191,8 @@ section! {
         /// network traffic of the leader over several nodes, and three cost a quarter to a half more CPU than one.
         /// Fixed when the data folder is made, and the same on all nodes of a cluster.
         shards: u16 = 1, Count(1..=1024);
-        /// The largest size of a journal file. Files begin with 4 MiB and grow with the load.
+        /// The largest size of a journal file. Files begin with 4 MiB and grow with the load. At most a sixteenth
+        /// of the memory.
         segment_size: u64 = 64 * MIB, Size(64 * KIB..=4 * GIB);
         /// The largest size of the journal. Beyond it publishers are slowed down until a checkpoint has freed some. It
         /// limits how long a restart takes. At least four segments; on a small disk at most a quarter of what the

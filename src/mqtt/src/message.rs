@@ -116,6 +116,12 @@ impl Message {
         &self.body[usize::from(self.topic_length) + self.properties_length as usize..]
     }
 
+    /// The properties, and the payload right behind them.
+    #[must_use]
+    pub fn properties_and_payload(&self) -> &[u8] {
+        &self.body[usize::from(self.topic_length)..]
+    }
+
     /// Bytes that this message holds in memory, its own struct included.
     #[must_use]
     pub fn size(&self) -> usize {

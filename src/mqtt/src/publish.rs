@@ -347,6 +347,13 @@ pub fn encode_publish_head(version: Version, parts: &PublishParts<'_>, delivery:
     put_head(&layout, parts, delivery, out);
 }
 
+/// Appends what is the receiver's own of the packet. The forwarded properties (for v5) and the payload must follow: for
+/// messages that several receivers share, whichever of the two is large.
+pub fn encode_publish_own(version: Version, parts: &PublishParts<'_>, delivery: &Delivery<'_>, out: &mut Vec<u8>) {
+    let layout = Layout::new(version, parts, delivery);
+    put_head(&layout, &PublishParts { properties: &[], ..*parts }, delivery, out);
+}
+
 #[inline]
 fn put_head(layout: &Layout<'_>, parts: &PublishParts<'_>, delivery: &Delivery<'_>, out: &mut Vec<u8>) {
     let first = 0x30 | u8::from(delivery.dup) << 3 | (delivery.qos as u8) << 1 | u8::from(delivery.retain);

@@ -6,7 +6,7 @@ mod strategies;
 use nightjar_mqtt::{
     DecodeError, Delivery, ErrorKind, MAX_PACKET_SIZE, Packet, PacketType, PublishParts, QoS, ReasonCode, Version,
     decode, decode_connect, decode_publish, decode_publish_from_server, encode, encode_ack, encode_publish,
-    encode_publish_head, frame, publish_size,
+    encode_publish_head, encode_publish_own, frame, publish_size,
 };
 use proptest::prelude::*;
 use strategies::{forwarded, packet, publish, topic_name, version};
@@ -167,7 +167,14 @@ proptest! {
         prop_assert_eq!(whole.len(), publish_size(version, &parts, &delivery));
         prop_assert_eq!(frame::needed(&whole), Some(whole.len()));
         head.extend(&payload);
-        prop_assert_eq!(head, whole);
+        prop_assert_eq!(&head, &whole);
+
+        // The receiver's own properties come first then, which changes nothing but their order.
+        let mut own = Vec::new();
+        encode_publish_own(version, &parts, &delivery, &mut own);
+        let forwarded = if version == Version::V5 { &properties[..] } else { &[] };
+        let at = own.iter().zip(&whole).take_while(|(one, other)| one == other).count();
+        prop_assert!((0..=at).rev().any(|at| [&own[..at], forwarded, &own[at..], &payload].concat() == whole));
     }
 }
 

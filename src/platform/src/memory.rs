@@ -9,6 +9,19 @@ pub fn resident_bytes() -> (u64, u64) {
     (kib(&status, "VmRSS:").unwrap_or(0), kib(&status, "VmHWM:").unwrap_or(0))
 }
 
+/// Bytes that were freed, and that the allocator keeps for later: they still count as resident. It walks all of them, while
+/// other threads cannot allocate. 0 where the allocator does not tell.
+#[must_use]
+pub fn freed_bytes() -> u64 {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    if let Ok(info) = malloc_info::malloc_info() {
+        use malloc_info::info::TotalType::{Fast, Rest};
+        let free = info.total.iter().filter(|total| matches!(total.r#type, Fast | Rest));
+        return free.map(|total| total.size as u64).sum();
+    }
+    0
+}
+
 /// The memory in bytes that this process may use: the machine's, or less if the control group of its service or container
 /// has a limit, or one around that.
 #[must_use]
@@ -87,6 +100,16 @@ mod tests {
         let (now, peak) = resident_bytes();
         assert!(now > 0 && peak >= now);
         assert!(available_bytes() > now);
+    }
+
+    #[test]
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    fn what_is_freed_between_what_stays_is_known() {
+        let mut blocks: Vec<Vec<u8>> = (0..2_000).map(|_| vec![1; 10_000]).collect();
+        let before = freed_bytes();
+        blocks.iter_mut().step_by(2).for_each(|block| *block = Vec::new());
+        assert!(freed_bytes() > before + 8_000_000, "{before}, then {}", freed_bytes());
+        drop(std::hint::black_box(blocks));
     }
 
     /// What is available on a machine of 1 GiB with these files.

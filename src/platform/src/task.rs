@@ -31,6 +31,15 @@ where
     std::thread::Builder::new().name(name.to_owned()).spawn(work)
 }
 
+/// The same for a thread that borrows from its caller, and ends with `scope`.
+pub fn scoped_thread<'scope>(
+    scope: &'scope std::thread::Scope<'scope, '_>,
+    name: &str,
+    work: impl FnOnce() + Send + 'scope,
+) -> io::Result<()> {
+    std::thread::Builder::new().name(name.to_owned()).spawn_scoped(scope, work).map(drop)
+}
+
 /// Lets all threads of ordinary priority run before this one, from now on: for work that nobody waits for.
 pub fn lower_priority() {
     // The system means this thread alone, and always lets it have less.

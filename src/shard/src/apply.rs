@@ -165,6 +165,7 @@ impl Shard {
         }
         mark_dirty(&mut self.dirty_sessions, session);
         for RetainedDelivery { message, qos, identifiers } in entries {
+            let message = self.queued_retained.share(message);
             self.enqueue_one(&message, Target { session: id, qos, retain: true, identifiers, share: None }, effects);
         }
     }

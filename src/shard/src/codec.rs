@@ -11,6 +11,7 @@ use nightjar_mqtt::{Message, MessageStart, SubscriptionOptions};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// The format of all rows but those that say otherwise.
@@ -111,7 +112,7 @@ pub(crate) struct SubscriptionV1 {
     pub(crate) after: Option<Arc<str>>,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct RetainedV1 {
     pub(crate) index: u64,
     pub(crate) at: Wall,
@@ -142,6 +143,45 @@ pub(crate) fn write(value: &impl Serialize, out: &mut Vec<u8>) {
 /// Encodes `value`, with the format version in front.
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     encode_as(VERSION, value)
+}
+
+/// The length of what [`encode`] returns.
+pub(crate) fn encoded_length(value: &impl Serialize) -> usize {
+    1 + options().serialized_size(value).expect("no value comes near the limit") as usize
+}
+
+/// The bytes `range` of what [`encode`] returns, or those of them that there are. A payload costs nothing where it is left out.
+pub(crate) fn encode_range(value: &impl Serialize, range: Range<usize>) -> Vec<u8> {
+    let mut window = Window { bytes: Vec::with_capacity(range.len()), range, at: 0 };
+    window.add(&[VERSION]);
+    options().serialize_into(&mut window, value).expect("a window takes all, and no value comes near the limit");
+    window.bytes
+}
+
+/// Keeps a range of the bytes that are written to it.
+struct Window {
+    range: Range<usize>,
+    at: usize,
+    bytes: Vec<u8>,
+}
+
+impl Window {
+    fn add(&mut self, bytes: &[u8]) {
+        let within = |offset: usize| offset.saturating_sub(self.at).min(bytes.len());
+        self.bytes.extend_from_slice(&bytes[within(self.range.start)..within(self.range.end)]);
+        self.at += bytes.len();
+    }
+}
+
+impl std::io::Write for Window {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        self.add(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
 }
 
 fn encode_as(version: u8, value: &impl Serialize) -> Vec<u8> {

@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// Deleted rows that are written at a time.
 const AT_A_TIME: usize = 64;
 
-/// The rows of sessions that have ended, which the next freeze deletes.
+/// The rows of sessions that have ended and of retained messages that are gone, which the next freeze deletes.
 #[derive(Debug, Default)]
 pub(crate) struct DeletedRows {
     /// Bases of rows with their number of parts.
@@ -30,6 +30,7 @@ enum Row {
     Queue(SessionId),
     Subscription(SessionId, u32),
     Group(SessionId),
+    Retained(u64),
 }
 
 impl DeletedRows {
@@ -53,6 +54,11 @@ impl DeletedRows {
         self.pages.extend(session.queue.pages.iter().map(|&page| (id, page)));
     }
 
+    /// Records rows of retained messages for deletion: the number of each, and its parts.
+    pub(crate) fn delete_retained(&mut self, rows: Vec<(u64, u16)>) {
+        self.rows.extend(rows.into_iter().map(|(number, parts)| (Row::Retained(number), parts)));
+    }
+
     /// The memory that this takes, roughly.
     pub(crate) fn memory(&self) -> usize {
         self.rows.len() * size_of::<(Row, u16)>() + self.pages.len() * size_of::<(SessionId, PageRef)>()
@@ -60,13 +66,16 @@ impl DeletedRows {
 
     /// Deletes some of these rows. Returns whether that was all.
     fn write(&mut self, shard: ShardId, freezer: &mut Freezer) -> bool {
-        let (rows, pages) = (self.rows.len().saturating_sub(AT_A_TIME), self.pages.len().saturating_sub(AT_A_TIME));
+        let pages = self.pages.len().saturating_sub(AT_A_TIME);
         let mut changes = Vec::new();
-        for (row, parts) in self.rows.drain(rows..) {
+        while changes.len() < AT_A_TIME
+            && let Some((row, parts)) = self.rows.pop()
+        {
             let base = match row {
                 Row::Session(id) => keys::session(shard, id),
                 Row::Queue(id) => keys::queue(shard, id),
                 Row::Group(id) => keys::group(shard, id),
+                Row::Retained(number) => keys::retained(shard, number),
                 Row::Subscription(id, row) => keys::subscription(shard, id, row),
             };
             parts::remove(&mut changes, &base, parts);
@@ -108,15 +117,15 @@ impl Shard {
         }
     }
 
-    /// Moves entries of long queues out of memory, so that no session takes long to write later: as much work as writing
-    /// `work` entries is, roughly. Returns whether a freeze may begin.
+    /// Writes long queues and long lists of filters ahead, so that no session takes long to write later: as much work as
+    /// writing `work` entries or KiB is, roughly. Returns whether a freeze may begin.
     pub fn prepare_freeze(&mut self, work: usize) -> bool {
         self.sessions.freezer.take_work();
         while let Some(id) = self.dirty_sessions.noted().get(self.packed_sessions) {
             if self.freezing.is_some() || !self.is_dirty() {
                 break;
             }
-            if !self.sessions.pack_long_queue(id, work) {
+            if !self.sessions.write_ahead(id, work) {
                 return false;
             }
             self.packed_sessions += 1;
@@ -137,17 +146,18 @@ impl Shard {
         self.batch_dedup.freeze(self.id, &mut changes);
         self.publication_dedup.freeze(self.id, &mut changes);
         freezer.write(changes);
+        let retained = self.retained.begin_freeze(&mut self.deleted_rows);
         self.freezing = Some(Box::new(Freezing {
             applied: self.applied,
             next_session: self.next_session,
             sessions,
             deleted: std::mem::take(&mut self.deleted_rows),
-            retained: self.retained.begin_freeze(self.id, freezer),
+            retained,
             users: self.users.directory.take_changed_rows(),
         }));
     }
 
-    /// Writes more rows, about as many as `work` says. Returns the changes when all are there, together with those of freezes
+    /// Writes more rows, about as many entries or KiB as `work` says. Returns the changes when all are there, together with those of freezes
     /// that were not thawed.
     ///
     /// # Errors
@@ -181,7 +191,7 @@ impl Shard {
             self.users.write_row(self.id, row, &mut self.sessions.freezer);
             return Ok(false);
         }
-        if !freezing.deleted.write(self.id, &mut self.sessions.freezer) {
+        if !freezing.deleted.write(self.id, &mut self.sessions.freezer) || !self.sessions.freezer.catch_up() {
             return Ok(false);
         }
         self.sessions.freezer.release_deleted_pages(&RowReader { tables, frozen: &self.frozen, fresh: None })

@@ -2,23 +2,28 @@
 //!
 //! A freeze stands for the state at one index. So what it has still to write is written before an operation changes it:
 //! each session in [`Sessions::get_mut`](crate::sessions::Sessions::get_mut), each row of retained messages in
-//! [`RetainedStore`](crate::retained::RetainedStore).
+//! [`RetainedStore`](crate::retained::RetainedStore). Neither may take long. So long queues and long lists of filters are
+//! written ahead, before the freeze begins; very large messages and the deletion of pages are left for later steps.
+
+mod long_rows;
 
 use crate::codec::{self, FlightV2, GroupV1, IdentifiersV3, QueueV1, RetainedV1, SessionRowV1, SubscriptionV1};
 use crate::dirty::Dirty;
 use crate::keys;
 use crate::large_messages::{LargeMessages, THRESHOLD};
-use crate::page::{self, Packer, PageRef};
+use crate::page::{self, Packed, Packer, PageRef};
 use crate::rows::RowReader;
 use crate::session::{RetainedCursor, Session};
 use crate::weight::Weight;
+use long_rows::{LONG_MESSAGE, LongRows, Value};
 use nightjar_base::{Change, ChangedRows, SessionId, ShardId, TablesError, parts};
 use nightjar_mqtt::Message;
-use std::collections::HashMap;
 use std::sync::Arc;
 
-/// Entries of one queue that are written at a time at most. Longer queues are packed before a freeze begins.
-const LONG_QUEUE: usize = 256;
+/// Work is counted in entries. So many bytes cost as much as one.
+const BYTES_PER_WORK: usize = 1024;
+/// The work for the queue of one session at a time, or for its filters. What is more is written ahead.
+const SESSION_STEP: usize = 256;
 /// How often the entries are packed that came to a queue meanwhile. Each time there are fewer, unless its publishers are
 /// faster than that; then it must not go on for ever.
 const MOST_PASSES: u8 = 4;
@@ -36,16 +41,27 @@ pub(crate) struct Freezer {
     /// They are read above all other rows.
     pub(crate) rows: ChangedRows,
     pub(crate) large_messages: LargeMessages,
-    /// Messages with rows of their own among the new pages, by their address in memory. Never iterated.
-    shared: HashMap<usize, (Arc<Message>, u64)>,
+    long_rows: LongRows,
+    /// Pages with nothing left, which are still to be deleted.
+    passed_pages: Vec<(SessionId, PageRef)>,
     /// Deleted pages that name large messages, and have to be read for that.
     deleted_pages: Vec<(SessionId, PageRef)>,
     /// Bytes of the entries that have left memory since [`Self::take_packed_bytes`].
     packed_bytes: u64,
     /// What was done, in entries.
     work: usize,
-    /// The long queue that is being packed: up to where, and the number of the pass.
-    packing: (u64, u8),
+    ahead: Option<Ahead>,
+}
+
+/// How far a session is that is being written ahead.
+#[derive(Clone, Copy, Debug)]
+struct Ahead {
+    session: SessionId,
+    /// Up to where its queue is packed in this pass, and the number of the pass.
+    goal: u64,
+    pass: u8,
+    /// How many more filters are written: a client may change them without an end.
+    filters: usize,
 }
 
 impl Freezer {
@@ -55,11 +71,12 @@ impl Freezer {
             unwritten: Dirty::Clean,
             rows: ChangedRows::new(),
             large_messages: LargeMessages::default(),
-            shared: HashMap::new(),
+            long_rows: LongRows::default(),
+            passed_pages: Vec::new(),
             deleted_pages: Vec::new(),
             packed_bytes: 0,
             work: 0,
-            packing: (0, 0),
+            ahead: None,
         }
     }
 
@@ -71,7 +88,7 @@ impl Freezer {
     /// Everything is written. Returns the rows.
     pub(crate) fn finish(&mut self) -> ChangedRows {
         self.unwritten = Dirty::Clean;
-        self.shared = HashMap::new();
+        self.large_messages.forget_addresses();
         std::mem::take(&mut self.rows)
     }
 
@@ -94,15 +111,24 @@ impl Freezer {
     }
 
     pub(crate) fn write(&mut self, changes: Vec<Change>) {
+        let bytes: usize = changes.iter().filter_map(|change| change.value.as_ref()).map(Vec::len).sum();
+        self.work += bytes / BYTES_PER_WORK;
         self.rows.extend(changes.into_iter().map(|change| (change.key, change.value)));
     }
 
     /// Writes a row of retained messages, which had `old` parts; returns how many it has now.
     pub(crate) fn write_retained(&mut self, number: u64, messages: &[RetainedV1], old: u16) -> u16 {
-        let mut changes = Vec::new();
-        let parts = parts::put(&mut changes, &keys::retained(self.shard, number), codec::encode(&messages), old);
-        self.write(changes);
+        let (base, mut changes) = (keys::retained(self.shard, number), Vec::new());
+        let parts = match messages {
+            [alone] if alone.message.size() >= LONG_MESSAGE => {
+                let parts = self.long_rows.add(base.clone(), Value::Retained(messages.to_vec()));
+                changes.extend((parts..old).map(|part| Change { key: parts::key(&base, part), value: None }));
+                parts
+            }
+            _ => parts::put(&mut changes, &base, codec::encode(&messages), old),
+        };
         self.work += 1 + messages.len();
+        self.write(changes);
         parts
     }
 
@@ -119,87 +145,104 @@ impl Freezer {
         self.work += SESSION_WORK;
         let mut changes = Vec::new();
         write_identity(self.shard, session, &mut changes);
-        write_subscriptions(self.shard, session, &mut changes);
+        self.work += write_subscriptions(self.shard, session, usize::MAX, &mut changes);
         write_group(self.shard, session, &mut changes);
         if std::mem::take(&mut session.rows.queue_dirty) {
-            for page in session.queue.take_passed_pages() {
-                self.delete_page(session.id, page);
-            }
+            self.passed_pages.extend(session.queue.take_passed_pages().into_iter().map(|page| (session.id, page)));
             self.pack(session, usize::MAX);
             write_queue(self.shard, session, &mut changes);
         }
         self.write(changes);
     }
 
-    /// Packs up to `most` of the oldest entries of a long queue. Returns whether that is done.
-    pub(crate) fn pack_long_queue(&mut self, session: &mut Session, most: usize) -> bool {
-        self.work += 1;
-        while session.queue.tail_len() > LONG_QUEUE {
-            if self.work >= most {
-                return false;
+    /// Writes the oldest entries of a long queue, and filters of which many have changed, until the work has reached `most`.
+    /// Returns whether little is left. The rows stand for no state yet: what changes them later is written over them.
+    pub(crate) fn write_ahead(&mut self, session: &mut Session, most: usize) -> bool {
+        let begun = self.ahead.take().filter(|ahead| ahead.session == session.id);
+        let filters = usize::from(MOST_PASSES) * changed_filters(session);
+        let mut ahead = begun.unwrap_or(Ahead { session: session.id, goal: 0, pass: 0, filters });
+        while self.work < most.max(1) {
+            if ahead.filters > 0 && changed_filters(session) > SESSION_STEP {
+                let mut changes = Vec::new();
+                let written = write_subscriptions(self.shard, session, SESSION_STEP, &mut changes);
+                ahead.filters = ahead.filters.saturating_sub(written);
+                self.work += written;
+                self.write(changes);
+                continue;
             }
-            let (goal, pass) = self.packing;
-            if session.queue.next() - session.queue.tail_len() as u64 >= goal {
-                if pass == MOST_PASSES {
-                    break;
-                }
-                self.packing = (session.queue.next(), pass + 1);
+            let queue = &session.queue;
+            let is_long =
+                queue.tail_len() > SESSION_STEP || queue.unfrozen_bytes() > (SESSION_STEP * BYTES_PER_WORK) as u64;
+            if queue.next() - queue.tail_len() as u64 >= ahead.goal {
+                (ahead.goal, ahead.pass) = (queue.next(), ahead.pass + 1);
             }
-            self.pack(session, LONG_QUEUE);
-        }
-        self.packing = (0, 0);
-        true
-    }
-
-    /// Moves up to `most` of a queue's oldest entries in memory into pages.
-    fn pack(&mut self, session: &mut Session, most: usize) {
-        let queue = &mut session.queue;
-        let (before, taken) = (queue.unfrozen_bytes(), self.work);
-        let (mut packer, mut packed, mut end) = (Packer::default(), Vec::new(), 0);
-        for entry in queue.tail_from(0).take(most) {
-            let weight = queue.weight(entry.sequence).unwrap_or(Weight::GONE);
-            let large_message = self.name_of(&entry.message);
-            packed.extend(packer.add(entry, weight, large_message));
-            end = entry.sequence + 1;
+            if !is_long || ahead.pass > MOST_PASSES {
+                self.work += 1;
+                return true;
+            }
+            self.pack(session, SESSION_STEP);
             self.work += 1;
         }
-        packed.extend(packer.finish());
-        for (mut page, value) in packed {
-            let mut changes = Vec::new();
-            page.parts = parts::put(&mut changes, &keys::page(self.shard, session.id, page.first), value, 0);
-            self.write(changes);
-            queue.pages.push_back(page);
+        self.ahead = Some(ahead);
+        false
+    }
+
+    /// Moves a queue's oldest entries in memory into pages, for about `most` of work.
+    fn pack(&mut self, session: &mut Session, most: usize) {
+        let (id, queue) = (session.id, &mut session.queue);
+        let (before, until) = (queue.unfrozen_bytes(), self.work.saturating_add(most));
+        let (mut packer, mut pages, mut end) = (Packer::default(), Vec::new(), queue.next());
+        for entry in queue.tail_from(0) {
+            let weight = queue.weight(entry.sequence).unwrap_or(Weight::GONE);
+            let large_message = self.name_of(&entry.message);
+            pages.extend(packer.add(entry, weight, large_message).map(|page| self.write_page(id, page)));
+            self.work += 1;
+            if self.work >= until {
+                end = entry.sequence + 1;
+                break;
+            }
         }
-        queue.clear_tail(if self.work - taken < most { queue.next() } else { end });
+        pages.extend(packer.finish().map(|page| self.write_page(id, page)));
+        queue.pages.extend(pages);
+        queue.clear_tail(end);
         self.packed_bytes += before - queue.unfrozen_bytes();
     }
 
-    /// The id under which a page names a message: a large one that others hold too has a row of its own. 0 for all others.
+    fn write_page(&mut self, session: SessionId, (mut page, value): Packed) -> PageRef {
+        let mut changes = Vec::new();
+        page.parts = parts::put(&mut changes, &keys::page(self.shard, session, page.first), value, 0);
+        self.write(changes);
+        page
+    }
+
+    /// The id under which a page names a message: a large one that others hold too has a row of its own, and so has a very
+    /// large one. 0 for all others.
     fn name_of(&mut self, message: &Arc<Message>) -> u64 {
         if message.size() <= THRESHOLD {
             return 0;
         }
-        let address = Arc::as_ptr(message) as usize;
-        if let Some(&(_, id)) = self.shared.get(&address) {
-            if self.large_messages.refer_again(id) {
-                return id;
-            }
-            // All pages that named it are deleted, and its row with them.
-            self.shared.remove(&address);
+        if let Some(id) = self.large_messages.refer_again(message) {
+            return id;
         }
-        if Arc::strong_count(message) == 1 {
+        let is_long = message.size() >= LONG_MESSAGE;
+        if !is_long && Arc::strong_count(message) == 1 {
             return 0;
         }
-        let mut changes = Vec::new();
-        let id = self.large_messages.add(self.shard, message, &mut changes);
+        let id = self.large_messages.next_id();
+        let (base, mut changes) = (keys::message(self.shard, id), Vec::new());
+        let parts = match is_long {
+            true => self.long_rows.add(base, Value::Queued(Arc::clone(message))),
+            false => parts::put(&mut changes, &base, codec::encode(&**message), 0),
+        };
         self.write(changes);
-        // Kept, so that no other message gets its address meanwhile.
-        self.shared.insert(address, (message.clone(), id));
+        self.large_messages.add(message, parts);
         id
     }
 
     /// Removes a row that never changes. If it is new, it never comes to the tables.
     fn delete(&mut self, base: &[u8], parts: u16) {
+        let parts = self.long_rows.remove(base).unwrap_or(parts);
+        self.work += usize::from(parts);
         for key in (0..parts).map(|part| parts::key(base, part)) {
             if self.rows.remove(&key).is_none() {
                 self.rows.insert(key, None);
@@ -208,7 +251,6 @@ impl Freezer {
     }
 
     pub(crate) fn delete_page(&mut self, session: SessionId, page: PageRef) {
-        self.work += 1;
         let base = keys::page(self.shard, session, page.first);
         if page.has_large_messages {
             if self.rows.contains_key(&parts::key(&base, 0)) {
@@ -222,6 +264,18 @@ impl Freezer {
             }
         }
         self.delete(&base, page.parts);
+    }
+
+    /// Does a little of what was left for later. Returns whether nothing was left.
+    pub(crate) fn catch_up(&mut self) -> bool {
+        if let Some((session, page)) = self.passed_pages.pop() {
+            self.delete_page(session, page);
+        } else if let Some(part) = self.long_rows.next_part() {
+            self.write(vec![part]);
+        } else {
+            return true;
+        }
+        false
     }
 
     /// Reads some of the deleted pages, and deletes the messages that no other page names. `below` reads the rows of before this
@@ -283,11 +337,25 @@ fn write_identity(shard: ShardId, session: &mut Session, changes: &mut Vec<Chang
     session.rows.session_row_parts = parts::put(changes, &base, value, session.rows.session_row_parts);
 }
 
-fn write_subscriptions(shard: ShardId, session: &mut Session, changes: &mut Vec<Change>) {
-    for (row, parts) in std::mem::take(&mut session.rows.removed_subscriptions) {
+/// How many filters of a session differ from their rows.
+fn changed_filters(session: &Session) -> usize {
+    session.rows.removed_subscriptions.len() + session.rows.dirty_subscriptions.len()
+}
+
+/// Takes up to `most` items from the end of a list.
+fn take_last<T>(items: &mut Vec<T>, most: usize) -> Vec<T> {
+    if items.len() <= most { std::mem::take(items) } else { items.split_off(items.len() - most) }
+}
+
+/// Writes up to `most` of the changed filters. Returns how many they were.
+fn write_subscriptions(shard: ShardId, session: &mut Session, most: usize, changes: &mut Vec<Change>) -> usize {
+    let removed = take_last(&mut session.rows.removed_subscriptions, most);
+    let dirty = take_last(&mut session.rows.dirty_subscriptions, most - removed.len());
+    let count = removed.len() + dirty.len();
+    for (row, parts) in removed {
         parts::remove(changes, &keys::subscription(shard, session.id, row), parts);
     }
-    for filter in std::mem::take(&mut session.rows.dirty_subscriptions) {
+    for filter in dirty {
         let Some(subscribed) = session.subscriptions.get_mut(&filter).filter(|subscribed| subscribed.dirty) else {
             continue;
         };
@@ -309,6 +377,7 @@ fn write_subscriptions(shard: ShardId, session: &mut Session, changes: &mut Vec<
         let base = keys::subscription(shard, session.id, subscribed.row);
         subscribed.parts = parts::put(changes, &base, value, subscribed.parts);
     }
+    count
 }
 
 fn write_group(shard: ShardId, session: &mut Session, changes: &mut Vec<Change>) {

@@ -1,13 +1,13 @@
-//! Messages with rows of their own: large ones that several sessions have in their queues, stored once.
+//! Messages with rows of their own: large ones that several sessions have in their queues, stored once, and very large ones.
 
 use crate::codec;
 use crate::keys;
 use crate::loaded::LoadedMessages;
 use crate::rows::RowReader;
-use nightjar_base::{Change, ShardId, TablesError, parts};
+use nightjar_base::{ShardId, TablesError};
 use nightjar_mqtt::Message;
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Weak};
 
 /// Smaller messages are written into every queue: a read more costs more than the bytes.
 pub(crate) const THRESHOLD: usize = 1024;
@@ -19,6 +19,9 @@ pub(crate) struct LargeMessages {
     /// The id that the next message gets, less one; ids begin at 1, since 0 in a page means "inline".
     last: u64,
     loaded: LoadedMessages,
+    /// The ids of messages that were written, by their address in memory. The weak reference keeps others from getting that
+    /// address. Never iterated where the order could show.
+    by_address: HashMap<usize, (Weak<Message>, u64)>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -47,18 +50,30 @@ impl LargeMessages {
         self.rows.iter().find(|(_, row)| row.parts == 0).map(|(&id, _)| id)
     }
 
-    /// Writes a message that an entry of a new page names; returns its id.
-    pub(crate) fn add(&mut self, shard: ShardId, message: &Arc<Message>, changes: &mut Vec<Change>) -> u64 {
-        self.last += 1;
-        let parts = parts::put(changes, &keys::message(shard, self.last), codec::encode(&**message), 0);
-        self.rows.insert(self.last, Row { parts, references: 1 });
-        self.loaded.note(self.last, 0, message);
-        self.last
+    /// The id that the next message gets.
+    pub(crate) fn next_id(&self) -> u64 {
+        self.last + 1
     }
 
-    /// Another entry of a new page names the message. False if it has no row any more.
-    pub(crate) fn refer_again(&mut self, id: u64) -> bool {
-        self.rows.get_mut(&id).map(|row| row.references += 1).is_some()
+    /// An entry of a new page names a message, whose row has [the next id](Self::next_id) and so many parts.
+    pub(crate) fn add(&mut self, message: &Arc<Message>, parts: u16) {
+        self.last += 1;
+        self.rows.insert(self.last, Row { parts, references: 1 });
+        self.loaded.note(self.last, 0, message);
+        self.by_address.insert(Arc::as_ptr(message) as usize, (Arc::downgrade(message), self.last));
+    }
+
+    /// Another entry of a new page names the message, if that has a row. Returns its id then.
+    pub(crate) fn refer_again(&mut self, message: &Arc<Message>) -> Option<u64> {
+        let &(_, id) = self.by_address.get(&(Arc::as_ptr(message) as usize))?;
+        self.rows.get_mut(&id)?.references += 1;
+        Some(id)
+    }
+
+    /// Forgets the addresses of messages that have left memory.
+    pub(crate) fn forget_addresses(&mut self) {
+        self.by_address.retain(|_, (message, _)| message.strong_count() > 0);
+        self.by_address.shrink_to_fit();
     }
 
     /// During a load: an entry of a page names the message.

@@ -1,5 +1,7 @@
 //! Large messages that are in the tables and at the same time in use: whoever reads one again shares it.
 
+use crate::large_messages::THRESHOLD;
+use nightjar_base::fnv1a;
 use nightjar_mqtt::Message;
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -20,6 +22,20 @@ impl LoadedMessages {
     /// The message, if somebody uses it.
     pub(crate) fn get(&self, row: u64, index: u64) -> Option<Arc<Message>> {
         self.0.borrow().messages.get(&(row, index))?.upgrade()
+    }
+
+    /// The message itself, or an equal one that came here before and is still in use. For messages without a row, so the
+    /// numbers are made of topic and size.
+    pub(crate) fn share(&self, message: Arc<Message>) -> Arc<Message> {
+        if message.size() <= THRESHOLD {
+            return message;
+        }
+        let (topic, size) = (fnv1a(message.topic_bytes()), message.size() as u64);
+        let known = self.get(topic, size).filter(|known| Arc::ptr_eq(known, &message) || *known == message);
+        known.unwrap_or_else(|| {
+            self.note(topic, size, &message);
+            message
+        })
     }
 
     /// Notes a message that was read, or is about to leave memory.

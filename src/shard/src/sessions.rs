@@ -68,9 +68,9 @@ impl Sessions {
         self.by_id.len()
     }
 
-    /// Moves the oldest entries of a long queue out of memory, before a freeze begins. Returns whether that is done.
-    pub(crate) fn pack_long_queue(&mut self, id: &SessionId, most: usize) -> bool {
+    /// Writes of a session what would take long, before a freeze begins. Returns whether that is done.
+    pub(crate) fn write_ahead(&mut self, id: &SessionId, most: usize) -> bool {
         let Some(session) = self.by_id.get_mut(id) else { return true };
-        self.freezer.pack_long_queue(session, most)
+        self.freezer.write_ahead(session, most)
     }
 }

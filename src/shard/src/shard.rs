@@ -5,6 +5,7 @@ use crate::deadlines::{Deadline, Deadlines};
 use crate::dirty::DirtyList;
 use crate::effect::{Due, Entry};
 use crate::freeze::{DeletedRows, Freezing};
+use crate::loaded::LoadedMessages;
 use crate::publication_dedup::PublicationDedup;
 use crate::queue_reader;
 use crate::reserve::Reservations;
@@ -60,9 +61,12 @@ pub struct Shard {
     pub(crate) totals: Totals,
     pub(crate) deadlines: Deadlines,
     pub(crate) retained: retained::RetainedStore,
+    /// Retained messages that were put into queues. Each operation brings its own copy where it was decoded, from the journal
+    /// or from another node.
+    pub(crate) queued_retained: LoadedMessages,
     /// Sessions with changes for the next freeze; some may have ended.
     pub(crate) dirty_sessions: DirtyList<SessionId>,
-    /// How many of them have no long queue in memory.
+    /// How many of them have nothing left that takes long to write.
     pub(crate) packed_sessions: usize,
     /// The freeze that is under way.
     pub(crate) freezing: Option<Box<Freezing>>,
@@ -98,6 +102,7 @@ impl Shard {
             totals: Totals::default(),
             deadlines: Deadlines::default(),
             retained: retained::RetainedStore::default(),
+            queued_retained: LoadedMessages::default(),
             dirty_sessions: DirtyList::default(),
             packed_sessions: 0,
             freezing: None,

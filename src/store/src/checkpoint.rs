@@ -21,7 +21,8 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 const MAX_PART_BYTES: usize = 512 << 10;
-/// Rows that are encoded while a shard is locked, roughly: a millisecond or two, in which nothing durable is acknowledged.
+/// Entries or KiB that are encoded while a shard is locked, roughly: a millisecond or two, in which nothing durable is
+/// acknowledged.
 const FREEZE_WORK: usize = 1000;
 /// How much more may be stored where space is scarce: a few values that are a little longer stop nobody.
 const MAX_GROWTH: u64 = 1 << 20;

@@ -51,6 +51,10 @@ pub(crate) fn recover(
         return Err(StoreError::Corrupt { file, offset: 0, what });
     }
     let mut journal_scan = JournalScan::new(files, identity);
+    for number in identity.iter().flat_map(|identity| 0..=identity.shards) {
+        let state = AppliedState::read(engine, ShardId(number)).map_err(|error| tables_error(files, error))?;
+        journal_scan.groups.push(GroupScan { checkpointed: state.point.index, ..GroupScan::default() });
+    }
     for (at, &first) in names.iter().enumerate() {
         journal_scan.scan_segment(first, at + 1 == names.len())?;
     }
@@ -116,6 +120,8 @@ struct JournalScan<'a> {
 pub(crate) struct GroupScan {
     /// The newest entry of a standalone node.
     newest_index: Option<u64>,
+    /// The tables have the checkpoints up to this index, so these are not gathered: they would take memory for nothing.
+    checkpointed: u64,
     partial_checkpoint: Option<Checkpoint>,
     pub(crate) checkpoint: Option<Checkpoint>,
     log: Log,
@@ -279,6 +285,7 @@ impl GroupScan {
                 self.log.purge(EntryId { term: STANDALONE_TERM, index: entry.index });
                 Ok(())
             }
+            EntryKind::Checkpoint if entry.index <= self.checkpointed => Ok(()),
             EntryKind::Checkpoint => self.add_checkpoint_part(entry),
             EntryKind::Blank | EntryKind::Members | EntryKind::Batches => self.add_log_entry(entry, location),
             EntryKind::Vote => {
@@ -365,6 +372,7 @@ fn finish_checkpoint(
     let applied_state = || AppliedState::read(engine, id).map_err(store_error);
     let mut state = applied_state()?;
     if let Some(mark) = group {
+        mark.partial_checkpoint = None;
         if let Some(install) = mark.install.take().filter(|found| found.point().index > state.point.index) {
             snapshot::install_rows(files, engine, id, &install).map_err(store_error)?;
             state = applied_state()?;
@@ -372,7 +380,7 @@ fn finish_checkpoint(
         // A checkpoint contains differences, so it only fits tables of its base index.
         let fits = |found: &Checkpoint| found.base == state.point.index && found.index > state.point.index;
         if let Some(checkpoint) = mark.checkpoint.take().filter(fits) {
-            apply_checkpoint(engine, id, &checkpoint).map_err(store_error)?;
+            apply_checkpoint(engine, id, checkpoint).map_err(store_error)?;
             state = applied_state()?;
         }
         let (newest, index) =
@@ -402,18 +410,19 @@ fn load_shard(files: &dyn Files, engine: &dyn TableEngine, id: ShardId, index: u
     Ok(shard)
 }
 
-/// Writes an interrupted checkpoint into the tables.
-fn apply_checkpoint(engine: &dyn TableEngine, id: ShardId, checkpoint: &Checkpoint) -> Result<(), TablesError> {
-    let mut changes = Vec::new();
-    for payload in &checkpoint.payloads {
-        let part = Part::parse(payload).and_then(|part| part.changes(&mut changes));
-        let what = || TablesError::Damaged(format!("checkpoint {} of shard {id} is malformed", checkpoint.index));
-        part.ok_or_else(what)?;
+/// Writes an interrupted checkpoint into the tables, a part at a time, so that it is not in memory twice.
+fn apply_checkpoint(engine: &dyn TableEngine, id: ShardId, checkpoint: Checkpoint) -> Result<(), TablesError> {
+    let Checkpoint { index, payloads, .. } = checkpoint;
+    let mut last = AppliedState::standalone(index).to_row(id);
+    for payload in payloads {
+        let mut changes = Vec::new();
+        let part = Part::parse(&payload).and_then(|part| part.changes(&mut changes));
+        part.ok_or_else(|| TablesError::Damaged(format!("checkpoint {index} of shard {id} is malformed")))?;
+        // In a replicated group the last change is the applied-state row.
+        last = changes.pop_if(|change| AppliedState::is_row(change, id)).unwrap_or(last);
+        chunks(&changes).try_for_each(|chunk| engine.write(chunk))?;
     }
-    // In a replicated group the last change is the applied-state row.
-    let applied_state = changes.pop_if(|last| AppliedState::is_row(last, id));
-    let last = [applied_state.unwrap_or_else(|| AppliedState::standalone(checkpoint.index).to_row(id))];
-    Ok(chunks(&changes).chain([last.as_slice()]).try_for_each(|chunk| engine.write(chunk))?)
+    Ok(engine.write(&[last])?)
 }
 
 /// The second pass: applies the ops after each shard's checkpoint, in order and without gaps.

@@ -1,13 +1,17 @@
-//! sled, and everything that must be known about it; no other file names it.
+//! sled, and everything that must be known about it; no other module names it.
 //!
 //! Version 0.34.7 answers `flush` before the disk has anything: every chunk is therefore also synced through a handle of
 //! our own on its file. A crash while it starts can leave a snapshot that keeps it from opening; a damaged file can make
 //! it panic; and after one failed write it answers every call with that error until it is opened again. That is done only
 //! when the disk was full or sled has panicked: what the system has once failed to write is lost, and sled would find it in
-//! the system's memory, build on it, and never write it again.
+//! the system's memory, build on it, and never write it again. It also takes a read that fails for the end of its data
+//! ([`failed_reads`]), and its cache is only as small as it was told where pages are used often.
+
+mod failed_reads;
 
 use super::files::{drop_cached_pages, is_full, sync_folder};
 use crate::table_engine::{EngineError, TableEngine, file_error};
+use failed_reads::{FailedRead, stop_at_failed_read, system_error};
 use nightjar_platform::entropy;
 use nightjar_shard::{Change, Tables, TablesError};
 use parking_lot::RwLock;
@@ -36,8 +40,8 @@ const MAX_UNSYNCED_BYTES: u64 = 2 << 20;
 
 /// A cache for rows that are written once and read once, in order. With it the memory does not grow with the tables.
 pub(crate) const STREAMING_CACHE_BYTES: u64 = 256 << 10;
-/// sled evicts pages only after some 16,000 accesses, and a scan makes one a page: it would keep a gigabyte. With that cache a
-/// row is therefore asked for once more for each so many of its bytes.
+/// sled evicts pages only after some 16,000 accesses, whatever the size of its cache, and a scan makes one a page: it would keep
+/// a gigabyte. A row that was read is therefore asked for once more for each so many of its bytes.
 const BYTES_PER_ACCESS: usize = 1024;
 
 /// sled's default tree in its own folder.
@@ -51,12 +55,35 @@ pub(crate) struct SledEngine {
 }
 
 struct Open {
-    database: sled::Db,
+    database: Database,
     /// The same file as sled's own handle: syncing one syncs both.
     file: std::fs::File,
 }
 
+/// sled, which is closed without a panic: closing flushes, which may meet an old error or a new one. Neither matters, since
+/// only what was synced counts.
+struct Database(Option<sled::Db>);
+
+impl std::ops::Deref for Database {
+    type Target = sled::Db;
+
+    fn deref(&self) -> &sled::Db {
+        self.0.as_ref().expect("only dropping takes it")
+    }
+}
+
+impl Drop for Database {
+    fn drop(&mut self) {
+        let _ = catch_panic(|| drop(self.0.take()));
+    }
+}
+
 impl Open {
+    /// Has sled's cache count a row that was read: see [`BYTES_PER_ACCESS`].
+    fn note_read(&self, key: &[u8], value: &[u8]) -> Result<(), sled::Error> {
+        (0..value.len() / BYTES_PER_ACCESS).try_for_each(|_| self.database.contains_key(key).map(drop))
+    }
+
     /// Has sled write. An error of the disk is final; otherwise the write can be repeated after opening sled again.
     fn write(&self, work: impl FnOnce(&sled::Db) -> Result<(), sled::Error>) -> Result<(), EngineError> {
         match catch_panic(|| work(&self.database))? {
@@ -158,7 +185,8 @@ fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, TablesError> {
         Err(panic) => {
             let text = panic.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("unknown");
-            Err(TablesError::Damaged(format!("sled panicked: {text}")))
+            Err(system_error(text)
+                .map_or_else(|| TablesError::Damaged(format!("sled panicked: {text}")), |error| file_error(&error)))
         }
     }
 }
@@ -171,10 +199,11 @@ fn open(folder: &Path, cache_bytes: u64) -> Result<Open, OpenError> {
     // Without a flusher thread: only checkpoints write, and they sync themselves.
     let config = sled::Config::new().path(folder).cache_capacity(cache_bytes);
     let config = config.segment_size(SEGMENT_BYTES).flush_every_ms(None);
-    let database = match catch_panic(|| config.open())? {
-        Ok(database) => database,
-        Err(sled::Error::Io(error)) => return Err(error.into()),
-        Err(error) => return Err(tables_error(error).into()),
+    let database = match catch_panic(|| stop_at_failed_read(|| config.open()))? {
+        Ok(Ok(database)) => Database(Some(database)),
+        Ok(Err(sled::Error::Io(error))) => return Err(error.into()),
+        Ok(Err(error)) => return Err(tables_error(error).into()),
+        Err(FailedRead(what)) => return Err(TablesError::Unavailable(what).into()),
     };
     let file = std::fs::OpenOptions::new().read(true).write(true).open(folder.join("db"))?;
     file.sync_all()?;
@@ -239,7 +268,11 @@ fn remove_leftovers(folder: &Path) -> std::io::Result<()> {
 
 impl Tables for SledEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, TablesError> {
-        self.read(|open| Ok(open.database.get(key)?.map(|value| value.to_vec())))
+        self.read(|open| {
+            let Some(value) = open.database.get(key)? else { return Ok(None) };
+            open.note_read(key, &value)?;
+            Ok(Some(value.to_vec()))
+        })
     }
 
     fn range(
@@ -254,11 +287,7 @@ impl Tables for SledEngine {
         self.read(|open| {
             for row in open.database.range(from..to) {
                 let (key, value) = row?;
-                if self.cache_bytes == STREAMING_CACHE_BYTES {
-                    for _ in 0..value.len() / BYTES_PER_ACCESS {
-                        open.database.contains_key(&key)?;
-                    }
-                }
+                open.note_read(&key, &value)?;
                 if each(&key, &value).is_break() {
                     break;
                 }
@@ -318,8 +347,7 @@ impl TableEngine for SledEngine {
     fn reopen(&self) -> Result<(), EngineError> {
         let mut current = self.open.write();
         if let Some(Open { database, file }) = current.take() {
-            // Closing flushes, which may return the old error or panic again; both can be ignored.
-            let _ = catch_unwind(AssertUnwindSafe(move || drop(database)));
+            drop(database);
             sync(&file)?;
         }
         let opened = open(&self.folder, self.cache_bytes).map_err(|error| match error {

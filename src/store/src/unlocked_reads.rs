@@ -81,4 +81,15 @@ impl Store {
             }
         }
     }
+
+    /// The same for threads that must not wait for the disk: `None` if something would have to come from there.
+    pub fn read_from_memory<T>(
+        &self,
+        shard: ShardId,
+        read: impl FnOnce(&Shard, &dyn Tables) -> Result<T, TablesError>,
+    ) -> Option<Result<T, TablesError>> {
+        let fetched = FetchedRows::default();
+        let result = read(&self.lock(shard), &fetched);
+        fetched.missing.into_inner().is_empty().then_some(result)
+    }
 }

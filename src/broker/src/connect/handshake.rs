@@ -2,6 +2,7 @@
 
 use crate::limits::Limits;
 use crate::limits::half_sent::ArrivingShare;
+use crate::limits::overload::Lasting;
 use crate::publish::is_reserved_topic;
 use crate::{Broker, stats};
 use nightjar_mqtt::{
@@ -117,16 +118,13 @@ impl Broker {
         limits: &Limits,
         half_sent: &ArrivingShare<'_>,
     ) -> Result<ConnectRequest, ConnectRefused> {
-        let (mut buffer, mut unfinished) = (Vec::new(), self.unfinished_packet());
+        let mut buffer = Vec::new();
         loop {
             read_some(socket, &mut buffer, half_sent).await?;
             if buffer.first().is_some_and(|first| first >> 4 != PacketType::Connect as u8) {
                 return Err(ConnectRefused::NotConnect);
             }
             let Some(frame) = frame::peek(&buffer, limits.max_connect, Version::V31)? else {
-                if !self.has_room_for(&mut unfinished, buffer.capacity()) {
-                    return Err(ConnectRefused::TooMany("too many bytes of unfinished packets"));
-                }
                 continue;
             };
             let size = frame.size;
@@ -204,7 +202,7 @@ impl Broker {
             return Err((ReasonCode::ServerUnavailable, "the broker stops"));
         }
         // A bridge has no such limit, since it takes messages away.
-        if limits.memory_mark != u64::MAX && !self.has_memory_for(CONNECTION_BYTES) {
+        if limits.memory_mark != u64::MAX && !self.has_memory_for(Lasting::Connection, CONNECTION_BYTES) {
             return Err((ReasonCode::ServerBusy, "memory is above limits.memory_high_watermark"));
         }
         Ok(())

@@ -15,6 +15,7 @@ use crate::connect::places::{AddressPlace, Places};
 use crate::connection::queued_jobs::QueuedJobs;
 use crate::connection::{Connection, SessionBinding};
 use crate::limits::quotas::{Throttle, UserQuota};
+use crate::limits::unfinished::UnfinishedPacket;
 use crate::outbound::backlog;
 use crate::outbound::client::{ClientHandle, CloseReason, ConnectionInfo};
 use crate::outbound::flush::FlushInbox;
@@ -245,7 +246,7 @@ impl Broker {
                 state.acknowledge(PacketType::PubRel, packet_id, ReasonCode::Success);
             }
             state.lagging = session.is_some();
-            state.replays.extend(start.replays);
+            start.replays.into_iter().for_each(|replay| state.replays.push_back(replay));
             client.schedule(&mut state);
         }
         stats::add(|s| &s.connections, 1);
@@ -330,7 +331,7 @@ impl Broker {
             ending: false,
             finished: false,
             partial: rest,
-            unfinished: self.unfinished_packet(),
+            unfinished: UnfinishedPacket::default(),
             held: 0,
             received: 0,
             scratch: Vec::new(),

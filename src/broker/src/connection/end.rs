@@ -73,6 +73,9 @@ impl DisconnectCause {
             Self::Told(CloseReason::ShuttingDown) => "the broker stops".into(),
             Self::Told(CloseReason::QueueFull) => "its queue was full".into(),
             Self::Told(CloseReason::TooSlow) => "too much waited to be sent to it".into(),
+            Self::Told(CloseReason::MemoryShort) => {
+                "it held most of the memory for connections, a part of limits.memory_high_watermark".into()
+            }
             Self::Told(CloseReason::TooSmall) => "its maximum packet size is too small for CONNACK".into(),
             Self::Told(CloseReason::StoreFailed) => "its queue cannot be read".into(),
             Self::Told(CloseReason::Revoked) => "its credentials do not stand any more".into(),

@@ -5,7 +5,6 @@
 //! store or its rate allows them. Its acknowledgements and pings overtake them.
 
 use crate::connection::{Connection, DisconnectCause};
-use crate::limits::reached::LimitReached;
 use crate::outbound::client::CloseReason;
 use crate::stats;
 use nightjar_mqtt::{PacketType, frame};
@@ -26,8 +25,6 @@ const PACKETS_PER_PASS: u64 = 1000;
 const CONGESTION_PAUSE: Duration = Duration::from_millis(5);
 /// Bytes held back from which on a client is not read.
 const MAX_HELD: usize = 64 * 1024;
-/// An unfinished packet that takes less may stay when all of them take too much.
-const SMALL_PACKET: usize = 4 * 1024;
 /// How long to wait for the rest of a client's packets when its connection is taken over, after each part and in all.
 const REST_GAP: Duration = Duration::from_millis(20);
 const REST_MILLIS: u64 = 500;
@@ -98,22 +95,20 @@ impl Connection {
             self.received = self.received.wrapping_add(count as u32);
             if count > 0 {
                 self.process_input(&buffer[..count])?;
-                self.note_unfinished()?;
+                self.note_unfinished();
             }
             self.note_progress();
             Ok(count)
         })
     }
 
-    /// The packets of all clients that have arrived in part have a limit together. Small ones are not worth an end.
-    fn note_unfinished(&mut self) -> Result<(), DisconnectCause> {
-        let bytes = self.partial.capacity() + self.client.stream.unfinished();
-        let has_room = self.broker.has_room_for(&mut self.unfinished, bytes);
+    /// The packets of all clients that have arrived in part have a limit together.
+    fn note_unfinished(&mut self) {
         // What a bridge brings is no client's.
-        if has_room || bytes < SMALL_PACKET || self.limits.memory_mark == u64::MAX {
-            return Ok(());
+        if self.limits.memory_mark != u64::MAX {
+            let bytes = self.partial.len() + self.client.stream.unfinished();
+            self.broker.note_unfinished(&mut self.unfinished, &self.client, bytes);
         }
-        Err(DisconnectCause::LimitReached(LimitReached::Memory))
     }
 
     /// A packet that is on its way, be it within a layer, is judged by its progress.
@@ -157,7 +152,7 @@ impl Connection {
     /// Handles the packets that were held back, as far as that is allowed now.
     pub(super) fn handle_held(&mut self) -> Result<(), DisconnectCause> {
         self.process_input(&[])?;
-        self.note_unfinished()?;
+        self.note_unfinished();
         self.note_progress();
         Ok(())
     }
@@ -249,6 +244,9 @@ impl Connection {
             told,
             DisconnectCause::Told(CloseReason::TakenOver | CloseReason::ShuttingDown | CloseReason::Moved)
         ) {
+            // The last bytes to the client may take a while, and its own are of no use any more.
+            (self.partial, self.held) = (Vec::new(), 0);
+            self.note_unfinished();
             return told;
         }
         let begun = self.broker.clock.tick();

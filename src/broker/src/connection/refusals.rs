@@ -35,7 +35,9 @@ impl Connection {
         let is_forced = match end {
             DisconnectCause::Violation(reason, _) => *reason != ReasonCode::NotAuthorized,
             DisconnectCause::Decode(_) | DisconnectCause::PacketTimeout | DisconnectCause::WriteTimeout => true,
-            DisconnectCause::Told(reason) => matches!(reason, CloseReason::TooSlow | CloseReason::TooSmall),
+            DisconnectCause::Told(reason) => {
+                matches!(reason, CloseReason::TooSlow | CloseReason::TooSmall | CloseReason::MemoryShort)
+            }
             _ => false,
         };
         if is_forced {

@@ -4,6 +4,7 @@
 //! that is published after the SUBACK is delivered, and a crash in between leaves at worst an unused route.
 
 use crate::connection::{Ack, Connection, DisconnectCause};
+use crate::limits::overload::Lasting;
 use crate::limits::reached::LimitReached;
 use crate::outbound::backlog;
 use crate::outbound::client::{ClientHandle, CloseReason};
@@ -17,6 +18,7 @@ use nightjar_mqtt::{
     Packet, ReasonCode, RetainHandling, SubAck, Subscribe, SubscriptionOptions, UnsubAck, Unsubscribe, encode, topic,
 };
 use nightjar_shard::{Op, Subscription};
+use std::collections::HashSet;
 use std::sync::Arc;
 
 /// Roughly the memory of a subscription beside its filter.
@@ -64,6 +66,8 @@ struct Granted {
     filter: Arc<str>,
     options: SubscriptionOptions,
     replay: bool,
+    /// The session had it already, so a replay of it may be under way.
+    is_known: bool,
 }
 
 impl Connection {
@@ -153,6 +157,7 @@ impl Connection {
                 RetainHandling::IfNew => known.is_none(),
                 RetainHandling::Never => false,
             };
+        let is_known = known.is_some();
         let filter: Arc<str> = known.unwrap_or_else(|| filter.into());
         self.broker.add_route(&self.subscriber, &filter, options);
         self.needs_barrier |= self.broker.cluster.is_some();
@@ -162,7 +167,7 @@ impl Connection {
             // Messages that wait for the group may be for this member.
             self.window_opened = true;
         }
-        Ok(Granted { filter, options, replay })
+        Ok(Granted { filter, options, replay, is_known })
     }
 
     /// The limit that forbids one more subscription.
@@ -176,7 +181,8 @@ impl Connection {
         if total != usize::MAX && self.broker.router.read().len() >= total {
             return Some(LimitReached::SubscriptionsTotal);
         }
-        (!self.broker.has_memory_for(filter.len() + SUBSCRIPTION_BYTES)).then_some(LimitReached::Memory)
+        (!self.broker.has_memory_for(Lasting::Subscription, filter.len() + SUBSCRIPTION_BYTES))
+            .then_some(LimitReached::Memory)
     }
 
     /// The time since when a bridge wants retained messages: it has the older ones.
@@ -199,15 +205,18 @@ impl Connection {
                 grant.replay = !self.broker.nothing_retained(&grant.filter);
             }
         }
-        for grant in granted.iter().filter(|grant| grant.replay) {
-            // A replay in progress for the same filter is replaced by this one.
-            self.new_replays.retain(|replay| *replay.filter() != grant.filter);
-            self.client.lock().drop_replays(&grant.filter);
+        // A replay in progress for the same filter is replaced, also one of this packet.
+        let replays = || granted.iter().filter(|grant| grant.replay);
+        let renewed: HashSet<&str> = replays().filter(|grant| grant.is_known).map(|grant| &*grant.filter).collect();
+        self.drop_replays(&renewed);
+        let (first, mut seen) = (self.new_replays.len(), HashSet::new());
+        for grant in replays().rev().filter(|grant| !renewed.contains(&*grant.filter) || seen.insert(&*grant.filter)) {
             let mut replay = RetainedReplay::new(Arc::clone(&grant.filter), grant.options, binding.is_some());
             replay.begin_at(since);
             replay.asked_at(retained_until);
             self.new_replays.push(replay);
         }
+        self.new_replays[first..].reverse();
         let now = self.broker.clock.now();
         if let Some(binding) = binding.filter(|_| !granted.is_empty()) {
             let subscriptions = granted
@@ -219,6 +228,14 @@ impl Connection {
             // Messages that were retained before the route was added must be among the retained ones, and those after
             // SUBACK must not be sent twice. On a full disk that wait could last for ever.
             self.waits_for = Some(self.broker.store.submitted()).filter(|last| *last > self.broker.store.applied());
+        }
+    }
+
+    /// Makes the replays of `filters` void, in one pass: a packet may have ten thousand of them.
+    fn drop_replays(&mut self, filters: &HashSet<&str>) {
+        if !filters.is_empty() {
+            self.new_replays.retain(|replay| !filters.contains(&**replay.filter()));
+            self.client.lock().drop_replays(filters);
         }
     }
 
@@ -250,9 +267,7 @@ impl Connection {
         }
         if !removed.is_empty() {
             self.refresh_routes();
-            self.new_replays.retain(|replay| !removed.contains(replay.filter()));
-            let mut state = self.client.lock();
-            removed.iter().for_each(|filter| state.drop_replays(filter));
+            self.drop_replays(&removed.iter().map(|filter| &**filter).collect());
         }
         if let Some(binding) = self.binding.filter(|binding| binding.queue && !removed.is_empty()) {
             self.ops.push((binding.shard, Op::Unsubscribe { session: binding.session, filters: removed }));

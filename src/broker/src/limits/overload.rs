@@ -2,7 +2,9 @@
 //! so that each message can ask cheaply, and memory again whenever much was taken since.
 
 use crate::Broker;
+use crate::limits::unfinished::UnfinishedPackets;
 use nightjar_base::Tick;
+use nightjar_platform::memory;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -11,49 +13,52 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 const HELD_BACK_AFTER_MS: u64 = 2_000;
 /// Bytes after which memory is measured again: a fast client takes more in a second than there is above the mark.
 const MEASURED_EVERY: u64 = 1 << 20;
-/// The part of the memory below the mark that packets may hold which have arrived in part: nobody knows yet whether they
-/// are worth it.
-const UNFINISHED_PART: u64 = 4;
+/// Memory that was freed and that the allocator keeps does not count as used, up to this part of the mark: only some threads
+/// can use it again, and to the system it is resident all the same.
+const FREED_PART: u64 = 8;
+/// To find out how much that is stops other threads. It may take a hundredth of the time.
+const FREED_PAUSE: u64 = 100;
+
+/// What stays in memory for long. What is stored is refused first, so that clients still get in who would delete it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Lasting {
+    RetainedTopic,
+    Subscription,
+    Connection,
+}
+
+impl Lasting {
+    /// The used memory above which it is refused.
+    fn mark(self, mark: u64) -> u64 {
+        match self {
+            Self::RetainedTopic => mark - mark / 8,
+            Self::Subscription => mark - mark / 16,
+            Self::Connection => mark,
+        }
+    }
+}
 
 /// How it stands.
 #[derive(Debug, Default)]
 pub(crate) struct Pressure {
-    memory: AtomicBool,
+    /// By [`Lasting`]: whether memory is above its mark.
+    memory: [AtomicBool; 3],
     disk: AtomicBool,
     /// When publishers were last seen not to be held back.
     room_at: AtomicU64,
     /// Bytes that were taken since memory was measured.
     taken: AtomicU64,
-    /// Bytes of all packets that have arrived in part.
-    unfinished: Arc<AtomicU64>,
-}
-
-/// The bytes that the unfinished packet of one connection holds.
-pub(crate) struct UnfinishedPacket {
-    bytes: u64,
-    all: Arc<AtomicU64>,
-}
-
-impl UnfinishedPacket {
-    /// Sets its bytes. Returns those of all connections together.
-    fn set(&mut self, bytes: u64) -> u64 {
-        let before = std::mem::replace(&mut self.bytes, bytes);
-        // Wrapping, so that the sum may shrink.
-        self.all.fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed).wrapping_add(bytes).wrapping_sub(before)
-    }
-}
-
-impl Drop for UnfinishedPacket {
-    fn drop(&mut self) {
-        self.set(0);
-    }
+    /// Bytes that the allocator keeps for later, and when it may be asked again.
+    freed: AtomicU64,
+    freed_due: AtomicU64,
+    pub(super) unfinished: Arc<UnfinishedPackets>,
 }
 
 impl Pressure {
     /// Whether memory is above its mark.
     #[inline]
     pub(crate) fn memory(&self) -> bool {
-        self.memory.load(Ordering::Relaxed)
+        self.memory[Lasting::Connection as usize].load(Ordering::Relaxed)
     }
 
     /// Whether the disk is below its mark.
@@ -79,49 +84,71 @@ impl Broker {
         self.clock.tick().since(room_at) >= HELD_BACK_AFTER_MS && self.holds_publishers_back()
     }
 
-    /// Whether `bytes` more may be taken that stay for long. Asked before they are.
-    pub(crate) fn has_memory_for(&self, bytes: usize) -> bool {
+    /// Whether `bytes` more may be taken for `what`. Asked before they are.
+    pub(crate) fn has_memory_for(&self, what: Lasting, bytes: usize) -> bool {
         let taken = self.pressure.taken.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
         if taken >= MEASURED_EVERY {
             self.check_memory();
         }
-        !self.pressure.memory()
-    }
-
-    /// For a new connection.
-    pub(crate) fn unfinished_packet(&self) -> UnfinishedPacket {
-        UnfinishedPacket { bytes: 0, all: Arc::clone(&self.pressure.unfinished) }
-    }
-
-    /// Notes what a packet holds of which more is to come. Returns whether there is room for it.
-    pub(crate) fn has_room_for(&self, packet: &mut UnfinishedPacket, bytes: usize) -> bool {
-        let bytes = bytes as u64;
-        packet.bytes == bytes || packet.set(bytes) <= self.limits.load().memory_mark / UNFINISHED_PART || bytes == 0
+        !self.pressure.memory[what as usize].load(Ordering::Relaxed)
     }
 
     /// Checks memory, disk and store, and logs when memory or disk passes its mark. Called once a second.
     pub(crate) fn check_watermarks(&self) {
         self.holds_publishers_back();
         self.check_memory();
+        if self.pressure.memory() {
+            self.backlog_reader.count_waiting();
+        }
         self.check_disk();
     }
 
-    fn check_memory(&self) {
+    pub(super) fn check_memory(&self) {
         self.pressure.taken.store(0, Ordering::Relaxed);
-        let limits = self.limits.load();
-        let (resident, _) = nightjar_platform::memory::resident_bytes();
-        let memory = resident > limits.memory_mark;
-        if self.pressure.memory.swap(memory, Ordering::Relaxed) != memory {
-            if memory {
-                tracing::warn!(
+        let (mark, (resident, _)) = (self.limits.load().memory_mark, memory::resident_bytes());
+        // Far above the mark, as below it, what was freed makes no difference.
+        let matters =
+            resident > Lasting::RetainedTopic.mark(mark) && resident <= mark.saturating_add(mark / FREED_PART);
+        let used = resident.saturating_sub(if matters { self.freed_bytes().min(mark / FREED_PART) } else { 0 });
+        for what in [Lasting::RetainedTopic, Lasting::Subscription, Lasting::Connection] {
+            let is_above = used > what.mark(mark);
+            if self.pressure.memory[what as usize].swap(is_above, Ordering::Relaxed) == is_above {
+                continue;
+            }
+            match (what, is_above) {
+                (Lasting::RetainedTopic, true) => {
+                    tracing::warn!(
+                        resident,
+                        mark,
+                        "memory is near limits.memory_high_watermark: no new retained topics"
+                    );
+                }
+                (Lasting::Connection, true) => tracing::warn!(
                     resident,
-                    mark = limits.memory_mark,
+                    mark,
                     "memory is above limits.memory_high_watermark: no new connections, subscriptions and retained topics"
-                );
-            } else {
-                tracing::info!(resident, "memory is below limits.memory_high_watermark again");
+                ),
+                (Lasting::Connection, false) => {
+                    tracing::info!(resident, "memory is below limits.memory_high_watermark again")
+                }
+                (Lasting::RetainedTopic, false) => {
+                    tracing::info!(resident, "there is memory for new retained topics again")
+                }
+                (Lasting::Subscription, _) => {}
             }
         }
+    }
+
+    /// What the allocator keeps for later, as it said a short while ago.
+    fn freed_bytes(&self) -> u64 {
+        let (begun, due) = (self.clock.micros(), &self.pressure.freed_due);
+        let is_due = |at| (at <= begun).then_some(u64::MAX);
+        if due.fetch_update(Ordering::Relaxed, Ordering::Relaxed, is_due).is_ok() {
+            self.pressure.freed.store(memory::freed_bytes(), Ordering::Relaxed);
+            let ended = self.clock.micros();
+            due.store(ended + FREED_PAUSE * ended.saturating_sub(begun), Ordering::Relaxed);
+        }
+        self.pressure.freed.load(Ordering::Relaxed)
     }
 
     fn check_disk(&self) {

@@ -95,6 +95,8 @@ pub(crate) enum CloseReason {
     QueueFull,
     /// More waits to be sent to it than one connection may hold.
     TooSlow,
+    /// All connections together hold more memory than they may, and this one holds most.
+    MemoryShort,
     /// The client's Maximum Packet Size is too small for a packet that it must get.
     TooSmall,
     /// Queued or retained messages for the client cannot be read from the store.
@@ -119,7 +121,7 @@ impl CloseReason {
         match self {
             Self::TakenOver => ReasonCode::SessionTakenOver,
             Self::ShuttingDown => ReasonCode::ServerShuttingDown,
-            Self::QueueFull | Self::TooSlow => ReasonCode::QuotaExceeded,
+            Self::QueueFull | Self::TooSlow | Self::MemoryShort => ReasonCode::QuotaExceeded,
             Self::TooSmall => ReasonCode::PacketTooLarge,
             Self::StoreFailed => ReasonCode::UnspecifiedError,
             Self::Revoked => ReasonCode::NotAuthorized,
@@ -299,6 +301,9 @@ impl ClientHandle {
         let mut state = self.state.lock();
         state.scheduled = false;
         if state.writing || state.blocked || state.broken {
+            if state.blocked {
+                self.backlog_reader.note_waiting(state.outbox.take_new_memory());
+            }
             return;
         }
         for _ in 0..WRITES_PER_FLUSH {
@@ -320,6 +325,7 @@ impl ClientHandle {
                     batch.compact();
                     let later = std::mem::replace(&mut state.outbox, batch);
                     state.outbox.append(later);
+                    self.backlog_reader.note_waiting(state.outbox.take_new_memory());
                     let signals = if state.is_overfull() {
                         state.close.get_or_insert(CloseReason::TooSlow);
                         BLOCKED | CLOSED

@@ -5,6 +5,7 @@ pub(crate) mod client;
 pub(crate) mod drops;
 pub(crate) mod flush;
 pub(crate) mod outbox;
+pub(crate) mod replays;
 pub(crate) mod retained_replay;
 pub(crate) mod send_state;
 pub(crate) mod transient_queue;

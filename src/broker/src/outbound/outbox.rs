@@ -1,15 +1,18 @@
 //! Bytes that wait to be written to one client.
 //!
-//! Small packets are copied into one buffer. The payload of a large message with several recipients is held by
-//! reference, and is written between the buffer's bytes.
+//! Small packets are copied into one buffer. Payload and properties of a large message with several recipients are
+//! held by reference, and are written between the buffer's bytes.
 
+use crate::limits::waiting::share_of;
 use nightjar_mqtt::Message;
 use std::io::IoSlice;
 use std::sync::Arc;
 
-/// A payload of this many bytes or more is shared between its receivers instead of copied, if there are several:
+/// A message of this many bytes or more is shared between its receivers instead of copied, if there are several:
 /// sharing halves the cost at 16 KiB and gains nothing at 4 KiB.
-pub(crate) const MIN_REFERENCED_PAYLOAD: usize = 8 * 1024;
+pub(crate) const MIN_REFERENCED: usize = 8 * 1024;
+/// The same for a receiver whose socket is full, where a copy would stay in memory.
+pub(crate) const MIN_REFERENCED_WHILE_BLOCKED: usize = 1024;
 
 /// At most this many slices go into one write.
 const MAX_SLICES: usize = 64;
@@ -19,11 +22,30 @@ fn short(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
+/// The end of a packet that is not copied.
+#[derive(Debug)]
+struct Reference {
+    /// Its place in the buffer.
+    offset: usize,
+    message: Arc<Message>,
+    with_properties: bool,
+}
+
+impl Reference {
+    fn bytes(&self) -> &[u8] {
+        if self.with_properties { self.message.properties_and_payload() } else { self.message.payload() }
+    }
+
+    fn memory(&self) -> usize {
+        size_of::<Self>() + share_of(&self.message)
+    }
+}
+
 /// The waiting bytes, in order.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     buffer: Vec<u8>,
-    referenced: Vec<(usize, Arc<Message>)>,
+    referenced: Vec<Reference>,
     shared_bytes: usize,
     /// Bytes of all this that have been written already.
     sent: usize,
@@ -33,6 +55,8 @@ pub(crate) struct Outbox {
     largest_end: u32,
     /// Bytes of acknowledgements and other answers among them.
     answers: u32,
+    /// Bytes at the beginning whose memory [`Self::take_new_memory`] has returned.
+    counted: u32,
 }
 
 impl Outbox {
@@ -82,10 +106,28 @@ impl Outbox {
         &mut self.buffer
     }
 
-    /// Appends the payload of `message` by reference, behind the present end of the buffer.
-    pub(crate) fn reference_payload(&mut self, message: Arc<Message>) {
-        self.shared_bytes += message.payload().len();
-        self.referenced.push((self.buffer.len(), message));
+    /// Appends the payload of `message` by reference, behind the present end of the buffer; its properties too, or not.
+    pub(crate) fn reference(&mut self, message: Arc<Message>, with_properties: bool) {
+        let reference = Reference { offset: self.buffer.len(), message, with_properties };
+        self.shared_bytes += reference.bytes().len();
+        self.referenced.push(reference);
+    }
+
+    /// The memory that it holds. A message that others hold too counts in part.
+    pub(crate) fn memory(&self) -> usize {
+        self.buffer.capacity() + self.referenced.iter().map(Reference::memory).sum::<usize>()
+    }
+
+    /// The same for what was appended since the last call, roughly.
+    pub(crate) fn take_new_memory(&mut self) -> usize {
+        let mut copied = self.len().saturating_sub(self.counted as usize);
+        self.counted = short(self.len());
+        let mut shared = 0;
+        for reference in self.referenced.iter().rev() {
+            let Some(rest) = copied.checked_sub(reference.bytes().len()) else { break };
+            (copied, shared) = (rest, shared + reference.memory());
+        }
+        copied + shared
     }
 
     /// Notes that `count` more bytes have been written.
@@ -102,24 +144,25 @@ impl Outbox {
 
     /// Frees the memory of written bytes, so that a client that never catches up holds no more than what waits.
     pub(crate) fn compact(&mut self) {
-        let mut left = self.sent;
+        let (mut left, waiting) = (self.sent, self.len());
         let mut start = 0;
         let mut passed = 0;
-        for (offset, message) in &self.referenced {
-            let payload = message.payload().len();
+        for reference in &self.referenced {
+            let (offset, payload) = (reference.offset, reference.bytes().len());
             // A payload that was written in part stays, with the bytes before it.
             if left < offset - start + payload {
                 break;
             }
             left -= offset - start + payload;
-            start = *offset;
+            start = offset;
             passed += 1;
         }
         let whole = start + if self.referenced.len() == passed { left } else { 0 };
-        for (_, message) in self.referenced.drain(..passed) {
-            self.shared_bytes -= message.payload().len();
+        for reference in self.referenced.drain(..passed) {
+            self.shared_bytes -= reference.bytes().len();
         }
-        self.referenced.iter_mut().for_each(|(offset, _)| *offset -= whole);
+        self.referenced.iter_mut().for_each(|reference| reference.offset -= whole);
+        self.counted = self.counted.min(short(waiting));
         self.buffer.drain(..whole);
         self.sent = if self.referenced.is_empty() { 0 } else { left };
     }
@@ -132,7 +175,7 @@ impl Outbox {
         self.answers = self.answers.saturating_add(later.answers);
         let base = self.buffer.len();
         self.buffer.extend_from_slice(&later.buffer);
-        self.referenced.extend(later.referenced.into_iter().map(|(offset, message)| (base + offset, message)));
+        self.referenced.extend(later.referenced.into_iter().map(|of| Reference { offset: base + of.offset, ..of }));
         self.shared_bytes += later.shared_bytes;
         debug_assert_eq!(later.sent, 0, "only what nobody has begun to write is appended");
         crate::outbound::flush::return_buffer(later.buffer);
@@ -149,7 +192,7 @@ impl Outbox {
         let mut slices = Vec::with_capacity(MAX_SLICES.min(self.referenced.len() * 2 + 1));
         let mut skip = self.sent;
         let mut start = 0;
-        let referenced = self.referenced.iter().map(|(offset, message)| (*offset, message.payload()));
+        let referenced = self.referenced.iter().map(|reference| (reference.offset, reference.bytes()));
         for (end, payload) in referenced.chain([(self.buffer.len(), &[][..])]) {
             for part in [&self.buffer[start..end], payload] {
                 let skipped = skip.min(part.len());
@@ -157,6 +200,9 @@ impl Outbox {
                 if skipped < part.len() && slices.len() < MAX_SLICES {
                     slices.push(IoSlice::new(&part[skipped..]));
                 }
+            }
+            if slices.len() == MAX_SLICES {
+                break;
             }
             start = end;
         }
@@ -187,15 +233,28 @@ mod tests {
     }
 
     #[test]
+    fn a_shared_message_counts_once_in_all() {
+        let message = Arc::new(Message::new("t", &[], &[0; 100_000]));
+        let mut outboxes: Vec<Outbox> = (0..10).map(|_| Outbox::default()).collect();
+        outboxes.iter_mut().for_each(|outbox| outbox.reference(Arc::clone(&message), false));
+        drop(message);
+        let once = 100_000..101_000;
+        assert!(once.contains(&outboxes.iter().map(Outbox::memory).sum::<usize>()));
+        assert!(once.contains(&outboxes.iter_mut().map(Outbox::take_new_memory).sum::<usize>()));
+        outboxes[0].buffer().extend_from_slice(b"more");
+        assert_eq!((outboxes[0].take_new_memory(), outboxes[0].take_new_memory()), (4, 0));
+    }
+
+    #[test]
     fn shared_payloads_keep_their_place_however_it_is_written() {
         for step in 1..30 {
             let mut outbox = Outbox::default();
             outbox.buffer().extend_from_slice(b"head1");
-            outbox.reference_payload(Arc::new(Message::new("t", &[], b"PAYLOAD1")));
+            outbox.reference(Arc::new(Message::new("t", b"PAY", b"LOAD1")), true);
             outbox.buffer().extend_from_slice(b"head2");
             let mut later = Outbox::default();
             later.buffer().extend_from_slice(b"x");
-            later.reference_payload(Arc::new(Message::new("t", &[], b"PAYLOAD2")));
+            later.reference(Arc::new(Message::new("t", b"left out", b"PAYLOAD2")), false);
             later.buffer().extend_from_slice(b"end");
             outbox.append(later);
             assert_eq!(outbox.len(), 30);

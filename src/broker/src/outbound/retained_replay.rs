@@ -9,6 +9,7 @@
 //! sends these at once, the other one the rest when there is room.
 
 use crate::Broker;
+use crate::outbound::backlog::Lane;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::send_state::{DeliveryOptions, SendState};
 use crate::publish::message_view::MessageView;
@@ -21,6 +22,8 @@ use std::sync::Arc;
 const SCANNED: usize = 1024;
 /// Messages taken in one step.
 const FOUND: usize = 256;
+/// A page of so many bytes is put into a queue only while the store keeps up: the journal gets a copy for each session.
+const LARGE_PAGE: usize = 64 * 1024;
 
 /// The copies that a replay sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +72,8 @@ pub(crate) enum Step {
     More,
     /// The client or the journal must make progress first.
     Wait,
+    /// It would have to wait for something that only this lane may wait for.
+    Move(Lane),
     /// All retained messages were sent.
     Finished,
 }
@@ -178,7 +183,7 @@ impl RetainedReplay {
     }
 
     /// Sends the next page to `client`. Called by the backlog reader, one at a time for each client.
-    pub(crate) fn step(&mut self, broker: &Broker, client: &Arc<ClientHandle>) -> Step {
+    pub(crate) fn step(&mut self, broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) -> Step {
         if !self.is_ready(broker.store.applied()) {
             return Step::Wait;
         }
@@ -217,10 +222,11 @@ impl RetainedReplay {
             if self.part == Part::Unacknowledged { FOUND } else { state.out.room().min(FOUND) }
         };
         let mut page = Vec::new();
-        let looked = broker.store.read(ShardId(self.shard), |shard, tables| {
+        let looked = lane.read(&broker.store, ShardId(self.shard), |shard, tables| {
             page.clear();
             shard.retained_page(tables, &self.filter, self.after.as_deref(), SCANNED, room, &mut page)
         });
+        let Some(looked) = looked else { return Step::Move(Lane::Disk) };
         let next = match looked {
             Ok(next) => next,
             Err(error) => {
@@ -229,6 +235,9 @@ impl RetainedReplay {
                 return Step::Finished;
             }
         };
+        if lane != Lane::Store && self.queues_much(&page) && broker.store.congested() {
+            return Step::Move(Lane::Store);
+        }
         let complete = self.send_page(broker, client, &page, now);
         if !complete {
             return Step::Wait;
@@ -246,6 +255,13 @@ impl RetainedReplay {
             }
         }
         Step::More
+    }
+
+    /// Whether much of `page` goes through the session's queue.
+    fn queues_much(&self, page: &[RetainedMessage]) -> bool {
+        let queued = page.iter().filter(|found| found.message.qos.min(self.options.qos) > QoS::AtMostOnce);
+        let has_queue = self.durable && self.part != Part::Unacknowledged;
+        has_queue && queued.map(|found| found.message.size()).sum::<usize>() >= LARGE_PAGE
     }
 
     /// Sends a page. Returns false if the client could not take all of it; the cursor then stands behind the last one

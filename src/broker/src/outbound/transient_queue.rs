@@ -1,6 +1,7 @@
 //! A queue in memory, for messages beyond the window of a transient session, or of a group without persistent members.
 //! It ends with them, and has limits like the queues on disk.
 
+use crate::limits::waiting::share_of;
 use crate::outbound::drops::{Drops, Reason};
 use crate::outbound::send_state::DeliveryOptions;
 use nightjar_base::Wall;
@@ -11,6 +12,9 @@ use std::sync::Arc;
 
 /// Below it are the numbers of messages that came back.
 const FIRST_NUMBER: u64 = 1 << 62;
+/// New memory is told in steps of this size: the short queue of a burst bothers no other thread.
+const MEMORY_STEP: usize = 16 * 1024;
+const ENTRY_BYTES: usize = size_of::<(u64, TransientMessage)>();
 
 /// One message that waits.
 pub(crate) struct TransientMessage {
@@ -19,6 +23,13 @@ pub(crate) struct TransientMessage {
     pub(crate) retain: bool,
     pub(crate) identifiers: Box<[u32]>,
     pub(crate) share: Option<Arc<str>>,
+}
+
+impl TransientMessage {
+    /// The memory that it holds. A message that others hold too counts in part.
+    fn memory(&self) -> usize {
+        ENTRY_BYTES + size_of_val(&*self.identifiers) + share_of(&self.message)
+    }
 }
 
 /// The messages that wait, in order.
@@ -31,6 +42,8 @@ pub(crate) struct TransientQueue {
     bytes: u64,
     /// No message expires before.
     next_expiry: Option<Wall>,
+    /// The memory of the messages that were pushed since [`Self::take_new_memory`].
+    new_memory: usize,
 }
 
 impl TransientQueue {
@@ -55,6 +68,7 @@ impl TransientQueue {
             }
         }
         let waiting = self.add(message, copy);
+        self.new_memory = self.new_memory.saturating_add(waiting.memory());
         let next = self.next_number.max(FIRST_NUMBER);
         self.messages.push_back((next, waiting));
         self.next_number = next + 1;
@@ -140,6 +154,39 @@ impl TransientQueue {
         Some(waiting)
     }
 
+    /// The memory that it holds.
+    pub(crate) fn memory(&self) -> usize {
+        self.messages.iter().map(|(_, waiting)| waiting.memory()).sum()
+    }
+
+    /// The memory of the messages that were pushed since it last returned any, if that is worth telling.
+    #[inline]
+    pub(crate) fn take_new_memory(&mut self) -> Option<usize> {
+        (self.new_memory >= MEMORY_STEP).then(|| std::mem::take(&mut self.new_memory))
+    }
+
+    /// Keeps `part` of `whole` of itself, and drops the oldest messages or the newest, as the policy says. Queues with the same
+    /// messages drop the same ones, which frees them. Those of shared subscriptions stay, since another member may get them.
+    pub(crate) fn shrink(&mut self, (part, whole): (usize, usize), policy: Overflow, drops: &mut Drops) {
+        let weight = |queue: &Self| u128::from(queue.bytes) + (queue.messages.len() * ENTRY_BYTES) as u128;
+        let goal = weight(self) * part as u128 / whole.max(1) as u128;
+        let (is_newest_first, mut kept) = (policy == Overflow::DropNewest, Vec::new());
+        while weight(self) > goal {
+            let next = if is_newest_first { self.messages.pop_back() } else { self.messages.pop_front() };
+            let Some((number, waiting)) = next else { break };
+            if waiting.share.is_some() {
+                kept.push((number, waiting));
+                continue;
+            }
+            self.bytes -= waiting.message.size() as u64;
+            drops.note(Reason::QueueFull, waiting.message.topic_bytes());
+        }
+        for message in kept.into_iter().rev() {
+            if is_newest_first { self.messages.push_back(message) } else { self.messages.push_front(message) }
+        }
+        self.messages.shrink_to(2 * self.messages.len());
+    }
+
     /// How many wait, and their bytes.
     pub(crate) fn size(&self) -> (usize, u64) {
         (self.messages.len(), self.bytes)
@@ -178,6 +225,23 @@ mod tests {
         assert_eq!(queued(Overflow::DropNewest, &[2, 4, 6, 8]), (vec![2, 4, 6], true));
         assert_eq!(queued(Overflow::Refuse, &[2, 4, 6, 8]), (vec![2, 4, 6], false));
         assert_eq!(queued(Overflow::DropOldest, &[100, 500, 300]), (vec![500, 300], true));
+    }
+
+    #[test]
+    fn memory_is_given_up_by_the_policy() {
+        let left = |policy| {
+            let (mut queue, limits) = (TransientQueue::default(), QueueLimits::UNLIMITED);
+            let share: Arc<str> = "$share/g/t".into();
+            for (topic, share) in [("job", Some(&share)), ("a", None), ("b", None), ("c", None)] {
+                let copy = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, identifiers: &[], share };
+                let message = Arc::new(Message::new(topic, &[], &[0; 1_000]));
+                queue.push(&message, &copy, &limits, Wall(0), &mut Drops::default());
+            }
+            queue.shrink((6, 10), policy, &mut Drops::default());
+            queue.into_messages().map(|waiting| waiting.message.topic().to_owned()).collect::<Vec<_>>()
+        };
+        assert_eq!(left(Overflow::DropOldest), ["job", "c"]);
+        assert_eq!(left(Overflow::DropNewest), ["job", "a"]);
     }
 
     /// A member that may not have the first message takes the second, and has to see what comes next.

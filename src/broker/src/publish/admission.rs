@@ -3,6 +3,7 @@
 //! So a refused message has changed nothing. An accepted one holds its places from then on, however many messages
 //! arrive at once ([`nightjar_shard::Shard::reserve`]).
 
+use crate::limits::overload::Lasting;
 use crate::limits::reached::LimitReached;
 use crate::outbound::client::ClientHandle;
 use crate::presence::is_presence;
@@ -187,7 +188,7 @@ impl Broker {
 
     fn try_admit_retained(&self, message: &Message) -> Result<(), LimitReached> {
         let most = self.limits.load().total();
-        let (memory, disk) = (!self.has_memory_for(message.size()), self.pressure.disk());
+        let (memory, disk) = (!self.has_memory_for(Lasting::RetainedTopic, message.size()), self.pressure.disk());
         if (memory || disk)
             && !message.payload().is_empty()
             && !self.store.lock(self.store.shard_of(message.topic())).has_retained(message.topic())

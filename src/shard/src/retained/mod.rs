@@ -4,6 +4,7 @@ mod matching;
 
 use crate::codec::{self, RetainedV1};
 use crate::dirty::{Dirty, DirtyList};
+use crate::freeze::DeletedRows;
 use crate::freezer::Freezer;
 use crate::keys;
 use crate::loaded::LoadedMessages;
@@ -286,13 +287,9 @@ impl RetainedStore {
         Found { index, present_since_index, at, bytes: bytes as usize, message, row, parts }
     }
 
-    /// A freeze begins. Returns the rows that it has to write.
-    pub(crate) fn begin_freeze(&mut self, shard: ShardId, freezer: &mut Freezer) -> Vec<u64> {
-        let mut changes = Vec::new();
-        for (row, parts) in self.removed.drain(..) {
-            parts::remove(&mut changes, &keys::retained(shard, row), parts);
-        }
-        freezer.write(changes);
+    /// A freeze begins. Returns the rows that it has to write, and adds to those that it deletes.
+    pub(crate) fn begin_freeze(&mut self, deleted: &mut DeletedRows) -> Vec<u64> {
+        deleted.delete_retained(std::mem::take(&mut self.removed));
         self.dirty_bytes = 0;
         let (rows, mark) = self.dirty.take();
         self.unwritten = mark;

@@ -31,9 +31,10 @@ pub const FILTERS: [&str; 9] = ["#", "a/#", "+/b", "a/b", "$SYS/#", "b/+/t", "+"
 
 fn message(dice: &mut Dice) -> Message {
     let topic = TOPICS[dice.roll(TOPICS.len() as u64) as usize];
-    // Mostly small; some beyond what is stored inline with several receivers; a few beyond a row's part.
+    // Mostly small; some beyond what is stored inline with several receivers; a few beyond a row's part, or
+    // beyond what is encoded at once.
     let length = match dice.roll(40) {
-        0 => 13_000 + dice.roll(20_000),
+        0 => 13_000 + dice.roll(80_000),
         1..=4 => 1_200,
         5 => 0,
         _ => dice.roll(100),

@@ -10,5 +10,6 @@ mod publications;
 mod queues;
 mod retained;
 mod sessions;
+mod steps;
 mod tables;
 mod users;

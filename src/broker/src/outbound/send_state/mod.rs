@@ -26,8 +26,8 @@ use receivable::Receivable;
 
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::drops::{Drops, Reason};
-use crate::outbound::outbox::{MIN_REFERENCED_PAYLOAD, Outbox};
-use crate::outbound::retained_replay::RetainedReplay;
+use crate::outbound::outbox::{MIN_REFERENCED, MIN_REFERENCED_WHILE_BLOCKED, Outbox};
+use crate::outbound::replays::Replays;
 use crate::outbound::transient_queue::{TransientMessage, TransientQueue};
 use crate::publish::message_view::MessageView;
 use crate::{Broker, stats, trace};
@@ -35,12 +35,12 @@ use nightjar_base::{Position, SessionId, ShardId};
 use nightjar_flow::{Aliases, Outbound};
 use nightjar_mqtt::{
     Delivery, Message, PacketType, PublishParts, QoS, ReasonCode, Version, encode_ack, encode_publish,
-    encode_publish_head, publish_size,
+    encode_publish_own, publish_size,
 };
 use nightjar_platform::clock;
 use nightjar_policy::Rights;
 use nightjar_store::Store;
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::sync::{Arc, Weak};
 
 /// Everything about sending to one client, behind the lock of its [`ClientHandle`].
@@ -89,7 +89,7 @@ pub(crate) struct SendState {
     blocked_by: Option<Blocked>,
     /// A thread is reading the queue for this connection.
     pub(crate) reading_backlog: bool,
-    pub(crate) replays: VecDeque<RetainedReplay>,
+    pub(crate) replays: Replays,
     /// The filter of the replay that the backlog reader is working on; `None` once another request has replaced it.
     pub(crate) active_replay: Option<Arc<str>>,
     /// Most clients are members of no shared subscription.
@@ -138,7 +138,7 @@ impl SendState {
             lagging: false,
             blocked_by: None,
             reading_backlog: false,
-            replays: VecDeque::new(),
+            replays: Replays::default(),
             active_replay: None,
             membership: None,
             lag: None,
@@ -230,15 +230,14 @@ impl SendState {
     pub(crate) fn end_replays(&mut self) {
         if self.replays.is_empty() && self.active_replay.is_none() && !self.awaits_replays {
             self.live_retained = None;
+            self.replays.clear();
         }
     }
 
-    /// Makes the replays of `filter` void.
-    pub(crate) fn drop_replays(&mut self, filter: &str) {
-        self.replays.retain(|replay| **replay.filter() != *filter);
-        if self.active_replay.as_deref() == Some(filter) {
-            self.active_replay = None;
-        }
+    /// Makes the replays of `filters` void.
+    pub(crate) fn drop_replays(&mut self, filters: &HashSet<&str>) {
+        self.replays.retain(|replay| !filters.contains(&**replay.filter()));
+        self.active_replay.take_if(|filter| filters.contains(&**filter));
     }
 
     /// Whether nothing can be sent any more.
@@ -255,17 +254,19 @@ impl SendState {
 
     /// The same, for replays that may begin when `applied` is applied.
     pub(crate) fn has_backlog(&self, applied: Option<Position>) -> bool {
-        let is_ready =
-            |replay| applied.is_none_or(|at| RetainedReplay::is_ready(replay, at)) && self.may_replay(replay);
         let sends = self.has_room() && (self.has_waiting() || self.has_left());
-        let has_work = sends || (self.lagging && self.may_read_queue()) || self.replays.iter().any(is_ready);
+        let has_work = sends || (self.lagging && self.may_read_queue()) || self.next_replay(applied).is_some();
         has_work && !self.is_over() && !self.reading_backlog
     }
 
-    /// Whether a replay can make progress. Messages of a persistent session's queue go first.
-    pub(crate) fn may_replay(&self, replay: &RetainedReplay) -> bool {
+    /// The first replay that can make progress. Messages of a persistent session's queue go first.
+    #[inline]
+    pub(crate) fn next_replay(&self, applied: Option<Position>) -> Option<(usize, usize)> {
+        if self.replays.is_empty() || self.is_slow() {
+            return None;
+        }
         let has_room = self.has_room() && !(self.session.is_some() && self.lagging);
-        !self.is_slow() && (has_room || !replay.waits_for_window())
+        self.replays.find(has_room, |replay| applied.is_none_or(|at| replay.is_ready(at)))
     }
 
     /// Delivers the answer to a request of the client, even if that request has taken its rights.
@@ -318,6 +319,11 @@ impl SendState {
         let queue = self.waiting.get_or_insert_default();
         if !queue.push(message, copy, &self.limits.waiting, clock::wall(), &mut self.drops) {
             self.close.get_or_insert(CloseReason::QueueFull);
+        }
+        if let Some(bytes) = queue.take_new_memory()
+            && let Some(client) = self.client.upgrade()
+        {
+            client.backlog_reader.note_waiting(bytes);
         }
     }
 
@@ -398,7 +404,7 @@ impl SendState {
         aliases.get(parts.topic)
     }
 
-    /// Appends one PUBLISH. `by_reference`: the payload has other recipients too, or is in memory anyway, so a large
+    /// Appends one PUBLISH. `by_reference`: the message has other recipients too, or is in memory anyway, so a large
     /// one is not copied.
     #[inline]
     fn send(
@@ -416,13 +422,14 @@ impl SendState {
         let alias = self.alias(&parts, copy);
         let delivery =
             Delivery { qos: copy.qos, retain: copy.retain, dup, packet_id, identifiers: copy.identifiers, alias };
-        if by_reference && parts.payload.len() >= MIN_REFERENCED_PAYLOAD {
-            encode_publish_head(self.version, &parts, &delivery, self.outbox.buffer());
-            self.outbox.reference_payload(Arc::clone(source.message()));
+        let shared = parts.properties.len() + parts.payload.len();
+        if by_reference && shared >= MIN_REFERENCED_WHILE_BLOCKED && (self.blocked || shared >= MIN_REFERENCED) {
+            encode_publish_own(self.version, &parts, &delivery, self.outbox.buffer());
+            self.outbox.reference(Arc::clone(source.message()), self.version == Version::V5);
         } else {
             encode_publish(self.version, &parts, &delivery, self.outbox.buffer());
         }
-        self.outbox.note_message(parts.topic.len() + parts.properties.len() + parts.payload.len() + 16);
+        self.outbox.note_message(parts.topic.len() + shared + 16);
         self.sent += 1;
         if trace::is_enabled()
             && let Some(client) = self.client.upgrade()

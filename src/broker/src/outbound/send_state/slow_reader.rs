@@ -1,9 +1,13 @@
 //! Clients that read more slowly than they are written to. They lose messages of QoS 0, but not for a burst: one that reads
-//! all the time gets whatever comes at once.
+//! all the time gets whatever comes at once. What waits for all of them has a limit: see [`crate::limits::waiting`].
 
+use crate::limits::waiting::HeldMemory;
+use crate::outbound::client::CloseReason;
+use crate::outbound::outbox::Outbox;
 use crate::outbound::send_state::SendState;
 use nightjar_base::Tick;
 use nightjar_platform::clock;
+use nightjar_shard::Overflow;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// How long the bytes that wait may take to leave before more of them are dropped, in milliseconds.
@@ -64,6 +68,33 @@ impl SendState {
         let more = waiting.wrapping_sub(std::mem::replace(&mut lag.bytes, waiting));
         let bursts = BURSTS.fetch_add(more, Ordering::Relaxed).wrapping_add(more);
         bursts as u64 > self.limits.memory / MEMORY_SHARE
+    }
+
+    /// The memory of what waits for the client. None if that is about to be freed, or the client is a bridge of our own.
+    pub(crate) fn held_memory(&self) -> HeldMemory {
+        if self.is_over() || self.close.is_some() || self.limits.memory == u64::MAX {
+            return HeldMemory::default();
+        }
+        HeldMemory { outbox: self.outbox.memory(), queue: self.waiting.as_ref().map_or(0, |queue| queue.memory()) }
+    }
+
+    /// Brings the memory that was `held` down to `level`, as a full queue would: by dropping messages, or else by the end of
+    /// the connection, which frees all of it. Returns whether the connection has to end.
+    pub(crate) fn give_up_memory(&mut self, held: HeldMemory, level: usize) -> bool {
+        let policy = self.limits.waiting.policy;
+        let kept = level.checked_sub(held.outbox).filter(|_| policy != Overflow::Refuse);
+        if let Some(queue) = &mut self.waiting {
+            queue.shrink((kept.unwrap_or(0), held.queue), policy, &mut self.drops);
+        }
+        if kept.is_some() {
+            return false;
+        }
+        self.close.get_or_insert(CloseReason::MemoryShort);
+        if self.blocked && !self.writing {
+            // It does not read, so DISCONNECT would only keep all this in memory for longer.
+            (self.outbox, self.broken) = (Outbox::default(), true);
+        }
+        true
     }
 
     /// The client has read: a burst is over once little enough waits.

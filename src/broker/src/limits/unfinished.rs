@@ -1,0 +1,107 @@
+//! The memory of packets of connected clients that have arrived in part. It has one limit together, since nobody knows yet
+//! whether they are worth it. Who has held most for longest is disconnected, not who happens to come last.
+
+use crate::Broker;
+use crate::outbound::client::{ClientHandle, CloseReason};
+use nightjar_base::Tick;
+use parking_lot::Mutex;
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+/// The part of `limits.memory_high_watermark` that they may hold.
+const PART: u64 = 4;
+/// When it is too much, this part of the limit is made free, so that not every read has to look for somebody.
+const ROOM: u64 = 8;
+/// What holds less is not counted.
+const SMALL_PACKET: usize = 4 * 1024;
+
+/// The unfinished packets of all connections.
+#[derive(Debug, Default)]
+pub(crate) struct UnfinishedPackets {
+    bytes: AtomicU64,
+    /// The connections that have had one that counts, by their number.
+    holders: Mutex<HashMap<u64, Arc<Holder>>>,
+}
+
+#[derive(Debug)]
+struct Holder {
+    id: u64,
+    client: Weak<ClientHandle>,
+    bytes: AtomicU64,
+    /// When its packet began.
+    since: AtomicU64,
+    /// A cycle, which [`UnfinishedPacket`] breaks when it is dropped.
+    all: Arc<UnfinishedPackets>,
+}
+
+impl Holder {
+    /// Sets its bytes. Returns those of all connections together.
+    fn set(&self, bytes: u64) -> u64 {
+        // Wrapping, so that the sum may shrink.
+        let more = bytes.wrapping_sub(self.bytes.swap(bytes, Ordering::Relaxed));
+        self.all.bytes.fetch_add(more, Ordering::Relaxed).wrapping_add(more)
+    }
+}
+
+/// The part of one connection. Most never have any.
+#[derive(Default)]
+pub(crate) struct UnfinishedPacket(Option<Arc<Holder>>);
+
+impl Drop for UnfinishedPacket {
+    fn drop(&mut self) {
+        if let Some(holder) = &self.0 {
+            holder.all.holders.lock().remove(&holder.id);
+            holder.set(0);
+        }
+    }
+}
+
+impl Broker {
+    /// Notes that `client` holds `bytes` of a packet of which more is to come. If all hold too much, connections are told to
+    /// end; this one may be among them.
+    #[inline]
+    pub(crate) fn note_unfinished(&self, packet: &mut UnfinishedPacket, client: &Arc<ClientHandle>, bytes: usize) {
+        let bytes = if bytes < SMALL_PACKET { 0 } else { bytes as u64 };
+        let before = packet.0.as_ref().map_or(0, |holder| holder.bytes.load(Ordering::Relaxed));
+        if bytes == before {
+            return;
+        }
+        let all = &self.pressure.unfinished;
+        let holder = packet.0.get_or_insert_with(|| {
+            let (id, client, (bytes, since)) = (client.id, Arc::downgrade(client), Default::default());
+            let holder = Arc::new(Holder { id, client, bytes, since, all: Arc::clone(all) });
+            all.holders.lock().insert(id, Arc::clone(&holder));
+            holder
+        });
+        if bytes > 0 && (before == 0 || bytes < before) {
+            holder.since.store(self.clock.tick().0, Ordering::Relaxed);
+        }
+        if holder.set(bytes) > self.limits.load().memory_mark / PART && bytes > before {
+            self.end_largest_unfinished();
+        }
+    }
+
+    #[cold]
+    fn end_largest_unfinished(&self) {
+        let (limit, now) = (self.limits.load().memory_mark / PART, self.clock.tick());
+        // Locked to the end, so that two threads do not both make room.
+        let holders = self.pressure.unfinished.holders.lock();
+        let mut held: Vec<_> = holders.values().map(|of| (of.bytes.load(Ordering::Relaxed), of)).collect();
+        let mut total: u64 = held.iter().map(|(bytes, _)| bytes).sum();
+        if total <= limit {
+            return;
+        }
+        let age = |holder: &Holder| now.since(Tick(holder.since.load(Ordering::Relaxed))) + 1;
+        held.sort_by_cached_key(|(bytes, holder)| Reverse(bytes.saturating_mul(age(holder))));
+        for (bytes, holder) in held {
+            if total <= limit - limit / ROOM {
+                break;
+            }
+            total -= bytes;
+            holder.set(0);
+            holder.client.upgrade().iter().for_each(|client| client.close(CloseReason::MemoryShort));
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! The replays of retained messages of one connection. Those that wait for its window are kept apart: one SUBSCRIBE can bring
+//! ten thousand, and every acknowledgement asks whether one can go on.
+
+use crate::outbound::retained_replay::RetainedReplay;
+use std::collections::VecDeque;
+
+/// In their order, by whether they do not wait for the window. Most connections have none.
+#[derive(Default)]
+pub(crate) struct Replays(Option<Box<[VecDeque<RetainedReplay>; 2]>>);
+
+impl Replays {
+    fn list_of(&mut self, replay: &RetainedReplay) -> &mut VecDeque<RetainedReplay> {
+        &mut self.0.get_or_insert_default()[usize::from(!replay.waits_for_window())]
+    }
+
+    pub(crate) fn push_back(&mut self, replay: RetainedReplay) {
+        self.list_of(&replay).push_back(replay);
+    }
+
+    pub(crate) fn push_front(&mut self, replay: RetainedReplay) {
+        self.list_of(&replay).push_front(replay);
+    }
+
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.as_ref().is_none_or(|lists| lists.iter().all(VecDeque::is_empty))
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.0 = None;
+    }
+
+    pub(crate) fn retain(&mut self, keep: impl Fn(&RetainedReplay) -> bool) {
+        self.0.iter_mut().flat_map(|lists| lists.iter_mut()).for_each(|list| list.retain(&keep));
+    }
+
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut RetainedReplay> {
+        self.0.iter_mut().flat_map(|lists| lists.iter_mut()).flatten()
+    }
+
+    /// Where the first one is that `is_ready`. Those that wait for the window go first if it `has_room`.
+    pub(crate) fn find(&self, has_room: bool, is_ready: impl Fn(&RetainedReplay) -> bool) -> Option<(usize, usize)> {
+        let mut lists = self.0.as_ref()?.iter().enumerate().skip(usize::from(!has_room));
+        lists.find_map(|(list, replays)| Some((list, replays.iter().position(&is_ready)?)))
+    }
+
+    /// Takes the one that was found.
+    pub(crate) fn remove(&mut self, (list, at): (usize, usize)) -> Option<RetainedReplay> {
+        self.0.as_mut()?[list].remove(at)
+    }
+}

@@ -1,0 +1,87 @@
+//! Rows of very large messages. A freeze holds the message, and encodes it a part at a time, so that no step takes long.
+//!
+//! Nobody reads such a row before all its parts are there: whoever wants the message finds it in use, and shares it
+//! ([`LoadedMessages`](crate::loaded::LoadedMessages)).
+
+use crate::codec::{self, RetainedV1};
+use nightjar_base::{Change, parts};
+use nightjar_mqtt::Message;
+use serde::{Serialize, Serializer};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The size from which on a message takes too long to be encoded at once.
+pub(super) const LONG_MESSAGE: usize = 64 << 10;
+
+/// What such a row holds.
+#[derive(Debug)]
+pub(super) enum Value {
+    Queued(Arc<Message>),
+    Retained(Vec<RetainedV1>),
+}
+
+impl Serialize for Value {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Queued(message) => message.serialize(serializer),
+            Self::Retained(messages) => messages.serialize(serializer),
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Row {
+    value: Value,
+    parts: u16,
+    written: u16,
+}
+
+/// The rows of which parts are still to be written, by their bases.
+#[derive(Debug, Default)]
+pub(super) struct LongRows(BTreeMap<Vec<u8>, Row>);
+
+impl LongRows {
+    /// Adds a row. Returns how many parts it will have.
+    pub(super) fn add(&mut self, base: Vec<u8>, value: Value) -> u16 {
+        let parts = codec::encoded_length(&value).div_ceil(parts::LENGTH);
+        let parts = u16::try_from(parts).expect("a packet is at most 256 MiB on the wire");
+        self.0.insert(base, Row { value, parts, written: 0 });
+        parts
+    }
+
+    /// Gives a row up, if it is one of them. Returns how many of its parts were written.
+    pub(super) fn remove(&mut self, base: &[u8]) -> Option<u16> {
+        self.0.remove(base).map(|row| row.written)
+    }
+
+    /// Encodes one more part; `None` when all are written.
+    pub(super) fn next_part(&mut self) -> Option<Change> {
+        let mut entry = self.0.first_entry()?;
+        let key = parts::key(entry.key(), entry.get().written);
+        let row = entry.get_mut();
+        let start = usize::from(row.written) * parts::LENGTH;
+        let value = codec::encode_range(&row.value, start..start + parts::LENGTH);
+        row.written += 1;
+        if row.written == row.parts {
+            entry.remove();
+        }
+        Some(Change { key, value: Some(value) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_parts_are_those_of_a_row_that_is_encoded_at_once() {
+        for size in (6 * parts::LENGTH - 30..6 * parts::LENGTH).chain([LONG_MESSAGE]) {
+            let payload: Vec<u8> = (0..size).map(|at| (at % 251) as u8).collect();
+            let message = Arc::new(Message::new("topic", &[], &payload));
+            let (mut rows, mut at_once) = (LongRows::default(), Vec::new());
+            let parts = parts::put(&mut at_once, b"base", codec::encode(&*message), 0);
+            assert_eq!(rows.add(b"base".to_vec(), Value::Queued(message)), parts);
+            assert!(std::iter::from_fn(|| rows.next_part()).eq(at_once), "{size} bytes");
+        }
+    }
+}

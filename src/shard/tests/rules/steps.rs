@@ -1,0 +1,126 @@
+//! No step of a freeze takes long, whatever is large: everything durable waits for it.
+
+use crate::bench::{Attach, Bench, Rows, retain, subscribe};
+use nightjar_base::{SessionId, ShardId};
+use nightjar_mqtt::{Message, QoS};
+use nightjar_shard::{Op, RetainedDelivery, Shard};
+use std::sync::Arc;
+
+/// Entries or KiB of one step.
+const WORK: usize = 300;
+
+/// A checkpoint in steps; `meanwhile` is called after each. Returns how many came before the freeze began, and how many after.
+fn checkpoint(bench: &mut Bench, mut meanwhile: impl FnMut(&mut Bench)) -> (usize, usize) {
+    let mut steps = (0, 0);
+    while !bench.shard.prepare_freeze(WORK) {
+        steps.0 += 1;
+        meanwhile(bench);
+    }
+    bench.shard.begin_freeze();
+    while bench.shard.continue_freeze(&bench.tables, WORK).unwrap().is_none() {
+        steps.1 += 1;
+        meanwhile(bench);
+    }
+    bench.reload();
+    steps
+}
+
+fn bytes(tables: &Rows) -> usize {
+    tables.values().map(Vec::len).sum()
+}
+
+#[test]
+fn a_very_large_message_is_written_in_steps_and_can_be_read_meanwhile() {
+    let mut bench = Bench::new();
+    let (session, _) = bench.attach(Attach::default());
+    bench.enqueue(session, &vec![1; 6 << 20]);
+    bench.apply(retain("image", &vec![2; 6 << 20], None));
+    let has_both = |bench: &mut Bench| {
+        assert!(bench.entries(session, 0)[0].message.payload() == vec![1; 6 << 20]);
+        assert!(bench.shard.retained(&bench.tables, "image").unwrap().unwrap().0.payload() == vec![2; 6 << 20]);
+    };
+    let (_, steps) = checkpoint(&mut bench, has_both);
+    assert!(steps > (12 << 10) / WORK / 2, "{steps}");
+    has_both(&mut bench);
+
+    // A shorter one takes the other parts away.
+    bench.apply(retain("image", &vec![3; 1 << 20], None));
+    bench.apply(Op::RemoveEntries { session, sequences: vec![1] });
+    checkpoint(&mut bench, |_| {});
+    assert!((1 << 20..(1 << 20) + 1_000).contains(&bytes(&bench.tables)), "{}", bytes(&bench.tables));
+}
+
+#[test]
+fn a_very_large_message_that_is_acknowledged_before_it_is_written_leaves_no_row() {
+    let mut bench = Bench::new();
+    let (session, _) = bench.attach(Attach::default());
+    bench.enqueue(session, &vec![1; 1 << 20]);
+    while !bench.shard.prepare_freeze(WORK) {}
+    bench.apply(Op::RemoveEntries { session, sequences: vec![1] });
+    bench.reload();
+    assert!(bytes(&bench.tables) < 1_000, "{}", bytes(&bench.tables));
+}
+
+#[test]
+fn a_short_queue_of_large_messages_is_written_and_deleted_in_steps() {
+    let mut bench = Bench::new();
+    let (session, _) = bench.attach(Attach::default());
+    (0..200).for_each(|_| drop(bench.enqueue(session, &[1; 60_000])));
+    let (ahead, _) = checkpoint(&mut bench, |_| {});
+    assert!(ahead > 12_000 / WORK / 3, "{ahead}");
+    assert_eq!(bench.sequences(session).len(), 200);
+    bench.apply(Op::RemoveEntries { session, sequences: (1..=200).collect() });
+    let (_, steps) = checkpoint(&mut bench, |_| {});
+    assert!(steps >= 3 && bytes(&bench.tables) < 1_000, "{steps}, {}", bytes(&bench.tables));
+}
+
+#[test]
+fn many_filters_of_one_session_are_written_ahead_while_they_change() {
+    const FILTERS: usize = 10_000;
+    let mut bench = Bench::new();
+    let (session, _) = bench.attach(Attach::default());
+    (0..FILTERS).for_each(|number| drop(bench.apply(subscribe(session, &format!("f/{number}"), false))));
+    // The last ones are written first.
+    let mut left = FILTERS;
+    let (ahead, _) = checkpoint(&mut bench, |bench| {
+        left -= 1;
+        bench.apply(Op::Unsubscribe { session, filters: vec![format!("f/{left}").into()] });
+        bench.apply(subscribe(session, &format!("f/{}", left - 1), true));
+    });
+    assert!(ahead > FILTERS / WORK / 2, "{ahead}");
+    let session = bench.shard.session(session).unwrap();
+    assert_eq!(session.subscription_count(), left);
+    assert!(session.subscription(&format!("f/{}", left - 1)).unwrap().replay.is_some());
+}
+
+#[test]
+fn many_sessions_are_looked_at_in_steps() {
+    let mut bench = Bench::new();
+    for number in 0..3_000 {
+        bench.attach(Attach { client: format!("c{number}").leak(), ..Attach::default() });
+    }
+    assert!(checkpoint(&mut bench, |_| {}).0 >= 3_000 / WORK - 1);
+}
+
+/// Each operation has a copy of its own, as when it comes from the journal or from another node.
+#[test]
+fn a_retained_message_in_several_queues_is_held_and_stored_once() {
+    let mut bench = Bench::new();
+    let mut queue = |client: &'static str, payload: u8| -> (SessionId, Arc<Message>) {
+        let (session, _) = bench.attach(Attach { client, ..Attach::default() });
+        bench.apply(subscribe(session, "image", true));
+        let message = Arc::new(Message::new("image", &[], &[payload; 100_000]));
+        let entries = vec![RetainedDelivery { message, qos: QoS::AtLeastOnce, identifiers: Vec::new() }];
+        bench.apply(Op::QueueRetained { session, filter: "image".into(), entries, after: None });
+        let message = bench.entries(session, 0).remove(0).message;
+        bench.checkpoint();
+        (session, message)
+    };
+    let [first, second, other] = [("a", 1), ("b", 1), ("c", 2)].map(|(client, payload)| queue(client, payload));
+    assert!(Arc::ptr_eq(&first.1, &second.1) && other.1.payload()[0] == 2);
+    assert!((200_000..202_000).contains(&bytes(&bench.tables)), "{}", bytes(&bench.tables));
+    bench.apply(Op::RemoveEntries { session: first.0, sequences: vec![1] });
+    bench.checkpoint();
+    bench.shard = Shard::load(ShardId(0), &bench.tables).unwrap();
+    assert_eq!(bench.entries(second.0, 0)[0].message, second.1);
+}

@@ -1,0 +1,129 @@
+//! What a checkpoint and a slow disk cost those who need neither.
+//!
+//! The ignored tests judge by the clock, and need a machine that has nothing else to do.
+
+use crate::support::burst::{absent_subscriber, absent_subscribers, publish_all};
+use crate::support::service::{BadReads, thread_time};
+use crate::support::{Broker, Client, Connect, Publish, ms, secs};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+/// The worst PUBACK beside something may take so many times as long as the worst one without it.
+const TIMES: u32 = 3;
+/// The worst one without it counts as at least this: any busy thread can keep another one waiting for a time slice.
+const TIME_SLICE: Duration = ms(4);
+/// Their median is judged, since a machine has its hiccups.
+const ROUNDS: usize = 5;
+
+/// A broker with a queue on its disk for each of the readers, and none of them in its memory.
+fn with_old_queues(readers: usize, messages: usize) -> (Broker, BadReads, Vec<Connect>) {
+    let mut broker = Broker::with(&["store.shards=1", "store.sled_cache=1MiB", "store.checkpoint_interval=1s"]);
+    let subscribe = |number| absent_subscriber(&broker, &format!("reader-{number}"), &format!("old/{number}"));
+    let connects = (0..readers).map(subscribe).collect();
+    absent_subscriber(&broker, "steady", "steady");
+    let message = |number: usize| Publish::new(&format!("old/{}", number % readers), [7; 10_000]);
+    assert_eq!(publish_all(&mut broker.v5("p"), (0..readers * messages).map(message)), 0);
+    let reads = BadReads::new(&mut broker);
+    broker.restart();
+    (broker, reads, connects)
+}
+
+#[test]
+fn what_is_in_memory_does_not_wait_for_a_read_of_the_disk() {
+    // More pages than sled keeps, however small its cache is.
+    let (broker, reads, readers) = with_old_queues(1, 4_000);
+    let mut publisher = broker.v5("p");
+    publisher.retain("state", "on", 1);
+    reads.hang();
+    let mut reader = readers[0].open(&broker);
+    let reading = std::thread::spawn(move || (0..4_000).for_each(|_| drop(reader.expect_publish())));
+    reads.wait_until_met();
+    assert_eq!(publisher.publish("steady", "x", 1), 0);
+    for connect in [Connect::v5("lamp"), Connect::v5("lamp").persistent()] {
+        let mut lamp = connect.open(&broker);
+        lamp.subscribe("state", 1);
+        lamp.expect_payload("on");
+    }
+    assert!(!reading.is_finished());
+    reads.mend();
+    reading.join().unwrap();
+}
+
+/// One message of a small steady load, which must be stored. Returns how long its PUBACK took.
+fn steady(publisher: &mut Client) -> Duration {
+    std::thread::sleep(ms(2));
+    let begun = Instant::now();
+    assert_eq!(publisher.publish("steady", "x", 1), 0);
+    begun.elapsed()
+}
+
+/// Each round has the worst PUBACK without `what`, and the worst beside it.
+fn judge(what: &str, rounds: Vec<(Duration, Duration)>) {
+    let (mut without, mut beside): (Vec<_>, Vec<_>) = rounds.into_iter().unzip();
+    without.sort();
+    beside.sort();
+    println!("the worst PUBACK beside {what}: {beside:.1?}; without: {without:.1?}");
+    let (without, beside) = (without[ROUNDS / 2], beside[ROUNDS / 2]);
+    assert!(beside <= TIMES * without.max(TIME_SLICE), "beside {what} {beside:?}, without {without:?}");
+}
+
+#[test]
+#[ignore = "judges by the clock: tests/long.sh spare_neighbours"]
+fn puback_beside_a_checkpoint_of_100_000_sessions() {
+    let broker = Broker::with(&["store.shards=1", "store.segment_size=64MiB", "store.checkpoint_size=1GiB"]);
+    absent_subscriber(&broker, "steady", "steady");
+    absent_subscribers(&broker, 100_000, |_| "all".to_owned());
+    let mut publisher = broker.v5("p");
+    let mut round = || {
+        // Every session has changed when the next checkpoint comes, ten seconds after the last.
+        assert_eq!(publisher.publish("all", "x", 1), 0);
+        let (mut without, mut beside, mut last_busy) = (ms(0), ms(0), None);
+        let begun = thread_time(&broker, "checkpoint");
+        let mut worked = begun;
+        while last_busy.is_none_or(|last: Instant| last.elapsed() < secs(1)) {
+            let took = steady(&mut publisher);
+            if std::mem::replace(&mut worked, thread_time(&broker, "checkpoint")) != worked {
+                last_busy = Some(Instant::now());
+            }
+            let worst = if last_busy.is_some() { &mut beside } else { &mut without };
+            *worst = took.max(*worst);
+        }
+        (without, beside, worked - begun)
+    };
+    // It ends with a checkpoint, whenever it began.
+    round();
+    let rounds: Vec<_> = (0..ROUNDS).map(|_| round()).collect();
+    assert!(rounds.iter().all(|(_, _, worked)| *worked > ms(50)), "some checkpoints had little to do: {rounds:?}");
+    judge("a checkpoint", rounds.into_iter().map(|(without, beside, _)| (without, beside)).collect());
+}
+
+#[test]
+#[ignore = "judges by the clock: tests/long.sh spare_neighbours"]
+fn puback_beside_readers_on_a_slow_disk() {
+    let (broker, reads, readers) = with_old_queues(2 * ROUNDS, 2_000);
+    let mut publisher = broker.v5("p");
+    let mut worst = || {
+        let begun = Instant::now();
+        std::iter::from_fn(|| (begun.elapsed() < secs(3)).then(|| steady(&mut publisher))).max().unwrap()
+    };
+    let round = |readers: &[Connect]| {
+        reads.mend();
+        let (without, is_over) = (worst(), &AtomicBool::new(false));
+        reads.slow_down();
+        let beside = std::thread::scope(|scope| {
+            for mut reader in readers.iter().map(|reader| reader.open(&broker)) {
+                scope.spawn(move || {
+                    while !is_over.load(Ordering::Relaxed) {
+                        reader.read_packet(ms(100));
+                    }
+                });
+            }
+            let beside = worst();
+            is_over.store(true, Ordering::Relaxed);
+            beside
+        });
+        assert!(reads.were_met(), "nothing was read from the disk");
+        (without, beside)
+    };
+    judge("readers on a slow disk", readers.chunks(2).map(round).collect());
+}
