@@ -1,8 +1,9 @@
 //! The queues of shared subscriptions: what was accepted reaches a member that may have it and can take it, in order.
 
 use crate::queues::{pour, texts};
-use crate::support::wire::{PUBACK, Packet};
-use crate::support::{Broker, Client, Connect, Publish, Read, V311, ms, prop, secs, wait_until};
+use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL, Packet};
+use crate::support::{Broker, Client, Connect, Publish, Read, V311, ms, processor_time, prop, secs, wait_until};
+use std::collections::HashMap;
 use std::time::Instant;
 
 const RULES: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n[access]\n\
@@ -216,5 +217,143 @@ fn a_queue_that_begins_anew_is_read_from_its_beginning() {
         away.clean(true).expiry(0).open(&broker).disconnect();
         // Most of the time no member is persistent, so the queue ends in such a moment.
         there.expect_nothing();
+    }
+}
+
+/// Jobs are chosen for a connection that is ending, and are on their way back while the next one begins.
+#[test]
+fn a_member_that_connects_again_under_load_gets_each_job_once_and_in_order() {
+    let broker = Broker::with(&["limits.takeovers_per_minute=100000"]);
+    let connect = Connect::v5("worker").persistent().manual();
+    let mut worker = connect.open(&broker);
+    worker.subscribe("$share/g/t/#", 2);
+    let mut publisher = broker.v5("p");
+    let (mut in_hand, mut got, mut sent) = (HashMap::new(), Vec::new(), 0);
+    for _ in 0..100 {
+        for n in sent..sent + 20 {
+            publisher.send_publish(Publish::new("t/1", n.to_string()).qos(2));
+            if n % 20 == 10 {
+                worker.rst();
+                worker = Client::raw(broker.port(), 5);
+                worker.auto_ack = false;
+                worker.send(&connect.encode());
+            }
+        }
+        sent += 20;
+        while got.len() < sent {
+            match worker.recv() {
+                Packet::Publish(job) => {
+                    let number: usize = job.text().parse().unwrap();
+                    got.extend((in_hand.insert(job.id, number) != Some(number)).then_some(number));
+                    worker.ack(PUBREC, job.id);
+                }
+                Packet::Ack { kind: PUBREL, id, .. } => {
+                    in_hand.remove(&id);
+                    worker.ack(PUBCOMP, id);
+                }
+                _ => {}
+            }
+        }
+        assert_eq!(got[sent - 20..], (sent - 20..sent).collect::<Vec<_>>());
+        for _ in 0..20 {
+            let id = publisher.recv_where("PUBREC", |packet| match packet {
+                Packet::Ack { kind: PUBREC, id, .. } => Some(*id),
+                _ => None,
+            });
+            publisher.ack(PUBREL, id);
+        }
+    }
+}
+
+#[test]
+fn jobs_in_memory_stay_and_come_first_when_a_persistent_member_joins() {
+    let mut broker = Broker::with(&["session.queue_messages=20"]);
+    let mut busy = Connect::v5("busy").receive_maximum(1).manual().open(&broker);
+    busy.subscribe("$share/g/t/#", 1);
+    let mut publisher = broker.v5("p");
+    let mut jobs = pour(&mut publisher, "t/1", 0..100).split_off(1);
+    let connect = Connect::v5("new").persistent().manual();
+    let mut new = connect.open(&broker);
+    new.subscribe("$share/g/t/#", 1);
+    let mut got = texts(&mut new);
+    jobs.extend(pour(&mut publisher, "t/1", 100..101));
+    got.extend(texts(&mut new));
+    assert_eq!(got, jobs);
+    broker.crash();
+    assert_eq!(texts(&mut connect.open(&broker)), jobs);
+}
+
+#[test]
+fn a_new_job_does_not_overtake_those_that_move_to_the_store() {
+    let broker = Broker::start();
+    let mut busy = Connect::v5("busy").receive_maximum(1).manual().open(&broker);
+    busy.subscribe("$share/g/t/#", 1);
+    let mut new = Connect::v5("new").persistent().open(&broker);
+    let mut jobs = pour(&mut new, "t/1", 0..10).split_off(1);
+    new.send_subscribe(&[("$share/g/t/#", 1)], &[]);
+    jobs.extend(pour(&mut new, "t/1", 10..15));
+    assert_eq!(texts(&mut new), jobs);
+}
+
+#[test]
+fn jobs_that_came_back_to_a_full_queue_in_memory_stay() {
+    let broker = Broker::with(&["session.transient_queue_messages=20"]);
+    let [leaver, mut stays] = [("leaver", 15), ("stays", 1)].map(|(id, window)| {
+        let mut member = Connect::v5(id).receive_maximum(window).manual().open(&broker);
+        member.subscribe("$share/g/t/#", 1);
+        member
+    });
+    let mut publisher = broker.v5("p");
+    let jobs = pour(&mut publisher, "t/1", 0..36);
+    leaver.disconnect();
+    // No room for it: it is the one that is lost.
+    publisher.publish("t/1", "1000", 1);
+    stays.auto_ack = true;
+    assert_eq!(sorted(texts(&mut stays)), jobs);
+}
+
+#[test]
+fn the_one_idle_member_that_can_take_a_job_is_found_among_many() {
+    let broker = Broker::start();
+    let small = |n: usize| {
+        let mut member = Connect::v5(&format!("small {n}")).prop(prop::maximum_packet_size(200)).open(&broker);
+        member.subscribe("$share/g/t/#", 1);
+        member
+    };
+    let _small: Vec<Client> = (0..300).map(small).collect();
+    let mut large = Connect::v5("large").persistent().open(&broker);
+    large.subscribe("$share/g/t/#", 1);
+    let (mut publisher, job, begun) = (broker.v5("p"), "x".repeat(500), Instant::now());
+    for _ in 0..100 {
+        publisher.publish("t/1", &job, 1);
+        large.expect_payload(&job);
+    }
+    assert!(begun.elapsed() < secs(15), "jobs wait for a timer");
+}
+
+#[test]
+fn members_that_are_busy_cost_the_others_nothing() {
+    let cost = |count: usize, expiry: u32| {
+        let broker = Broker::start();
+        let member = |id: &str| {
+            let mut member = Connect::v5(id).expiry(expiry).receive_maximum(1).manual().open(&broker);
+            member.subscribe("$share/g/t/#", 1);
+            member
+        };
+        let _busy: Vec<Client> = (0..count).map(|n| member(&format!("busy {n}"))).collect();
+        let mut publisher = broker.v5("p");
+        for start in (0..2_000).step_by(500) {
+            pour(&mut publisher, "t/1", start..start + 500);
+        }
+        let (before, mut worker) = (processor_time(broker.pid()), member("worker"));
+        for _ in 0..1_000 {
+            let job = worker.expect_publish();
+            worker.ack(PUBACK, job.id);
+        }
+        processor_time(broker.pid()) - before
+    };
+    for expiry in [0, 300] {
+        let (few, many) = (cost(8, expiry), cost(800, expiry));
+        assert!(many < 2 * few + ms(50), "expiry {expiry}: {few:?} beside few, {many:?} beside many");
     }
 }

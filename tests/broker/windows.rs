@@ -240,3 +240,103 @@ fn a_burst_reaches_a_client_that_reads_all_the_time() {
     }
     assert_eq!(reader.join().unwrap(), 1_000 * 20_000);
 }
+
+#[test]
+fn what_an_old_connection_was_sent_can_be_acknowledged_before_it_comes_again() {
+    let mut broker = Broker::start();
+    for filter in ["work/#", "$share/g/work/#"] {
+        for (qos, crashes) in [(1, false), (1, true), (2, false), (2, true)] {
+            let connect = |window| Connect::v5("worker").persistent().receive_maximum(window).manual();
+            let mut worker = connect(5).open(&broker);
+            worker.subscribe(filter, qos);
+            let mut publisher = broker.v5("p");
+            let jobs = ["0", "1", "2"].map(|text| {
+                publisher.publish("work/1", text, qos);
+                worker.expect_payload(text).id
+            });
+            worker.rst();
+            let mut worker = connect(1).open(&broker);
+            worker.expect_payload("0");
+            worker.ack(if qos == 1 { PUBACK } else { PUBREC }, jobs[2]);
+            if qos == 2 {
+                assert_eq!(worker.expect_ack(PUBREL, jobs[2]), 0);
+            }
+            worker.expect_nothing();
+            if crashes {
+                publisher.retain("synced", "yes", 1);
+                broker.crash();
+                worker = connect(1).open(&broker);
+                if qos == 2 {
+                    worker.wait_ack(PUBREL, jobs[2]);
+                }
+                worker.expect_payload("0");
+            }
+            if qos == 2 {
+                worker.ack(PUBCOMP, jobs[2]);
+            }
+            worker.auto_ack = true;
+            worker.ack(if qos == 1 { PUBACK } else { PUBREC }, jobs[0]);
+            worker.expect_payload("1");
+            assert_eq!(texts(&mut worker), [""; 0], "{filter}, QoS {qos}, crash {crashes}");
+            worker.disconnect_with(0, &[prop::session_expiry(0)]);
+        }
+    }
+}
+
+#[test]
+fn retained_copies_of_qos_0_do_not_wait_behind_those_that_have_filled_the_window() {
+    let broker = Broker::start();
+    let mut publisher = broker.v5("p");
+    for n in 0..12 {
+        publisher.retain(&format!("setting/{n:02}"), n.to_string(), u8::from(n < 9));
+    }
+    for expiry in [0, 300] {
+        let mut worker = Connect::v5("worker").expiry(expiry).receive_maximum(1).manual().open(&broker);
+        worker.subscribe("setting/+", 1);
+        let (mut got, mut open): (Vec<_>, Vec<_>) =
+            (0..4).map(|_| worker.expect_publish()).partition(|copy| copy.qos == 0);
+        assert_eq!((got.len(), open.len()), (3, 1), "expiry {expiry}");
+        worker.auto_ack = true;
+        worker.ack(PUBACK, open[0].id);
+        got.append(&mut open);
+        got.extend((0..8).map(|_| worker.expect_publish()));
+        worker.expect_nothing();
+        got.sort_by(|one, other| one.topic.cmp(&other.topic));
+        assert!(got.iter().map(Publish::text).eq((0..12).map(|n| n.to_string())), "{got:?}");
+    }
+}
+
+#[test]
+fn qos_0_waits_only_behind_older_qos_0() {
+    let mut broker = Broker::with(&["session.queue_qos0=true", "session.queue_overflow=refuse"]);
+    let connect = Connect::v5("worker").persistent().receive_maximum(1).manual();
+    let mut worker = connect.open(&broker);
+    worker.subscribe("t", 1);
+    let mut publisher = broker.v5("p");
+    // In one piece: the jobs are on their way to the queue.
+    let messages =
+        [Publish::new("t", "job").qos(1).id(1), Publish::new("t", "job").qos(1).id(2), Publish::new("t", "stop")];
+    publisher.send(&messages.iter().flat_map(|message| message.encode(5)).collect::<Vec<_>>());
+    let mut got = [worker.expect_publish().text(), worker.expect_publish().text()];
+    got.sort();
+    assert_eq!(got, ["job", "stop"]);
+    for is_queued in [false, true] {
+        worker.disconnect();
+        if is_queued {
+            publisher.publish("t", "older", 0);
+            publisher.retain("synced", "yes", 1);
+        }
+        broker.restart();
+        (worker, publisher) = (connect.open(&broker), broker.v5("p"));
+        let job = worker.expect_payload("job");
+        publisher.publish("t", "newer", 0);
+        if is_queued {
+            publisher.retain("synced", "yes", 1);
+            worker.auto_ack = true;
+            worker.ack(PUBACK, job.id);
+            worker.expect_payload("job");
+            worker.expect_payload("older");
+        }
+        worker.expect_payload("newer");
+    }
+}

@@ -2,7 +2,7 @@
 
 use crate::support::wire::{PUBCOMP, PUBREC, PUBREL};
 use crate::support::{Client, Connect, Publish, Random, ms};
-use crate::{Cluster, drain, leave_session, subscriber};
+use crate::{Cluster, drain, leave_session, payloads, subscriber};
 use std::collections::BTreeMap;
 
 /// The stage of an exchange when its node is lost, from the client's view.
@@ -126,4 +126,39 @@ fn a_repeated_message_is_not_refused_by_the_queue_that_it_has_filled() {
     away.expect_payload("once");
     repeat(2);
     away.expect_nothing();
+}
+
+/// A client that always uses one identifier, and whose DUP says nothing: its first try may never have arrived.
+#[test]
+fn a_message_is_known_by_its_exchange_for_live_subscribers_as_for_queues() {
+    let cluster = Cluster::start(3);
+    let mut live = subscriber(&cluster, 0, &Connect::v5("live"), "t");
+    let mut kept = subscriber(&cluster, 1, &Connect::v5("kept").persistent(), "t");
+    // Text, DUP, whether it is a new message, and whether it is released.
+    let steps = [
+        ("open", false, true, true),
+        ("closed", false, true, true),
+        ("open", true, true, true),
+        ("open", true, true, true),
+        ("open", true, true, false),
+        ("open", false, false, false),
+        ("open", true, false, false),
+        ("closed", true, true, false),
+        ("open", true, true, true),
+    ];
+    for (number, (text, dup, is_new, is_released)) in steps.into_iter().enumerate() {
+        let mut sensor = cluster.connect_client(number % 3, &Connect::v5("sensor").persistent().manual());
+        sensor.send_publish(Publish { dup, ..Publish::new("t", text).qos(2).id(1) });
+        assert_eq!(sensor.wait_ack(PUBREC, 1), 0);
+        if is_released {
+            sensor.ack(PUBREL, 1);
+            sensor.wait_ack(PUBCOMP, 1);
+        }
+        sensor.publish("t", "end", 1);
+        sensor.disconnect();
+        let wanted = if is_new { &[text, "end"][..] } else { &["end"] };
+        for subscriber in [&mut live, &mut kept] {
+            assert_eq!(payloads(subscriber, wanted.len()), wanted, "step {number}");
+        }
+    }
 }

@@ -1,7 +1,8 @@
 //! Shared subscriptions with members at several nodes.
 
-use crate::support::{Client, Connect, Packet, Read, V5, V311, ms};
-use crate::{Cluster, RetryingPublisher, drain, subscriber};
+use crate::support::wire::PUBACK;
+use crate::support::{Client, Connect, Packet, Read, V5, V311, ms, prop};
+use crate::{Cluster, RetryingPublisher, drain, payloads, subscriber};
 use std::collections::BTreeMap;
 
 /// All payloads that the members received, with their numbers.
@@ -116,7 +117,7 @@ fn offline_members_only_get_messages_while_none_is_connected() {
         texts
     };
     let texts = publish("one is there");
-    assert_eq!(crate::payloads(&mut here, texts.len()), texts);
+    assert_eq!(payloads(&mut here, texts.len()), texts);
     here.disconnect();
     let texts = publish("none is there");
     let mut members: Vec<Client> = [2, 0].iter().zip([0, 1]).map(|(at, of)| connect(of).open(&cluster[*at])).collect();
@@ -139,4 +140,99 @@ fn messages_are_spread_evenly_over_members_of_all_nodes() {
     let mut rest: Vec<usize> = many.iter_mut().map(|member| drain(member, ms(200)).len()).collect();
     rest.sort_unstable();
     assert_eq!(rest, [10; 8]);
+}
+
+/// Publishes the numbers at QoS 1.
+fn pour(publisher: &mut Client, numbers: std::ops::Range<usize>) -> Vec<String> {
+    let texts: Vec<String> = numbers.map(|number| number.to_string()).collect();
+    texts.iter().for_each(|text| assert_eq!(publisher.publish("t", text, 1), 0));
+    texts
+}
+
+#[test]
+fn a_job_that_the_members_of_one_node_cannot_take_goes_on_to_the_next() {
+    let mut cluster = Cluster::prepare(3);
+    for node in 0..3 {
+        cluster[node].write("rules", "deny client denied to receive on t\nallow everyone to all on #\n");
+        let config = std::fs::read_to_string(cluster[node].config_path()).unwrap();
+        cluster[node].configure(&(config + "[access]\nrules = \"{folder}/rules\"\n"));
+    }
+    cluster.launch_all();
+    cluster.wait_all();
+    let mut publishers: Vec<Client> = (0..3).map(|node| cluster[node].v5(&format!("publishes {node}"))).collect();
+    for expiry in [0, 300] {
+        let small = |id| Connect::v5(id).expiry(expiry).prop(prop::maximum_packet_size(200));
+        let mut unfit = vec![
+            subscriber(&cluster, 0, &small("small"), "$share/g/#"),
+            subscriber(&cluster, 1, &Connect::v5("denied"), "$share/g/#"),
+            subscriber(&cluster, 2, &small("small too"), "$share/g/#"),
+        ];
+        let mut large = subscriber(&cluster, 2, &Connect::v5("large"), "$share/g/#");
+        let wanted: Vec<String> = (0..90).map(|number| format!("{number:<500}")).collect();
+        for (number, text) in wanted.iter().enumerate() {
+            assert_eq!(publishers[number / 30].publish("t", text, (number % 3) as u8), 0);
+        }
+        assert_eq!(once(payloads(&mut large, wanted.len())), once(wanted), "expiry {expiry}");
+        large.disconnect();
+        // What nobody takes is not passed round for ever.
+        publishers.iter_mut().for_each(|publisher| assert_eq!(publisher.publish("t", "x".repeat(500), 0), 0));
+        assert_eq!(together(&mut unfit), once([]));
+        unfit.into_iter().for_each(|member| member.disconnect_with(0, &[prop::session_expiry(0)]));
+    }
+    assert!((0..3).all(|node| !cluster[node].log().contains("panicked")));
+}
+
+#[test]
+fn jobs_do_not_wait_behind_a_long_one_while_a_member_at_another_node_is_idle() {
+    let cluster = Cluster::start(3);
+    let mut busy = subscriber(&cluster, 0, &Connect::v5("busy").receive_maximum(1).manual(), "$share/g/t");
+    let mut idle = subscriber(&cluster, 1, &Connect::v5("idle").receive_maximum(1), "$share/g/t");
+    let mut publisher = cluster[2].v5("publishes");
+    let mut jobs = pour(&mut publisher, 0..20);
+    let mut got = vec![busy.expect_publish().text()];
+    got.extend(payloads(&mut idle, 19));
+    jobs.extend(pour(&mut publisher, 20..40));
+    got.extend(payloads(&mut idle, 20));
+    assert_eq!(once(got), once(jobs));
+}
+
+#[test]
+fn the_jobs_of_a_nodes_last_member_come_to_another_node_in_order_whatever_its_limit() {
+    let mut cluster = Cluster::with(3, &["session.transient_queue_messages=10"]);
+    for stops in [false, true] {
+        let open = |node, id, window| {
+            let mut member = Connect::v5(id).receive_maximum(window).manual().open(&cluster[node]);
+            member.subscribe("$share/g/t", 1);
+            member
+        };
+        let mut leaver = open(0, "leaver", 15);
+        let jobs = pour(&mut cluster[0].v5("publishes"), 0..25);
+        assert_eq!(payloads(&mut leaver, 15), jobs[..15]);
+        let mut stays = open(1, "stays", 1);
+        if stops {
+            cluster.terminate(0);
+        } else {
+            leaver.disconnect();
+        }
+        let mut got = Vec::new();
+        while got.len() < jobs.len() {
+            let job = stays.expect_publish();
+            stays.ack(PUBACK, job.id);
+            got.push(job.text());
+        }
+        // After a second it takes those that wait, before the others come back.
+        let rotated = [&jobs[15..], &jobs[..15]].concat();
+        assert!(got == jobs || got == rotated, "stops {stops}: {got:?}");
+        stays.disconnect();
+    }
+}
+
+#[test]
+fn jobs_in_the_memory_of_one_node_stay_when_a_persistent_member_joins_at_another() {
+    let cluster = Cluster::with(3, &["session.queue_messages=20"]);
+    let _busy = subscriber(&cluster, 0, &Connect::v5("busy").receive_maximum(1).manual(), "$share/g/t");
+    let mut publisher = cluster[0].v5("publishes");
+    let jobs = pour(&mut publisher, 0..100).split_off(1);
+    let mut new = subscriber(&cluster, 1, &Connect::v5("new").persistent(), "$share/g/t");
+    assert_eq!(payloads(&mut new, jobs.len()), jobs);
 }

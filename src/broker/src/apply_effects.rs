@@ -11,7 +11,7 @@ use crate::{Broker, stats};
 use nightjar_base::{ClientId, Position, SessionId, ShardId, Wall};
 use nightjar_mqtt::topic::is_shared;
 use nightjar_mqtt::{PacketType, ReasonCode, SubscriptionOptions};
-use nightjar_shard::{DropReason, Effect, Entry, Holder, Op};
+use nightjar_shard::{DropReason, Effect, Entry, Holder, Op, PublicationId};
 use nightjar_store::EffectHandler;
 use nightjar_telemetry::escape;
 use std::collections::{HashMap, HashSet};
@@ -123,6 +123,10 @@ impl EffectApplier {
         if let Some(subscriber) = subscriber {
             self.broker.add_route(&subscriber, filter, options);
         }
+        if is_shared(filter) {
+            // What waits in memory here moves to the store, before other nodes put newer messages there.
+            self.hand_out(self.broker.groups.get(filter));
+        }
     }
 
     fn overflowed(&mut self, shard: ShardId, session: SessionId, reason: DropReason) {
@@ -187,9 +191,7 @@ impl EffectHandler for EffectApplier {
                     self.hand_out(group);
                 }
                 Effect::Ended { client_id, .. } if client_id.starts_with('\0') => {
-                    // The queue of a shared subscription: new messages wait in memory again.
-                    self.broker.routes_changed();
-                    self.broker.groups.look_again();
+                    self.broker.group_queue_ended(client_id.trim_start_matches('\0'));
                 }
                 Effect::Ended { session, client_id, subscriptions } => {
                     self.presence_changed(&client_id);
@@ -207,6 +209,9 @@ impl EffectHandler for EffectApplier {
                 Effect::Detached { session, client_id, incarnation, .. } => {
                     self.presence_changed(&client_id);
                     self.broker.detached(shard, session, incarnation);
+                    if self.broker.cluster.is_some() && self.broker.store.lock(shard).is_fenced(incarnation) {
+                        self.broker.recent_publications.note_loss();
+                    }
                 }
                 Effect::Subscribed { session, filter, options } => self.subscribed(shard, session, &filter, options),
                 Effect::Unsubscribed { session, filter } => {
@@ -215,6 +220,10 @@ impl EffectHandler for EffectApplier {
                     }
                 }
                 Effect::UsersChanged(applied) => self.broker.users_changed(*applied),
+                Effect::InboundReleased { session, packet_id } if self.broker.cluster.is_some() => {
+                    let id = PublicationId { session: (shard, session), number: packet_id.into() };
+                    self.broker.recent_publications.note_released(id);
+                }
                 // Those who wait for it wait for the position.
                 Effect::InboundReleased { .. } => {}
             }
@@ -223,6 +232,7 @@ impl EffectHandler for EffectApplier {
 
     fn replacing(&mut self, shard: ShardId) {
         self.last = None;
+        self.broker.recent_publications.note_loss();
         self.broker.replace_shard(shard);
     }
 

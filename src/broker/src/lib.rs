@@ -124,7 +124,7 @@ pub struct Broker {
     pub(crate) presence: presence::Presence,
     /// The other nodes, in a cluster.
     pub(crate) cluster: Option<Arc<dyn ClusterHandle>>,
-    recent_publications: crate::cluster::forward::RecentPublications,
+    recent_publications: crate::cluster::recent_publications::RecentPublications,
     remote_round_robin: AtomicUsize,
     pending_attaches: crate::cluster::takeover::PendingAttaches,
     /// Bridges of our own by the client identifiers of their sessions: for how long a message waits, and whether QoS 0 does.
@@ -183,7 +183,7 @@ impl Broker {
             topics: topics::Topics::default(),
             presence: presence::Presence::default(),
             cluster,
-            recent_publications: crate::cluster::forward::RecentPublications::default(),
+            recent_publications: crate::cluster::recent_publications::RecentPublications::default(),
             remote_round_robin: AtomicUsize::new(0),
             pending_attaches: crate::cluster::takeover::PendingAttaches::default(),
             expected_bridges: Mutex::default(),

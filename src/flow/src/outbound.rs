@@ -9,6 +9,7 @@
 //! window until it is `Done` [MQTT-4.9.0-2].
 
 mod apart;
+mod left;
 mod shared;
 
 pub use shared::SharedMessage;
@@ -36,6 +37,8 @@ pub struct Outbound {
     /// Messages under way in `slots`.
     dense: usize,
     sent_before: u64,
+    /// Messages before this sequence were in flight on an earlier connection, each under an identifier of its own.
+    left_before: u64,
     /// Most clients have nothing there.
     apart: Option<Box<Apart>>,
 }
@@ -58,7 +61,7 @@ pub enum Offer {
         /// Whether it may have been sent before [MQTT-3.3.1-1].
         dup: bool,
     },
-    /// It was offered already on this connection.
+    /// It was offered already on this connection, or acknowledged before that.
     Known,
     /// Its packet identifier is in use, so it needs another one: see [`Outbound::rename`].
     Taken,
@@ -80,7 +83,7 @@ pub enum Acked {
     ReceivedShared(SharedMessage),
     /// A PUBREC came again: the client wants the PUBREL that it was sent.
     Again(u64),
-    /// A PUBREC came again before the first one's mark is durable: PUBREL follows when it is.
+    /// PUBREL follows later: when the mark of an earlier PUBREC is durable, or when the message was sent again.
     Awaited,
     /// No message with that identifier is under way.
     Unknown,
@@ -95,7 +98,7 @@ impl Outbound {
     #[must_use]
     pub fn new(window: u16, next: u64, sent_before: u64) -> Self {
         let (window, slots) = (usize::from(window.max(1)), VecDeque::new());
-        Self { window, base: next, slots, dense: 0, sent_before, apart: None }
+        Self { window, base: next, slots, dense: 0, sent_before, left_before: 0, apart: None }
     }
 
     /// The sequence of the next message to send.
@@ -119,6 +122,12 @@ impl Outbound {
     /// Whether enough packet identifiers are free.
     fn has_identifiers(&self) -> bool {
         self.dense + self.apart.as_ref().map_or(0, |apart| apart.len()) < MAX_SPAN
+    }
+
+    /// Whether there is no room until the client acknowledges something.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        !self.has_room() && self.apart.as_ref().is_none_or(|apart| !apart.has_reserved())
     }
 
     /// How many more messages the window takes now.
@@ -145,7 +154,7 @@ impl Outbound {
 
     /// The queue's message with `sequence` could be sent. Sequences that the queue no longer has are skipped.
     pub fn offer(&mut self, sequence: u64, qos: QoS) -> Offer {
-        if sequence < self.next() || self.is_apart(sequence) {
+        if sequence < self.next() || self.is_apart(sequence) || self.is_acknowledged(sequence) {
             return Offer::Known;
         }
         if !self.has_room() {
@@ -198,6 +207,13 @@ impl Outbound {
 
     /// PUBACK has come.
     pub fn puback(&mut self, packet_id: u16) -> Acked {
+        match self.puback_sent(packet_id) {
+            Acked::Unknown if self.adopt(packet_id, QoS::AtLeastOnce) => self.puback_apart(packet_id),
+            acked => acked,
+        }
+    }
+
+    fn puback_sent(&mut self, packet_id: u16) -> Acked {
         if self.is_elsewhere(packet_id) {
             return self.puback_apart(packet_id);
         }
@@ -210,6 +226,15 @@ impl Outbound {
 
     /// PUBREC with a reason below 0x80 has come.
     pub fn pubrec(&mut self, packet_id: u16) -> Acked {
+        match self.pubrec_sent(packet_id) {
+            Acked::Unknown if self.adopt(packet_id, QoS::ExactlyOnce) => self.pubrec_apart(packet_id),
+            // After PUBREL the client would take it for a new message [MQTT-4.3.3-6].
+            Acked::Unknown if self.may_be_sent_again(packet_id) => Acked::Awaited,
+            acked => acked,
+        }
+    }
+
+    fn pubrec_sent(&mut self, packet_id: u16) -> Acked {
         if self.is_elsewhere(packet_id) {
             return self.pubrec_apart(packet_id);
         }
@@ -228,6 +253,13 @@ impl Outbound {
 
     /// PUBREC with a reason of 0x80 or above has come: the client refused the message, which completes it.
     pub fn pubrec_refused(&mut self, packet_id: u16) -> Acked {
+        match self.pubrec_refused_sent(packet_id) {
+            Acked::Unknown if self.adopt(packet_id, QoS::ExactlyOnce) => self.pubrec_refused_apart(packet_id),
+            acked => acked,
+        }
+    }
+
+    fn pubrec_refused_sent(&mut self, packet_id: u16) -> Acked {
         if self.is_elsewhere(packet_id) {
             return self.pubrec_refused_apart(packet_id);
         }

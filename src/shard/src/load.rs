@@ -11,6 +11,7 @@ use crate::retained;
 use crate::session::{RetainedCursor, Rows, Session, SubscriptionState};
 use crate::shard::Shard;
 use nightjar_base::{SessionId, ShardId, Tables, TablesError, Wall, parts};
+use nightjar_mqtt::QoS;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -258,7 +259,10 @@ impl Loader {
                 self.expiry_in_row.entry(record.large_message).or_default().push((session.id, record.sequence));
                 page.has_large_messages = true;
             }
-            let (is_shared, expires) = record.start(key)?;
+            let (qos, is_shared, expires) = record.start(key)?;
+            if qos == QoS::AtMostOnce {
+                session.queue.qos0_end = record.sequence + 1;
+            }
             session.queue.has_shared |= is_shared;
             session.queue.restore_entry(record.sequence, record.weight, expires);
             page.span = (record.sequence - first) as u32 + 1;

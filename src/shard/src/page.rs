@@ -58,7 +58,7 @@ struct BodyIn {
 /// The beginning of a body, up to when its message expires.
 #[derive(Deserialize)]
 struct BodyStart<'a> {
-    _qos: QoS,
+    qos: QoS,
     _retain: bool,
     _identifiers: Option<Vec<u32>>,
     #[serde(borrow)]
@@ -178,11 +178,11 @@ impl Record<'_> {
         usize::try_from(self.weight.bytes()).unwrap_or(usize::MAX)
     }
 
-    /// Whether it came by a shared subscription, and when its message expires, if that is written here and not in a row of
-    /// its own.
-    pub(crate) fn start(&self, key: &[u8]) -> Result<(bool, Option<Wall>), TablesError> {
+    /// Its quality of service, whether it came by a shared subscription, and when its message expires, if that is written
+    /// here and not in a row of its own.
+    pub(crate) fn start(&self, key: &[u8]) -> Result<(QoS, bool, Option<Wall>), TablesError> {
         let start: BodyStart<'_> = codec::read_start(key, self.body)?;
-        Ok((start.share.is_some(), start.message.and_then(|message| message.expires)))
+        Ok((start.qos, start.share.is_some(), start.message.and_then(|message| message.expires)))
     }
 
     /// The entry; `message` is asked for the message if that has a row of its own.

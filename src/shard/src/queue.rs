@@ -19,6 +19,7 @@ use crate::effect::Entry;
 use crate::page::PageRef;
 use crate::weight::Weight;
 use nightjar_base::Wall;
+use nightjar_mqtt::QoS;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The entries that a client has or may have been sent: those before `end`.
@@ -69,6 +70,8 @@ pub(crate) struct Queue {
     in_flight: InFlight,
     /// Whether it ever held messages of shared subscriptions since it was loaded.
     pub(crate) has_shared: bool,
+    /// The sequence behind its last entry of QoS 0, which may have been removed.
+    pub(crate) qos0_end: u64,
     /// When something of it is said to be due next.
     pub(crate) deadline: Option<Wall>,
     /// Pages that still hold something, and passed ones that the next freeze removes.
@@ -102,6 +105,7 @@ impl Queue {
             expiring: BTreeSet::new(),
             in_flight: InFlight::default(),
             has_shared: false,
+            qos0_end: 0,
             deadline: None,
             pages: VecDeque::new(),
         }
@@ -350,6 +354,9 @@ impl Queue {
             self.in_flight.bytes += weight.bytes();
         }
         self.has_shared |= entry.share.is_some();
+        if entry.qos == QoS::AtMostOnce {
+            self.qos0_end = self.next + 1;
+        }
         self.expiring.extend(entry.message.expires.map(|at| (at, entry.sequence)));
         self.tail.push_back(Some(entry));
         self.weights.push_back(weight);

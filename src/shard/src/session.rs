@@ -300,6 +300,12 @@ impl Session {
         self.queue.has_shared && self.queue.len() > 0
     }
 
+    /// Whether its queue may have an entry of QoS 0 from `sequence` on.
+    #[must_use]
+    pub fn may_have_qos0_from(&self, sequence: u64) -> bool {
+        self.queue.qos0_end > sequence
+    }
+
     /// The holders of a shared subscription's messages, by sequence. Some messages have a PUBREC already.
     pub fn held(&self) -> impl Iterator<Item = (u64, &Holder)> {
         self.assignments.iter().flat_map(|assignments| assignments.held()).map(|(&sequence, holder)| (sequence, holder))
@@ -318,7 +324,13 @@ impl Session {
     /// Whether a member holds the message with `sequence`.
     #[must_use]
     pub fn is_held(&self, sequence: u64) -> bool {
-        self.assignments.as_ref().is_some_and(|assignments| assignments.held().contains_key(&sequence))
+        self.holder(sequence).is_some()
+    }
+
+    /// The member that holds the message with `sequence`.
+    #[must_use]
+    pub fn holder(&self, sequence: u64) -> Option<&Holder> {
+        self.assignments.as_ref()?.held().get(&sequence)
     }
 
     /// Whether PUBREC was received for the message with `sequence`, so that PUBREL follows.

@@ -5,25 +5,26 @@
 
 use crate::Broker;
 use crate::cluster::api::ClusterRoutes;
+use crate::outbound::drops::Reason;
 use crate::presence::is_presence;
-use crate::publish::is_reserved_topic;
 use crate::publish::message_view::MessageView;
 use crate::publish::queued::QueuedDeliveries;
+use crate::publish::{Route, is_reserved_topic};
 use crate::session::subscriber::Subscriber;
-use nightjar_base::{IncarnationId, Wall};
+use crate::shared_subscription::choose_member::{GroupOffer, Origin, forwarded_to};
+use nightjar_base::{IncarnationId, ShardId, Wall};
 use nightjar_mqtt::QoS;
-use nightjar_proposals::{Forwarded, Publication};
+use nightjar_proposals::Forwarded;
 use nightjar_router::SharedRecipients;
-use nightjar_shard::PublicationId;
-use parking_lot::Mutex;
-use std::collections::{HashSet, VecDeque};
+use nightjar_shard::{GroupTarget, Op, QueueLimits};
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-/// How often a message of a shared subscription is forwarded again because the chosen member has left.
-const MAX_FORWARD_HOPS: u8 = 3;
-/// Publications that are remembered, so that a live subscriber gets none twice: more than are in flight when a node
-/// dies.
-const MAX_REMEMBERED: usize = 65_536;
+/// How often a message of a shared subscription may be passed on however few nodes have members: those come and go.
+const MIN_HOPS: usize = 3;
+/// Among the hops of a message: it has waited in the queue of another node, so no limit is asked again.
+pub(crate) const HANDED_OVER: u8 = 0x80;
 
 /// The other processes that get a message.
 #[derive(Default)]
@@ -52,34 +53,6 @@ impl ClusterRoutes {
 
     fn is_empty(&self) -> bool {
         self.plain.is_empty() && self.groups.is_empty()
-    }
-}
-
-/// Publications that live subscribers of this node have received, and that may be repeated.
-#[derive(Default)]
-pub(crate) struct RecentPublications(Mutex<Remembered>);
-
-#[derive(Default)]
-struct Remembered {
-    known: HashSet<(PublicationId, u64)>,
-    order: VecDeque<(PublicationId, u64)>,
-}
-
-impl RecentPublications {
-    /// Whether live subscribers should get the message: not if it is a repetition and they have it.
-    fn admit(&self, publication: Option<Publication>) -> bool {
-        let Some(Publication { id, digest, again }) = publication else { return true };
-        let Remembered { known, order } = &mut *self.0.lock();
-        let is_new = known.insert((id, digest));
-        if is_new {
-            order.push_back((id, digest));
-            if order.len() > MAX_REMEMBERED
-                && let Some(oldest) = order.pop_front()
-            {
-                known.remove(&oldest);
-            }
-        }
-        is_new || !again
     }
 }
 
@@ -129,7 +102,7 @@ impl Broker {
         routes.plain.iter().for_each(|incarnation| forward_targets.add(*incarnation, None));
         let elsewhere = routes.groups.iter().filter(|(share, _)| !own.iter().any(|group| group.share == *share));
         for (share, incarnations) in elsewhere {
-            let turn = self.remote_round_robin.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            let turn = self.remote_round_robin.fetch_add(1, Ordering::Relaxed);
             if let Some(incarnation) = incarnations.get(turn % incarnations.len().max(1)) {
                 forward_targets.add(*incarnation, Some(share));
             }
@@ -164,11 +137,13 @@ impl Broker {
     /// Delivers a message that another node has forwarded to the connections of this one.
     pub fn deliver_forwarded(&self, forwarded: &Forwarded, now: Wall) {
         let Forwarded { message, plain, groups, hops, publication } = forwarded;
-        if message.is_expired(self.now_for(message.expires, now)) || !self.recent_publications.admit(*publication) {
+        // The node that has passed a message on has decided that it is no repetition.
+        if message.is_expired(self.now_for(message.expires, now))
+            || (*hops == 0 && !self.recent_publications.admit(*publication))
+        {
             return;
         }
-        let mut source = MessageView::of_message(message, now);
-        source.publication = *publication;
+        let source = MessageView::of_message(message, now);
         let route = self.route(message.topic(), 0);
         let plan = route.plan();
         if *plain {
@@ -180,23 +155,84 @@ impl Broker {
             }
         }
         let mut ops = Vec::new();
-        for share in groups {
-            let mut durable = QueuedDeliveries::at(now);
-            let own = plan.groups.iter().find(|group| group.share == *share);
-            if own.is_some_and(|group| self.deliver_to_group(&source, group, &[], true, &mut durable)) {
-                self.forward(&source, std::mem::take(&mut durable.forward_targets), hops + 1);
-                durable.into_ops(&source, now, &mut ops);
-            } else if *hops < MAX_FORWARD_HOPS
-                && let Some(incarnation) = route.remote_routes.as_ref().and_then(|routes| routes.group(share).first())
-            {
-                // Its last member here has left meanwhile.
-                let mut forward_targets = ForwardTargets::default();
-                forward_targets.add(*incarnation, Some(share));
-                self.forward(&source, forward_targets, hops + 1);
-            }
-        }
+        groups.iter().for_each(|share| self.deliver_forwarded_to_group(&source, &route, share, (*hops, now), &mut ops));
         if !ops.is_empty() {
             self.store.submit(&mut ops, None);
+        }
+    }
+
+    /// Gives a forwarded message to a member here, or to the group's queue. If no member here may have it and can take it, it
+    /// goes on to the next node, until all have had it.
+    fn deliver_forwarded_to_group(
+        &self,
+        source: &MessageView<'_>,
+        route: &Route,
+        share: &Arc<str>,
+        (hops, now): (u8, Wall),
+        ops: &mut Vec<(ShardId, Op)>,
+    ) {
+        let origin = if hops & HANDED_OVER == 0 { Origin::Forwarded } else { Origin::HandedOver };
+        let own = route.plan().groups.iter().zip(&route.group_queues).find(|(group, _)| group.share == *share);
+        let remote_members = route.remote_routes.as_ref().map_or(&[][..], |routes| routes.group(share));
+        let next_node = || {
+            let members = own.iter().flat_map(|(group, _)| group.members.iter());
+            let nodes =
+                members.filter_map(|member| forwarded_to(member, source.qos)).chain(remote_members.iter().copied());
+            next_in_ring(&nodes.map(|node| node.0).collect(), self.own_incarnation(), hops & !HANDED_OVER)
+                .map(IncarnationId)
+        };
+        let mut queued = QueuedDeliveries::at(now);
+        match own {
+            Some((_, Some(limits))) if source.qos > QoS::AtMostOnce => {
+                let limits = if origin == Origin::HandedOver { QueueLimits::UNLIMITED } else { *limits };
+                let (qos, incarnation) = (source.qos, self.own_incarnation());
+                let target = GroupTarget { share: Arc::clone(share), qos, limits, holder: None, incarnation };
+                queued.add_group(self.store.shard_of(share), target);
+            }
+            Some((group, _)) => {
+                let start = group.next_member.fetch_add(1, Ordering::Relaxed);
+                self.deliver_to_member(
+                    source,
+                    group,
+                    GroupOffer { origin, start, by_reference: true },
+                    next_node,
+                    &mut queued,
+                );
+            }
+            None => match next_node() {
+                Some(incarnation) => queued.forward_targets.add(incarnation, Some(share)),
+                // The last member has left.
+                None if remote_members.is_empty() && self.members_of(share).is_none() => {}
+                None => self.incidents.dropped_for_share(share, Reason::Denied, source.parts().topic),
+            },
+        }
+        self.forward(source, std::mem::take(&mut queued.forward_targets), hops.saturating_add(1));
+        queued.into_ops(source, now, ops);
+    }
+}
+
+/// The process that is asked after `own`, of the `others` with members. All stand in one ring, so a message that has been passed
+/// on as often as there are others has been everywhere.
+fn next_in_ring(others: &BTreeSet<u64>, own: u64, hops: u8) -> Option<u64> {
+    let has_hops = usize::from(hops) < others.len().clamp(MIN_HOPS, usize::from(HANDED_OVER) - 1);
+    others.range(own..).chain(others).next().copied().filter(|_| has_hops)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_that_nobody_takes_comes_to_each_node_and_to_an_end() {
+        let all: BTreeSet<u64> = [30, 10, 60, 20, 50, 40].into();
+        for first in &all {
+            let next = |&(own, hops): &(u64, u8)| {
+                let others = all.iter().copied().filter(|other| *other != own).collect();
+                next_in_ring(&others, own, hops).map(|next| (next, hops + 1))
+            };
+            let mut way: Vec<u64> = std::iter::successors(Some((*first, 0)), next).map(|(node, _)| node).collect();
+            way.sort_unstable();
+            assert!(way.iter().eq(&all), "{way:?}");
         }
     }
 }

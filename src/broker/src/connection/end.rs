@@ -105,6 +105,8 @@ impl Connection {
             let drops = state.drops.runs();
             (state.finish(), sent, sent <= state.out.next().max(state.certainly_sent), drops)
         };
+        // Before its routes go: with the last of them, what waits behind these is passed on.
+        self.broker.return_to_groups(shared);
         self.broker.incidents.ended(&self.client, &end.describe(), &drops, self.broker.clock.now());
         let filters = self.subscriber.disconnected(&self.client, sent);
         // All nodes queue the same for it, and the others do not know what its credentials grant. One of them may even have let
@@ -124,7 +126,6 @@ impl Connection {
         let mut ops = std::mem::take(&mut self.ops);
         let goes_on = self.expiry > 0 && self.binding.is_some_and(|binding| binding.queue);
         self.broker.leave_groups(&self.client, goes_on, &mut ops);
-        self.broker.return_to_groups(shared, self.subscriber.id, &mut ops, now);
         let mut last = Vec::new();
         if let Some(binding) = self.binding {
             // Not if it has not reached everything that an earlier one may have sent.

@@ -87,11 +87,11 @@ impl Connection {
         }
         self.check_publish(publish).inspect_err(|end| self.note_violation(publish.topic, end))?;
         let route = self.resolve(publish).inspect_err(|end| self.note_violation(publish.topic, end))?;
-        let (mut digest, mut is_reused) = (0, false);
+        let (mut digest, mut is_reused, mut arrival) = (0, false, Arrival::New);
         if publish.qos == QoS::ExactlyOnce {
             digest = self.digest(publish, &route);
             is_reused = self.inbound.holds(publish.packet_id);
-            let arrival = self.inbound.exactly_once(publish.packet_id, digest);
+            arrival = self.inbound.exactly_once(publish.packet_id, digest);
             self.check_receive_maximum(0)?;
             let is_unconfirmed = self.repeats_publication(publish.packet_id);
             if arrival == Arrival::Repeat && !is_unconfirmed {
@@ -120,7 +120,7 @@ impl Connection {
             if self.is_bridge_connection || route.has_bridge_receiver {
                 passage = self.check_loop(publish, &route);
             }
-            self.accept(publish, &route, &passage)?
+            self.accept(publish, arrival, &route, &passage)?
         };
         if trace::is_enabled() {
             trace::routed(self.now, &self.client, &route.topic, publish, reason.code, route.receivers());
@@ -244,6 +244,7 @@ impl Connection {
     fn accept(
         &mut self,
         publish: &PublishRef<'_>,
+        arrival: Arrival,
         route: &Arc<Route>,
         passage: &LoopVerdict,
     ) -> Result<AckReason, DisconnectCause> {
@@ -276,7 +277,7 @@ impl Connection {
             let mut source =
                 MessageView::arrived(&route.topic, properties, publish.payload, publish.qos, publish.retain, expiry);
             source.is_outdated = is_outdated;
-            source.publication = self.publication(publish, &source);
+            source.publication = self.publication(publish, arrival, &source);
             source.queued_jobs = self.queued_jobs.shares();
             let admitted = if self.is_bridge_connection {
                 broker.admit_bridged(&mut source, route)
@@ -396,32 +397,30 @@ impl Connection {
         self.acks.iter().filter(is_durable_puback).count()
     }
 
-    /// PUBACK or PUBCOMP of the client.
+    /// PUBACK, PUBCOMP, or a PUBREC that refuses the message.
     fn acked(
         &mut self,
         ack: impl FnOnce(&mut crate::outbound::send_state::SendState) -> Acked,
     ) -> Result<(), DisconnectCause> {
-        let acked = {
+        let (acked, was_full) = {
             let mut state = self.client.lock();
             let acked = ack(&mut state);
             if let Acked::Complete(sequence) = acked {
                 state.shared_done(sequence);
             }
-            acked
+            (acked, state.take_full_mark())
         };
+        if was_full {
+            self.broker.note_room(&self.client);
+        }
         self.record_ack(acked)
     }
 
     fn pubrec(&mut self, packet_id: u16, reason: ReasonCode) -> Result<(), DisconnectCause> {
-        let mut state = self.client.lock();
         if reason.is_error() {
-            let acked = state.out.pubrec_refused(packet_id);
-            if let Acked::Complete(sequence) = acked {
-                state.shared_done(sequence);
-            }
-            drop(state);
-            return self.record_ack(acked);
+            return self.acked(|state| state.out.pubrec_refused(packet_id));
         }
+        let mut state = self.client.lock();
         let acked = state.out.pubrec(packet_id);
         let durable = state.session.is_some();
         match acked {

@@ -5,6 +5,7 @@
 use crate::connection::{Connection, SessionBinding};
 use crate::publish::message_view::MessageView;
 use nightjar_base::ShardId;
+use nightjar_flow::Arrival;
 use nightjar_mqtt::{Message, PublishRef, QoS};
 use nightjar_proposals::Publication;
 use nightjar_shard::{Op, PublicationId};
@@ -23,13 +24,20 @@ impl Connection {
     }
 
     /// The id of this publication, if the client may repeat it through another node.
-    pub(super) fn publication(&self, publish: &PublishRef<'_>, source: &MessageView<'_>) -> Option<Publication> {
+    pub(super) fn publication(
+        &self,
+        publish: &PublishRef<'_>,
+        arrival: Arrival,
+        source: &MessageView<'_>,
+    ) -> Option<Publication> {
         if publish.qos != QoS::ExactlyOnce || !self.has_publications() {
             return None;
         }
         let binding = self.binding.filter(|binding| binding.queue)?;
-        let place = (binding.shard, binding.session);
-        Some(Publication::new(place, publish.packet_id.into(), source.message(), publish.dup))
+        let id = PublicationId { session: (binding.shard, binding.session), number: publish.packet_id.into() };
+        // The session knows its open exchanges. Only a process that was lost may have passed one on that it does not know.
+        let again = arrival == Arrival::Repeat || (publish.dup && !self.broker.recent_publications.is_released(id));
+        Some(Publication::new(id.session, id.number, source.message(), again))
     }
 
     /// Records the publication in the session's own shard, even without recipients there. So the node that resumes the

@@ -5,7 +5,7 @@
 //! left out, and of the others the newest message is sent. For a persistent session the messages at QoS 1 and 2 go
 //! through its queue, and the cursor is durable with them: a resumed session gets the rest.
 //!
-//! Copies of QoS 0 need no place in the client's window. If that is full from the start, the replay is split: one part
+//! Copies of QoS 0 need no place in the client's window. When that is full, the replay is split: one part
 //! sends these at once, the other one the rest when there is room.
 
 use crate::Broker;
@@ -59,8 +59,6 @@ pub(crate) struct RetainedReplay {
     /// Messages that were retained before this time are left out.
     not_before: Wall,
     part: Part,
-    /// It has sent a message that the client must acknowledge.
-    uses_window: bool,
     /// The next message needs a place in the window, and there was none.
     waits_for_window: bool,
 }
@@ -111,7 +109,6 @@ impl RetainedReplay {
             asked,
             not_before,
             part: Part::Whole,
-            uses_window: false,
             waits_for_window: false,
         }
     }
@@ -210,7 +207,7 @@ impl RetainedReplay {
                 return Step::Wait;
             }
             let is_blocked = !state.has_room() || (self.durable && state.lagging);
-            if is_blocked && self.part == Part::Whole && !self.uses_window {
+            if is_blocked && self.part == Part::Whole {
                 let rest = Self { part: Part::Acknowledged, waits_for_window: true, ..self.clone() };
                 state.replays.push_back(rest);
                 self.part = Part::Unacknowledged;
@@ -309,12 +306,11 @@ impl RetainedReplay {
             if self.durable && qos > QoS::AtMostOnce {
                 let identifiers = options.identifier.into_iter().collect();
                 entries.push(RetainedDelivery { message: Arc::clone(message), qos, identifiers });
-                self.uses_window = true;
             } else if state.has_room() || (qos == QoS::AtMostOnce && !state.is_slow()) {
                 self.send(&mut state, message, qos, now);
-                self.uses_window |= qos > QoS::AtMostOnce;
             } else {
-                self.waits_for_window = qos > QoS::AtMostOnce;
+                // A whole replay is split by its next step.
+                self.waits_for_window = self.part == Part::Acknowledged;
                 complete = false;
                 break;
             }

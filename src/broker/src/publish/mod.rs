@@ -233,16 +233,20 @@ impl Broker {
             let (place, identifiers) = (QueueKey::Session(session.1), copy.identifiers.len());
             self.reserve_one(source, session.0, &place, subscriber.as_queue_owner(), identifiers)
         } {
+            if copy.qos == QoS::AtMostOnce {
+                subscriber.note_queued_qos0();
+            }
             queued.add(subscriber, session, copy);
         }
     }
 
-    /// Whether older messages wait for a connected session, so that one of QoS 0 must not overtake them [MQTT-4.6.0-5].
+    /// Whether older messages of QoS 0 wait for a connected session, so that a new one must not overtake them [MQTT-4.6.0-5].
     fn waits_for_older(&self, subscriber: &Subscriber) -> bool {
         let Some((shard, session)) = subscriber.session else { return false };
         let Some(reached) = subscriber.client().as_ref().map(|client| client.lock().out.next()) else { return false };
         let shard = self.store.lock(shard);
-        shard.reserved_for(session) > 0 || shard.session(session).is_some_and(|of| of.next_sequence() > reached)
+        subscriber.expects_qos0(shard.reserved_for(session) > 0)
+            || shard.session(session).is_some_and(|of| of.may_have_qos0_from(reached))
     }
 
     /// Appends the op that makes this the topic's retained message, or removes it [MQTT-3.3.1-5], [MQTT-3.3.1-6].

@@ -31,7 +31,7 @@ pub(crate) struct Route {
     /// The rights of the publisher on this topic.
     pub(crate) may_publish: MayPublish,
     /// The room in the queue of each group of the plan, if that is in the store.
-    pub(super) group_queues: Vec<Option<QueueLimits>>,
+    pub(crate) group_queues: Vec<Option<QueueLimits>>,
     pub(super) queue_qos0: bool,
     /// Whether places in queues can be reserved: all nodes of a cluster must know the operation.
     pub(super) may_reserve: bool,

@@ -41,7 +41,7 @@ pub(crate) async fn run(broker: Arc<Broker>) {
             broker.sweep_groups().await;
         }
         turns += 1;
-        broker.groups.waiting().iter().for_each(|group| broker.hand_out(group));
+        broker.hand_out_all();
         flush::flush();
         let steps = broker.steps();
         for shard in 0..broker.store.shard_count() {

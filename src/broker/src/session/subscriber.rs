@@ -63,6 +63,8 @@ pub(crate) struct Subscriber {
     bridge_queue: OnceLock<Box<BridgeQueuePolicy>>,
     /// Whether it is a bridge's, of our own or of another broker.
     is_bridge_connection: AtomicBool,
+    /// Whether a message of QoS 0 may be on its way to its queue.
+    has_queued_qos0: AtomicBool,
 }
 
 impl Subscriber {
@@ -90,6 +92,7 @@ impl Subscriber {
             first_unsent,
             bridge_queue,
             is_bridge_connection,
+            has_queued_qos0: AtomicBool::new(false),
         }
     }
 
@@ -198,6 +201,17 @@ impl Subscriber {
     #[inline]
     pub(crate) fn copy_qos(&self, qos: QoS, retain: bool) -> QoS {
         if retain && self.bridge_queue_policy().is_some() { qos.max(QoS::AtLeastOnce) } else { qos }
+    }
+
+    /// A place in its queue was reserved for a message of QoS 0.
+    pub(crate) fn note_queued_qos0(&self) {
+        self.has_queued_qos0.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether a message of QoS 0 may be on its way to its queue. Call with the lock of its shard, which tells whether any
+    /// place `is_reserved`.
+    pub(crate) fn expects_qos0(&self, is_reserved: bool) -> bool {
+        self.has_queued_qos0.fetch_and(is_reserved, Ordering::Relaxed) && is_reserved
     }
 
     /// The kind of owner that its queue has, for reservations.

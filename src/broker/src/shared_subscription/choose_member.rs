@@ -34,6 +34,30 @@ const REDISTRIBUTION_NUMBER: u64 = 1 << 62;
 /// The members of a group, with a counter for rotation.
 pub(crate) type GroupMembers = SharedRecipients<Arc<Subscriber>>;
 
+/// How a message has come to this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Published,
+    /// Another node has chosen this one.
+    Forwarded,
+    /// It has waited at another node, so no limit is asked again.
+    HandedOver,
+}
+
+/// How a message is offered to the members of a group.
+#[derive(Clone, Copy)]
+pub(crate) struct GroupOffer {
+    pub(crate) origin: Origin,
+    /// Whose turn it is.
+    pub(crate) start: usize,
+    pub(crate) by_reference: bool,
+}
+
+/// The process of another node to which a message for this member would be forwarded.
+pub(crate) fn forwarded_to(member: &Recipient<Arc<Subscriber>>, qos: QoS) -> Option<IncarnationId> {
+    member.handle.remote_incarnation().filter(|_| qos.min(member.qos) == QoS::AtMostOnce)
+}
+
 /// How many members of a group have persistent sessions.
 pub(crate) fn persistent_members(group: &GroupMembers) -> u64 {
     group.members.iter().filter(|member| member.handle.session.is_some()).count() as u64
@@ -61,6 +85,12 @@ impl Broker {
     /// Whether sessions store digests and packet identifiers of messages, and queues replace their oldest message: all
     /// nodes of a cluster must know that.
     pub(crate) fn knows_identifiers(&self) -> bool {
+        const SINCE: u16 = 3;
+        self.speaks(SINCE)
+    }
+
+    /// Whether all nodes of a cluster know [`HANDED_OVER`](crate::cluster::forward::HANDED_OVER).
+    pub(super) fn knows_handing_over(&self) -> bool {
         const SINCE: u16 = 3;
         self.speaks(SINCE)
     }
@@ -112,19 +142,29 @@ impl Broker {
             };
             let mut state = client.lock();
             let copy = copy_for(member, source.qos, source.retain);
-            if state.readiness_for(copy.qos) != Readiness::Ready
-                || state.is_behind_in(&group.share)
-                || !state.takes_message(&source.parts(), &copy)
-            {
+            let Some(number) = state.number_unless_behind(&group.share) else { continue };
+            if state.readiness_for(copy.qos) != Readiness::Ready || !state.takes_message(&source.parts(), &copy) {
                 continue;
             }
-            let qos = copy.qos;
-            let packet_id = if qos > QoS::AtMostOnce { state.out.reserve_shared() } else { 0 };
-            let (incarnation, session) = (self.own_incarnation(), member.handle.session);
-            target.holder = Some(Holder { incarnation, connection: client.id, session, packet_id, qos, left: false });
-            return (target, Some((Arc::clone(client), packet_id)));
+            let holder = self.reserve_for(number, member, client.id, &mut state, source.qos);
+            target.holder = Some(holder);
+            return (target, Some((Arc::clone(client), holder.packet_id)));
         }
         (target, None)
+    }
+
+    /// Makes a member with room the holder of a message of the group with `number`, which was published at `qos`.
+    pub(super) fn reserve_for(
+        &self,
+        number: u64,
+        member: &Recipient<Arc<Subscriber>>,
+        connection: u64,
+        state: &mut SendState,
+        qos: QoS,
+    ) -> Holder {
+        let (incarnation, session, qos) = (self.own_incarnation(), member.handle.session, qos.min(member.qos));
+        let packet_id = if qos > QoS::AtMostOnce { state.out.reserve_shared(number) } else { 0 };
+        Holder { incarnation, connection, session, packet_id, qos, left: false }
     }
 
     /// All members of a group, whatever they may receive.
@@ -138,12 +178,16 @@ impl Broker {
     /// has in memory.
     ///
     /// It is the same for all messages of the group: members count whether they may receive one or not.
+    ///
+    /// Whoever asks is about to put messages there. So those that still wait in memory go there first.
     pub(crate) fn group_queue(&self, share: &str) -> Option<QueueLimits> {
-        self.group_queue_with(share, self.members_of(share).as_ref())
+        let limits = self.group_queue_with(share, self.members_of(share).as_ref())?;
+        self.groups.get(share).iter().for_each(|group| self.move_to_store(group));
+        Some(limits)
     }
 
-    /// The same, if all members are known already.
-    pub(crate) fn group_queue_with(&self, share: &str, members: Option<&GroupMembers>) -> Option<QueueLimits> {
+    /// The room alone, if all members are known already.
+    pub(super) fn group_queue_with(&self, share: &str, members: Option<&GroupMembers>) -> Option<QueueLimits> {
         if !self.has_group_queues() {
             return None;
         }
@@ -177,6 +221,20 @@ impl Broker {
             queued.forward_targets.add(*incarnation, Some(&group.share));
             return true;
         }
+        let offer = GroupOffer { origin: Origin::Published, start, by_reference };
+        self.deliver_to_member(source, group, offer, || remote_members.first().copied(), queued)
+    }
+
+    /// The same when it is this node's turn. If no member here can ever take the message, it goes to `next_node`.
+    pub(crate) fn deliver_to_member(
+        &self,
+        source: &MessageView<'_>,
+        group: &GroupMembers,
+        GroupOffer { origin, start, by_reference }: GroupOffer,
+        next_node: impl FnOnce() -> Option<IncarnationId>,
+        queued: &mut QueuedDeliveries,
+    ) -> bool {
+        let members = &group.members;
         let keeps_qos0 = source.qos == QoS::AtMostOnce && queued.queue_qos0 && persistent_members(group) > 0;
         if keeps_qos0
             && self.groups.get(&group.share).is_some_and(|group| group.has_waiting())
@@ -185,6 +243,9 @@ impl Broker {
             return self.queue_qos0_for_group(source, group, limits, queued);
         }
         let in_turn = (0..members.len()).map(|offset| &members[(start.wrapping_add(offset)) % members.len()]);
+        // Only `next_node` decides where a forwarded message goes on to, so that it comes to an end.
+        let in_turn =
+            in_turn.filter(|member| origin == Origin::Published || forwarded_to(member, source.qos).is_none());
         let mut busy = Vec::new();
         let mut absent = Vec::new();
         let mut unfit = Vec::new();
@@ -200,9 +261,9 @@ impl Broker {
             }
         }
         if busy.is_empty()
-            && let Some(incarnation) = remote_members.first()
+            && let Some(incarnation) = next_node()
         {
-            queued.forward_targets.add(*incarnation, Some(&group.share));
+            queued.forward_targets.add(incarnation, Some(&group.share));
             return true;
         }
         if keeps_qos0
@@ -216,8 +277,8 @@ impl Broker {
             && member.handle.session.is_none()
             && let Some(group) = self.groups.get(&group.share)
         {
-            let kept =
-                queued.skip_live || group.keep(source, &self.limits.load().waiting, queued.now(), &self.incidents);
+            let limits = if origin == Origin::HandedOver { QueueLimits::UNLIMITED } else { self.limits.load().waiting };
+            let kept = queued.skip_live || group.keep(source, &limits, queued.now(), &self.incidents);
             // A member may have got room meanwhile.
             self.hand_out(&group);
             return kept;
@@ -265,15 +326,16 @@ impl Broker {
             return if taken { Readiness::Ready } else { Readiness::Absent };
         };
         let mut state = client.lock();
-        // Older messages that wait for the group go first.
-        let is_behind = source.qos > QoS::AtMostOnce && state.is_behind_in(share);
         let copy = DeliveryOptions { share: Some(share), ..copy_for(member, source.qos, source.retain) };
+        // A message must not wait for a member that will never take it.
+        if !state.takes_message(&source.parts(), &copy) {
+            return Readiness::Unfit;
+        }
+        // Older messages that wait for the group go first.
+        let is_behind = source.qos > QoS::AtMostOnce && state.number_unless_behind(share).is_none();
         let readiness = if is_behind { Readiness::Busy } else { state.readiness_for(copy.qos) };
         if readiness != Readiness::Ready {
             return readiness;
-        }
-        if !state.takes_message(&source.parts(), &copy) {
-            return Readiness::Unfit;
         }
         if let (Some(session), true) = (member.handle.session, copy.qos > QoS::AtMostOnce) {
             queued.add(&member.handle, session, copy);
@@ -321,8 +383,9 @@ impl Broker {
         });
         let taken = match (group, remote_members.first()) {
             (Some(group), _) => {
-                if let Some(limits) = self.group_queue(share).filter(|_| *qos > QoS::AtMostOnce) {
-                    let (target, _) = self.offer_to_group(&source, &group, remote_members, limits);
+                if *qos > QoS::AtMostOnce && self.group_queue(share).is_some() {
+                    // It was accepted, so no limit applies.
+                    let (target, _) = self.offer_to_group(&source, &group, remote_members, QueueLimits::UNLIMITED);
                     queued.add_group(self.store.shard_of(share), target);
                     true
                 } else {

@@ -3,7 +3,7 @@
 
 use crate::Broker;
 use crate::shared_subscription::choose_member::persistent_members;
-use crate::shared_subscription::local_group::give_back;
+use crate::shared_subscription::local_group::{Waiting, give_back};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_shard::{Holder, NEVER, Op, Session};
 use std::sync::Arc;
@@ -120,7 +120,8 @@ impl Broker {
         };
         for (share, queue, sequence, holder) in held {
             let group = self.groups.get(&share);
-            let wanted = group.and_then(|group| group.round.lock().take_wanted(holder.connection, sequence));
+            let wanted =
+                group.and_then(|group| group.round.lock().take_wanted(holder.connection, sequence, holder.packet_id));
             if let Some(message) = wanted {
                 self.send_held((shard, queue), &share, message, ops);
                 continue;
@@ -139,15 +140,14 @@ impl Broker {
         }
         for group in self.groups.of_shard(shard) {
             let mut round = group.round.lock();
-            round.look_again();
+            round.roster.look_again();
             // The rest is on its way, or another member held it: asking again tells.
             let takes =
                 round.wanted.values().filter_map(|messages| Some(group.take(messages.front()?, messages.iter())));
             ops.extend(takes.map(|op| (shard, op)));
-            round.unknown =
-                round.wanted.values().filter(|messages| messages.iter().any(|message| !message.begun)).count();
+            round.unknown = round.wanted.len();
             round.is_open = round.unknown > 0;
-            group.note_waiting();
+            group.note(Waiting::Store);
         }
     }
 }

@@ -7,19 +7,17 @@ use crate::outbound::backlog;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::drops::Reason;
 use crate::outbound::flush;
-use crate::outbound::send_state::{DeliveryOptions, HeldMessage, Readiness, SharedInFlight};
+use crate::outbound::send_state::{DeliveryOptions, HeldMessage, Readiness, SendState};
 use crate::publish::message_view::MessageView;
-use crate::session::subscriber::Subscriber;
 use crate::shared_subscription::choose_member::{GroupMembers, MAX_MEMBERS_TRIED, fits};
-use crate::shared_subscription::local_group::LocalGroup;
+use crate::shared_subscription::local_group::{LocalGroup, Member, Round, Waiting};
+use crate::shared_subscription::roster::{Candidate, Roster};
 use crate::{Broker, access};
-use nightjar_base::{SessionId, ShardId, Wall};
+use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::{Message, QoS};
-use nightjar_router::{Recipient, SharedRecipients};
-use nightjar_shard::{Entry, Holder, Op, Session};
+use nightjar_shard::{Entry, Op, Session};
 use std::cell::Cell;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 /// Entries and bytes that are read together, and entries that are handed out together.
 const PAGE_ENTRIES: usize = 256;
@@ -29,10 +27,12 @@ const MAX_PASSED: usize = 4096;
 
 /// A member with room, and the messages that it gets.
 struct ReadyMember<'a> {
-    member: &'a Recipient<Arc<Subscriber>>,
+    member: &'a Member,
     client: Arc<ClientHandle>,
     room: usize,
     entries: Vec<Entry>,
+    /// Those of them that have a place in its window.
+    reserved: Vec<HeldMessage>,
     /// What waits before this sequence is not for it.
     next: u64,
 }
@@ -45,8 +45,8 @@ impl ReadyMember<'_> {
 
 /// The result of a search for messages.
 enum Search {
-    /// The queue that was searched.
-    Done(SessionId),
+    /// The queue that was searched, and whether it has messages that none of these members may have.
+    Done { queue: SessionId, has_passed: bool },
     /// It has to go on, or to read the disk: that is left to the backlog reader.
     Unfinished,
 }
@@ -54,82 +54,94 @@ enum Search {
 impl Broker {
     /// Hands out waiting messages of a group to local members with room.
     pub(crate) fn hand_out(&self, group: &Arc<LocalGroup>) {
-        let Some(members) = self.members_of(&group.share) else { return };
-        let has_queue = self.group_queue_with(&group.share, Some(&members)).is_some();
-        group.set_in_store(has_queue);
-        if !has_queue {
+        self.end_transits(group);
+        let Some(members) = self.members_of(&group.share) else { return self.hand_over(group) };
+        if !self.waits_in_store(group, &members) {
             return self.hand_out_from_memory(group, &members);
         }
-        // The group has a queue in the store by now, and the messages in memory go there.
-        self.redistribute_memory_queue(group);
-        if std::mem::replace(&mut group.round.lock().is_open, true) {
-            return;
+        self.move_to_store(group);
+        {
+            let mut round = group.round.lock();
+            round.is_outdated = std::mem::replace(&mut round.is_open, true);
+            if round.is_outdated {
+                return;
+            }
         }
-        if !self.begin_round(group, &members, false) {
-            group.round.lock().is_open = false;
-        }
+        self.begin_round(group, &members, false);
     }
 
-    /// Gives the messages of a connection that has ended to other members of their groups. Very many may end together, so
-    /// the messages are handed out later, those of all at a time.
-    pub(crate) fn return_to_groups(
-        &self,
-        mut messages: Vec<SharedInFlight>,
-        leaver: u64,
-        ops: &mut Vec<(ShardId, Op)>,
-        now: Wall,
-    ) {
-        messages.sort_by(|one, other| one.share.cmp(&other.share));
-        for of_group in messages.chunk_by(|one, next| one.share == next.share) {
-            // If its queue is in the store, they go there from memory.
-            if let Some(group) = self.groups.get(&of_group[0].share) {
-                group.keep_returned(of_group);
-                backlog::request_returned(&self.backlog_reader, &group);
-                continue;
-            }
-            for returned in of_group {
-                self.redistribute(returned, Some(leaver), None, ops, now);
-            }
+    /// Hands out what waits in all groups, for members that got room in a way that no event tells. Called at intervals.
+    pub(crate) fn hand_out_all(&self) {
+        for group in self.groups.waiting() {
+            self.hand_out(&group);
+            self.move_if_stalled(&group);
         }
     }
 
     /// Hands out messages that came back to a group. Called by the backlog reader.
     pub(crate) fn hand_out_returned(&self, group: &Arc<LocalGroup>) {
-        if self.members_of(&group.share).is_some() {
-            self.hand_out(group);
-        } else {
-            // All members here have left meanwhile.
-            self.redistribute_memory_queue(group);
+        self.hand_out(group);
+        flush::flush();
+    }
+
+    /// Goes on with a round, and reads messages on disk for it. Called by the backlog reader.
+    pub(crate) fn hand_out_from_disk(&self, group: &Arc<LocalGroup>) {
+        group.round.lock().is_outdated = false;
+        match self.members_of(&group.share) {
+            Some(members) => self.begin_round(group, &members, true),
+            None => group.round.lock().is_open = false,
         }
         flush::flush();
     }
 
-    /// The same for messages on disk. Called by the backlog reader.
-    pub(crate) fn hand_out_from_disk(&self, group: &Arc<LocalGroup>) {
-        let begun = self.members_of(&group.share).is_some_and(|members| self.begin_round(group, &members, true));
-        if !begun {
-            group.round.lock().is_open = false;
+    /// Whether the group has a queue in the store.
+    fn waits_in_store(&self, group: &LocalGroup, members: &GroupMembers) -> bool {
+        let has_queues = self.has_group_queues();
+        let mut round = group.round.lock();
+        let has_persistent = has_queues && round.has_persistent(members);
+        let in_store = has_persistent || {
+            let shard = self.store.lock(group.shard);
+            let has_queue = has_queues && shard.group(&group.share).is_some();
+            if !has_queue {
+                // Under the lock, so that a message that is queued from here on sets the mark again.
+                group.note_none(Waiting::Store);
+            }
+            has_queue
+        };
+        if round.set_in_store(in_store) && in_store && !has_persistent {
+            // No subscription has changed, and publishers must know of the queue.
+            self.routes_changed();
         }
-        flush::flush();
+        in_store
     }
 
     /// Gives messages in memory to members with room.
     fn hand_out_from_memory(&self, group: &LocalGroup, members: &GroupMembers) {
         let mut kept = group.memory_queue.lock();
+        if group.has(Waiting::Transit) {
+            return;
+        }
         let mut round = group.round.lock();
-        let is_large = Cell::new(false);
-        for member in members.members.iter().take(if kept.is_empty() { 0 } else { usize::MAX }) {
-            let current = member.handle.client();
-            let Some(client) = &*current else { continue };
+        let (is_large, mut last) = (Cell::new(false), None);
+        while !kept.is_empty()
+            && let Some(candidate) = round.roster.behind(last)
+        {
+            last = Some(candidate);
+            let Some((member, client)) = connection_of(members, &candidate) else { continue };
             let mut state = client.lock();
-            let next = round.passed.entry(client.id).or_default();
-            while state.readiness_for(member.qos) == Readiness::Ready {
+            let (mut next, mut is_served) = (candidate.next, false);
+            if !is_ready(&mut round.roster, member, &client, &mut state) {
+                continue;
+            }
+            let mut has_room = true;
+            while has_room {
                 let may_have = |message: &Arc<Message>| {
                     let fits = fits(&state, member, message);
                     is_large.set(is_large.get() || !fits);
                     fits && state.may_have(message)
                 };
-                let Some(waiting) = kept.take_from(next, may_have) else { break };
+                let Some(waiting) = kept.take_from(&mut next, may_have) else { break };
+                is_served = true;
                 let now = self.now_for(waiting.message.expires, self.clock.now());
                 if waiting.message.is_expired(now) {
                     state.drops.note(Reason::Expired, waiting.message.topic_bytes());
@@ -142,7 +154,14 @@ impl Broker {
                     share: Some(&group.share),
                 };
                 state.deliver(&MessageView::of_message(&waiting.message, now), &copy, true);
+                has_room = is_ready(&mut round.roster, member, &client, &mut state);
             }
+            if next == candidate.next {
+                // Nothing is new to it, nor to those behind it.
+                break;
+            }
+            round.roster.advance(client.id, next, is_served);
+            round.progress.is_served |= is_served;
             client.schedule(&mut state);
         }
         // Each message is passed once by a member, so this is rare.
@@ -152,65 +171,90 @@ impl Broker {
             self.incidents.dropped_for_share(&group.share, Reason::TooLarge, waiting.message.topic_bytes());
         }
         if kept.is_empty() {
-            group.note_empty();
+            group.note_none(Waiting::Memory);
         }
     }
 
-    /// Lets members take messages from the store. Returns whether any does, or the backlog reader goes on.
-    fn begin_round(&self, group: &Arc<LocalGroup>, members: &GroupMembers, may_read_disk: bool) -> bool {
-        let (mut ready, returns) = {
-            let round = group.round.lock();
-            (ready_members(members, &round.passed), round.returns)
-        };
+    /// Lets members take messages from the store. The round stays open if any does, or the backlog reader goes on with it.
+    fn begin_round(&self, group: &Arc<LocalGroup>, members: &GroupMembers, may_read_disk: bool) {
+        let mut round = group.round.lock();
+        let mut ready = ready_members(members, &mut round);
         if ready.is_empty() {
-            return false;
+            round.is_open = false;
+            return;
         }
+        let (epoch, given_back, has_more) =
+            (round.roster.epoch(), round.transits.given_back, ready.len() == MAX_MEMBERS_TRIED);
+        drop(round);
         let mut ops = Vec::new();
         let search = self.find_messages(group, members, &mut ready, may_read_disk, &mut ops);
-        let first_unsent = self.store.lock(group.shard).group(&group.share).map_or(0, Session::first_unsent);
-        let mut unasked = u64::MAX;
-        let mut passed = Vec::with_capacity(ready.len());
-        let mut takes = Vec::new();
-        for ReadyMember { member, client, entries, next, .. } in ready {
-            passed.push((client.id, next));
-            let Search::Done(queue) = search else { continue };
-            let mut state = client.lock();
-            let mut messages = Vec::with_capacity(entries.len());
-            for entry in entries {
-                let qos = entry.qos.min(member.qos);
-                if state.readiness_for(qos) != Readiness::Ready {
-                    unasked = unasked.min(entry.sequence);
-                    break;
-                }
-                let packet_id = if qos > QoS::AtMostOnce { state.out.reserve_shared() } else { 0 };
-                let (incarnation, session) = (self.own_incarnation(), member.handle.session);
-                let holder = Holder { incarnation, connection: client.id, session, packet_id, qos, left: false };
-                let maybe_sent = entry.sequence < first_unsent;
-                messages.push(HeldMessage { queue, holder, entry, begun: false, maybe_sent });
-            }
-            drop(state);
-            if !messages.is_empty() {
-                takes.push((group.shard, group.want(&client, messages)));
-            }
+        let mut round = group.round.lock();
+        round.unknown = 0;
+        let mut unasked = None;
+        if let Search::Done { queue, .. } = search {
+            // The search has not seen what was given back meanwhile, which may be older messages of the same session.
+            let may_overtake = round.transits.given_back != given_back;
+            unasked = self.reserve_found(group, queue, &mut ready, may_overtake);
         }
-        let is_unfinished = matches!(search, Search::Unfinished);
-        let begun = !takes.is_empty() || is_unfinished;
-        {
-            let mut round = group.round.lock();
-            round.unknown = takes.len();
+        for ReadyMember { client, next, reserved, .. } in ready {
             // What was returned meanwhile may be for anybody.
-            if round.returns == returns {
-                round.passed.extend(passed.into_iter().map(|(client, next)| (client, next.min(unasked))));
+            if round.roster.epoch() == epoch {
+                round.roster.advance(client.id, next.min(unasked.unwrap_or(next)), !reserved.is_empty());
+            }
+            if let Some(first) = reserved.first() {
+                ops.push((group.shard, group.take(first, reserved.iter())));
+                round.wanted.entry(client.id).or_default().extend(reserved);
+                round.unknown += 1;
             }
         }
-        ops.append(&mut takes);
+        let is_unfinished = match search {
+            Search::Done { has_passed, .. } => round.is_outdated || unasked.is_some() || (has_passed && has_more),
+            Search::Unfinished => true,
+        };
+        let goes_on = round.unknown == 0 && is_unfinished;
+        round.is_open = round.unknown > 0 || goes_on;
+        drop(round);
         if !ops.is_empty() {
             self.store.submit(&mut ops, None);
         }
-        if is_unfinished {
+        if goes_on {
             backlog::request_group(&self.backlog_reader, group);
         }
-        begun
+    }
+
+    /// Reserves places for the messages that were found. Returns the first one whose member has no room any more, or
+    /// `may_overtake` its own. It goes on waiting, and so do all behind it.
+    fn reserve_found(
+        &self,
+        group: &LocalGroup,
+        queue: SessionId,
+        ready: &mut [ReadyMember<'_>],
+        may_overtake: bool,
+    ) -> Option<u64> {
+        let first_unsent = self.store.lock(group.shard).session(queue).map_or(0, Session::first_unsent);
+        let mut unasked = Vec::new();
+        for ReadyMember { member, client, entries, reserved, .. } in
+            ready.iter_mut().filter(|of| !of.entries.is_empty())
+        {
+            let mut state = client.lock();
+            for entry in entries.drain(..) {
+                if state.readiness_for(entry.qos.min(member.qos)) != Readiness::Ready
+                    || (may_overtake && member.handle.session.is_some())
+                {
+                    unasked.push(entry.sequence);
+                    break;
+                }
+                let holder = self.reserve_for(group.number, member, client.id, &mut state, entry.qos);
+                let maybe_sent = entry.sequence < first_unsent;
+                reserved.push(HeldMessage { queue, holder, entry, begun: false, maybe_sent });
+            }
+        }
+        let unasked = unasked.into_iter().min()?;
+        for ReadyMember { client, reserved, .. } in ready {
+            let behind = reserved.extract_if(.., |message| message.entry.sequence > unasked);
+            behind.for_each(|message| client.cancel_shared(message.holder.packet_id));
+        }
+        Some(unasked)
     }
 
     /// Finds the oldest messages that wait in the store for members that are ready, in rotation. Each member looks at a
@@ -233,8 +277,8 @@ impl Broker {
                 let waiting = shard.group(&group.share).and_then(|queue| Some((queue, queue.oldest_waiting()?)));
                 let Some((waiting, oldest)) = waiting else {
                     // Under the lock, so that a message that is queued from here on sets the mark again.
-                    group.note_empty();
-                    return Ok(Err(Search::Done(SessionId(0))));
+                    group.note_none(Waiting::Store);
+                    return Ok(Err(Search::Done { queue, has_passed: false }));
                 };
                 queue = waiting.id();
                 let from = from.max(oldest);
@@ -245,7 +289,7 @@ impl Broker {
                     match shard.read_queue_from_memory(queue, from, most, PAGE_BYTES, &mut page) {
                         Some(end) => end,
                         // What was found so far is handed out first.
-                        None if given > 0 => return Ok(Err(Search::Done(queue))),
+                        None if given > 0 => return Ok(Err(Search::Done { queue, has_passed: passed > 0 })),
                         None => return Ok(Err(Search::Unfinished)),
                     }
                 };
@@ -257,7 +301,7 @@ impl Broker {
                 Ok(Err(search)) => return search,
                 Err(error) => {
                     tracing::error!(%error, share = %nightjar_telemetry::escape(&group.share), "a queue cannot be read");
-                    return Search::Done(queue);
+                    return Search::Done { queue, has_passed: false };
                 }
             };
             for entry in page {
@@ -285,15 +329,15 @@ impl Broker {
                     }
                 }
                 if given == wanted {
-                    return Search::Done(queue);
+                    return Search::Done { queue, has_passed: passed > 0 };
                 }
             }
             from = end;
-            if from >= next {
-                return Search::Done(queue);
+            if from >= next || (passed >= MAX_PASSED && given > 0) {
+                return Search::Done { queue, has_passed: passed > 0 };
             }
             if passed >= MAX_PASSED {
-                return if given > 0 { Search::Done(queue) } else { Search::Unfinished };
+                return Search::Unfinished;
             }
         }
     }
@@ -301,7 +345,7 @@ impl Broker {
     /// Whether no member will ever take a message [MQTT-3.1.2-25]. One that is away may come back with another Maximum
     /// Packet Size.
     fn is_too_large_for_all(&self, members: &GroupMembers, message: &Arc<Message>) -> bool {
-        let refuses = |member: &Recipient<Arc<Subscriber>>| {
+        let refuses = |member: &Member| {
             member.handle.client().as_ref().is_some_and(|client| !fits(&client.lock(), member, message))
         };
         let routes = self.remote_routes(message.topic());
@@ -309,25 +353,40 @@ impl Broker {
     }
 }
 
-/// The local members with room, in rotation. `passed`: what waits before this sequence is not for the connection.
-fn ready_members<'a>(
-    members: &'a SharedRecipients<Arc<Subscriber>>,
-    passed: &std::collections::HashMap<u64, u64>,
-) -> Vec<ReadyMember<'a>> {
-    let (start, count) = (members.next_member.fetch_add(1, Ordering::Relaxed), members.members.len());
-    let in_turn = (0..count).map(|offset| &members.members[start.wrapping_add(offset) % count]);
-    let ready = in_turn.filter_map(|member| {
-        let client = member.handle.client().clone()?;
-        let room = {
-            let state = client.lock();
-            match (state.readiness_for(member.qos), member.qos) {
-                (Readiness::Ready, QoS::AtMostOnce) => PAGE_ENTRIES,
-                (Readiness::Ready, _) => state.out.room(),
-                _ => 0,
-            }
-        };
-        let next = passed.get(&client.id).copied().unwrap_or(0);
-        (room > 0).then(|| ReadyMember { member, client, room, entries: Vec::new(), next })
-    });
-    ready.take(MAX_MEMBERS_TRIED).collect()
+/// A candidate's subscription and connection, if it has a route and is connected.
+fn connection_of<'a>(members: &'a GroupMembers, candidate: &Candidate) -> Option<(&'a Member, Arc<ClientHandle>)> {
+    let member = &members.members[members.members.binary_search_by_key(&candidate.subscriber, |of| of.id).ok()?];
+    let client = member.handle.client().clone().filter(|client| client.id == candidate.connection)?;
+    Some((member, client))
+}
+
+/// Whether a member can take a message now. One whose window is full is not asked again until it has room.
+fn is_ready(roster: &mut Roster, member: &Member, client: &ClientHandle, state: &mut SendState) -> bool {
+    let is_ready = state.readiness_for(member.qos) == Readiness::Ready;
+    if !is_ready && member.qos > QoS::AtMostOnce && state.mark_if_full() {
+        roster.note_full(client.id);
+    }
+    is_ready
+}
+
+/// The first local members with room.
+fn ready_members<'a>(members: &'a GroupMembers, round: &mut Round) -> Vec<ReadyMember<'a>> {
+    let (mut ready, mut last) = (Vec::new(), None);
+    while ready.len() < MAX_MEMBERS_TRIED
+        && let Some(candidate) = round.roster.behind(last)
+    {
+        last = Some(candidate);
+        let Some((member, client)) = connection_of(members, &candidate) else { continue };
+        if member.handle.session.is_some_and(|session| round.transits.holds_up(session)) {
+            continue;
+        }
+        let mut state = client.lock();
+        if is_ready(&mut round.roster, member, &client, &mut state) {
+            let room = if member.qos == QoS::AtMostOnce { PAGE_ENTRIES } else { state.out.room() };
+            drop(state);
+            let (entries, reserved) = (Vec::new(), Vec::new());
+            ready.push(ReadyMember { member, client, room, entries, reserved, next: candidate.next });
+        }
+    }
+    ready
 }

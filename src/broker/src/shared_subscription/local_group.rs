@@ -14,64 +14,98 @@ use crate::incidents::Incidents;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::drops::Drops;
 use crate::outbound::send_state::{DeliveryOptions, HeldMessage, HeldOutcome, SharedInFlight};
-use crate::outbound::transient_queue::TransientQueue;
+use crate::outbound::transient_queue::{TransientMessage, TransientQueue};
 use crate::publish::message_view::MessageView;
+use crate::session::subscriber::Subscriber;
+use crate::shared_subscription::choose_member::{GroupMembers, persistent_members};
+use crate::shared_subscription::hand_over::Progress;
+use crate::shared_subscription::roster::Roster;
+use crate::shared_subscription::transit::Transits;
 use nightjar_base::{SessionId, ShardId, Tick, Wall};
 use nightjar_flow::SharedMessage;
-use nightjar_mqtt::{QoS, SubscriptionOptions};
+use nightjar_mqtt::{Message, QoS, SubscriptionOptions};
+use nightjar_router::Recipient;
 use nightjar_shard::{GroupEntry, Op, Overflow, Quantity, QueueLimits, Session, TakeResult};
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
-/// A shared subscription with members that are connected here.
+/// A shared subscription with members that are connected here, or with messages that they have left.
+///
+/// Lock order: `memory_queue`, `round`, then a shard or a client.
 pub(crate) struct LocalGroup {
     /// `$share/group/filter`.
     pub(crate) share: Arc<str>,
+    /// Unique in this process. Places in the windows of members are reserved under it.
+    pub(crate) number: u64,
     pub(super) shard: ShardId,
-    /// Waiting messages, if no member has a persistent session.
+    /// Waiting messages, if the group has no queue in the store.
     pub(super) memory_queue: Mutex<TransientQueue>,
-    /// Whether anything may wait, in memory or in the store.
-    has_waiting: AtomicBool,
+    /// Where anything may wait: bits of [`Waiting`].
+    waiting: AtomicU8,
     /// The backlog reader will look at it.
     is_requested: AtomicBool,
     pub(super) round: Mutex<Round>,
+}
+
+/// Where messages may wait. Each mark is taken away under a lock that whoever adds such a message needs.
+#[derive(Clone, Copy)]
+pub(super) enum Waiting {
+    Memory = 1,
+    Store = 2,
+    /// See [`crate::shared_subscription::transit`].
+    Transit = 4,
 }
 
 /// A round of handing out messages. The next one begins when the holders of this one's messages are known.
 #[derive(Default)]
 pub(super) struct Round {
     pub(super) is_open: bool,
+    /// Something has changed since it began.
+    pub(super) is_outdated: bool,
     /// Members of this round whose result is not known yet.
     pub(super) unknown: usize,
     /// By connection: the messages that it asked for, mostly in the order in which it will get them.
     pub(super) wanted: HashMap<u64, VecDeque<HeldMessage>>,
-    /// By connection: what waits before this sequence is not for it. So nobody looks twice at messages that only an absent
-    /// member may have.
-    pub(super) passed: HashMap<u64, u64>,
-    /// How often messages came back to the queue, each of which may be for anybody.
-    pub(super) returns: u64,
-    /// Whether the queue is in the store, so that these are its sequences.
+    pub(super) roster: Roster,
+    pub(super) transits: Transits,
+    pub(super) progress: Progress,
+    /// Whether the queue is in the store, so that the roster has its sequences.
     in_store: bool,
+    /// The members at the last look, and whether any has a persistent session.
+    counted: Option<(Weak<[Member]>, bool)>,
 }
 
-impl Round {
-    /// What was passed is looked at again: messages came back, or rights have changed.
-    pub(super) fn look_again(&mut self) {
-        self.passed.clear();
-        self.returns += 1;
-    }
+pub(super) type Member = Recipient<Arc<Subscriber>>;
 
-    /// Removes the message that `connection` asked for under this sequence.
-    pub(super) fn take_wanted(&mut self, connection: u64, sequence: u64) -> Option<HeldMessage> {
+impl Round {
+    /// Removes the message that `connection` asked for under this sequence and packet identifier.
+    pub(super) fn take_wanted(&mut self, connection: u64, sequence: u64, packet_id: u16) -> Option<HeldMessage> {
         let wanted = self.wanted.get_mut(&connection)?;
-        let message =
-            wanted.iter().position(|message| message.entry.sequence == sequence).and_then(|at| wanted.remove(at));
+        let is_this = |of: &HeldMessage| (of.entry.sequence, of.holder.packet_id) == (sequence, packet_id);
+        let message = wanted.iter().position(is_this).and_then(|at| wanted.remove(at));
         if wanted.is_empty() {
             self.wanted.remove(&connection);
         }
         message
+    }
+
+    /// Whether any of `members` has a persistent session. They are counted once after each change.
+    pub(super) fn has_persistent(&mut self, members: &GroupMembers) -> bool {
+        let is_current = |(counted, _): &(Weak<[Member]>, bool)| std::ptr::eq(counted.as_ptr(), &*members.members);
+        let count = || (Arc::downgrade(&members.members), persistent_members(members) > 0);
+        let counted = self.counted.take().filter(is_current).unwrap_or_else(count);
+        self.counted.insert(counted).1
+    }
+
+    /// Sets where the group's queue is. Returns whether that has changed.
+    pub(super) fn set_in_store(&mut self, in_store: bool) -> bool {
+        let has_changed = std::mem::replace(&mut self.in_store, in_store) != in_store;
+        if has_changed {
+            self.roster.look_again();
+        }
+        has_changed
     }
 }
 
@@ -79,6 +113,7 @@ impl Round {
 #[derive(Default)]
 pub(crate) struct LocalGroups {
     by_share: Mutex<HashMap<Arc<str>, Arc<LocalGroup>>>,
+    last_number: AtomicU64,
     /// The connections that are members of any, by their numbers.
     members: Mutex<HashMap<u64, Arc<ClientHandle>>>,
     /// Queues in the store whose groups have no members: since when, and how many messages they had then.
@@ -96,43 +131,47 @@ impl LocalGroups {
     }
 
     /// The groups for which something may wait.
-    pub(crate) fn waiting(&self) -> Vec<Arc<LocalGroup>> {
+    pub(super) fn waiting(&self) -> Vec<Arc<LocalGroup>> {
         self.by_share.lock().values().filter(|group| group.has_waiting()).cloned().collect()
     }
 
-    pub(super) fn join(&self, share: &Arc<str>, shard: ShardId, client: &Arc<ClientHandle>) -> Arc<LocalGroup> {
-        self.members.lock().entry(client.id).or_insert_with(|| Arc::clone(client));
+    /// The group called `share`, which is made if there is none.
+    pub(super) fn open(&self, share: &Arc<str>, shard: ShardId) -> Arc<LocalGroup> {
         let new = || LocalGroup {
             share: Arc::clone(share),
+            number: self.last_number.fetch_add(1, Ordering::Relaxed),
             shard,
             memory_queue: Mutex::default(),
-            has_waiting: AtomicBool::new(true),
+            waiting: AtomicU8::new(Waiting::Store as u8),
             is_requested: AtomicBool::new(false),
             round: Mutex::default(),
         };
         Arc::clone(self.by_share.lock().entry(Arc::clone(share)).or_insert_with(|| Arc::new(new())))
     }
 
+    pub(super) fn join(&self, share: &Arc<str>, shard: ShardId, client: &Arc<ClientHandle>) -> Arc<LocalGroup> {
+        self.members.lock().entry(client.id).or_insert_with(|| Arc::clone(client));
+        self.open(share, shard)
+    }
+
     /// Removes groups without local members and without messages.
     pub(super) fn sweep(&self) {
-        let is_used = |group: &Arc<LocalGroup>| {
-            Arc::strong_count(group) > 1
-                || !group.memory_queue.lock().is_empty()
-                || !group.round.lock().wanted.is_empty()
-        };
-        self.by_share.lock().retain(|_, group| is_used(group));
+        self.by_share.lock().retain(|_, group| Arc::strong_count(group) > 1 || group.has_messages());
     }
 
-    /// What waits is looked at from its beginning again: rights have changed, or a queue has ended and its next one counts
-    /// from 1.
+    /// What waits is looked at from its beginning again: rights have changed.
     pub(crate) fn look_again(&self) {
-        self.by_share.lock().values().for_each(|group| group.round.lock().look_again());
+        self.by_share.lock().values().for_each(|group| group.round.lock().roster.look_again());
     }
 
-    /// Drops the open rounds: their requests will never be applied.
+    /// Drops the open rounds and transits: their requests will never be applied.
     pub(crate) fn abandon_rounds(&self) {
         for group in self.by_share.lock().values() {
-            *group.round.lock() = Round::default();
+            let mut round = group.round.lock();
+            *round = Round { roster: std::mem::take(&mut round.roster), ..Round::default() };
+            round.roster.look_again();
+            group.note(Waiting::Store);
+            group.note_none(Waiting::Transit);
         }
     }
 
@@ -141,26 +180,41 @@ impl LocalGroups {
         self.by_share.lock().values().filter(|group| group.shard == shard).cloned().collect()
     }
 
-    /// Removes a group without local members.
-    fn close(&self, group: Arc<LocalGroup>) -> Option<Arc<LocalGroup>> {
+    /// Removes a group without local members and without messages.
+    fn close(&self, group: &Arc<LocalGroup>) {
         let mut by_share = self.by_share.lock();
-        // The two are the map's and this one. Messages that a member asked for must still be sent, or returned.
-        if Arc::strong_count(&group) > 2 || !group.round.lock().wanted.is_empty() {
-            return None;
+        // The two are the map's and this one.
+        if Arc::strong_count(group) == 2 && !group.has_messages() {
+            by_share.remove(&group.share);
         }
-        by_share.remove(&group.share);
-        Some(group)
     }
 }
 
 impl LocalGroup {
+    /// Whether older messages may wait, so that a new one must not go to a member at once.
     pub(crate) fn has_waiting(&self) -> bool {
-        self.has_waiting.load(Ordering::Relaxed)
+        self.waiting.load(Ordering::Acquire) != 0
     }
 
-    /// Something waits in the store.
-    pub(crate) fn note_waiting(&self) {
-        self.has_waiting.store(true, Ordering::Relaxed);
+    pub(super) fn has(&self, waiting: Waiting) -> bool {
+        self.waiting.load(Ordering::Acquire) & waiting as u8 != 0
+    }
+
+    pub(super) fn note(&self, waiting: Waiting) {
+        if !self.has(waiting) {
+            self.waiting.fetch_or(waiting as u8, Ordering::AcqRel);
+        }
+    }
+
+    pub(super) fn note_none(&self, waiting: Waiting) {
+        if self.has(waiting) {
+            self.waiting.fetch_and(!(waiting as u8), Ordering::AcqRel);
+        }
+    }
+
+    /// Whether there are messages that this node must still send, or pass on.
+    fn has_messages(&self) -> bool {
+        self.has(Waiting::Memory) || self.has(Waiting::Transit) || !self.round.lock().wanted.is_empty()
     }
 
     /// Sets whether the backlog reader will look at it. Returns whether that has changed.
@@ -173,37 +227,18 @@ impl LocalGroup {
         // Under one lock: nobody is handed the newest before the oldest is back.
         let mut kept = self.memory_queue.lock();
         // They are older than what others have passed.
-        self.note_returned();
+        self.round.lock().roster.look_again();
+        self.note(Waiting::Memory);
         for SharedInFlight { message, qos, .. } in returned.iter().rev() {
             let copy = DeliveryOptions { qos: *qos, retain: message.retain, identifiers: &[], share: None };
             kept.push_front(message, &copy);
         }
     }
 
-    /// Messages that a member had wait again.
+    /// Messages that a member had wait in the store again.
     pub(crate) fn note_returned(&self) {
-        self.round.lock().look_again();
-        self.note_waiting();
-    }
-
-    /// Sets where the group's queue is.
-    pub(super) fn set_in_store(&self, in_store: bool) {
-        let mut round = self.round.lock();
-        if std::mem::replace(&mut round.in_store, in_store) != in_store {
-            round.look_again();
-        }
-    }
-
-    /// Nothing waits.
-    pub(super) fn note_empty(&self) {
-        self.has_waiting.store(false, Ordering::Relaxed);
-    }
-
-    /// Records the messages that a connection asks for. Returns the operation.
-    pub(super) fn want(&self, client: &ClientHandle, messages: Vec<HeldMessage>) -> Op {
-        let op = self.take(&messages[0], messages.iter());
-        self.round.lock().wanted.entry(client.id).or_default().extend(messages);
-        op
+        self.round.lock().roster.look_again();
+        self.note(Waiting::Store);
     }
 
     /// Takes messages for the connection that `first` is for, as all others are.
@@ -235,6 +270,14 @@ impl LocalGroup {
         self.memory_queue.lock().size()
     }
 
+    /// The message that has waited longest in memory.
+    pub(super) fn oldest_in_memory(&self) -> Option<Arc<Message>> {
+        let mut kept = self.memory_queue.lock();
+        let TransientMessage { message, qos, retain, .. } = kept.pop()?;
+        kept.push_front(&message, &DeliveryOptions { qos, retain, identifiers: &[], share: None });
+        Some(message)
+    }
+
     /// Queues a message in memory until a member has room. Returns false if it was dropped. If the policy is to refuse,
     /// the publisher was asked before ([`Self::check_room`]).
     pub(crate) fn keep(
@@ -245,11 +288,18 @@ impl LocalGroup {
         incidents: &Incidents,
     ) -> bool {
         let copy = DeliveryOptions { qos: source.qos, retain: source.retain, identifiers: &[], share: None };
-        let promised = limits.policy == Overflow::Refuse && !source.skip_full_queues;
-        let limits = if promised { &QueueLimits::UNLIMITED } else { limits };
         let (mut kept, mut drops) = (self.memory_queue.lock(), Drops::default());
-        self.note_waiting();
-        let is_kept = kept.push(source.message(), &copy, limits, now, &mut drops);
+        let (messages, bytes) = kept.size();
+        let limits = match limits.policy {
+            Overflow::Refuse if !source.skip_full_queues => QueueLimits::UNLIMITED,
+            // Messages came back, or the limits have become smaller: what was accepted stays, as in the store.
+            Overflow::DropOldest if messages as u64 > limits.messages || bytes > limits.bytes => {
+                QueueLimits { policy: Overflow::DropNewest, ..*limits }
+            }
+            _ => *limits,
+        };
+        self.note(Waiting::Memory);
+        let is_kept = kept.push(source.message(), &copy, &limits, now, &mut drops);
         drop(kept);
         incidents.collect_of_share(&self.share, drops);
         is_kept
@@ -279,10 +329,19 @@ impl Broker {
     /// A client that is connected here is a member of `share` from now on.
     pub(crate) fn join_group(&self, share: &Arc<str>, client: &Arc<ClientHandle>) {
         let group = self.groups.join(share, self.store.shard_of(share), client);
+        if let Some(subscriber) = client.subscriber.upgrade() {
+            group.round.lock().roster.join(client.id, subscriber.id);
+        }
         let mut state = client.lock();
         if !state.groups().iter().any(|of| Arc::ptr_eq(of, &group)) {
             state.groups_mut().push(group);
         }
+    }
+
+    /// A member whose window was full has acknowledged something.
+    pub(crate) fn note_room(&self, client: &ClientHandle) {
+        let groups = client.lock().groups().to_vec();
+        groups.iter().for_each(|group| group.round.lock().roster.note_room(client.id));
     }
 
     /// Removes a client from a group, after it has unsubscribed. Its session keeps the messages that it holds.
@@ -302,8 +361,7 @@ impl Broker {
             groups.iter().position(|group| *group.share == *share).map(|at| groups.swap_remove(at))
         };
         if let Some(group) = left {
-            group.round.lock().passed.remove(&client.id);
-            self.close_group(group);
+            self.leave(&group, client);
         }
     }
 
@@ -321,10 +379,7 @@ impl Broker {
         let held = held.into_iter().filter(|_| !goes_on);
         held.for_each(|message| give_back(message.queue, holder, message.sequence, true, ops));
         self.groups.members.lock().remove(&client.id);
-        for group in groups {
-            group.round.lock().passed.remove(&client.id);
-            self.close_group(group);
-        }
+        groups.iter().for_each(|group| self.leave(group, client));
     }
 
     /// Returns the messages that an ended session held, so that they wait for other members. The leader of the queue's
@@ -351,23 +406,15 @@ impl Broker {
         }
     }
 
-    fn close_group(&self, group: Arc<LocalGroup>) {
-        let Some(group) = self.groups.close(group) else { return };
-        self.redistribute_memory_queue(&group);
-    }
-
-    /// Distributes the messages in memory again: the last local member has left, or the group has a queue in the store
-    /// now.
-    pub(super) fn redistribute_memory_queue(&self, group: &LocalGroup) {
-        let kept = std::mem::take(&mut *group.memory_queue.lock());
-        let (now, mut ops) = (self.clock.now(), Vec::new());
-        for waiting in kept.into_messages() {
-            let message =
-                SharedInFlight { message: waiting.message, qos: waiting.qos, share: Arc::clone(&group.share) };
-            self.redistribute(&message, None, None, &mut ops, now);
-        }
-        if !ops.is_empty() {
-            self.store.submit(&mut ops, None);
+    fn leave(&self, group: &Arc<LocalGroup>, client: &ClientHandle) {
+        let was_last = {
+            let mut round = group.round.lock();
+            round.roster.leave(client.id);
+            round.roster.is_empty()
+        };
+        if was_last {
+            self.hand_over(group);
+            self.groups.close(group);
         }
     }
 
@@ -383,7 +430,7 @@ impl Broker {
         let own = self.own_incarnation();
         let Some(holder) = holder else {
             let group = self.groups.get(&share)?;
-            group.note_waiting();
+            group.note(Waiting::Store);
             return Some(group).filter(|_| incarnation == 0 || incarnation == own);
         };
         if holder.incarnation == own {
@@ -412,11 +459,12 @@ impl Broker {
         let mut returned = Vec::new();
         let mut is_of_round = false;
         for &(sequence, packet_id, is_taken) in entries {
-            let wanted = group.as_ref().and_then(|group| group.round.lock().take_wanted(holder.connection, sequence));
-            is_of_round |= wanted.as_ref().is_some_and(|message| !message.begun);
+            let take = |group: &Arc<LocalGroup>| group.round.lock().take_wanted(holder.connection, sequence, packet_id);
+            let wanted = group.as_ref().and_then(take);
+            is_of_round |= wanted.is_some();
             match wanted {
                 Some(message) if is_taken => self.send_held((shard, *queue), share, message, ops),
-                // It stays with its session, or was never sent.
+                // It stays with its session: see `confirm_resumed`.
                 None if is_taken && holder.session.is_some() => {}
                 None if is_taken => returned.push(sequence),
                 _ => self.groups.member(holder.connection).iter().for_each(|client| client.cancel_shared(packet_id)),
@@ -441,7 +489,7 @@ impl Broker {
     pub(super) fn send_held(
         &self,
         queue: (ShardId, SessionId),
-        share: &str,
+        share: &Arc<str>,
         message: HeldMessage,
         ops: &mut Vec<(ShardId, Op)>,
     ) {
@@ -449,7 +497,7 @@ impl Broker {
         let sequence = message.entry.sequence;
         let now = self.now_for(message.entry.message.expires, self.clock.now());
         let client = self.groups.member(message.holder.connection);
-        let options = client.as_ref().and_then(|client| client.subscriber.upgrade()?.filters().get(share).copied());
+        let options = client.as_ref().and_then(|client| client.subscriber.upgrade()?.filters().get(&**share).copied());
         // A message that was sent is completed, even if the client has unsubscribed since.
         let options = options.or_else(|| message.begun.then(SubscriptionOptions::default));
         let outcome = match (client, options) {
@@ -470,6 +518,15 @@ impl Broker {
             // An earlier connection was sent it: it stays with the session, for the next one.
             HeldOutcome::Returned if message.begun => {}
             HeldOutcome::Done => ops.push((shard, Op::RemoveEntries { session, sequences: vec![sequence] })),
+            HeldOutcome::Returned if message.holder.session.is_some() => {
+                let group = self.groups.open(share, shard);
+                self.give_back_unsent(
+                    &group,
+                    &mut group.round.lock(),
+                    SharedMessage { queue, sequence },
+                    &message.holder,
+                );
+            }
             HeldOutcome::Returned | HeldOutcome::TooLarge => {
                 let holder = (message.holder.incarnation, message.holder.connection);
                 give_back(queue, holder, sequence, message.begun, ops);

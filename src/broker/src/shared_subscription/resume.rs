@@ -3,13 +3,16 @@
 use crate::Broker;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::send_state::{HeldMessage, LeftMessage};
+use crate::shared_subscription::local_group::{LocalGroup, Round};
+use crate::shared_subscription::transit::Transit;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_flow::SharedMessage;
 use nightjar_shard::{Holder, Op};
 use std::sync::Arc;
 
 impl Broker {
-    /// Takes over the messages that the session holds. They are sent again under their packet identifiers, as far as the
+    /// Takes over the messages that the session holds. The client may acknowledge them at once. They are sent again under
+    /// their packet identifiers when it is durable that this connection holds them ([`Self::confirm_resumed`]), as far as the
     /// window has room ([`Self::send_left`]).
     pub(crate) fn resume_held(&self, client: &Arc<ClientHandle>, session: (ShardId, SessionId)) {
         let mut groups = client.lock().groups().to_vec();
@@ -22,30 +25,63 @@ impl Broker {
                 client.lock().groups_mut();
             }
         }
+        groups.iter().for_each(|group| self.resume_in(group, client, session));
+    }
+
+    fn resume_in(&self, group: &Arc<LocalGroup>, client: &ClientHandle, session: (ShardId, SessionId)) {
         let (incarnation, connection) = (self.own_incarnation(), client.id);
-        let mut ops = Vec::new();
-        for group in groups {
-            let (queue, held) = {
-                let shard = self.store.lock(group.shard);
-                let Some(queue) = shard.group(&group.share) else { continue };
-                let own = |(at, holder): (u64, &Holder)| {
-                    (at, Holder { incarnation, connection, ..*holder }, queue.is_received(at))
-                };
-                (queue.id(), queue.held_by(session).map(own).collect::<Vec<_>>())
+        let mut round = group.round.lock();
+        let (queue, held) = {
+            let shard = self.store.lock(group.shard);
+            let Some(queue) = shard.group(&group.share) else { return };
+            let own = |(at, holder): (u64, &Holder)| {
+                (at, Holder { incarnation, connection, ..*holder }, queue.is_received(at))
             };
-            let Some((_, holder, _)) = held.first() else { continue };
-            let (share, holder) = (Arc::clone(&group.share), Box::new(*holder));
-            let entries = held.iter().map(|(sequence, holder, _)| (*sequence, holder.packet_id, holder.qos)).collect();
-            ops.push((group.shard, Op::Take { queue, share, holder, entries }));
-            let mut state = client.lock();
-            for (sequence, holder, received) in held {
-                let message = SharedMessage { queue: (group.shard, queue), sequence };
-                state.keep_left(LeftMessage { group: Arc::clone(&group), message, holder }, received);
+            let held = queue.held_by(session).filter(|(at, _)| !round.transits.is_unsent(session, *at));
+            (queue.id(), held.map(own).collect::<Vec<_>>())
+        };
+        let Some((_, holder, _)) = held.first() else { return };
+        let (share, holder) = (Arc::clone(&group.share), Box::new(*holder));
+        let entries = held.iter().map(|(sequence, holder, _)| (*sequence, holder.packet_id, holder.qos)).collect();
+        let ops = vec![(group.shard, Op::Take { queue, share, holder, entries })];
+        let mut resumed = Vec::new();
+        let mut state = client.lock();
+        for (sequence, holder, received) in held {
+            let message = SharedMessage { queue: (group.shard, queue), sequence };
+            state.resume_exchange(message, &holder, received);
+            resumed.extend((!received).then(|| LeftMessage { group: Arc::clone(group), message, holder }));
+        }
+        drop(state);
+        self.begin_transit(group, &mut round, ops, Transit { session: Some(session), resumed });
+    }
+
+    /// A connection's request for the messages of its session is applied. Those that it holds now are sent again; others were
+    /// on their way back to the queue. Returns the connection.
+    pub(super) fn confirm_resumed(
+        &self,
+        group: &Arc<LocalGroup>,
+        round: &mut Round,
+        resumed: Vec<LeftMessage>,
+    ) -> Option<Arc<ClientHandle>> {
+        let client = self.groups.member(resumed.first()?.holder.connection);
+        for left in resumed {
+            let LeftMessage { message, holder, .. } = left;
+            let is_own = |of: &Holder| (of.incarnation, of.connection) == (holder.incarnation, holder.connection);
+            let is_held = {
+                let shard = self.store.lock(group.shard);
+                shard.session(message.queue.1).and_then(|queue| queue.holder(message.sequence)).is_some_and(is_own)
+            };
+            let is_unsent = holder.session.is_some_and(|session| round.transits.is_unsent(session, message.sequence));
+            if is_held && is_unsent {
+                self.give_back_unsent(group, round, message, &holder);
+            }
+            match &client {
+                Some(client) if is_held && !is_unsent => client.lock().keep_left(left),
+                Some(client) => client.cancel_shared(holder.packet_id),
+                None => {}
             }
         }
-        if !ops.is_empty() {
-            self.store.submit(&mut ops, None);
-        }
+        client
     }
 
     /// Sends a message again that an earlier connection was sent. Returns false if it has to be read from disk and may not.

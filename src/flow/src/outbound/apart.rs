@@ -7,19 +7,19 @@ use nightjar_mqtt::QoS;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Packet identifiers that lie between those which the session uses next and those that are given out here.
-const DISTANCE: u64 = 16_384;
+pub(super) const DISTANCE: u64 = 16_384;
 /// The most messages that get other identifiers at a time.
 const MAX_RENAMED: u64 = 256;
 
 /// The exchange that a packet identifier belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
-    /// Of a message of a shared subscription that is about to be sent for the first time.
-    Reserved,
-    /// Of a message that this connection was not sent yet; of the session's queue, if it has a sequence. It takes no
-    /// place in the window.
-    Kept(Option<u64>),
-    /// Under way. An exchange that an earlier connection brought as far as PUBREL takes no place in the window.
+    /// Of a message that is about to be sent for the first time, by the shared subscription with this number.
+    Reserved(u64),
+    /// Of the message with this sequence in the session's queue, which this connection was not sent yet. It takes no place
+    /// in the window.
+    Kept(u64),
+    /// Under way. It takes a place in the window only if its PUBLISH was sent on this connection.
     Sent { owner: Owner, slot: Slot, counts: bool },
 }
 
@@ -38,6 +38,10 @@ pub(super) struct Apart {
     own: BTreeMap<u64, u16>,
     /// Places in the window.
     counted: usize,
+    /// Those of them that are reserved.
+    reserved: usize,
+    /// Sequences that were acknowledged before their turn to be sent again.
+    pub(super) acknowledged: BTreeSet<u64>,
     /// Where the search for the next free identifier begins.
     next: u64,
 }
@@ -45,7 +49,7 @@ pub(super) struct Apart {
 impl Place {
     fn counts(self) -> usize {
         match self {
-            Self::Reserved | Self::Sent { counts: true, .. } => 1,
+            Self::Reserved(_) | Self::Sent { counts: true, .. } => 1,
             Self::Kept(_) | Self::Sent { counts: false, .. } => 0,
         }
     }
@@ -53,9 +57,8 @@ impl Place {
     /// Its sequence in the session's queue.
     fn sequence(self) -> Option<u64> {
         match self {
-            Self::Kept(sequence) => sequence,
-            Self::Sent { owner: Owner::Queue(sequence), .. } => Some(sequence),
-            Self::Reserved | Self::Sent { .. } => None,
+            Self::Kept(sequence) | Self::Sent { owner: Owner::Queue(sequence), .. } => Some(sequence),
+            Self::Reserved(_) | Self::Sent { .. } => None,
         }
     }
 }
@@ -69,33 +72,20 @@ impl Apart {
         self.counted
     }
 
-    pub(super) fn places(&self) -> impl Iterator<Item = Place> {
-        self.places.values().copied()
+    pub(super) fn has_reserved(&self) -> bool {
+        self.reserved > 0
+    }
+
+    pub(super) fn places(&self) -> impl Iterator<Item = (u16, Place)> {
+        self.places.iter().map(|(packet_id, place)| (*packet_id, *place))
     }
 }
 
 impl Outbound {
-    /// Keeps the packet identifiers of messages that an earlier connection may have been sent, until they are offered: no
-    /// other message may have them meanwhile. Those that are offered next need no care. `sequences` ascend.
-    ///
-    /// Some were only about to be sent. So of two that would have the same identifier the earlier one has it.
-    pub fn keep_sent(&mut self, sequences: impl Iterator<Item = u64>) {
-        let (mut given, base) = (BTreeSet::new(), self.base);
-        for sequence in sequences.filter(|&sequence| sequence >= base) {
-            let packet_id = packet_id(sequence);
-            if self.has_place(sequence) || !given.insert(packet_id) || self.is_elsewhere(packet_id) {
-                continue;
-            }
-            if sequence >= self.next() + DISTANCE {
-                self.keep(sequence, packet_id);
-            }
-        }
-    }
-
     /// The message with `sequence` has this packet identifier, not its own one.
     pub fn keep(&mut self, sequence: u64, packet_id: u16) {
         if sequence >= self.next() {
-            self.put(packet_id, Place::Kept(Some(sequence)));
+            self.put(packet_id, Place::Kept(sequence));
         }
     }
 
@@ -154,7 +144,7 @@ impl Outbound {
         other.copied().unwrap_or_else(|| packet_id(sequence))
     }
 
-    fn has_place(&self, sequence: u64) -> bool {
+    pub(super) fn has_place(&self, sequence: u64) -> bool {
         self.apart.as_ref().is_some_and(|apart| apart.own.contains_key(&sequence))
     }
 
@@ -172,6 +162,7 @@ impl Outbound {
         self.remove(packet_id);
         let apart = self.apart.get_or_insert_default();
         apart.counted += place.counts();
+        apart.reserved += usize::from(matches!(place, Place::Reserved(_)));
         apart.own.extend(place.sequence().map(|sequence| (sequence, packet_id)));
         apart.places.insert(packet_id, place);
     }
@@ -180,6 +171,7 @@ impl Outbound {
         let Some(apart) = &mut self.apart else { return };
         let Some(place) = apart.places.remove(&packet_id) else { return };
         apart.counted -= place.counts();
+        apart.reserved -= usize::from(matches!(place, Place::Reserved(_)));
         if let Some(sequence) = place.sequence() {
             apart.own.remove(&sequence);
         }
@@ -194,7 +186,10 @@ impl Outbound {
 
     pub(super) fn drop_kept_before(&mut self, after: u64) {
         let from = self.next();
-        let Some(apart) = &self.apart else { return };
+        let Some(apart) = &mut self.apart else { return };
+        while apart.acknowledged.first().is_some_and(|&first| first < after) {
+            apart.acknowledged.pop_first();
+        }
         let passed: Vec<u64> = apart.own.range(from..after.max(from)).map(|(&sequence, _)| sequence).collect();
         passed.into_iter().for_each(|sequence| self.drop_kept(sequence));
     }
@@ -202,7 +197,7 @@ impl Outbound {
     fn exchange(&mut self, packet_id: u16) -> Option<(Owner, &mut Slot)> {
         match self.apart.as_mut()?.places.get_mut(&packet_id)? {
             Place::Sent { owner, slot, .. } => Some((*owner, slot)),
-            Place::Reserved | Place::Kept(_) => None,
+            Place::Reserved(_) | Place::Kept(_) => None,
         }
     }
 

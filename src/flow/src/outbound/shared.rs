@@ -18,24 +18,51 @@ pub struct SharedMessage {
 }
 
 impl Outbound {
-    /// Keeps a place in the window for a message of a shared subscription; returns its packet identifier. Call only if
-    /// [`Self::has_room`].
-    pub fn reserve_shared(&mut self) -> u16 {
+    /// Keeps a place in the window for a message of the shared subscription with the number `group`; returns its packet
+    /// identifier. Call only if [`Self::has_room`].
+    pub fn reserve_shared(&mut self, group: u64) -> u16 {
         let packet_id = self.free_identifier();
-        self.put(packet_id, Place::Reserved);
+        self.put(packet_id, Place::Reserved(group));
         packet_id
     }
 
-    /// Keeps the packet identifier of a message that an earlier connection was sent. Its place in the window it gets
-    /// when it is sent again.
-    pub fn keep_shared(&mut self, packet_id: u16) {
-        self.put(packet_id, Place::Kept(None));
+    /// Gives up all places that are reserved for `group`.
+    pub fn cancel_reserved(&mut self, group: u64) {
+        let places = self.apart.iter().filter(|apart| apart.has_reserved()).flat_map(|apart| apart.places());
+        let reserved: Vec<u16> =
+            places.filter(|(_, place)| *place == Place::Reserved(group)).map(|(id, _)| id).collect();
+        reserved.into_iter().for_each(|packet_id| self.remove(packet_id));
+    }
+
+    /// Goes on with the exchange of a message that an earlier connection was sent, and may have `received`. The client may
+    /// acknowledge it from now on. Its place in the window it gets when it is sent again.
+    pub fn keep_shared(&mut self, packet_id: u16, message: SharedMessage, qos: QoS, received: bool) {
+        let slot = if received { Slot::Released } else { Slot::Sent(qos) };
+        self.put(packet_id, Place::Sent { owner: Owner::Shared(message), slot, counts: false });
+        self.note_foreign(packet_id);
+    }
+
+    /// Whether an earlier connection was sent the message, and it is neither acknowledged nor sent again.
+    #[must_use]
+    pub fn is_left(&self, packet_id: u16, message: SharedMessage) -> bool {
+        self.left_with(packet_id) == Some(message)
+    }
+
+    fn left_with(&self, packet_id: u16) -> Option<SharedMessage> {
+        match self.place(packet_id)? {
+            Place::Sent { owner: Owner::Shared(message), slot: Slot::Sent(_), counts: false } => Some(message),
+            _ => None,
+        }
+    }
+
+    fn is_reserved(&self, packet_id: u16) -> bool {
+        matches!(self.place(packet_id), Some(Place::Reserved(_)))
     }
 
     /// The message is sent now, or its PUBREL if it was `received`, which takes no place in the window. False if its
-    /// place was given up.
+    /// place was given up, or the client has acknowledged it.
     pub fn send_shared(&mut self, packet_id: u16, message: SharedMessage, qos: QoS, received: bool) -> bool {
-        if !matches!(self.place(packet_id), Some(Place::Reserved | Place::Kept(None))) {
+        if !self.is_reserved(packet_id) && !self.is_left(packet_id, message) {
             return false;
         }
         let slot = if received { Slot::Released } else { Slot::Sent(qos) };
@@ -43,9 +70,9 @@ impl Outbound {
         true
     }
 
-    /// Gives up the place of a message that does not come. What was sent stays.
+    /// Gives up the place of a message that does not come. What was sent on this connection stays.
     pub fn cancel_shared(&mut self, packet_id: u16) {
-        if matches!(self.place(packet_id), Some(Place::Reserved | Place::Kept(None))) {
+        if self.is_reserved(packet_id) || self.left_with(packet_id).is_some() {
             self.remove(packet_id);
         }
     }
@@ -61,10 +88,10 @@ impl Outbound {
         }
     }
 
-    /// The messages that were sent on this connection and are not complete.
+    /// The messages that were sent, on this connection or before, and are not complete.
     pub fn shared(&self) -> impl Iterator<Item = SharedMessage> {
         let places = self.apart.iter().flat_map(|apart| apart.places());
-        places.filter_map(|place| match place {
+        places.filter_map(|(_, place)| match place {
             Place::Sent { owner: Owner::Shared(message), .. } => Some(message),
             _ => None,
         })

@@ -77,6 +77,50 @@ fn what_an_old_connection_left_at_pubrel_takes_no_place() {
 }
 
 #[test]
+fn what_an_old_connection_was_sent_can_be_acknowledged_before_it_is_sent_again() {
+    let mut out = Outbound::new(1, 1, 5);
+    out.keep_sent(1..=5);
+    assert_eq!(out.offer(1, QoS::ExactlyOnce), Offer::Publish { packet_id: 1, dup: true });
+    assert_eq!((out.puback(2), out.puback(2)), (Acked::Complete(2), Acked::Unknown));
+    assert_eq!((out.pubrec(3), out.released(3), out.pubcomp(3)), (Acked::Received(3), Some(3), Acked::Complete(3)));
+    assert_eq!((out.puback(5), out.pubrec(5)), (Acked::Unknown, Acked::Unknown), "it was only about to be sent");
+    assert_eq!((out.under_way(), out.pubrec_refused(1)), (1, Acked::Complete(1)));
+    assert_eq!([2, 3].map(|sequence| out.offer(sequence, QoS::ExactlyOnce)), [Offer::Known; 2]);
+    assert_eq!(out.offer(4, QoS::AtLeastOnce), Offer::Publish { packet_id: 4, dup: true });
+    assert!(!out.is_acknowledged(2) && !out.is_acknowledged(3), "nothing is kept of them");
+}
+
+#[test]
+fn what_may_have_been_sent_before_a_crash_is_released_only_when_it_was_sent_again() {
+    let mut out = Outbound::new(5, 1, 9);
+    out.keep_sent(1..=2);
+    assert_eq!((out.pubrec(4), out.puback(5)), (Acked::Awaited, Acked::Unknown));
+    assert_eq!(out.offer(4, QoS::ExactlyOnce), Offer::Publish { packet_id: 4, dup: true });
+    assert_eq!(out.pubrec(4), Acked::Received(4));
+}
+
+#[test]
+fn a_second_acknowledgement_of_a_job_completes_no_message_of_the_session() {
+    let (mut out, job) = (Outbound::new(5, 1, 9), SharedMessage { queue: GROUP, sequence: 7 });
+    out.keep_sent(1..=5);
+    out.keep_shared(3, job, QoS::AtLeastOnce, false);
+    assert_eq!((out.puback(3), out.puback(3)), (Acked::CompleteShared(job), Acked::Unknown));
+    assert!(!out.send_shared(3, job, QoS::AtLeastOnce, false));
+}
+
+#[test]
+fn reserved_places_are_given_up_by_group() {
+    let (mut out, job) = (Outbound::new(2, 1, 0), SharedMessage { queue: GROUP, sequence: 7 });
+    let (one, other) = (out.reserve_shared(1), out.reserve_shared(2));
+    assert!(!out.has_room() && !out.is_full());
+    out.cancel_reserved(1);
+    assert!(!out.send_shared(one, job, QoS::AtLeastOnce, false));
+    assert!(out.send_shared(other, job, QoS::AtLeastOnce, false));
+    out.assign(QoS::AtLeastOnce);
+    assert!(out.is_full());
+}
+
+#[test]
 fn a_message_that_takes_long_keeps_its_place_and_identifier_and_nothing_else() {
     let mut out = Outbound::new(10, 1, 0);
     assert_eq!(out.offer(1, QoS::AtLeastOnce), Offer::Publish { packet_id: 1, dup: false });
@@ -105,7 +149,7 @@ fn a_message_that_takes_long_keeps_its_place_and_identifier_and_nothing_else() {
 #[test]
 fn a_transient_session_passes_over_identifiers_in_use() {
     let mut out = Outbound::new(3, 1, 0);
-    let held = out.reserve_shared();
+    let held = out.reserve_shared(1);
     assert_eq!(out.assign(QoS::AtLeastOnce), (1, 1));
     for _ in 0..200_000 {
         let (sequence, packet_id) = out.assign(QoS::AtLeastOnce);
@@ -218,14 +262,12 @@ impl World {
         for (&packet_id, of) in &mut self.by_id {
             of.left = of.state != Slot::Released;
             of.counts = false;
-            match (of.shared, of.left) {
-                (true, _) => out.keep_shared(packet_id),
-                (false, false) => assert_eq!(out.release_again(of.sequence), packet_id),
-                (false, true) => {}
-            }
-            if of.shared && !of.left {
-                let message = SharedMessage { queue: GROUP, sequence: of.sequence };
-                assert!(out.send_shared(packet_id, message, QoS::ExactlyOnce, true));
+            let message = SharedMessage { queue: GROUP, sequence: of.sequence };
+            match (of.shared, of.state) {
+                (true, Slot::Sent(qos)) => out.keep_shared(packet_id, message, qos, false),
+                (true, _) => out.keep_shared(packet_id, message, QoS::ExactlyOnce, true),
+                (false, Slot::Sent(_)) => {}
+                (false, _) => assert_eq!(out.release_again(of.sequence), packet_id),
             }
         }
         out
@@ -255,15 +297,20 @@ impl World {
 
     fn ack(&mut self, out: &mut Outbound, which: usize, refuses: bool) {
         let Some(&packet_id) = self.order.iter().rev().nth(which) else { return };
-        let Some(of) = self.by_id.get_mut(&packet_id).filter(|of| !of.left) else { return };
+        let Some(of) = self.by_id.get_mut(&packet_id) else { return };
+        // Behind an identifier that another message has, it is not known who was sent what.
+        if of.left && !of.shared && !out.is_kept(of.sequence) && of.sequence >= out.left_before {
+            return assert_eq!(out.puback(packet_id), Acked::Unknown);
+        }
+        let is_early = std::mem::take(&mut of.left) && !of.shared;
         let shared = SharedMessage { queue: GROUP, sequence: of.sequence };
         let received = if of.shared { Acked::ReceivedShared(shared) } else { Acked::Received(of.sequence) };
         let complete = if of.shared { Acked::CompleteShared(shared) } else { Acked::Complete(of.sequence) };
         match of.state {
             Slot::Sent(QoS::ExactlyOnce) if refuses => assert_eq!(out.pubrec_refused(packet_id), complete),
             Slot::Sent(QoS::ExactlyOnce) => {
-                assert_eq!(out.puback(packet_id), Acked::Misplaced);
                 assert_eq!(out.pubrec(packet_id), received);
+                assert_eq!(out.puback(packet_id), Acked::Misplaced);
                 assert_eq!(out.pubrec(packet_id), Acked::Awaited);
                 let released =
                     if of.shared { out.released_shared(packet_id) } else { out.released(of.sequence).is_some() };
@@ -276,6 +323,7 @@ impl World {
         }
         if !of.shared {
             let sequence = of.sequence;
+            assert!(!is_early || out.offer(sequence, QoS::AtLeastOnce) == Offer::Known);
             self.renamed.remove(&sequence);
         }
         self.by_id.remove(&packet_id);
@@ -303,7 +351,7 @@ proptest! {
                 }
                 Step::Shared { qos2 } if out.has_room() => {
                     let qos = if qos2 { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
-                    let packet_id = out.reserve_shared();
+                    let packet_id = out.reserve_shared(1);
                     world.next_shared += 1;
                     let message = SharedMessage { queue: GROUP, sequence: world.next_shared };
                     prop_assert!(out.send_shared(packet_id, message, qos, false));
@@ -316,7 +364,7 @@ proptest! {
             prop_assert_eq!(out.under_way(), world.counted());
             prop_assert_eq!(out.has_room(), world.counted() < world.window);
             let shared: BTreeSet<u64> = out.shared().map(|message| message.sequence).collect();
-            let held = world.by_id.values().filter(|of| of.shared && !of.left).map(|of| of.sequence);
+            let held = world.by_id.values().filter(|of| of.shared).map(|of| of.sequence);
             prop_assert_eq!(shared, held.collect());
         }
     }

@@ -49,6 +49,8 @@ pub(crate) enum HeldOutcome {
 pub(super) struct Membership {
     groups: Vec<Arc<LocalGroup>>,
     left: VecDeque<LeftMessage>,
+    /// A group has found its window full, and does not ask it until it is told otherwise.
+    is_marked_full: bool,
     /// Messages of groups without a queue in the store, by their sequence on this connection. They go to another member
     /// if this one leaves.
     pub(super) in_flight: InFlightMessages,
@@ -75,19 +77,20 @@ impl SendState {
         self.membership.as_ref().is_some_and(|membership| !membership.left.is_empty())
     }
 
-    /// Remembers a message that an earlier connection was sent, and keeps its packet identifier. One that the client has
-    /// needs no more than PUBREL, which waits for nothing.
-    pub(crate) fn keep_left(&mut self, left: LeftMessage, received: bool) {
-        let LeftMessage { message, holder: Holder { packet_id, qos, .. }, .. } = left;
-        if qos > QoS::AtMostOnce {
-            self.out.keep_shared(packet_id);
+    /// Goes on with the exchange of a message that an earlier connection was sent. One that the client has needs no more than
+    /// PUBREL, which waits for nothing.
+    pub(crate) fn resume_exchange(&mut self, message: SharedMessage, holder: &Holder, received: bool) {
+        if holder.qos > QoS::AtMostOnce {
+            self.out.keep_shared(holder.packet_id, message, holder.qos, received);
         }
         if received {
-            self.out.send_shared(packet_id, message, qos, true);
-            self.acknowledge(PacketType::PubRel, packet_id, ReasonCode::Success);
-        } else {
-            self.membership.get_or_insert_default().left.push_back(left);
+            self.acknowledge(PacketType::PubRel, holder.packet_id, ReasonCode::Success);
         }
+    }
+
+    /// Has the message sent again.
+    pub(crate) fn keep_left(&mut self, left: LeftMessage) {
+        self.membership.get_or_insert_default().left.push_back(left);
     }
 
     /// Takes the next message that is sent again, if there is room for it.
@@ -102,13 +105,31 @@ impl SendState {
 
     /// All messages of shared subscriptions that the client holds and has not completed.
     pub(crate) fn shared_messages(&self) -> Vec<SharedMessage> {
-        let left = self.membership.iter().flat_map(|membership| &membership.left).map(|left| left.message);
-        self.out.shared().chain(left).collect()
+        let left = self.membership.iter().flat_map(|membership| &membership.left);
+        // The others have a packet identifier.
+        self.out
+            .shared()
+            .chain(left.filter(|left| left.holder.qos == QoS::AtMostOnce).map(|left| left.message))
+            .collect()
     }
 
-    /// Whether older messages of a shared subscription wait for this client or for others.
-    pub(crate) fn is_behind_in(&self, share: &str) -> bool {
-        self.groups().iter().any(|group| *group.share == *share && group.has_waiting())
+    /// The number of a group of which the client is a member, unless older messages of it wait for this client or for others.
+    pub(crate) fn number_unless_behind(&self, share: &str) -> Option<u64> {
+        let group = self.groups().iter().find(|group| *group.share == *share)?;
+        (!group.has_waiting()).then_some(group.number)
+    }
+
+    /// Whether the member has no room until it acknowledges something, which [`Self::take_full_mark`] then tells.
+    pub(crate) fn mark_if_full(&mut self) -> bool {
+        let is_full = self.out.is_full();
+        self.membership.get_or_insert_default().is_marked_full |= is_full;
+        is_full
+    }
+
+    /// Whether a group has found the window full since the last call.
+    #[inline]
+    pub(crate) fn take_full_mark(&mut self) -> bool {
+        self.membership.as_mut().is_some_and(|membership| std::mem::take(&mut membership.is_marked_full))
     }
 
     /// Sends a message of a shared subscription that the client holds, or continues its exchange.
@@ -123,6 +144,10 @@ impl SendState {
         let (qos, packet_id) = (holder.qos, holder.packet_id);
         if self.is_over() {
             return HeldOutcome::Returned;
+        }
+        if *begun && qos > QoS::AtMostOnce && !self.out.is_left(packet_id, message) {
+            // The client has acknowledged it meanwhile.
+            return HeldOutcome::Sent;
         }
         let source = MessageView::of_message(&entry.message, now);
         let retain = entry.retain && options.retain_as_published;

@@ -1,0 +1,96 @@
+//! Tells the repetition of a QoS 2 message from a new one, for live subscribers, which have no queue that would know it.
+//!
+//! The publisher's node says whether a message may be a repetition. The subscriber's node leaves it out if it is the last one
+//! that it has delivered under this identifier.
+
+use nightjar_proposals::Publication;
+use nightjar_shard::PublicationId;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+
+/// Publications that are remembered at least: more than are in flight when a node dies.
+const REMEMBERED: usize = 65_536;
+
+#[derive(Default)]
+pub(crate) struct RecentPublications {
+    /// The digest of the last message that live subscribers of this node were given.
+    delivered: Mutex<Recent<u64>>,
+    /// The identifiers that were released, at any node, since the cluster last lost a process.
+    released: Mutex<Recent<()>>,
+}
+
+/// The newest values, in two generations.
+#[derive(Default)]
+struct Recent<T> {
+    young: HashMap<PublicationId, T, foldhash::fast::RandomState>,
+    old: HashMap<PublicationId, T, foldhash::fast::RandomState>,
+}
+
+impl<T: Copy> Recent<T> {
+    fn get(&self, id: PublicationId) -> Option<T> {
+        self.young.get(&id).or_else(|| self.old.get(&id)).copied()
+    }
+
+    fn insert(&mut self, id: PublicationId, value: T) {
+        if self.young.len() >= REMEMBERED {
+            std::mem::swap(&mut self.young, &mut self.old);
+            self.young.clear();
+        }
+        self.young.insert(id, value);
+    }
+}
+
+impl RecentPublications {
+    /// Whether live subscribers should get the message: not if it is a repetition and they have it.
+    pub(super) fn admit(&self, publication: Option<Publication>) -> bool {
+        let Some(Publication { id, digest, again }) = publication else { return true };
+        let mut delivered = self.delivered.lock();
+        let is_known = again && delivered.get(id) == Some(digest);
+        delivered.insert(id, digest);
+        !is_known
+    }
+
+    /// The log says that the exchange with this identifier is over.
+    pub(crate) fn note_released(&self, id: PublicationId) {
+        self.released.lock().insert(id, ());
+    }
+
+    /// A process was lost, or may have been, and with it the record of messages that it had passed on.
+    pub(crate) fn note_loss(&self) {
+        *self.released.lock() = Recent::default();
+    }
+
+    /// Whether the session would know of any message that has come with this identifier since its last release.
+    pub(crate) fn is_released(&self, id: PublicationId) -> bool {
+        self.released.lock().get(id).is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nightjar_base::{SessionId, ShardId};
+
+    fn id(number: u64) -> PublicationId {
+        PublicationId { session: (ShardId(0), SessionId(1)), number }
+    }
+
+    #[test]
+    fn only_the_last_message_of_an_identifier_can_be_repeated() {
+        let recent = RecentPublications::default();
+        let admit = |(digest, again)| recent.admit(Some(Publication { id: id(1), digest, again }));
+        assert_eq!(
+            [(7, false), (7, true), (7, false), (8, false), (7, true)].map(admit),
+            [true, false, true, true, true]
+        );
+    }
+
+    #[test]
+    fn the_newest_are_remembered_and_no_more_than_twice_as_many() {
+        let (recent, last) = (RecentPublications::default(), 2 * REMEMBERED as u64);
+        (0..=last).for_each(|number| recent.note_released(id(number)));
+        assert_eq!([0, last / 2, last].map(|number| recent.is_released(id(number))), [false, true, true]);
+        recent.note_loss();
+        assert!(!recent.is_released(id(last)));
+    }
+}
