@@ -80,6 +80,29 @@ groups:
           summary: "A certificate of {{ $labels.instance }} expires within two weeks"
           description: "That of a listener, a bridge or the node: `nightjar ctl status` says which."
           runbook: docs/alerts.md#certificate_expiring
+      - alert: NightjarRevocationList
+        expr: nightjar_alerts{alert="revocation_list"} > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A revocation list of {{ $labels.instance }} has ended, or is that of an unknown authority"
+          description: "Certificates that are revoked may be let in. `nightjar ctl status` names the listener."
+          runbook: docs/alerts.md#revocation_list
+      - alert: NightjarNodeRefused
+        expr: nightjar_alerts{alert="node_refused"} > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not let a node join"
+          description: "The cluster has fewer copies than it seems. `nightjar ctl status` names the node."
+          runbook: docs/alerts.md#node_refused
+      - alert: NightjarRestartPending
+        expr: nightjar_alerts{alert="restart_pending"} > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "A setting of {{ $labels.instance }} waits for a restart"
+          description: "It was reloaded, and is not in force. `nightjar ctl status` names it."
+          runbook: docs/alerts.md#restart_pending
       - alert: NightjarBackupFailed
         expr: nightjar_alerts{alert="backup_failed"} > 0
         for: 5m

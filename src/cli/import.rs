@@ -32,7 +32,7 @@ For the service of the Debian package, in one step (its broker takes mosquitto's
 Stop mosquitto first: it writes its database as it stops. Its files are read and never changed.
 The report has a line for each option: honoured, changed (why), or unsupported (what to do instead).
 
-Exit codes: 0 done, 1 something cannot be written, 2 mosquitto's files are not as they should be.";
+Exit codes: 0 done, 1 something is in the way or cannot be written, 2 mosquitto's files are not as they should be.";
 
 /// Where Debian's package has it.
 const DEBIAN_CONF: &str = "/etc/mosquitto/mosquitto.conf";
@@ -56,7 +56,7 @@ pub(super) struct Mosquitto {
     /// Report, and write nothing
     #[arg(long)]
     dry_run: bool,
-    /// Replace a nightjar.toml that is there (never a data folder)
+    /// Replace a nightjar.toml that is there (never a data folder). With --service: set the service's data aside
     #[arg(long)]
     force: bool,
     /// Write for the installed service, and start it: files, data and their owner as it needs them
@@ -65,6 +65,9 @@ pub(super) struct Mosquitto {
     /// With --service: stop and disable mosquitto's service first
     #[arg(long, requires = "service")]
     stop_mosquitto: bool,
+    /// With --service: go on although clients would be kept out or may do more, or messages would be lost
+    #[arg(long, requires = "service")]
+    accept_losses: bool,
 }
 
 impl From<ImportError> for Failure {
@@ -78,26 +81,25 @@ impl From<ImportError> for Failure {
 }
 
 pub(super) fn run(command: Command) -> Result<(), Failure> {
-    let Command::Mosquitto(Mosquitto { conf, db, out, dry_run, force, service, stop_mosquitto }) = command;
+    let Command::Mosquitto(Mosquitto { conf, db, out, dry_run, force, service, stop_mosquitto, accept_losses }) =
+        command;
     let conf = conf.unwrap_or_else(|| DEBIAN_CONF.into());
-    if service && !dry_run {
-        return import_service::run(conf, db, force, stop_mosquitto);
+    if service {
+        return import_service::run(
+            conf,
+            db,
+            &import_service::Options { dry_run, force, stop_mosquitto, accept_losses },
+        );
     }
     // Where an archive was unpacked, the program itself has the usual name.
     let out =
         out.unwrap_or_else(|| if Path::new("nightjar").is_file() { "nightjar-imported" } else { "nightjar" }.into());
-    let request = match service {
-        true => import_service::request(conf, db),
-        false => Request { conf, db, out, data: None, force },
-    };
-    let plan = ImportPlan::new(&request, Clock::machine().now())?;
-    // For the service they are moved aside.
-    let obstacles = if service { Vec::new() } else { plan.obstacles() };
+    let plan = ImportPlan::new(&Request { conf, db, out, data: None, force }, Clock::machine().now())?;
+    let obstacles = plan.obstacles();
     if !dry_run && !obstacles.is_empty() {
         return Err(ImportError::OutputExists(obstacles).into());
     }
-    print(&plan.report.to_string())?;
-    print(&summary(&plan))?;
+    print(&format!("{}{}{}", plan.report, summary(&plan), losses(&plan)))?;
     if dry_run {
         print(&check_unwritten(&plan)?)?;
         let obstacles: String = obstacles.iter().map(|line| format!("in the way: {line}\n")).collect();
@@ -109,8 +111,14 @@ pub(super) fn run(command: Command) -> Result<(), Failure> {
     print(&check(&plan, &plan.config_path()))
 }
 
-/// The same for a configuration that is not written.
-fn check_unwritten(plan: &ImportPlan) -> Result<String, Failure> {
+/// What clients would notice, if anything.
+pub(super) fn losses(plan: &ImportPlan) -> String {
+    let lines: String = plan.report.losses.iter().map(|line| format!("- {line}\n")).collect();
+    if lines.is_empty() { lines } else { format!("Not as with mosquitto, for clients or their messages:\n{lines}") }
+}
+
+/// The mistakes that a start would report with a configuration that is not written.
+pub(super) fn check_unwritten(plan: &ImportPlan) -> Result<String, Failure> {
     let path = std::env::temp_dir().join(format!("nightjar-import-{}.toml", std::process::id()));
     let failed = |error: std::io::Error| Failure::Other(format!("{}: {error}", path.display()).into());
     // It may contain passwords.
@@ -142,7 +150,7 @@ pub(super) fn summary(plan: &ImportPlan) -> String {
 }
 
 /// The mistakes that a start with the new configuration would report.
-pub(super) fn check(plan: &ImportPlan, path: &Path) -> String {
+fn check(plan: &ImportPlan, path: &Path) -> String {
     let (sources, clock) = (Sources { file: Some(path.to_owned()), ..Sources::default() }, Clock::machine());
     let found = node::load(&sources, &clock).and_then(|loaded| node::build_parts(&loaded, &clock, None).map(drop));
     let Err(mut mistakes) = found else { return String::new() };

@@ -216,9 +216,7 @@ pub fn main() -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            // The log comes first, so that the error is the last line.
-            nightjar_telemetry::flush();
-            let _ = writeln!(std::io::stderr(), "{failure}");
+            nightjar_telemetry::print_failure(&failure.to_string());
             ExitCode::from(failure.code())
         }
     }

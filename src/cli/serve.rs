@@ -4,14 +4,26 @@ use super::Failure;
 use crate::node;
 use nightjar_config::{Anonymous, Config, Durability, Sources};
 use nightjar_platform::clock::Clock;
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
 /// Runs the broker until it is stopped.
 pub(super) fn serve(sources: &Sources) -> Result<(), Failure> {
+    run(sources).inspect_err(|failure| node::notify_failed(&failure.to_string()))
+}
+
+fn run(sources: &Sources) -> Result<(), Failure> {
     let loaded = node::load(sources, &Clock::machine())?;
-    let _log = nightjar_telemetry::setup(&loaded.config.log).map_err(|error| Failure::Other(error.into()))?;
+    let Config { log, node, .. } = &loaded.config;
+    let has_file = log.file.is_some();
+    let log = nightjar_telemetry::setup_with_private_folder(log, Some(&node.data));
+    let _log = log.map_err(|error| Failure::Other(error.into()))?;
     announce(sources, &loaded.config);
-    Ok(node::run(sources, loaded)?)
+    let outcome = node::run(sources, loaded).map_err(Failure::from);
+    // The standard error gets it in any case.
+    if let (Err(failure), true) = (&outcome, has_file) {
+        error!(%failure, "nightjar ends");
+    }
+    outcome
 }
 
 /// Logs which configuration was read, where the data is, and which clients each listener accepts.

@@ -5,8 +5,8 @@ use crate::node::reload::ReloadError;
 use futures_util::future;
 use hyper::body::Bytes;
 use nightjar_admin::{
-    BridgeChange, BridgeChangeError, BridgeStatus, ListenerStatus, MappedTopic, NodeApi, ReloadableSettings, Reloaded,
-    file_token,
+    BridgeChange, BridgeChangeError, BridgeStatus, Concern, ListenerStatus, MappedTopic, NodeApi, ReloadableSettings,
+    Reloaded, file_token,
 };
 use nightjar_backup::Backups;
 use nightjar_broker::inspect::Time;
@@ -59,7 +59,8 @@ impl NodeApi for NodeShared {
     }
 
     fn effective_config(&self) -> String {
-        self.state.lock().loaded.effective()
+        let state = self.state.lock();
+        state.loaded.in_force(&state.started)
     }
 
     fn log_level(&self) -> &'static str {
@@ -84,7 +85,7 @@ impl NodeApi for NodeShared {
     }
 
     fn listeners(&self) -> Vec<ListenerStatus> {
-        self.state.lock().listeners.listeners().iter().map(|listener| listener_status(listener)).collect()
+        self.state.lock().listeners.listeners().map(|listener| listener_status(listener)).collect()
     }
 
     fn bridges(&self) -> Vec<BridgeStatus> {
@@ -113,6 +114,23 @@ impl NodeApi for NodeShared {
 
     fn node_certificate_expires(&self) -> Option<Time> {
         self.state.lock().files.node_certificate_expires.map(Time)
+    }
+
+    fn concerns(&self) -> Vec<Concern> {
+        let refused = self.member.as_ref().and_then(|member| member.refused_for_shards());
+        let mut found: Vec<_> =
+            refused.map(|(address, shards)| Concern::OtherShards { address, shards }).into_iter().collect();
+        let state = self.state.lock();
+        if !state.needs_restart.is_empty() {
+            found.push(Concern::RestartPending(state.needs_restart.clone()));
+        }
+        for listener in state.listeners.listeners() {
+            let (Some(tls), name) = (listener.tls(), || listener.name.to_string()) else { continue };
+            let ended = tls.revocation_lists_end().filter(|end| *end <= self.clock.now());
+            found.extend(ended.map(|end| Concern::ListEnded { listener: name(), at: Time(end) }));
+            found.extend(tls.foreign_revocation_list().map(|issuer| Concern::ForeignList { listener: name(), issuer }));
+        }
+        found
     }
 
     fn query(&self, node: &str, question: Bytes) -> BoxFuture<Result<Bytes, String>> {

@@ -95,8 +95,9 @@ pub fn build_parts(loaded: &Loaded, clock: &Clock, previous: Option<&Previous<'_
     let exempt = config.listeners.iter().filter(|listener| !listener.access_rules);
     let is_unsaid = |name: &&String| !loaded.origins.contains_key(&format!("listeners.{name}.anonymous"));
     let unsaid = config.listeners.iter().map(|listener| &listener.name).filter(is_unsaid).cloned().collect();
+    let is_unchecked = |of: &nightjar_config::Listener| of.authentication.as_ref().is_some_and(Vec::is_empty);
     let access = Access {
-        auth: auth.with_unsaid(unsaid),
+        auth: auth.with_unsaid(unsaid).with_unchecked_listener(config.listeners.iter().any(is_unchecked)),
         policy,
         exempt_listeners: exempt.map(|listener| listener.name.as_str().into()).collect(),
         denied_publish: match config.access.denied_publish {

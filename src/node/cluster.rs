@@ -5,7 +5,7 @@ use nightjar_bridge::BridgeConfig;
 use nightjar_broker::{BRIDGE_PREFIX, Broker, ClusterHandle, Handle};
 use nightjar_cluster::{
     BridgeAssignment, ClusterSettings, InitialMembers, MAX_CACHED_LOG_BYTES, Member, PROTOCOL, RaftTiming, Security,
-    Tls, TlsFiles, prepare_rejoin, shards_before,
+    Status, Tls, TlsFiles, prepare_rejoin, shards_before,
 };
 use nightjar_config::Config;
 use nightjar_platform::clock::Clock;
@@ -18,7 +18,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 
-/// After this time a node without a majority says what it waits for.
+/// After this time a node that does not serve says what it waits for, and then whether that has changed.
 const QUORUM_PATIENCE: Duration = Duration::from_secs(5);
 /// How long clients wait until this node has heard of all changes of users.
 const USERS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -187,6 +187,11 @@ pub(super) async fn wait_for_end(error: Option<oneshot::Receiver<std::io::Error>
     }
 }
 
+/// What a node waits for before it serves.
+pub(super) fn waiting_for(status: &Status) -> String {
+    status.waiting_for.clone().unwrap_or_else(|| "waiting for a majority of the cluster's nodes".to_owned())
+}
+
 /// Waits until this node has a quorum, then asks the cluster to run these bridges. Returns when each bridge has a
 /// session, so that it receives everything that is published from then on.
 pub(super) async fn prepare_bridges(
@@ -196,21 +201,18 @@ pub(super) async fn prepare_bridges(
 ) -> Result<(), Error> {
     let Some(member) = member else { return std::future::pending().await };
     let mut readiness = member.readiness();
-    let mut is_told = false;
+    let mut told = String::new();
     loop {
         match task::timeout(QUORUM_PATIENCE, readiness.wait_for(|ready| *ready)).await {
             Ok(Ok(_)) => break,
             Ok(Err(_)) => return std::future::pending().await,
-            Err(_) if is_told => {}
             Err(_) => {
-                is_told = true;
                 let status = member.status();
-                let (nodes, up) = (status.nodes.len(), status.nodes_up());
-                tracing::warn!(
-                    nodes,
-                    up,
-                    "waiting for a majority of the cluster's nodes: until then no client is let in"
-                );
+                let (nodes, up, what) = (status.nodes.len(), status.nodes_up(), waiting_for(&status));
+                if told != what {
+                    tracing::warn!(nodes, up, "{what}: until then no client is let in");
+                    told = what;
+                }
             }
         }
     }

@@ -1,16 +1,22 @@
 //! The listeners of a running node: opened on every loop thread, added, changed and closed by a reload.
+//!
+//! A listener is its name: it keeps its clients when it moves. Sockets are their address: they stay open when another listener
+//! gets it.
 
 use crate::node::Error;
 use nightjar_auth::Identity;
 use nightjar_broker::{AdoptedSocket, Limits, Listener, ListenerSettings};
 use nightjar_config::ListenAddress;
-use nightjar_platform::net::ensure_free;
+use nightjar_platform::net::{ensure_alone, ensure_free};
 use nightjar_transport::{Bound, Options, Tls};
+use std::fs::{self, Permissions};
 use std::io;
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use tokio::sync::mpsc::Sender;
+use tokio::sync::watch;
 
 /// Maximum number of consoles of the dashboard at a time.
 const MAX_CONSOLES: usize = 16;
@@ -20,23 +26,25 @@ pub(super) const MAX_PENDING_COMMANDS: usize = 64;
 
 /// A command to a loop thread.
 pub(super) enum LoopCommand {
-    /// Accept connections on a socket.
-    Accept(Bound, Arc<Listener>),
+    /// Accept connections on a socket, until the receiver of the channel is dropped.
+    Accept(Bound, Arc<Listener>, watch::Sender<()>),
     /// Serve a connection that another part of the node has accepted.
     Adopt(AdoptedSocket, Arc<Listener>),
 }
 
-/// A listener's sockets, one for each loop thread. Nothing accepts on them yet.
-pub(super) struct BoundListener {
+/// A listener and its sockets, one for each loop thread.
+struct OpenListener {
     listener: Arc<Listener>,
     sockets: Vec<Bound>,
+    /// The threads accept for it on these sockets as long as this is there.
+    _in_use: watch::Receiver<()>,
 }
 
 /// The listeners of a node.
 #[derive(Default)]
 pub(super) struct OpenListeners {
     threads: Vec<Sender<LoopCommand>>,
-    listeners: Vec<Arc<Listener>>,
+    listeners: Vec<OpenListener>,
     /// Whether the first listeners were opened.
     are_open: bool,
     /// The listener of the dashboard's consoles.
@@ -44,21 +52,33 @@ pub(super) struct OpenListeners {
 }
 
 /// The changes that a reload makes to the listeners. They take effect with [`OpenListeners::apply`].
-pub(super) struct ListenerChange {
-    opened: Vec<BoundListener>,
-    replaced: Vec<(Arc<Listener>, ListenerSettings)>,
-    closed: Vec<Arc<Listener>>,
+pub(super) struct ListenerChange(Vec<WantedListener>);
+
+struct WantedListener {
+    name: Arc<str>,
+    settings: ListenerSettings,
+    unix_mode: u32,
+    /// `None` if it keeps those that it has.
+    sockets: Option<NewSockets>,
+}
+
+/// Sockets on which nothing accepts yet for their listener, and a second handle of each for the loop threads.
+struct NewSockets {
+    kept: Vec<Bound>,
+    for_threads: Vec<Bound>,
 }
 
 impl ListenerChange {
     /// Lets connections arrive at the new sockets.
     pub(super) fn listen(&self, backlog: u16) -> Result<(), Error> {
-        for BoundListener { listener, sockets } in &self.opened {
-            let failed = |source| {
-                let (name, address) = (Arc::clone(&listener.name), listener.settings().address.clone());
-                Error::Listen { name, address, source }
-            };
-            sockets.iter().try_for_each(|socket| socket.listen(backlog)).map_err(failed)?;
+        for WantedListener { name, settings, sockets, .. } in &self.0 {
+            let Some(NewSockets { kept, .. }) = sockets else { continue };
+            // Loop threads share the address (`SO_REUSEPORT`), so the system would let a second process have it too. That one
+            // may begin to listen at the same moment.
+            let is_alone = || kept.first().and_then(Bound::address).map_or(Ok(()), ensure_alone);
+            let listen = || kept.iter().try_for_each(|socket| socket.listen(backlog));
+            let done = is_alone().and_then(|()| listen()).and_then(|()| is_alone());
+            done.map_err(|source| Error::Listen { name: Arc::clone(name), address: settings.address.clone(), source })?;
         }
         Ok(())
     }
@@ -74,13 +94,13 @@ impl OpenListeners {
         self.are_open
     }
 
-    pub(super) fn listeners(&self) -> &[Arc<Listener>] {
-        &self.listeners
+    pub(super) fn listeners(&self) -> impl Iterator<Item = &Arc<Listener>> {
+        self.listeners.iter().map(|open| &open.listener)
     }
 
     /// The TLS settings of all listeners.
     pub(super) fn tls(&self) -> Vec<Arc<Tls>> {
-        self.listeners.iter().filter_map(|listener| listener.tls()).collect()
+        self.listeners().filter_map(|listener| listener.tls()).collect()
     }
 
     /// Compares the listeners with `wanted` and binds the new sockets, on which nobody can connect yet. Changes nothing
@@ -90,68 +110,85 @@ impl OpenListeners {
         wanted: Vec<(Arc<str>, ListenerSettings)>,
         unix_mode: impl Fn(&str) -> u32,
     ) -> Result<ListenerChange, Error> {
-        let mut change = ListenerChange { opened: Vec::new(), replaced: Vec::new(), closed: self.listeners.clone() };
-        for (name, settings) in wanted {
-            let existing = change
-                .closed
-                .iter()
-                .position(|listener| listener.name == name && listener.settings().address == settings.address);
-            match existing {
-                Some(index) => change.replaced.push((change.closed.remove(index), settings)),
-                None => {
-                    let failed =
-                        |source| Error::Listen { name: Arc::clone(&name), address: settings.address.clone(), source };
-                    // Loop threads share the address (`SO_REUSEPORT`), which would let a second process bind it too.
-                    if let ListenAddress::Ip(address) = settings.address
-                        && !self.has_port(address)
-                    {
-                        ensure_free(address).map_err(failed)?;
-                    }
-                    let sockets = bind(&settings.address, self.threads.len(), unix_mode(&name)).map_err(failed)?;
-                    change.opened.push(BoundListener { listener: Listener::new(name, settings), sockets });
-                }
-            }
-        }
-        Ok(change)
+        let prepare = |(name, settings): (Arc<str>, ListenerSettings)| {
+            let (unix_mode, address) = (unix_mode(&name), &settings.address);
+            let stays = self.listeners().any(|open| open.name == name && open.settings().address == *address);
+            let sockets = (!stays).then(|| self.sockets_at(address, unix_mode)).transpose();
+            let failed = |source| Error::Listen { name: Arc::clone(&name), address: address.clone(), source };
+            let sockets = sockets.map_err(failed)?;
+            Ok(WantedListener { name, settings, unix_mode, sockets })
+        };
+        wanted.into_iter().map(prepare).collect::<Result<_, _>>().map(ListenerChange)
     }
 
-    /// Whether this node listens on the port of `address` already, perhaps at another address: then no other process does.
+    /// The sockets of the listener that has this address now, or new ones.
+    fn sockets_at(&self, address: &ListenAddress, unix_mode: u32) -> io::Result<NewSockets> {
+        let handles = |sockets: &[Bound]| sockets.iter().map(Bound::try_clone).collect::<io::Result<Vec<_>>>();
+        let is_any_port = matches!(address, ListenAddress::Ip(address) if address.port() == 0);
+        let former = self.listeners.iter().find(|open| open.listener.settings().address == *address && !is_any_port);
+        let kept = match (former, address) {
+            (Some(former), _) => handles(&former.sockets)?,
+            (None, ListenAddress::Ip(ip)) if !self.has_port(*ip) => {
+                ensure_free(*ip).and_then(|()| bind(address, self.threads.len(), unix_mode))?
+            }
+            (None, _) => bind(address, self.threads.len(), unix_mode)?,
+        };
+        Ok(NewSockets { for_threads: handles(&kept)?, kept })
+    }
+
+    /// Whether this node listens on the port of `address` already, perhaps at another address.
     fn has_port(&self, address: SocketAddr) -> bool {
-        self.listeners.iter().any(|listener| {
+        self.listeners().any(|listener| {
             let ListenAddress::Ip(own) = listener.settings().address else { return false };
             address.port() != 0 && own.port() == address.port() && own.is_ipv4() == address.is_ipv4()
         })
     }
 
-    /// Applies the changes. Connections stay open, even if their listener is closed.
-    pub(super) fn apply(&mut self, change: ListenerChange) {
+    /// Applies the changes. The clients of listeners that are gone are left to the caller.
+    pub(super) fn apply(&mut self, ListenerChange(wanted): ListenerChange) {
         self.are_open = true;
-        for listener in change.closed {
-            tracing::info!(name = %listener.name, address = %listener.settings().address, "no longer listening");
-            listener.close();
-            let address = &listener.settings().address;
-            let reused = change.opened.iter().any(|opened| opened.listener.settings().address == *address);
-            if let (ListenAddress::Unix(path), false) = (address, reused) {
-                // The file may have been removed by hand.
-                let _ = std::fs::remove_file(path);
+        let mut before = std::mem::take(&mut self.listeners);
+        for OpenListener { listener, .. } in &before {
+            let (name, address) = (&listener.name, &listener.settings().address);
+            if wanted.iter().all(|new| new.name != *name) {
+                listener.close();
             }
-            self.listeners.retain(|other| !Arc::ptr_eq(other, &listener));
-        }
-        for (listener, settings) in change.replaced {
-            listener.replace(settings);
-        }
-        for BoundListener { listener, sockets } in change.opened {
-            let address = sockets.first().and_then(Bound::address);
-            for (socket, thread) in sockets.into_iter().zip(&self.threads) {
-                // This fails only if the thread has ended or its queue is full; then the node is stopping.
-                let _ = thread.try_send(LoopCommand::Accept(socket, Arc::clone(&listener)));
+            if wanted.iter().all(|new| new.settings.address != *address) {
+                tracing::info!(%name, %address, "no longer listening");
+                remove_socket_file(address);
             }
-            match address {
-                Some(address) => tracing::info!(name = %listener.name, %address, "listening"),
-                None => tracing::info!(name = %listener.name, address = %listener.settings().address, "listening"),
-            }
-            self.listeners.push(listener);
         }
+        for WantedListener { name, settings, unix_mode, sockets } in wanted {
+            if let ListenAddress::Unix(path) = &settings.address
+                && let Err(error) = fs::set_permissions(path, Permissions::from_mode(unix_mode))
+            {
+                tracing::warn!(%name, %error, "unix_mode cannot be set");
+            }
+            let old = before.iter().position(|open| open.listener.name == name).map(|at| before.remove(at));
+            let listener = match &old {
+                Some(old) => {
+                    old.listener.replace(settings);
+                    Arc::clone(&old.listener)
+                }
+                None => Listener::new(name, settings),
+            };
+            let open = sockets.map(|sockets| self.open(listener, sockets)).or(old);
+            self.listeners.extend(open);
+        }
+    }
+
+    /// Has the loop threads accept for `listener`.
+    fn open(&self, listener: Arc<Listener>, NewSockets { kept, for_threads }: NewSockets) -> OpenListener {
+        let (told, in_use) = watch::channel(());
+        for (socket, thread) in for_threads.into_iter().zip(&self.threads) {
+            // This fails only if the thread has ended or its queue is full; then the node is stopping.
+            let _ = thread.try_send(LoopCommand::Accept(socket, Arc::clone(&listener), told.clone()));
+        }
+        match kept.first().and_then(Bound::address) {
+            Some(address) => tracing::info!(name = %listener.name, %address, "listening"),
+            None => tracing::info!(name = %listener.name, address = %listener.settings().address, "listening"),
+        }
+        OpenListener { listener, sockets: kept, _in_use: in_use }
     }
 
     /// Serves a console of the dashboard.
@@ -192,13 +229,18 @@ impl OpenListeners {
         }
     }
 
-    /// Removes the files of Unix sockets when the node stops.
-    pub(super) fn remove_socket_files(&self) {
-        for listener in &self.listeners {
-            if let ListenAddress::Unix(path) = &listener.settings().address {
-                let _ = std::fs::remove_file(path);
-            }
+    /// Closes all sockets when the node stops, so that clients try another one.
+    pub(super) fn close_sockets(&mut self) {
+        for open in std::mem::take(&mut self.listeners) {
+            remove_socket_file(&open.listener.settings().address);
         }
+    }
+}
+
+fn remove_socket_file(address: &ListenAddress) {
+    if let ListenAddress::Unix(path) = address {
+        // The file may have been removed by hand.
+        let _ = fs::remove_file(path);
     }
 }
 

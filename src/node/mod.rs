@@ -42,9 +42,10 @@ use parking_lot::Mutex;
 pub use reload::ReloadError;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
+pub use systemd::notify_failed;
 use systemd::{LoopHeartbeats, Watchdog};
 use thiserror::Error;
 use tokio::runtime::{Builder, Runtime};
@@ -53,8 +54,13 @@ use tokio::sync::watch;
 
 /// How often certificate files are checked for changes.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a stop waits for the last checkpoint. With the default of `node.shutdown_timeout` it ends within Docker's 10 s.
+/// How long a stop waits for the last checkpoint.
 const LAST_CHECKPOINT_TIME: Duration = Duration::from_secs(3);
+/// How long a stop takes at most beyond the time of the clients, which counts as its default if it is shorter. With that a
+/// stop ends within Docker's 10 s, even if the system then completes a slow write.
+const STOP_MARGIN: Duration = Duration::from_secs(3);
+/// What clients have of their time even if bridges took all of it.
+const LEAST_CLIENT_TIME: Duration = Duration::from_secs(1);
 /// How long clients wait for the first administrator.
 const ADMINISTRATOR_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -91,12 +97,24 @@ pub fn run(sources: &Sources, loaded: Loaded) -> Result<(), Error> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     // Signal handlers come first: an early SIGHUP, sent by a log rotation, must not end the process.
     let signals = runtime.block_on(async { signal::Signals::new() })?;
-    let starting = systemd::Starting::begin("recovering the data")?;
+    let starting = systemd::Starting::begin(|| "recovering the data".to_owned())?;
     let mut node = Node::start(sources, loaded)?;
     drop(starting);
     let outcome = runtime.block_on(node.run_until_stopped(signals));
-    node.stop(shutdown_timeout);
-    tracing::info!("stopped");
+    let deadline = shutdown_timeout.max(Config::default().node.shutdown_timeout) + STOP_MARGIN;
+    let (done, stopped) = sync_channel(1);
+    task::thread("stop", move || {
+        node.stop(shutdown_timeout);
+        let _ = done.send(());
+    })?;
+    match stopped.recv_timeout(deadline) {
+        Ok(()) => tracing::info!("stopped"),
+        // Like a crash, which loses nothing that was acknowledged.
+        Err(RecvTimeoutError::Timeout) => {
+            tracing::warn!(?deadline, "stopped before all was tidied: the next start does it")
+        }
+        Err(RecvTimeoutError::Disconnected) => return Err(std::io::Error::other("the stop has failed").into()),
+    }
     outcome
 }
 
@@ -158,6 +176,10 @@ impl NodeShared {
 
 struct State {
     loaded: Loaded,
+    /// The configuration of the start, which has what a reload cannot change.
+    started: Config,
+    /// The settings that have changed since, and take effect at a restart.
+    needs_restart: Vec<String>,
     files: reload::FileContents,
     overrides: OverridesStore,
     listeners: OpenListeners,
@@ -223,7 +245,8 @@ impl Node {
         listeners.set_console_limits(Arc::new(Limits::new(config, None)));
         let overrides = OverridesStore::new(&loaded.config);
         let files = reload::FileContents::read(&loaded.config);
-        let state = Mutex::new(State { loaded, files, overrides, listeners });
+        let (started, needs_restart) = (loaded.config.clone(), Vec::new());
+        let state = Mutex::new(State { started, needs_restart, loaded, files, overrides, listeners });
         let member = membership.as_ref().map(|membership| Arc::clone(&membership.member));
         let shared = Arc::new_cyclic(|shared| NodeShared {
             broker: Arc::clone(&broker),
@@ -296,8 +319,8 @@ impl Node {
         let mut membership_end =
             std::pin::pin!(cluster::wait_for_end(self.membership.as_mut().map(|of| of.take_error())));
         // In a cluster clients are served when the node has a quorum.
-        let mut waiting = match change {
-            Some(_) => Some(systemd::Starting::begin("waiting for a majority of the cluster's nodes")?),
+        let mut waiting = match self.shared.member.clone().filter(|_| change.is_some()) {
+            Some(member) => Some(systemd::Starting::begin(move || cluster::waiting_for(&member.status()))?),
             None => None,
         };
         if waiting.is_none() {
@@ -340,13 +363,21 @@ impl Node {
                     let _ = self.shared.apply_agreed_overrides();
                 }
                 error = &mut membership_end => return Err(error.into()),
-                _ = certificates.tick() => self.shared.reload_certificates(),
+                _ = certificates.tick() => {
+                    self.shared.reload_certificates();
+                    if let (Some(member), None) = (&self.shared.member, &waiting) {
+                        systemd::notify_serving(member.status().unready().as_deref());
+                    }
+                }
             }
         }
     }
 
     fn stop(self, timeout: Duration) {
         systemd::notify_stopping();
+        let clock = Clock::machine();
+        let begun = clock.tick();
+        let elapsed = || Duration::from_millis(clock.tick().since(begun));
         let admin = self.shared.admin.lock().take();
         if let Some(admin) = admin {
             admin.stop();
@@ -354,8 +385,9 @@ impl Node {
         // Bridges stop first, while the broker can still process their disconnects.
         self.shared.bridges.stop();
         self.broker.begin_stop();
-        let clock = Clock::machine();
-        while self.broker.connected() > 0 && Duration::from_millis(clock.tick().0) < timeout {
+        self.shared.state.lock().listeners.close_sockets();
+        let until = timeout.max(elapsed() + timeout.min(LEAST_CLIENT_TIME));
+        while self.broker.connected() > 0 && elapsed() < until {
             std::thread::sleep(Duration::from_millis(10));
         }
         // This fails only if all loop threads have ended already.
@@ -367,7 +399,6 @@ impl Node {
         let _ = self.feeder.join();
         self.broker.stop_presence();
         let _ = self.presence.join();
-        self.shared.state.lock().listeners.remove_socket_files();
         if let Some(membership) = self.membership {
             membership.member.stop();
             // A panic of the thread was already logged.
@@ -408,8 +439,10 @@ fn run_loop(
                 while let Some(command) = inbox.recv().await {
                     match command {
                         LoopCommand::Adopt(adopted, listener) => thread.adopt(adopted, &listener),
-                        LoopCommand::Accept(socket, listener) => match socket.start() {
-                            Ok(acceptor) => thread.accept(acceptor, listener),
+                        LoopCommand::Accept(socket, listener, in_use) => match socket.start() {
+                            Ok(acceptor) => {
+                                thread.accept_until(acceptor, listener, async move { in_use.closed().await })
+                            }
                             Err(error) => tracing::error!(%error, name = %listener.name, "a thread cannot accept"),
                         },
                     }

@@ -18,7 +18,7 @@ use thiserror::Error as ThisError;
 
 /// How many days before its expiry a certificate causes a warning.
 const EXPIRY_WARNING_DAYS: u64 = 14;
-/// The day, counted from 1970, on which certificates that expire were logged.
+/// The day, counted from 1970, on which certificates that expire were logged; 0 if they have changed since.
 static EXPIRY_TOLD_ON: AtomicU64 = AtomicU64::new(0);
 const DAY_MILLIS: u64 = 86_400_000;
 
@@ -61,6 +61,9 @@ impl FileContents {
             ("auth.password_file".to_owned(), auth.password_file.as_slice()),
             ("auth.jwt_jwks".to_owned(), auth.jwt_jwks.as_slice()),
             ("auth.jwt_public_key".to_owned(), auth.jwt_public_key.as_slice()),
+            ("cluster.ca".to_owned(), config.cluster.ca.as_slice()),
+            ("cluster.certificate".to_owned(), config.cluster.certificate.as_slice()),
+            ("cluster.key".to_owned(), config.cluster.key.as_slice()),
         ];
         for listener in &config.listeners {
             let lists = [
@@ -74,7 +77,8 @@ impl FileContents {
         }
         let fingerprint = |paths: &[PathBuf]| {
             let mut hasher = DefaultHasher::new();
-            paths.iter().for_each(|path| std::fs::read(path).unwrap_or_default().hash(&mut hasher));
+            let files = paths.iter().flat_map(|path| nightjar_transport::files_at(path));
+            files.for_each(|path| std::fs::read(path).unwrap_or_default().hash(&mut hasher));
             hasher.finish()
         };
         Self {
@@ -151,9 +155,12 @@ impl NodeShared {
             // The node is about to open its first listeners, which could conflict with those of the new configuration.
             return Err(ReloadError::NotOpen);
         }
-        let mut changes = state.loaded.config.changes(&loaded.config);
+        // What waits for a restart is told as long as it does.
+        let applied = state.loaded.config.changes(&loaded.config).applied;
+        let mut changes = Changes { applied, ..state.started.changes(&loaded.config) };
         let files = FileContents::read(&loaded.config);
-        changes.applied.extend(files.changed_since(&state.files, &changes.applied));
+        let known = [&changes.applied[..], &changes.needs_restart].concat();
+        changes.applied.extend(files.changed_since(&state.files, &known));
         let access = self.broker.access();
         let previous = Previous { access: &access, tls: state.listeners.tls() };
         let mut new = build_parts(&loaded, &self.clock, Some(&previous))?;
@@ -184,7 +191,10 @@ impl NodeShared {
         if let Some(admin) = &*self.admin.lock() {
             admin.replace(reloadable_settings(&loaded.config));
         }
-        (state.loaded, state.files) = (loaded, files);
+        if changes.applied.iter().any(|key| key.starts_with("listeners.") || key == "cluster.certificate") {
+            EXPIRY_TOLD_ON.store(0, Ordering::Relaxed);
+        }
+        (state.loaded, state.files, state.needs_restart) = (loaded, files, changes.needs_restart.clone());
         Ok(changes)
     }
 
@@ -194,7 +204,7 @@ impl NodeShared {
             let state = self.state.lock();
             let with_tls =
                 |listener: &Arc<nightjar_broker::Listener>| Some((Arc::clone(&listener.name), listener.tls()?));
-            state.listeners.listeners().iter().filter_map(with_tls).collect()
+            state.listeners.listeners().filter_map(with_tls).collect()
         };
         let now = self.clock.now();
         // At the start, and once a day.
@@ -223,6 +233,7 @@ impl NodeShared {
             }
         }
         if renewed {
+            EXPIRY_TOLD_ON.store(0, Ordering::Relaxed);
             self.broker.drop_revoked();
         }
     }

@@ -10,6 +10,7 @@ use sd_notify::NotifyState;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// How often a loop records that it runs.
@@ -28,24 +29,49 @@ const EXTENSION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Tells systemd that the node is still starting, until this is dropped. Recovery may take longer than systemd waits.
 pub(super) struct Starting {
-    _guard: SyncSender<()>,
+    running: Option<(SyncSender<()>, JoinHandle<()>)>,
 }
 
 impl Starting {
-    /// `why` is what it is busy with.
-    pub(super) fn begin(why: &'static str) -> std::io::Result<Self> {
+    /// `why` tells what it is busy with.
+    pub(super) fn begin(why: impl Fn() -> String + Send + 'static) -> std::io::Result<Self> {
         let (guard, ended) = sync_channel(0);
-        task::thread("starting", move || {
+        let thread = task::thread("starting", move || {
             let extension = u32::try_from(START_EXTENSION.as_micros()).unwrap_or(u32::MAX);
             loop {
-                notify(&[NotifyState::ExtendTimeoutUsec(extension), NotifyState::Status(why)]);
+                notify(&[NotifyState::ExtendTimeoutUsec(extension), NotifyState::Status(&one_line(&why()))]);
                 if ended.recv_timeout(EXTENSION_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                     return;
                 }
             }
         })?;
-        Ok(Self { _guard: guard })
+        Ok(Self { running: Some((guard, thread)) })
     }
+}
+
+impl Drop for Starting {
+    /// Waits for the thread, whose status must not replace the next one.
+    fn drop(&mut self) {
+        if let Some((guard, thread)) = self.running.take() {
+            drop(guard);
+            let _ = thread.join();
+        }
+    }
+}
+
+/// A status has one line: the next one would be another message.
+fn one_line(text: &str) -> String {
+    text.lines().next().unwrap_or_default().to_owned()
+}
+
+/// The node has not started, or has ended by itself.
+pub fn notify_failed(why: &str) {
+    notify(&[NotifyState::Status(&one_line(why))]);
+}
+
+/// A node that is up serves clients, or tells why it does not.
+pub(super) fn notify_serving(obstacle: Option<&str>) {
+    notify(&[NotifyState::Status(&one_line(obstacle.unwrap_or("serving")))]);
 }
 
 /// Clients are served.

@@ -232,6 +232,23 @@ fn a_probe_is_answered_beside_many_pages_that_keep_their_connections() {
     assert_eq!(admin.raw(b"GET /readyz HTTP/1.0\r\n\r\n").status, 200);
 }
 
+#[test]
+fn a_probe_is_answered_beside_many_traces_also_if_it_asks_with_options() {
+    let admin = AdminClient::open(&[]);
+    assert_eq!(admin.get("/livez").status, 200);
+    let trace = |_| {
+        let mut stream = std::net::TcpStream::connect(("127.0.0.1", admin.port)).unwrap();
+        stream.set_read_timeout(Some(std::time::Duration::from_secs(10))).unwrap();
+        write!(stream, "GET /api/v1/trace?client=c HTTP/1.1\r\nHost: localhost\r\n{}\r\n\r\n", bearer(TOKEN)).unwrap();
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).unwrap();
+        (stream, status.ends_with(b"200"))
+    };
+    let open: Vec<_> = (0..200).map(trace).collect();
+    assert_eq!(open.iter().filter(|(_, runs)| *runs).count(), 48);
+    assert_eq!(admin.raw(b"OPTIONS /readyz HTTP/1.0\r\n\r\n").status, 200);
+}
+
 /// Browsers send the cookies of a host to all of its ports.
 #[test]
 fn dashboards_on_one_host_keep_their_logins() {

@@ -150,3 +150,19 @@ fn trace_shows_what_happens_as_it_happens() {
     trace.wait().unwrap();
     drop(publishing);
 }
+
+#[test]
+fn a_broker_is_found_whatever_has_become_of_its_file_and_shows_what_is_in_force() {
+    let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
+    let admin = AdminClient::configured(config);
+    let file = admin.broker.config_path().display().to_string();
+    for more in ["[mqtt]\nmax_qso = 1\n", "[mqtt", "[admin]\nsocket = \"/nowhere/admin.sock\"\n"] {
+        admin.broker.configure(&format!("{config}{more}"));
+        ctl_output(&admin, &["health", "--config", &file]);
+    }
+    for _ in 0..2 {
+        assert!(ctl_output(&admin, &["ctl", "reload"]).contains("takes effect at a restart: admin.socket"));
+    }
+    let shown = ctl_output(&admin, &["ctl", "config"]);
+    assert!(shown.contains("# since the start; not in force: \"/nowhere/admin.sock\""), "{shown}");
+}

@@ -141,9 +141,46 @@ fn a_device_with_an_expired_certificate_is_told() {
         let answer = stream.write_all(&Connect::v5("scale").encode()).and_then(|()| stream.read(&mut [0]));
         assert!(!matches!(answer, Ok(1)));
     }
-    let alert = told(&admin, "client_refused", "Somebody at 127.0.0.1 was not let in 5 times");
+    let alert = told(&admin, "client_refused", "Somebody at 127.0.0.1, as scale, was not let in 5 times");
     assert!(alert["text"].as_str().unwrap().ends_with("certificate expired."), "{alert}");
     assert_eq!(sentences(&explain(&admin, "127.0.0.1"), "refused_connect").len(), 1);
+}
+
+#[test]
+fn what_a_reload_leaves_undone_is_told_until_it_is_done() {
+    let (authority, port) = (Authority::new(), crate::support::broker::free_port());
+    let (server, main) = (authority.sign("localhost", 1), "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n");
+    let admin = AdminClient::configured(main);
+    for (name, text) in [("crt", server.certificate), ("key", server.key), ("ca", authority.certificate())] {
+        admin.broker.write(name, &text);
+    }
+    admin.broker.configure(&format!(
+        "{main}[listeners.tls]\naddress = \"127.0.0.1:{port}\"\ncertificate = \"{{folder}}/crt\"\nkey = \"{{folder}}/key\"\n\
+         client_ca = \"{{folder}}/ca\"\ncrl = \"{{folder}}/crl\"\n[sys]\npresence = true\n"
+    ));
+    for (list, part) in
+        [(authority.revocations_until(2021, &[]), "has ended"), (Authority::new().revocations(&[]), "not in client_ca")]
+    {
+        admin.broker.write("crl", &list);
+        admin.broker.reload();
+        told(&admin, "revocation_list", part);
+        told(&admin, "restart_pending", "sys.presence");
+    }
+    admin.broker.configure(main);
+    admin.broker.reload();
+    wait_until("all is well", secs(20), || admin.get("/api/v1/alerts").json()["ok"] == true);
+}
+
+#[test]
+fn a_node_that_is_refused_for_its_shards_is_told() {
+    let [listen, nodes, insecure] = crate::http::cluster_of_one();
+    let admin = AdminClient::open(&[&listen, &nodes, &insecure]);
+    let address = format!("127.0.0.1:{}", crate::support::broker::free_port());
+    let settings =
+        [format!("cluster.listen={address}"), format!("{nodes},{address}"), insecure, "store.shards=2".into()];
+    let mut other = Broker::prepare(&settings.each_ref().map(String::as_str));
+    other.launch();
+    told(&admin, "node_refused", &format!("{address} may not join: it has 2 shards, and the cluster has 3"));
 }
 
 #[test]

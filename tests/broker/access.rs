@@ -368,6 +368,29 @@ fn messages_that_one_member_of_a_group_may_not_have_hold_up_no_others() {
 }
 
 #[test]
+fn a_session_queues_what_a_name_that_nothing_checks_may_receive() {
+    let rules = "user ann\ntopic t/#\nuser bob\ntopic t/bob\n";
+    let mut broker = Broker::configured(&format!("{LISTENER}{ACL}"), &[("rules", rules)]);
+    let session = |user| connect_as(V5, user).persistent().clean(false);
+    for user in ["ann", "bob"] {
+        let mut client = session(user).open(&broker);
+        client.subscribe("t/#", 1);
+        client.disconnect();
+    }
+    let publish =
+        |broker: &Broker, topic| Connect::v5("writer").user("ann", None).open(broker).publish(topic, topic, 1);
+    broker.reload();
+    assert_eq!(publish(&broker, "t/reloaded"), 0);
+    broker.crash();
+    assert_eq!((publish(&broker, "t/restarted"), publish(&broker, "t/bob")), (0, 0));
+    let mut ann = session("ann").open(&broker);
+    for text in ["t/reloaded", "t/restarted", "t/bob"] {
+        ann.expect_payload(text);
+    }
+    assert_eq!(session("bob").open(&broker).expect_publish().text(), "t/bob");
+}
+
+#[test]
 fn a_listener_can_do_without_the_rules() {
     let port = free_port();
     let config = |rules: bool| {

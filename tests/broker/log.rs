@@ -94,6 +94,21 @@ fn the_log_can_go_to_a_file_that_is_rotated() {
 }
 
 #[test]
+fn a_log_file_in_the_data_folder_is_for_its_owner_alone_and_has_why_the_start_failed() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let broker = Broker::prepare(&[]);
+    let _taken = std::net::TcpListener::bind(("127.0.0.1", broker.port())).unwrap();
+    std::fs::create_dir(broker.data()).unwrap();
+    let path = broker.data().join("nightjar.log");
+    std::fs::write(&path, "").unwrap();
+    let done = broker.command().args(["--set", &format!("log.file={}", path.display())]).output().unwrap();
+    assert_eq!(done.status.code(), Some(1), "{done:?}");
+    assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+    let log = std::fs::read_to_string(&path).unwrap();
+    assert!(log.lines().last().is_some_and(|line| line.contains("ERROR") && line.contains("already in use")), "{log}");
+}
+
+#[test]
 fn refused_messages_are_logged_with_the_setting_that_decides() {
     let config =
         "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n[access]\nrules = \"{folder}/rules\"\n";

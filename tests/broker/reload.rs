@@ -4,6 +4,7 @@ use crate::support::broker::free_port;
 use crate::support::secrets::{Authority, password_line, scram_line};
 use crate::support::{Broker, Client, Connect, Publish, Read, Stream, V5, V311, WAIT_TIMEOUT, Will, ms, wait_until};
 use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt as _;
 
 const MAIN: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n";
 
@@ -106,7 +107,7 @@ fn a_file_with_mistakes_changes_nothing_at_all() {
 }
 
 #[test]
-fn listeners_are_added_changed_and_removed_without_disconnects() {
+fn listeners_are_added_changed_and_moved_without_disconnects_and_removed_with_their_clients() {
     let (port, other) = (free_port(), free_port());
     let broker = Broker::configured(MAIN, &[]);
     let mut main = broker.v5("main");
@@ -129,19 +130,13 @@ fn listeners_are_added_changed_and_removed_without_disconnects() {
     broker.reload();
     wait_until("the old address is closed", WAIT_TIMEOUT, || !is_open(port));
     let mut moved = Connect::v5("moved").open_over(Stream::tcp(other));
-    // It stops accepting anonymous clients, and is removed.
-    broker.configure(&second(other, "").replacen(
-        "anonymous = true\n[listeners.second]",
-        "anonymous = true\n[listeners.second]\nauthentication = [\"password\"]",
-        1,
-    ));
-    broker.reload();
+    early.ping();
     broker.configure(MAIN);
     broker.reload();
     wait_until("the listener is gone", WAIT_TIMEOUT, || !is_open(other));
-    for client in [&mut main, &mut early, &mut moved] {
-        client.ping();
-    }
+    early.expect_disconnect(&[0x98]);
+    moved.expect_disconnect(&[0x98]);
+    main.ping();
     broker.v5("next").ping();
 }
 
@@ -205,6 +200,9 @@ fn settings_that_need_a_restart_are_reported() {
     let line = broker.reload();
     assert!(line.contains("WARN") && line.contains("restart=\"store.durability\""), "{line}");
     assert!(line.contains("changed=\"mqtt.max_qos\""), "{line}");
+    assert!(broker.reload().contains("restart=\"store.durability\""), "as long as it waits");
+    broker.configure(MAIN);
+    assert!(!broker.reload().contains("WARN"), "it is as at the start again");
 }
 
 const PASSWORDS: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n[auth]\npassword_file = \"{folder}/passwords\"\n";
@@ -341,5 +339,56 @@ fn a_listener_moves_to_all_addresses_and_back() {
         wait_until("the listener has moved", WAIT_TIMEOUT, || is_reached(broker.port()) == expected);
         broker.v5("another").ping();
         client.ping();
+    }
+}
+
+#[test]
+fn a_listener_that_moves_holds_its_clients_to_its_new_rules() {
+    let broker = Broker::configured(MAIN, &[("passwords", &password_line("ann", "pw"))]);
+    let mut nobody = broker.v5("nobody");
+    let closed = PASSWORDS.replace("anonymous = true", "max_connections = 1");
+    broker.configure(&closed.replace("127.0.0.1", "0.0.0.0"));
+    broker.reload();
+    nobody.expect_disconnect(&[0x87]);
+    let ann = |id| Connect::v5(id).user("ann", Some(b"pw"));
+    let mut first = None;
+    wait_until("its place is free", WAIT_TIMEOUT, || {
+        first = Some(ann("first").open_any(&broker)).filter(|(_, code)| *code == 0);
+        first.is_some()
+    });
+    broker.configure(&closed);
+    broker.reload();
+    assert_eq!(ann("second").open_any(&broker).1, 0x97, "the first still counts");
+    first.unwrap().0.ping();
+}
+
+#[test]
+fn a_listener_does_not_move_onto_the_address_of_another_broker() {
+    let broker = Broker::configured(MAIN, &[]);
+    let beside = format!("[listeners.main]\naddress = \"127.0.0.2:{}\"\nanonymous = true\n", broker.port());
+    let _other = Broker::configured(&beside, &[]);
+    for address in ["127.0.0.2", "0.0.0.0"] {
+        broker.configure(&MAIN.replace("127.0.0.1", address));
+        let line = broker.reload();
+        assert!(line.contains("not reloaded") && line.contains("Address already in use"), "{line}");
+    }
+    broker.v5("stays").ping();
+}
+
+#[test]
+fn a_unix_socket_gets_another_mode_and_another_listener() {
+    let config = |name: &str, mode: &str| {
+        format!(
+            "{MAIN}[listeners.{name}]\naddress = \"unix:{{folder}}/sock\"\nanonymous = true\nunix_mode = \"{mode}\"\n"
+        )
+    };
+    let broker = Broker::configured(&config("one", "0660"), &[]);
+    let path = broker.scratch().join("sock");
+    for (name, mode) in [("one", 0o600), ("other", 0o666)] {
+        broker.configure(&config(name, &format!("0{mode:o}")));
+        assert!(!broker.reload().contains("not reloaded"), "{}", broker.log());
+        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, mode);
+        Connect::v5(name).open_over(Stream::unix(&path)).ping();
+        broker.wait_log(&["connected", &format!("listener={name}")]);
     }
 }

@@ -1,7 +1,10 @@
 //! Notifications to systemd.
 
+use crate::support::broker::{free_port, program};
 use crate::support::{Broker, secs, wait_until};
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixDatagram;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// A notification socket like systemd's.
@@ -11,6 +14,12 @@ struct FakeSystemd {
 }
 
 impl FakeSystemd {
+    fn at(path: &Path) -> Self {
+        let socket = UnixDatagram::bind(path).expect("a socket of our own");
+        socket.set_nonblocking(true).expect("it can be asked without waiting");
+        Self { socket, received: String::new() }
+    }
+
     fn has_received(&mut self, what: &str) -> bool {
         let mut buffer = [0; 4096];
         while let Ok(count) = self.socket.recv(&mut buffer) {
@@ -30,9 +39,7 @@ impl FakeSystemd {
 fn systemd_is_notified_of_start_reload_watchdog_and_stop() {
     let broker = Broker::prepare(&[]);
     let path = broker.scratch().join("notify");
-    let socket = UnixDatagram::bind(&path).expect("a socket of our own");
-    socket.set_nonblocking(true).expect("it can be asked without waiting");
-    let mut manager = FakeSystemd { socket, received: String::new() };
+    let mut manager = FakeSystemd::at(&path);
     let mut child = broker
         .command()
         .env("NOTIFY_SOCKET", &path)
@@ -55,4 +62,54 @@ fn systemd_is_notified_of_start_reload_watchdog_and_stop() {
     signal("-TERM");
     manager.wait_for("STOPPING=1");
     assert!(child.wait().expect("it ends").success());
+}
+
+#[test]
+fn why_a_start_fails_is_the_status_and_an_error_in_the_journal() {
+    let broker = Broker::prepare(&[]);
+    let _taken = std::net::TcpListener::bind(("127.0.0.1", broker.port())).unwrap();
+    let (path, journal) = (broker.scratch().join("notify"), broker.scratch().join("journal"));
+    let mut manager = FakeSystemd::at(&path);
+    for (setting, why) in [("mqtt.max_qos=2", "already in use"), ("mqtt.max_qos=3", "max_qos")] {
+        let stream = std::fs::File::create(&journal).unwrap();
+        let found = stream.metadata().unwrap();
+        let mut command = broker.command();
+        command.env("NOTIFY_SOCKET", &path).env("JOURNAL_STREAM", format!("{}:{}", found.dev(), found.ino()));
+        assert!(!command.args(["--set", setting]).stderr(stream).status().unwrap().success());
+        manager.has_received("");
+        let status = manager.received.lines().rfind(|line| line.starts_with("STATUS="));
+        assert!(status.is_some_and(|line| line.contains(why)), "{}", manager.received);
+        let lines = std::fs::read_to_string(&journal).unwrap();
+        assert!(lines.lines().any(|line| line.starts_with("<3>") && line.contains(why)), "{lines}");
+    }
+}
+
+#[test]
+fn a_node_says_what_it_waits_for() {
+    let [own, other] = [free_port(), free_port()].map(|port| format!("127.0.0.1:{port}"));
+    let settings =
+        [format!("cluster.listen={own}"), format!("cluster.nodes={own},{other}"), "cluster.insecure=true".into()];
+    let mut broker = Broker::prepare(&settings.each_ref().map(String::as_str));
+    broker.launch();
+    broker.wait_log(&["WARN", "waiting for the first members: 1 of 2"]);
+}
+
+/// As the unit's `ExecReload` does it.
+#[test]
+fn a_service_without_an_admin_socket_is_reloaded_too() {
+    let config = "[admin]\nsocket = \"off\"\n[listeners.main]\naddress = \"127.0.0.1:{port}\"\n";
+    let broker = Broker::configured(config, &[]);
+    let reload = |more: &str| {
+        broker.configure(&format!("{config}{more}"));
+        let mut command = Command::new(program());
+        command.args(["ctl", "--config"]).arg(broker.config_path()).arg("reload").current_dir(broker.scratch());
+        command.env("MAINPID", broker.pid().to_string()).output().unwrap()
+    };
+    let refused = reload("[mqtt]\nmax_qos = 3\n");
+    assert!(
+        refused.status.code() == Some(2) && String::from_utf8_lossy(&refused.stderr).contains("max_qos"),
+        "{refused:?}"
+    );
+    assert!(reload("[mqtt]\nmax_qos = 1\n").status.success());
+    broker.wait_log(&["reloaded", "mqtt.max_qos"]);
 }

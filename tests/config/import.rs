@@ -126,7 +126,7 @@ fn mistakes_in_the_configuration_are_reported_by_line() {
     assert_eq!(
         output,
         "mosquitto.conf:3: max_qos: expected a whole number from 0 to 2, found \"3\"\n\
-         mosquitto.conf:4: \"persistance\": expected an option of mosquitto 2.0 or 2.1\n\
+         mosquitto.conf:4: expected an option of mosquitto 2.0 or 2.1, a space, and its value\n\
          nothing was imported: 2 mistakes in mosquitto's configuration\n"
     );
     assert!(!moving.path("out").exists());
@@ -253,4 +253,67 @@ fn the_default_folder_makes_way_for_the_program() {
         .output()
         .unwrap();
     assert!(done.status.success() && moving.path("nightjar-imported/nightjar.toml").exists(), "{done:?}");
+}
+
+#[test]
+fn the_data_folder_may_be_a_link_to_another_disk() {
+    let moving = Import::of(CONF);
+    moving.database();
+    fs::create_dir_all(moving.path("disk/lost+found")).unwrap();
+    fs::create_dir(moving.path("out")).unwrap();
+    std::os::unix::fs::symlink(moving.path("disk"), moving.path("out/data")).unwrap();
+    moving.report(&[]);
+    assert!(moving.path("out/data").is_symlink() && moving.path("disk/sled").is_dir());
+}
+
+#[test]
+fn only_paths_are_taken_for_those_of_the_container_and_relative_ones_too() {
+    let moving = Import::of(
+        "listener 1883 127.0.0.1\npassword_file mosquitto/config/passwords\nconnection b\naddress h\n\
+         topic /mosquitto/config/passwords\n",
+    );
+    fs::write(moving.path("passwords"), "").unwrap();
+    moving.report(&[]);
+    let config = moving.config();
+    assert_eq!(config.auth.password_file, Some(moving.path("passwords")));
+    assert!(
+        config.bridges[0].topics[0].starts_with("\"/mosquitto/config/passwords\""),
+        "{:?}",
+        config.bridges[0].topics
+    );
+}
+
+#[test]
+fn a_session_with_many_subscriptions_can_make_more() {
+    let moving = Import::of(CONF);
+    let mut bytes = moving.database();
+    bytes.extend(b"\0\0\0\x06\0\0\0\x19\0\0\0\0\0\0\0\0\xff\xff\xff\xff\0\x05\0\x01\0\0\0\0\0\0\0\0c");
+    for number in 10_000..20_000 {
+        bytes.extend(b"\0\0\0\x05\0\0\0\x12\0\0\0\0\0\x01\0\x05\x01\0\0\0c");
+        bytes.extend(number.to_string().bytes());
+    }
+    fs::write(moving.path("mosquitto.db"), bytes).unwrap();
+    assert!(moving.report(&[]).contains("note: mqtt.max_subscriptions = 20000, not 10000"));
+    assert_eq!(moving.config().mqtt.max_subscriptions, 20_000);
+}
+
+/// mosquitto 2.0.20 stores port 0 for a client that is away.
+#[test]
+fn a_name_from_an_unknown_listener_owns_no_session_beside_an_open_one() {
+    let conf = "per_listener_settings true\npersistence true\npersistence_location {folder}\nlistener 1883\n\
+                password_file {folder}/passwords\n";
+    let open = "listener 1884\nallow_anonymous true\n";
+    for (more, port, is_owned) in [(open, 0_u16, false), (open, 1884, false), (open, 1883, true), ("", 0, true)] {
+        let moving = Import::of(&format!("{conf}{more}"));
+        let mut bytes = moving.database();
+        bytes.extend(b"\0\0\0\x06\0\0\0\x1c\0\0\0\0\0\0\0\0\xff\xff\xff\xff\0\x05\0\x01");
+        bytes.extend(port.to_be_bytes());
+        bytes.extend(b"\0\x03\0\0\0\0cann");
+        fs::write(moving.path("mosquitto.db"), bytes).unwrap();
+        assert_eq!(moving.report(&[]).contains("auth.foreign_session"), !more.is_empty());
+        let mut export = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+        let export = export.args(["store", "export", "--data"]).arg(moving.path("out/data")).output().unwrap();
+        let lines = String::from_utf8_lossy(&export.stdout);
+        assert!(lines.contains("\"c\"") && lines.contains("\"ann\"") == is_owned, "{port}: {lines}");
+    }
 }

@@ -47,6 +47,16 @@ fn options_of_a_listener_without_one() {
 }
 
 #[test]
+fn options_above_the_first_listener_that_open_no_other() {
+    means_the_same("above_the_first_listener");
+}
+
+#[test]
+fn rules_for_names_that_no_password_proves() {
+    means_the_same("names_without_passwords");
+}
+
+#[test]
 fn what_cannot_be_kept_is_closed_and_told() {
     let (facts, said) = compare("names_as_identifiers");
     assert!(facts > 0 && said.contains("less at 1884, as the report says: the listener is left out"), "{said}");

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Follow the recipes of the manual, as they stand there, on machines with systemd. `run.sh container` calls this.
 
-    manual.py DEBIAN PACKAGE [package|move|move_by_hand|balancer|cluster]...
+    manual.py DEBIAN PACKAGE [package|move|move_with_obstacles|move_by_hand|balancer|cluster]...
 
 DEBIAN is a folder with Debian, systemd, mosquitto and HAProxy; it is not changed.
 """
@@ -23,6 +23,8 @@ CONFIG, HAPROXY = "/etc/nightjar/nightjar.toml", "/etc/haproxy/haproxy.cfg"
 HOLD = """import ctypes, sys
 assert not any(ctypes.CDLL(None).ptrace(request, int(task), None, None) for task in sys.argv[1:] for request in (0x4206, 0x4207))
 sys.stdin.read()"""
+# Takes the terminal from a command while it writes the data.
+HANG_UP = "sudo sh -c '%s & while [ ! -e /var/lib/nightjar/mosquitto.unfinished ]; do :; done; kill -HUP $!; wait $!'"
 ANN = ("-u", "ann", "-P", PASSWORD)
 
 
@@ -49,6 +51,10 @@ def knocks(machine, *options):
 def receives(machine, *options):
     command = ["mosquitto_sub", "-h", machine.address, "-q", "1", "-C", "1", "-W", "60", *options]
     return subprocess.run(command, capture_output=True, text=True).stdout.strip()
+
+
+def state(machine, service):
+    return machine.run("systemctl show -P ActiveState " + service).strip()
 
 
 def install(machine):
@@ -98,6 +104,7 @@ def package(start):
     assert not broker.works("sudo systemctl start nightjar")
     wait_until("six starts", lambda: int(broker.run("systemctl show -P NRestarts nightjar")) >= 6)
     wait_until("the status says why", lambda: "already in use" in broker.ask("sudo systemctl status nightjar").stdout)
+    assert "already in use" in broker.run("sudo journalctl -u nightjar -p warning")
     broker.run("sudo systemctl stop mosquitto")
     wait_until("it starts by itself", lambda: knocks(broker, *ANN))
     wait_until("the log is in its file", lambda: "listening" in broker.read("/var/log/nightjar/nightjar.log"))
@@ -134,15 +141,59 @@ def check_move(broker):
 def move(start):
     broker = with_mosquitto(start)
     install(broker)
+    assert not broker.works("systemctl is-enabled nightjar") and state(broker, "nightjar") == "inactive", "it leaves the port alone"
     look, take_over = lines(blocks("migrating-from-mosquitto.md", "From mosquitto")[0])
     assert "has not saved yet" in broker.run(look)
-    assert "1 sessions" in broker.run(take_over)
+    said = broker.run(take_over)
+    assert "1 sessions" in said
     check_move(broker)
     broker.reboot()
     wait_until("a broker serves", lambda: knocks(broker, *ANN))
     check_move(broker)
     assert receives(broker, *ANN, "-i", "device", "-c", "-t", "other") == "queued"
     assert not broker.works("systemctl is-active mosquitto")
+    broker.run(re.search("To go back: (.*)", said)[1])
+    assert receives(broker, *ANN, "-t", "$SYS/broker/version").startswith("mosquitto")
+
+
+def move_with_obstacles(start):
+    """Whatever is in the way, a broker serves afterwards, with the data."""
+    broker = with_mosquitto(start)
+    install(broker)
+    take_over = "sudo nightjar import mosquitto --service --stop-mosquitto"
+    process = lambda: broker.run("systemctl show -P MainPID mosquitto")
+    before = process()
+
+    # Mistakes and losses are found before anything is stopped, by the dry run too.
+    for file, line, code, why in (("passwords", "old:plain", 2, "passwords:2"), ("conf.d/own.conf", "mount_point a/", 1, "left out")):
+        path = "/etc/mosquitto/" + file
+        good = broker.read(path)
+        broker.write(path, good + line + "\n")
+        for command in (take_over + " --dry-run", take_over):
+            done = broker.ask(command)
+            assert done.returncode == code and why in done.stdout and process() == before, done.stdout
+        broker.write(path, good)
+
+    # The data is where mosquitto runs, the passwords are behind a link into a folder that the service does not see, the data
+    # folder is a disk of its own, and a file that is none of the import's business has its own owner.
+    broker.run("sudo systemctl stop mosquitto && sudo sed -i /^persistence_location/d /etc/mosquitto/mosquitto.conf")
+    broker.run("sudo mkdir /etc/systemd/system/mosquitto.service.d")
+    broker.write("/etc/systemd/system/mosquitto.service.d/own.conf", "[Service]\nWorkingDirectory=/var/lib/mosquitto\n")
+    broker.run("sudo install -m 644 /etc/mosquitto/passwords /home && sudo ln -sf /home/passwords /etc/mosquitto/passwords")
+    broker.run("sudo mount -t tmpfs disk /var/lib/nightjar && sudo touch /var/lib/nightjar/old")
+    broker.run("sudo install -o nightjar -m 600 /dev/null /etc/nightjar/own.key && sudo systemctl daemon-reload")
+    files = lambda: broker.run("sudo find /etc/nightjar /var/lib/nightjar -mindepth 1 -printf '%p %u %m\\n' | sort")
+    as_it_was = files()
+    broker.run("sudo systemctl start mosquitto")
+    done = broker.ask(HANG_UP % take_over.removeprefix("sudo "))
+    assert done.returncode == 1 and "interrupted" in done.stdout, done.stdout
+    assert files() == as_it_was and broker.works("systemctl is-enabled mosquitto") and state(broker, "nightjar") == "inactive"
+    wait_until("mosquitto serves again", lambda: knocks(broker, *ANN))
+
+    assert "is a copy of /etc/mosquitto/passwords" in broker.run(take_over + " --dry-run")
+    assert "1 sessions" in broker.run("sudo sh -c 'umask 077; %s'" % take_over.removeprefix("sudo "))
+    check_move(broker)
+    assert "/etc/nightjar/own.key nightjar 600" in files() and "/var/lib/nightjar/before-import-1/old" in files()
 
 
 def move_by_hand(start):
@@ -204,7 +255,7 @@ def cluster(start):
         for line in lines(own(commands, node)):
             node.run(line)
         if node is nodes[0]:
-            wait_until("it says what it waits for", lambda: "a majority" in node.run("systemctl show -P StatusText nightjar"))
+            wait_until("it says what it waits for", lambda: "1 of 3" in node.run("systemctl show -P StatusText nightjar"))
             assert not node.works("systemctl is-active nightjar"), "a node that serves nobody is not up"
     for node in nodes:
         wait_until(node.name + " is up", lambda: node.works("systemctl is-active nightjar"))
@@ -233,7 +284,7 @@ def cluster(start):
     assert knocks(balancer)
 
 
-RECIPES = {recipe.__name__: recipe for recipe in (package, move, move_by_hand, balancer, cluster)}
+RECIPES = {recipe.__name__: recipe for recipe in (package, move, move_with_obstacles, move_by_hand, balancer, cluster)}
 
 
 def main():

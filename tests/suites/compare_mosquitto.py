@@ -211,7 +211,7 @@ class Copy:
             tls = self.certificates if "certfile" in listener else None
             door = Door(listener["address"], listener.get("protocol", "").startswith("websockets"), tls and tls.context)
             first = self.users[0]
-            who = [(None, None, None), (first, "wrong", None), (first, None, None), ("stranger", PASSWORD, None)]
+            who = [(None, None, None), (first, "wrong", None), (first, None, None), ("stranger", PASSWORD, None), ("", "", None)]
             who += [(user, PASSWORD, None) for user in self.users + ["second"]]
             if tls:
                 who += [(None, None, user) for user in self.users[:2] + ["stranger"]]
@@ -367,7 +367,7 @@ def compare(nightjar, copy):
         after = observe(persons, topics, retains, awaited)
     less = awaited - after
     # Where the report says so, a client may get what it could have had without its name.
-    nameless = {person.door: person for person in persons if not person.user and not person.certificate}
+    nameless = {person.door: person for person in persons if person.user is None and not person.certificate}
     without_name = lambda who: tuple(one if one in retains else nameless[one.door] for one in who)
     more = {fact for fact in after - before if (fact[0], without_name(fact[1]), fact[2]) not in before}
     show("only at Nightjar:", more)

@@ -50,11 +50,11 @@ class Client:
     @classmethod
     def connect(cls, door, user, password, certificate, client_id, version=5, resumes=False):
         """The client, or None if it is not let in. What concerns messages needs version 5."""
-        flags = (0 if resumes else 2) | (0x80 if user else 0) | (0x40 if password else 0)
+        flags = (0 if resumes else 2) | (0 if user is None else 0x80) | (0 if password is None else 0x40)
         body = field("MQIsdp" if version == 3 else "MQTT") + bytes([version, flags]) + struct.pack(">H", 60)
         if version == 5:
             body += b"\x05\x11" + struct.pack(">I", 3600) if resumes else b"\x00"
-        body += b"".join(field(text) for text in (client_id, user, password) if text)
+        body += b"".join(field(text) for text in (client_id, user, password) if text is not None)
         try:
             client = cls(door, certificate)
             client.send(packet(0x10, body))

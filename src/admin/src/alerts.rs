@@ -47,9 +47,11 @@ kinds! {
     Warning "limit_reached" "a limit of the broker refuses what clients ask for";
     Warning "disk_filling" "a disk is nearly full";
     Warning "certificate_expiring" "a certificate expires soon";
+    Warning "revocation_list" "a list of revoked certificates has ended, or is that of an unknown authority";
     Warning "backup_failed" "the backups that are due cannot be made";
     Warning "shard_without_replica" "a part of the sessions and retained messages has fewer copies than it should";
     Warning "node_unheard" "a node has not said what needs attention there";
+    Warning "node_refused" "a node may not join the cluster";
     Warning "node_drained" "a node is drained";
     Warning "bridge_down" "a bridge is not connected";
     Warning "bridge_nowhere" "no node runs a bridge";
@@ -60,6 +62,7 @@ kinds! {
     Warning "messages_dropped" "messages for a client are dropped";
     Warning "client_refused" "a client is refused again and again";
     Warning "client_taken_over" "two clients use one client identifier";
+    Warning "restart_pending" "a setting that was reloaded waits for a restart";
     Warning "presence_differs" "only some nodes publish the presence of their clients";
     Warning "acknowledged_early" "messages are acknowledged before they are on the disk";
 }

@@ -62,6 +62,7 @@ pub use bridges::{
     MappedTopic, NotTaken, SetAside,
 };
 pub use metrics::{METRICS, Metric, MetricKind, manual};
+pub use node_alerts::Concern;
 pub use routes::document;
 pub use server::{Server, start};
 pub use token::file_token;
@@ -168,6 +169,11 @@ pub trait NodeApi: Send + Sync {
     /// When the certificate expires by which other nodes know this one.
     fn node_certificate_expires(&self) -> Option<Time> {
         None
+    }
+
+    /// What needs attention, and nothing else here tells of.
+    fn concerns(&self) -> Vec<Concern> {
+        Vec::new()
     }
 
     /// Asks the admin API of another node, by its id. The error says why it has not answered.

@@ -20,6 +20,34 @@ const SOON_HOURS: f64 = 24.0;
 const FIGURES: &str = "nightjar ctl status --figures";
 const LONGEST_QUEUES: &str = "#/sessions?sort=queued&order=desc";
 
+/// Something that only the node itself knows of, and that lasts until an operator acts.
+#[derive(Clone, Debug)]
+pub enum Concern {
+    /// These settings were reloaded, and take effect at a restart.
+    RestartPending(Vec<String>),
+    /// A revocation list of a listener has ended.
+    ListEnded {
+        /// The listener.
+        listener: String,
+        /// When.
+        at: Time,
+    },
+    /// A revocation list of a listener is that of an unknown authority.
+    ForeignList {
+        /// The listener.
+        listener: String,
+        /// The authority.
+        issuer: String,
+    },
+    /// A node asks to join, and has another number of shards.
+    OtherShards {
+        /// Its address.
+        address: String,
+        /// Its number.
+        shards: u16,
+    },
+}
+
 /// What the alerts of a node follow from.
 #[derive(Debug)]
 pub(super) struct Facts {
@@ -42,6 +70,7 @@ pub(super) struct Facts {
     /// When the certificate expires by which other nodes know this one.
     pub(super) node_certificate: Option<Time>,
     pub(super) lately: Lately,
+    pub(super) concerns: Vec<Concern>,
     /// When and why the last backup of the broker's own has failed.
     pub(super) failed_backup: Option<(Time, String)>,
 }
@@ -49,7 +78,7 @@ pub(super) struct Facts {
 /// Everything that needs attention at a node and in what it sees of its cluster, worst first.
 pub(super) fn alerts(facts: &Facts) -> Vec<Alert> {
     let mut own = Vec::new();
-    for rule in [store, clients_served, disk, memory, own_limits, certificates, bridges, backups] {
+    for rule in [store, clients_served, disk, memory, own_limits, certificates, concerns, bridges, backups] {
         rule(facts, &mut own);
     }
     let mut found: Vec<Alert> = own.into_iter().map(|alert| alert.at_node(facts.node.as_deref())).collect();
@@ -182,6 +211,34 @@ fn certificates(facts: &Facts, found: &mut Vec<Alert>) {
     found.extend(alert.map(|alert| alert.subject("cluster.certificate").command("nightjar ctl config")));
 }
 
+fn concerns(facts: &Facts, found: &mut Vec<Alert>) {
+    let of_list = |listener: &str, what: String, next: &str| {
+        let text = format!("A revocation list of the listener {} {what}.", named(listener));
+        alert("revocation_list", text, next).subject(listener).command("nightjar ctl config").link("#/config")
+    };
+    found.extend(facts.concerns.iter().map(|concern| match concern {
+        Concern::RestartPending(settings) => {
+            let text = format!("Not in force before a restart: {}.", settings.join(", "));
+            let alert = alert("restart_pending", text, "Restart the broker, or take the change back and reload.");
+            alert.command("nightjar ctl config").link("#/config")
+        }
+        Concern::ListEnded { listener, at } => {
+            let next = "Put a new one in its place: it is taken up without a restart.";
+            of_list(listener, "has ended: what was revoked since is let in".to_owned(), next).since(*at)
+        }
+        Concern::ForeignList { listener, issuer } => {
+            let next = "Put the right one in its place. If clients come with that authority, name it in intermediates.";
+            of_list(listener, format!("is that of {}, which is not in client_ca", plain(issuer)), next)
+        }
+        Concern::OtherShards { address, shards } => {
+            let own = facts.cluster.as_ref().map_or(0, |cluster| cluster.shards);
+            let text = format!("{} may not join: it has {shards} shards, and the cluster has {own}.", named(address));
+            let next = format!("Set store.shards = {own} there, and start it with an empty data folder.");
+            alert("node_refused", text, next).subject(address).command("nightjar ctl cluster status").link("#/nodes")
+        }
+    }));
+}
+
 fn nodes(cluster: &Status, found: &mut Vec<Alert>) {
     for node in &cluster.nodes {
         let (name, word) = (named(&node.name), word(&node.name));
@@ -287,6 +344,7 @@ mod tests {
             cluster: None,
             node_certificate: None,
             lately: Lately::default(),
+            concerns: Vec::new(),
             failed_backup: None,
         }
     }

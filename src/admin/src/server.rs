@@ -4,9 +4,12 @@ use super::access::CallerAddress;
 use super::routes::{AdminState, router};
 use super::{AdminSettings, NodeApi, ReloadableSettings};
 use crate::peers::{self, Asked};
+use crate::response::ApiError;
 use crate::write_timeout::TimedWriter;
 use crate::{attention, history};
 use axum::Router;
+use axum::http::{Method, StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
 use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -21,7 +24,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::unix::net::UnixListener as StdUnixListener;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::runtime::Builder;
@@ -32,7 +35,11 @@ const MAX_CONNECTIONS: usize = 128;
 /// The last of them end after one request. Browsers keep connections open, and a probe must get through beside any number of
 /// pages.
 const BRIEF_CONNECTIONS: usize = 64;
-/// Length of the system's queue for them.
+/// So many may have an answer that goes on, as a trace does. Some of the brief ones are left beside them.
+const MAX_STREAMS: usize = BRIEF_CONNECTIONS - 16;
+/// The paths of probes. HAProxy asks with OPTIONS unless it is told otherwise.
+const HEALTH_PATHS: [&str; 3] = ["/livez", "/readyz", "/startupz"];
+/// Length of the system's queue for connections.
 const BACKLOG: i32 = 64;
 /// Time limit for the head of a request, counted from the connection or the previous request.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(15);
@@ -175,11 +182,13 @@ async fn sample_rates(state: Arc<AdminState>) {
 }
 
 async fn accept_tcp(socket: TcpListener, router: Router, permits: Arc<Semaphore>) {
+    let streams = Arc::new(Semaphore::new(MAX_STREAMS));
     // The semaphore is never closed.
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
         match socket.accept().await {
             Ok((stream, address)) => {
-                task::spawn(serve(TokioIo::new(stream), CallerAddress::Address(address), router.clone(), permit));
+                let from = CallerAddress::Address(address);
+                task::spawn(serve(TokioIo::new(stream), from, router.clone(), permit, Arc::clone(&streams)));
             }
             Err(error) => {
                 tracing::warn!(%error, "the admin API cannot accept");
@@ -190,11 +199,13 @@ async fn accept_tcp(socket: TcpListener, router: Router, permits: Arc<Semaphore>
 }
 
 async fn accept_unix(socket: UnixListener, router: Router, permits: Arc<Semaphore>) {
+    let streams = Arc::new(Semaphore::new(MAX_STREAMS));
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
         match socket.accept().await {
             Ok((stream, _)) => match net::peer_uid(&stream) {
                 Ok(uid) => {
-                    drop(task::spawn(serve(TokioIo::new(stream), CallerAddress::User(uid), router.clone(), permit)))
+                    let from = CallerAddress::User(uid);
+                    task::spawn(serve(TokioIo::new(stream), from, router.clone(), permit, Arc::clone(&streams)));
                 }
                 Err(error) => tracing::warn!(%error, "cannot identify the caller on the admin socket"),
             },
@@ -206,14 +217,27 @@ async fn accept_unix(socket: UnixListener, router: Router, permits: Arc<Semaphor
     }
 }
 
-async fn serve<I>(io: I, from: CallerAddress, router: Router, permit: OwnedSemaphorePermit)
+/// Refuses an answer that goes on if there are too many. Otherwise its connection has a place among them until it ends.
+fn limit_streams(answer: Response, streams: Arc<Semaphore>, place: &OnceLock<OwnedSemaphorePermit>) -> Response {
+    let goes_on = answer.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == "application/x-ndjson");
+    if !goes_on || place.get().is_some() || streams.try_acquire_owned().is_ok_and(|free| place.set(free).is_ok()) {
+        return answer;
+    }
+    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, format!("{MAX_STREAMS} traces are running: end one")).into_response()
+}
+
+async fn serve<I>(io: I, from: CallerAddress, router: Router, permit: OwnedSemaphorePermit, streams: Arc<Semaphore>)
 where
     I: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
 {
-    let inner = TowerToHyperService::new(router);
+    let (inner, place) = (TowerToHyperService::new(router), Arc::new(OnceLock::new()));
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(from);
-        inner.call(request)
+        if request.method() == Method::OPTIONS && HEALTH_PATHS.contains(&request.uri().path()) {
+            *request.method_mut() = Method::GET;
+        }
+        let (answer, streams, place) = (inner.call(request), Arc::clone(&streams), Arc::clone(&place));
+        async move { answer.await.map(|answer| limit_streams(answer, streams, &place)) }
     });
     let mut server = http1::Builder::new();
     let is_brief = permit.semaphore().available_permits() < BRIEF_CONNECTIONS;

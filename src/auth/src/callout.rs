@@ -206,21 +206,34 @@ fn proxy_for(url: &str, variable: impl Fn(&str) -> Option<String>) -> Option<Pro
     }
     let names =
         if uri.scheme_str() == Some("https") { ["https_proxy", "HTTPS_PROXY"] } else { ["http_proxy", "HTTP_PROXY"] };
-    let address =
-        names.into_iter().chain(["all_proxy", "ALL_PROXY"]).filter_map(&variable).find(|found| !found.is_empty())?;
-    let excluded = ["no_proxy", "NO_PROXY"].into_iter().find_map(&variable).unwrap_or_default();
-    let is_excluded = |name: &str| {
-        let name = name.trim().trim_start_matches('*').trim_start_matches('.');
-        let below = || host.len() > name.len() && host[..host.len() - name.len()].ends_with('.');
-        host.len() >= name.len()
-            && host.is_char_boundary(host.len() - name.len())
-            && host[host.len() - name.len()..].eq_ignore_ascii_case(name)
-            && (host.len() == name.len() || below())
-    };
-    if excluded.split(',').any(|name| name.trim() == "*" || (!name.trim().is_empty() && is_excluded(name))) {
+    let first_of = |names: &[&str]| names.iter().filter_map(|name| variable(name)).find(|found| !found.is_empty());
+    let address = first_of(&names).or_else(|| first_of(&["all_proxy", "ALL_PROXY"]))?;
+    let port = uri.port_u16().unwrap_or(if uri.scheme_str() == Some("https") { 443 } else { 80 });
+    let excluded = first_of(&["no_proxy", "NO_PROXY"]).unwrap_or_default();
+    if excluded.split([',', ' ']).any(|entry| excludes(entry.trim(), host, port)) {
         return None;
     }
     Proxy::new(&address).ok()
+}
+
+/// Whether an entry of `NO_PROXY` means this host: `*`, a network, or an address or domain, perhaps with a port.
+fn excludes(entry: &str, host: &str, port: u16) -> bool {
+    if let Some((network, length)) = entry.split_once('/') {
+        let (differing, bits) = match (network.trim_matches(['[', ']']).parse(), host.parse()) {
+            (Ok(IpAddr::V4(one)), Ok(IpAddr::V4(other))) => (u128::from(one.to_bits() ^ other.to_bits()) << 96, 32),
+            (Ok(IpAddr::V6(one)), Ok(IpAddr::V6(other))) => (one.to_bits() ^ other.to_bits(), 128),
+            _ => return false,
+        };
+        return length.parse().is_ok_and(|length: u32| length <= bits && differing.leading_zeros() >= length);
+    }
+    let name = match entry.rsplit_once(':').filter(|_| entry.parse::<IpAddr>().is_err() && !entry.ends_with(']')) {
+        Some((name, theirs)) if theirs.parse() == Ok(port) => name,
+        Some(_) => return false,
+        None => entry,
+    };
+    let domain = name.trim_matches(['[', ']']).trim_start_matches('*').trim_start_matches('.').to_ascii_lowercase();
+    let is_below = |above: &str| above.is_empty() || above.ends_with('.');
+    name == "*" || (!domain.is_empty() && host.to_ascii_lowercase().strip_suffix(&domain).is_some_and(is_below))
 }
 
 fn tls_config(ca: Option<&Path>) -> Result<TlsConfig, FileError> {
@@ -301,7 +314,8 @@ mod tests {
         let environment = |name: &str| match name {
             "HTTPS_PROXY" => Some("http://secure:3128".to_owned()),
             "http_proxy" => Some("http://plain:3128".to_owned()),
-            "NO_PROXY" => Some("inside.example, .lan,10.0.0.7".to_owned()),
+            "NO_PROXY" => Some("inside.example, .lan,10.0.0.7,172.16.0.0/12,10.9.0.1:8000,fd00::/8,fe::1".to_owned()),
+            "no_proxy" => Some(String::new()),
             _ => None,
         };
         for (url, proxy) in [
@@ -315,6 +329,13 @@ mod tests {
             ("https://a.inside.example/x", None),
             ("http://auth.lan/x", None),
             ("http://10.0.0.7/x", None),
+            ("http://172.31.0.1/x", None),
+            ("http://172.32.0.1/x", Some("plain")),
+            ("http://10.9.0.1:8000/x", None),
+            ("http://10.9.0.1/x", Some("plain")),
+            ("http://[fd12::1]/x", None),
+            ("http://[fe::1]/x", None),
+            ("http://[fe::2]/x", Some("plain")),
         ] {
             let found = proxy_for(url, environment);
             assert_eq!(found.as_ref().map(Proxy::host), proxy, "{url}");

@@ -30,6 +30,8 @@ pub struct Auth {
     configured: bool,
     /// The listeners that do not say whether they take anonymous clients.
     unsaid: Vec<String>,
+    /// Whether a listener asks no method.
+    has_unchecked_listener: bool,
     file: Option<Arc<PasswordFile>>,
     jwt: Option<Jwt>,
     callout: Option<Callout>,
@@ -87,6 +89,7 @@ impl Auth {
             chain: settings.chain.clone().unwrap_or_else(|| DEFAULT_CHAIN.map(str::to_owned).to_vec()),
             configured: settings.is_configured(certificates),
             unsaid: Vec::new(),
+            has_unchecked_listener: false,
             file: file.map(Arc::new),
             jwt,
             callout,
@@ -108,6 +111,18 @@ impl Auth {
     #[must_use]
     pub fn with_unsaid(self, listeners: Vec<String>) -> Self {
         Self { unsaid: listeners, ..self }
+    }
+
+    /// Says whether a listener asks no method, and ignores names.
+    #[must_use]
+    pub fn with_unchecked_listener(self, has_unchecked_listener: bool) -> Self {
+        Self { has_unchecked_listener, ..self }
+    }
+
+    /// Whether some clients give a name that nothing checks, so that their sessions have no owner.
+    #[must_use]
+    pub fn leaves_names_unchecked(&self) -> bool {
+        self.is_empty() || self.has_unchecked_listener
     }
 
     /// Whether a listener takes no anonymous clients although the configuration would: users are a method too.
@@ -136,9 +151,9 @@ impl Auth {
     /// # Errors
     /// When it is refused.
     pub async fn authenticate(&self, attempt: &Credentials<'_>) -> Result<Identity, Denied> {
-        // An empty name is none, as mosquitto has it where it has such users. But before MQTT 5 a token needs a name beside it.
+        // An empty name is none, as mosquitto has it. But before MQTT 5 a token needs a name beside it.
         let has_token = self.may_grant() && attempt.password.is_some_and(|password| !password.is_empty());
-        let is_nameless = attempt.user == Some("") && self.directory().is_some() && !has_token;
+        let is_nameless = attempt.user == Some("") && !has_token;
         let has_credentials = attempt.user.is_some() || attempt.password.is_some();
         let nothing = (!has_credentials || is_nameless) && attempt.certificate_user.is_none();
         if attempt.anonymous && attempt.methods.is_some_and(<[String]>::is_empty) {
@@ -446,6 +461,10 @@ mod tests {
         assert_eq!(auth.authenticate(&open(None, None)).await.unwrap().method, "anonymous");
         assert!(auth.authenticate(&open(Some("ann"), Some("no"))).await.is_err());
         assert!(auth.authenticate(&open(Some("eve"), None)).await.is_err());
+        for password in [None, Some(""), Some("pw")] {
+            assert_eq!(auth.authenticate(&open(Some(""), password)).await.unwrap().user, None, "an empty name is none");
+            assert_eq!(auth.authenticate(&attempt(Some(""), password)).await.err(), Some(Denied::NoCredentials));
+        }
         let nobody = Auth::new(&nightjar_config::Auth::default(), false, case.clock.clone(), None).unwrap();
         let claimed = nobody.authenticate(&open(Some("eve"), Some("x"))).await.unwrap();
         assert!(claimed.user.is_some() && claimed.owner().is_none());

@@ -10,6 +10,7 @@ use nightjar_base::ClientId;
 use nightjar_dynsec::{Directory, KeptOut};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_policy::{Policy, Rights, Subject};
+use nightjar_transport::Tls;
 use std::sync::Arc;
 
 /// What happens when a client before MQTT 5 publishes without the right to: there is no reason code for it.
@@ -92,23 +93,26 @@ impl Access {
     }
 
     /// Whether credentials may grant this user more than rules and roles do: a token, which it shows when it connects. Users
-    /// that are known by their roles have none. A listener without rules may grant more, too.
+    /// that are known by their roles have none. The way by which it comes may grant more, too.
     pub(crate) fn may_be_granted_more(&self, user: Option<&str>) -> bool {
         let is_unknown = |directory: &Directory| {
             let state = directory.read();
             user.is_some_and(|user| state.user(user).is_none() && !state.is_being_removed(user))
         };
-        self.exempts_some() || (self.auth.may_grant() && self.auth.directory().is_none_or(is_unknown))
+        self.depends_on_entry(user) || (self.auth.may_grant() && self.auth.directory().is_none_or(is_unknown))
     }
 
-    /// Whether the rules deny to some clients what they are allowed at another listener. Beside roles, rules only allow.
-    pub(crate) fn exempts_some(&self) -> bool {
-        !self.exempt_listeners.is_empty() && self.auth.directory().is_none()
+    /// Whether the rights of a session with this owner follow from more than is stored with it: from a listener without rules,
+    /// or from a name that nothing has checked. Beside roles, rules only allow.
+    pub(crate) fn depends_on_entry(&self, owner: Option<&str>) -> bool {
+        let may_have_name = || owner.is_none() && self.auth.leaves_names_unchecked() && self.policy.names_users();
+        self.auth.directory().is_none() && (!self.exempt_listeners.is_empty() || may_have_name())
     }
 
     /// Whether a client that proves no name is let in where it has come.
     pub(crate) fn takes_anonymous(&self, ingress: &Ingress) -> bool {
-        ingress.listener.settings().takes_anonymous(ingress.is_local) && !self.auth.closes(&ingress.listener.name)
+        let is_open = ingress.listener.settings().takes_anonymous(ingress.is_local) && !ingress.is_left_behind();
+        is_open && !self.auth.closes(&ingress.listener.name)
     }
 
     /// Checks that a login which has succeeded would succeed now.
@@ -171,7 +175,7 @@ impl Broker {
         if is_reloaded || !subscriber.has_rights_of_login() || self.dynsec.directory.has_been_on() {
             self.hold_to_access(subscriber);
         }
-        drop_if_revoked(client);
+        hold_to_listener(client);
     }
 
     /// The present authentication and access rules.
@@ -180,9 +184,9 @@ impl Broker {
         self.access.load_full()
     }
 
-    /// Disconnects clients whose certificates have been revoked.
+    /// Disconnects clients whose listener is gone, or no longer accepts their certificates.
     pub fn drop_revoked(&self) {
-        self.registry.clients().iter().for_each(|client| drop_if_revoked(client));
+        self.registry.clients().iter().for_each(|client| hold_to_listener(client));
     }
 
     /// Whether the will of a session without a connection may still be published. The right to it was checked at
@@ -203,12 +207,17 @@ fn absent<'a>(client_id: &'a str, user: Option<&'a str>) -> Option<Subject<'a>> 
     (!is_free).then(|| Subject { user, client_id, ..Subject::default() })
 }
 
-/// Disconnects a client whose certificate has been revoked.
-fn drop_if_revoked(client: &ClientHandle) {
-    let certificate = client.info.tls.as_ref().and_then(|tls| tls.certificate.as_ref());
-    if let (Some(certificate), Some(tls)) = (certificate, client.info.ingress.listener.tls())
-        && !tls.still_accepts(certificate)
-    {
+/// Disconnects a client whose listener would not let it as far as CONNECT now. One that is gone has no rules that a reload
+/// could change, so its clients cannot stay.
+fn hold_to_listener(client: &ClientHandle) {
+    let listener = &client.info.ingress.listener;
+    let is_accepted = |tls: &Tls| match client.info.tls.as_ref().and_then(|tls| tls.certificate.as_ref()) {
+        Some(certificate) => tls.still_accepts(certificate),
+        None => !tls.requires_certificate(),
+    };
+    if listener.is_closed() {
+        client.close(CloseReason::Kicked);
+    } else if listener.tls().is_some_and(|tls| !is_accepted(&tls)) {
         client.close(CloseReason::Revoked);
     }
 }

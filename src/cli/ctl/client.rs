@@ -12,7 +12,7 @@ use nightjar_platform::task;
 use nightjar_telemetry::percent_encode;
 use serde_json::Value;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 
@@ -29,7 +29,8 @@ const USERS_TIMEOUT: Duration = Duration::from_secs(600);
 const STREAM_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum length of a line in a streamed answer.
 const MAX_LINE_BYTES: usize = 1 << 20;
-/// The admin socket of a packaged broker. It is used if no folder is given.
+/// The configuration of a packaged broker, and its admin socket. That is tried unless another broker is named.
+const PACKAGE_CONFIG: &str = "/etc/nightjar/nightjar.toml";
 const PACKAGE_SOCKET: &str = "/var/lib/nightjar/admin.sock";
 
 /// The address of the admin API.
@@ -63,7 +64,7 @@ impl Client {
     pub(crate) fn new(endpoint: AdminEndpoint<'_>) -> Result<Self, Failure> {
         let runtime =
             Builder::new_current_thread().enable_all().build().map_err(|error| Failure::Other(error.into()))?;
-        Ok(Self { address: resolve_address(endpoint)?, runtime, node: None })
+        Ok(Self { address: resolve_address(endpoint, &runtime)?, runtime, node: None })
     }
 
     /// Sends a request and returns the answer's JSON.
@@ -201,7 +202,9 @@ impl Client {
             AdminAddress::Tcp { authority, .. } => authority.clone(),
         };
         let hint = match error.kind() {
-            io::ErrorKind::PermissionDenied => "run it as the user that the broker runs as, or use --url and a token",
+            io::ErrorKind::PermissionDenied => {
+                "run it with sudo, or as the user that the broker runs as, or use --url and a token"
+            }
             _ => "is the broker running? --data or --config must name its folder, or --url its admin address",
         };
         failure(UNREACHABLE, format!("cannot reach the broker at {address}: {error}; {hint}"))
@@ -229,7 +232,7 @@ fn error_answer(status: StatusCode, value: &Value) -> Failure {
     failure(code, text)
 }
 
-fn resolve_address(endpoint: AdminEndpoint<'_>) -> Result<AdminAddress, Failure> {
+fn resolve_address(endpoint: AdminEndpoint<'_>, runtime: &Runtime) -> Result<AdminAddress, Failure> {
     let AdminEndpoint { sources, url, token } = endpoint;
     if let Some(url) = url {
         if url.starts_with("https://") {
@@ -241,29 +244,35 @@ fn resolve_address(endpoint: AdminEndpoint<'_>) -> Result<AdminAddress, Failure>
         }
         return Ok(AdminAddress::Tcp { authority: authority.to_owned(), token });
     }
-    let (loaded, mistakes) = Config::load_partly(sources)?;
-    let config = loaded.config;
-    let named = sources.data.is_some() || sources.file().is_some();
-    let socket = match config.admin.socket.as_deref() {
-        Some("off") => None,
-        Some(path) => Some(PathBuf::from(path)),
-        None => Some(config.node.data.join("admin.sock")),
+    // A broker goes on with what it has read, whatever has become of the file since.
+    let (config, mistakes) = match Config::load_partly(sources) {
+        Ok((loaded, mistakes)) => (Some(loaded.config), mistakes),
+        Err(mistakes) => (None, mistakes),
     };
-    let is_forbidden =
-        |path: &PathBuf| path.metadata().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
-    if !mistakes.0.is_empty() {
-        // Whoever may not enter the data folder is told so when the connection fails.
-        return socket.filter(is_forbidden).map(AdminAddress::Unix).ok_or_else(|| mistakes.into());
-    }
-    match socket {
-        Some(socket) if socket.exists() => return Ok(AdminAddress::Unix(socket)),
-        Some(_) if !named && PathBuf::from(PACKAGE_SOCKET).exists() => {
-            return Ok(AdminAddress::Unix(PACKAGE_SOCKET.into()));
+    let sockets = possible_sockets(sources, config.as_ref());
+    let mut forbidden = None;
+    for socket in &sockets {
+        match runtime.block_on(net::connect_unix(socket)).map_err(|error| error.kind()) {
+            // One whose queue is full is there too.
+            Ok(_) | Err(io::ErrorKind::WouldBlock) => return Ok(AdminAddress::Unix(socket.clone())),
+            Err(io::ErrorKind::PermissionDenied) => forbidden = forbidden.or(Some(socket)),
+            Err(_) => {}
         }
-        _ => {}
     }
-    if let (Some(address), Some(token)) = (config.admin.address, token) {
+    if let (Some(address), Some(token)) = (config.and_then(|config| config.admin.address), token) {
         return Ok(AdminAddress::Tcp { authority: address.to_string(), token: Some(token) });
     }
-    Ok(AdminAddress::Unix(socket.unwrap_or_else(|| config.node.data.join("admin.sock"))))
+    // The connection fails, and says why.
+    let told = forbidden.or(sockets.first().filter(|_| mistakes.0.is_empty()));
+    let unreached = || Failure::Input(format!("{mistakes}\nand no broker answers").into());
+    told.map(|socket| AdminAddress::Unix(socket.clone())).ok_or_else(unreached)
+}
+
+/// Where the admin socket of the broker that is meant may be, the most likely place first.
+fn possible_sockets(sources: &Sources, config: Option<&Config>) -> Vec<PathBuf> {
+    let configured = config.and_then(|config| config.admin.socket.as_deref()).filter(|path| *path != "off");
+    let data = config.map(|config| &config.node.data).or(sources.data.as_ref());
+    let is_package = sources.data.is_none() && sources.file().is_none_or(|file| file == Path::new(PACKAGE_CONFIG));
+    let all = [configured.map(PathBuf::from), data.map(|data| data.join("admin.sock"))];
+    all.into_iter().flatten().chain(is_package.then(|| PACKAGE_SOCKET.into())).collect()
 }

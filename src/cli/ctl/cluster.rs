@@ -128,12 +128,17 @@ impl AdminSession {
 
     fn drain_and_wait(&self, node: &str) -> Result<(), Failure> {
         let mut answer = self.client.call(Method::POST, &node_path(node, "drain"), None)?;
-        while let Some(left) = stage_unless_drained(&answer, node) {
-            if left == "active" {
-                return Err(Failure::Answered {
-                    code: 1,
-                    text: format!("{node} stays after all: somebody has resumed it"),
-                });
+        let failed = |what: &str| Failure::Answered { code: 1, text: format!("{node} {what}") };
+        let gone = || failed("is no longer among the nodes: `nightjar ctl cluster status` lists them");
+        // Names can change.
+        let id = table::cell(&find(&answer, node).ok_or_else(gone)?["id"]);
+        loop {
+            let found = find(&answer, &id).ok_or_else(gone)?;
+            if found["drained"] == true {
+                break;
+            }
+            if found["stage"] == "active" {
+                return Err(failed("stays after all: somebody has resumed it"));
             }
             std::thread::sleep(POLL_INTERVAL);
             answer = self.client.call(Method::GET, "/api/v1/cluster", None)?;
@@ -146,11 +151,12 @@ fn node_path(node: &str, what: &str) -> String {
     format!("/api/v1/cluster/nodes/{}/{what}", percent_encode(node))
 }
 
-/// The stage of a node that is not drained yet; `None` if it is drained or no longer a member.
-fn stage_unless_drained(answer: &Value, node: &str) -> Option<String> {
-    let is_named = |of: &&Value| ["id", "name", "address"].iter().any(|key| of[*key] == node);
-    let found = answer["nodes"].as_array()?.iter().find(is_named)?;
-    (found["drained"] != true).then(|| table::cell(&found["stage"]))
+/// The node that the broker takes `text` for: by its id, or else by its name or address, of which the host is enough.
+fn find<'a>(answer: &'a Value, text: &str) -> Option<&'a Value> {
+    let is_it = |known: &str| known == text || known.rsplit_once(':').is_some_and(|(host, _)| host == text);
+    let is_named = |of: &&Value| ["name", "address"].iter().any(|key| of[*key].as_str().is_some_and(is_it));
+    let nodes = answer["nodes"].as_array()?;
+    nodes.iter().find(|of| of["id"] == text).or_else(|| nodes.iter().find(is_named))
 }
 
 fn node_table(answer: &Value) -> String {
@@ -173,15 +179,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiting_for_a_drain_ends_when_the_node_is_drained() {
+    fn a_node_is_found_by_whatever_the_broker_takes_for_it() {
         let with = |stage: &str, drained: bool| {
             json!({"nodes": [{"id": "1", "name": "a", "address": "a:1", "stage": "active", "drained": false},
-                {"id": "2", "name": "b", "address": "b:1", "stage": stage, "drained": drained}]})
+                {"id": "2", "name": "b", "address": "host:1", "stage": stage, "drained": drained}]})
         };
-        assert_eq!(stage_unless_drained(&with("draining", false), "b").as_deref(), Some("draining"));
-        assert_eq!(stage_unless_drained(&with("draining", true), "b:1"), None);
-        assert_eq!(stage_unless_drained(&with("active", false), "2").as_deref(), Some("active"));
-        assert_eq!(stage_unless_drained(&with("draining", false), "c"), None);
+        let answer = with("draining", false);
+        for text in ["2", "b", "host:1", "host"] {
+            assert_eq!(find(&answer, text), Some(&answer["nodes"][1]), "{text}");
+        }
+        assert_eq!(find(&answer, "c"), None);
         let text = format_status(&with("draining", false));
         assert!(text.contains("STAGE") && !text.contains("nodes."), "{text}");
     }

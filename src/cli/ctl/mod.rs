@@ -11,9 +11,13 @@ mod users;
 mod watch;
 
 use super::{Failure, Settings};
+use crate::node;
 use clap::{Args, Parser, Subcommand};
 use client::{AdminEndpoint, Client};
 use hyper::Method;
+use nightjar_config::Sources;
+use nightjar_platform::clock::Clock;
+use nightjar_platform::signal;
 use nightjar_telemetry::percent_encode;
 use serde_json::{Value, json};
 use std::ffi::OsString;
@@ -362,6 +366,30 @@ enum Log {
 
 /// Sends the requests of a command and prints the answers.
 pub(super) fn run(ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Result<(), Failure> {
+    // systemd names the process to the command that is to reload it.
+    let service = environment.iter().find(|(name, _)| name == "MAINPID").and_then(|(_, id)| id.to_str()?.parse().ok());
+    let (Some(service), Command::Reload { all: false }, Some(_)) = (service, &ctl.command, &ctl.broker.config) else {
+        return ask(ctl, environment);
+    };
+    let sources =
+        Settings { config: ctl.broker.config.clone(), ..Settings::default() }.into_sources(environment.clone());
+    match ask(ctl, environment) {
+        Err(failure) if failure.code() == client::UNREACHABLE => reload_by_signal(&sources, service),
+        done => done,
+    }
+}
+
+/// Reloads a broker that has no admin socket where its configuration says. It cannot answer, so mistakes are looked for here.
+fn reload_by_signal(sources: &Sources, process: i32) -> Result<(), Failure> {
+    let clock = Clock::machine();
+    let checked = node::load(sources, &clock).and_then(|loaded| node::build_parts(&loaded, &clock, None));
+    checked
+        .map_err(|mistakes| Failure::Input(format!("{mistakes}\nnot reloaded: everything stays as it was").into()))?;
+    signal::request_reload(process).map_err(|error| Failure::Other(format!("process {process}: {error}").into()))?;
+    super::print("the broker was sent SIGHUP: its log has the result\n")
+}
+
+fn ask(ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Result<(), Failure> {
     let mut session = AdminSession { client: ctl.broker.connect(environment)?, json: ctl.json };
     session.client.node = ctl.at_node;
     match ctl.command {

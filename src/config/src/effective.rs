@@ -74,6 +74,15 @@ impl Loaded {
     /// The whole configuration as a config file, with the origin of each value.
     #[must_use]
     pub fn effective(&self) -> String {
+        self.in_force(&self.config)
+    }
+
+    /// The same for a broker that has started with `started`: what only a restart changes has the value from then.
+    #[must_use]
+    pub fn in_force(&self, started: &Config) -> String {
+        let Changes { needs_restart, fixed, .. } = started.changes(&self.config);
+        let old = tables(started).into_iter().flat_map(|table| table.settings);
+        let old: BTreeMap<String, String> = old.map(|setting| (setting.key, setting.value)).collect();
         let mut text = String::new();
         let presets = preset_values(&self.config);
         for table in tables(&self.config) {
@@ -82,7 +91,11 @@ impl Loaded {
                 let default =
                     || presets.get(&setting.key).map_or_else(|| "default".into(), |of| format!("preset {of}"));
                 let origin = self.origins.get(&setting.key).map_or_else(default, ToString::to_string);
-                let _ = writeln!(text, "{} = {} # {origin}", manual_name(&setting.key), setting.value);
+                let (name, Described { key, value, .. }) = (manual_name(&setting.key), &setting);
+                let _ = match old.get(key).filter(|_| needs_restart.contains(key) || fixed.contains(key)) {
+                    Some(old) => writeln!(text, "{name} = {old} # since the start; not in force: {value}, {origin}"),
+                    None => writeln!(text, "{name} = {value} # {origin}"),
+                };
             }
         }
         text
@@ -103,6 +116,9 @@ const RESTART_KEYS: &[&str] = &[
     "limits.backlog",
 ];
 
+/// Those of them that a reload takes up, as long as connections between nodes stay encrypted.
+const NODE_CERTIFICATE_KEYS: &[&str] = &["cluster.ca", "cluster.certificate", "cluster.key"];
+
 /// Keys with secret values. Each can also be given as a file with `KEY_file`.
 pub(super) const SECRETS: &[&str] =
     &["auth.jwt_secret", "auth.http_token", "auth.admin_password", "admin.token", "admin.read_token"];
@@ -115,7 +131,7 @@ pub(super) fn is_secret(key: &str) -> bool {
 }
 
 fn needs_restart(key: &str) -> bool {
-    RESTART_KEYS.iter().any(|fixed| key.starts_with(fixed))
+    RESTART_KEYS.iter().any(|fixed| key.starts_with(fixed)) && !NODE_CERTIFICATE_KEYS.contains(&key)
 }
 
 /// When a setting takes effect that a reload cannot change.
@@ -147,6 +163,7 @@ impl Config {
             all.map(|setting| (setting.key, setting.value)).collect()
         };
         let (before, after) = (values(self), values(new));
+        let changes_encryption = self.cluster.certificate.is_some() != new.cluster.certificate.is_some();
         let mut changes = Changes::default();
         let keys: std::collections::BTreeSet<&String> = before.keys().chain(after.keys()).collect();
         for key in keys.into_iter().filter(|key| before.get(*key) != after.get(*key)) {
@@ -162,7 +179,7 @@ impl Config {
             let is_fixed = key == "store.shards" || (key == "cluster.replicas" && self.cluster.listen.is_some());
             let list = if is_fixed {
                 &mut changes.fixed
-            } else if needs_restart(key) {
+            } else if needs_restart(key) || (changes_encryption && NODE_CERTIFICATE_KEYS.contains(&key.as_str())) {
                 &mut changes.needs_restart
             } else {
                 &mut changes.applied

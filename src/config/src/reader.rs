@@ -136,9 +136,12 @@ struct NamedTables {
 
 impl NamedTables {
     /// What is wrong with a setting that stands in `[listeners]` or `[listener]`, and in no table with a name.
-    fn without_name(&self, field: &str) -> Option<String> {
+    fn without_name(&self, field: &str) -> String {
         let Self { kind, one, .. } = self;
-        self.keys.contains(&field).then(|| format!("expected below {one}'s name: [{kind}.NAME], as [{kind}.main]"))
+        match self.keys.contains(&field) {
+            true => format!("expected below {one}'s name: [{kind}.NAME], as [{kind}.main]"),
+            false => format!("no such setting: {one} is a table [{kind}.NAME], with an `address` that has the port"),
+        }
     }
 }
 
@@ -167,12 +170,12 @@ fn check_key(key: &str, found: &RawValue, known: &[String]) -> Option<String> {
     let Some(named) = named else {
         // [listener.main] for [listeners.main]
         let plural = NAMED_TABLES.iter().find_map(|named| {
-            let rest = key.strip_prefix(named.kind.trim_end_matches('s'))?.strip_prefix('.')?;
-            Some(
-                named
-                    .without_name(rest)
-                    .unwrap_or_else(|| format!("no such setting; did you mean {}.{rest}?", named.kind)),
-            )
+            let rest = key.strip_prefix(named.kind.trim_end_matches('s'))?;
+            Some(match rest.strip_prefix('.') {
+                Some(rest) if rest.contains('.') => format!("no such setting; did you mean {}.{rest}?", named.kind),
+                Some(field) => named.without_name(field),
+                None => rest.is_empty().then(|| named.without_name(rest))?,
+            })
         });
         return Some(plural.unwrap_or_else(|| unknown_setting(key, known)));
     };
@@ -191,7 +194,7 @@ fn check_key(key: &str, found: &RawValue, known: &[String]) -> Option<String> {
     if is_name(rest) && *found == RawValue::Table {
         return None;
     }
-    Some(named.without_name(rest).unwrap_or_else(|| unknown_setting(key, known)))
+    Some(named.without_name(rest))
 }
 
 pub(super) fn unknown_setting(key: &str, known: &[String]) -> String {

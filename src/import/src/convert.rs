@@ -123,6 +123,8 @@ pub struct Counts {
     pub longest_queue: u64,
     /// The largest number of bytes in one queue.
     pub largest_queue: u64,
+    /// The largest number of subscriptions of one session.
+    pub most_subscriptions: u64,
 }
 
 impl Conversion {
@@ -158,6 +160,7 @@ impl Conversion {
         counts.retained = retained.len() as u64;
         for session in &sessions {
             let waiting = || session.entries.iter().filter(|entry| !entry.received);
+            counts.most_subscriptions = counts.most_subscriptions.max(session.subscriptions.len() as u64);
             counts.longest_queue = counts.longest_queue.max(waiting().count() as u64);
             counts.largest_queue = counts.largest_queue.max(waiting().map(entry_weight).sum());
         }

@@ -21,7 +21,7 @@ pub use crate::convert::Counts;
 pub use error::ImportError;
 pub use load::LoadError;
 pub use report::{Entry, OptionOutcome, Report};
-pub use running::process_of;
+pub use running::{process_of, working_folder_of};
 
 use crate::convert::{Conversion, SessionRules};
 use db::Database;
@@ -32,7 +32,7 @@ use nightjar_shard::{NEVER, Overflow, QueueLimits};
 use nightjar_store::StoreConfig;
 use std::fs;
 use std::io::{BufReader, ErrorKind, Read as _, Seek as _, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use toml::Toml;
 use translate::Translation;
@@ -41,6 +41,10 @@ use translate::Translation;
 const CONFIG_FILE: &str = "nightjar.toml";
 /// The folder for the data.
 const DATA_FOLDER: &str = "data";
+/// The folder in it that has the data until it is whole. The data folder itself stays: it may be a link or a mount point.
+const UNFINISHED_FOLDER: &str = "mosquitto.unfinished";
+/// How the folders in it begin that have what was there before an import.
+pub const BEFORE_IMPORT: &str = "before-import-";
 /// The password file that is created if mosquitto's settings admit nobody.
 const PASSWORD_FILE: &str = "passwords";
 /// The file with access rules that is created if a plugin may have decided. It allows nothing.
@@ -90,13 +94,21 @@ impl ImportPlan {
     /// # Errors
     /// When the configuration or the database is invalid.
     pub fn new(request: &Request, now: Wall) -> Result<Self, ImportError> {
+        Self::with_working_folder(request, &working_folder_of(&request.conf).unwrap_or_default(), now)
+    }
+
+    /// The same for a mosquitto that has run in the folder `working`, where its relative paths begin.
+    ///
+    /// # Errors
+    /// When the configuration or the database is invalid.
+    pub fn with_working_folder(request: &Request, working: &Path, now: Wall) -> Result<Self, ImportError> {
         let out = std::path::absolute(&request.out)
             .map_err(|source| ImportError::Write { path: request.out.clone(), source })?;
         if out.to_str().is_none() {
             return Err(ImportError::Unreadable { path: out, why: "expected a path in UTF-8".to_owned() });
         }
         let data = request.data.clone().unwrap_or_else(|| out.join(DATA_FOLDER));
-        let mut translation = translate::translate(&request.conf, &out, &data)
+        let mut translation = translate::translate(&request.conf, &out, &data, working)
             .map_err(|wrong| ImportError::Configuration { lines: wrong.iter().map(ToString::to_string).collect() })?;
         let running = running::process_of(&request.conf);
         let found = read_database(request.db.as_deref(), running, &mut translation)?;
@@ -112,7 +124,9 @@ impl ImportPlan {
         if !translation.users.is_empty() {
             work.get_or_insert_default().users = std::mem::take(&mut translation.users);
         }
-        set_queue_limits(&mut translation, work.as_ref().map(|work| work.counts).unwrap_or_default());
+        let counts = work.as_ref().map(|work| work.counts).unwrap_or_default();
+        set_queue_limits(&mut translation, counts);
+        set_subscription_limit(&mut translation, counts);
         let (needs_passwords, needs_rules) = (translation.needs_passwords, translation.needs_rules);
         let head = format!(
             "Written by `nightjar import mosquitto` from {}.\nEvery setting is told in docs/configuration.md.",
@@ -174,12 +188,6 @@ impl ImportPlan {
         all.into_iter().filter(|(needed, _)| *needed).map(|(_, name)| self.out.join(name))
     }
 
-    fn unfinished_data_path(&self) -> PathBuf {
-        let mut path = self.data.clone().into_os_string();
-        path.push(".importing");
-        path.into()
-    }
-
     /// Reasons why the result cannot be written, one a line.
     #[must_use]
     pub fn obstacles(&self) -> Vec<String> {
@@ -192,18 +200,17 @@ impl ImportPlan {
             found.push(format!("{}: is there already; --force replaces it", config.display()));
         }
         let data = self.data_path();
-        match fs::read_dir(&data).map(|mut entries| entries.next().is_some()) {
-            Ok(false) => {}
-            Ok(true) if self.conversion.is_some() => {
+        let unfinished = data.join(UNFINISHED_FOLDER);
+        match content_of(&data) {
+            Ok(content) if content.contains(&unfinished) => {
+                found
+                    .push(format!("{}: an import that was cut short has left what is in it: empty it", data.display()));
+            }
+            Ok(content) if !content.is_empty() && self.conversion.is_some() => {
                 found.push(format!("{}: holds something already: choose another --out", data.display()));
             }
-            Ok(true) => {}
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Ok(_) => {}
             Err(error) => found.push(format!("{}: {}", data.display(), access::explain(&data, "read", &error))),
-        }
-        let beside = self.unfinished_data_path();
-        if beside.exists() {
-            found.push(format!("{}: an import that was cut short has left it: remove it", beside.display()));
         }
         found
     }
@@ -222,15 +229,18 @@ impl ImportPlan {
             move |source| ImportError::Write { path, source }
         };
         fs::create_dir_all(&self.out).map_err(failed(&self.out))?;
-        let unfinished =
-            UnfinishedOutput { config: self.out.join(format!("{CONFIG_FILE}.new")), data: self.unfinished_data_path() };
+        let mut unfinished = UnfinishedOutput { config: self.out.join(format!("{CONFIG_FILE}.new")), data: Vec::new() };
         write_file(&unfinished.config, &self.config()).map_err(failed(&unfinished.config))?;
         // Check the generated configuration.
         let sources = Sources { file: Some(unfinished.config.clone()), ..Sources::default() };
         let config = Config::load(&sources).map_err(ImportError::InvalidResult)?.config;
         if let Some(work) = &self.conversion {
-            let store = StoreConfig { shards: config.store.shards, ..StoreConfig::new(&unfinished.data) };
+            let folder = self.data.join(UNFINISHED_FOLDER);
+            unfinished.data.push(if self.data.exists() { folder.clone() } else { self.data.clone() });
+            fs::DirBuilder::new().recursive(true).mode(0o700).create(&folder).map_err(failed(&folder))?;
+            let store = StoreConfig { shards: config.store.shards, ..StoreConfig::new(&folder) };
             load::load(store, work, queue_limits(&config), self.now)?;
+            move_up(&folder, &self.data, &mut unfinished.data).map_err(failed(&self.data))?;
         }
         for (needed, name, text) in [
             (self.needs_passwords, PASSWORD_FILE, "# Users are added by `nightjar passwd add`.\n"),
@@ -241,30 +251,54 @@ impl ImportPlan {
                 write_file(&path, text).map_err(failed(&path))?;
             }
         }
-        if self.conversion.is_some() {
-            fs::rename(&unfinished.data, self.data_path()).map_err(failed(&self.data_path()))?;
-        }
         fs::rename(&unfinished.config, self.config_path()).map_err(failed(&self.config_path()))?;
+        unfinished.data.clear();
         fs::File::open(&self.out).and_then(|folder| folder.sync_all()).map_err(failed(&self.out))
     }
 }
 
-/// Unfinished output under temporary names. Removed on drop unless it was renamed.
+/// What is in a data folder, but for what is the file system's own and what earlier imports have set aside.
+///
+/// # Errors
+/// When the folder is there and cannot be read.
+pub fn content_of(data: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let entries: Vec<fs::DirEntry> = match fs::read_dir(data) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        entries => entries?.collect::<Result<_, _>>()?,
+    };
+    let stays = |name: &str| name == "lost+found" || name.starts_with(BEFORE_IMPORT);
+    Ok(entries.iter().filter(|entry| !stays(&entry.file_name().to_string_lossy())).map(fs::DirEntry::path).collect())
+}
+
+/// Moves what is in `folder` into `data`, notes it in `moved`, and removes the folder.
+fn move_up(folder: &Path, data: &Path, moved: &mut Vec<PathBuf>) -> std::io::Result<()> {
+    for entry in fs::read_dir(folder)?.collect::<Result<Vec<_>, _>>()? {
+        let to = data.join(entry.file_name());
+        fs::rename(entry.path(), &to)?;
+        moved.push(to);
+    }
+    fs::remove_dir(folder)?;
+    fs::File::open(data)?.sync_all()
+}
+
+/// What has been written so far. It is removed on drop, unless it was renamed or forgotten.
 struct UnfinishedOutput {
     config: PathBuf,
-    data: PathBuf,
+    data: Vec<PathBuf>,
 }
 
 impl Drop for UnfinishedOutput {
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.config);
-        let _ = fs::remove_dir_all(&self.data);
+        for path in self.data.iter().chain([&self.config]) {
+            let _ = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+        }
     }
 }
 
-/// Writes a file that may contain secrets, readable by its owner and group only.
+/// Writes a file that may contain secrets, readable by its owner and group only, whatever the umask is.
 fn write_file(path: &Path, text: &str) -> std::io::Result<()> {
     let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o640).open(path)?;
+    file.set_permissions(fs::Permissions::from_mode(0o640))?;
     file.write_all(text.as_bytes())?;
     file.sync_all()
 }
@@ -287,13 +321,14 @@ fn read_database(
     let mut file = match fs::File::open(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound && named.is_none() => {
             let path = path.display();
-            translation.note(match running {
-                Some(process) => format!(
+            match running {
+                Some(process) => translation.note(format!(
                     "NO DATA WAS FOUND: mosquitto runs (process {process}) and has not saved yet: {path} is not there. Stop it, \
                      and import again"
-                ),
-                None => format!("NO DATA WAS FOUND: {path} is not there; --db FILE names another database"),
-            });
+                )),
+                None => translation
+                    .note_loss(format!("NO DATA WAS FOUND: {path} is not there; --db FILE names another database")),
+            }
             return Ok(None);
         }
         opened => opened.map_err(unreadable)?,
@@ -333,7 +368,13 @@ fn convert_database(mut database: Database, translation: &mut Translation, now: 
         );
     }
     bridge_sessions(&mut database, translation);
-    let nameless = |client: &&mut db::Client| translation.nameless_ports.contains(&client.port);
+    std::mem::take(&mut database.invalid).into_iter().for_each(|what| translation.note_loss(what));
+    if database.more_invalid > 0 {
+        translation.note_loss(format!("{} more records are not valid in MQTT", database.more_invalid));
+    }
+    // Later versions store port 0 for a client that is away. Its name may be one that nothing has checked.
+    let ports = &translation.nameless_ports;
+    let nameless = |client: &&mut db::Client| ports.contains(&client.port) || (client.port == 0 && !ports.is_empty());
     database.clients.iter_mut().filter(nameless).for_each(|client| client.user = None);
     let rules = SessionRules { now, expiration: translation.expiration, proves_users: translation.proves_users };
     let conversion = Conversion::new(database, &rules)?;
@@ -407,6 +448,17 @@ fn set_queue_limits(translation: &mut Translation, counts: Counts) {
             let value = if raised == u64::MAX { "\"unlimited\"".to_owned() } else { raised.to_string() };
             translation.toml.set("session", key, value);
         }
+    }
+}
+
+/// Raises the limit on subscriptions, which mosquitto does not have, if a session is at it.
+fn set_subscription_limit(translation: &mut Translation, counts: Counts) {
+    let (limit, needed) = (Config::default().mqtt.max_subscriptions as u64, counts.most_subscriptions);
+    if needed >= limit {
+        let raised = needed * 2;
+        translation.toml.set("mqtt", "max_subscriptions", raised.to_string());
+        translation
+            .note(format!("mqtt.max_subscriptions = {raised}, not {limit}: a session has {needed} subscriptions"));
     }
 }
 

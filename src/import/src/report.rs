@@ -1,6 +1,7 @@
 //! The report: what happens to each option, and further notes.
 
 use super::conf::Conf;
+use std::collections::BTreeSet;
 use std::fmt;
 
 /// What happens to an option.
@@ -50,6 +51,8 @@ pub struct Report {
     pub entries: Vec<Entry>,
     /// Notes that concern no single option.
     pub notes: Vec<String>,
+    /// Those lines of both by which clients are kept out or may do more, or messages are lost or go elsewhere.
+    pub losses: Vec<String>,
 }
 
 impl fmt::Display for Report {
@@ -65,10 +68,13 @@ fn printable(text: String) -> String {
 }
 
 /// The report while it is being written, in any order of options.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Draft {
     outcomes: Vec<Option<(OptionOutcome, String)>>,
     pub(super) notes: Vec<String>,
+    /// The options and the notes that are among [`Report::losses`].
+    lost_options: BTreeSet<usize>,
+    lost_notes: Vec<String>,
 }
 
 impl Draft {
@@ -76,7 +82,7 @@ impl Draft {
     pub(super) fn new(conf: &Conf) -> Self {
         let fates =
             conf.options.iter().map(|option| option.definition.outcome.map(|(fate, text)| (fate, text.to_owned())));
-        let mut draft = Self { outcomes: fates.collect(), notes: Vec::new() };
+        let mut draft = Self { outcomes: fates.collect(), ..Self::default() };
         for group in conf.listeners.iter().chain(&conf.bridges).chain([&conf.global]) {
             for (at, successor) in conf.replaced(group) {
                 let location = &conf.options[successor].location;
@@ -96,6 +102,19 @@ impl Draft {
         self.outcomes[at] = Some((fate, text.into()));
     }
 
+    /// Replaces the outcome of an option by one that is among [`Report::losses`].
+    pub(super) fn set_loss(&mut self, at: usize, fate: OptionOutcome, text: impl Into<String>) {
+        self.replace_outcome(at, fate, text);
+        self.lost_options.insert(at);
+    }
+
+    /// Adds a note that is among [`Report::losses`].
+    pub(super) fn note_loss(&mut self, text: impl Into<String>) {
+        let text = printable(text.into());
+        self.lost_notes.push(text.clone());
+        self.note(text);
+    }
+
     pub(super) fn note(&mut self, text: impl Into<String>) {
         let text = text.into();
         if !self.notes.contains(&text) {
@@ -110,6 +129,8 @@ impl Draft {
             let [location, option, text] = [option.location.to_string(), option.name.clone(), text].map(printable);
             Entry { location, option, outcome: fate, text }
         };
-        Report { entries: conf.options.iter().zip(self.outcomes).map(entry).collect(), notes: self.notes }
+        let entries: Vec<Entry> = conf.options.iter().zip(self.outcomes).map(entry).collect();
+        let losses = self.lost_options.iter().map(|&at| entries[at].to_string()).chain(self.lost_notes).collect();
+        Report { entries, notes: self.notes, losses }
     }
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The process of the mosquitto on this machine that uses the config file `conf`, in a container too.
 #[must_use]
@@ -25,4 +25,10 @@ pub fn process_of(conf: &Path) -> Option<u32> {
                 found == Some(conf)
             })
     })
+}
+
+/// The folder that this mosquitto runs in, if it runs and that may be seen.
+#[must_use]
+pub fn working_folder_of(conf: &Path) -> Option<PathBuf> {
+    fs::read_link(format!("/proc/{}/cwd", process_of(conf)?)).ok()
 }

@@ -30,6 +30,12 @@ impl Toml {
         }
     }
 
+    /// The text that `key` in `table` is set to.
+    pub(super) fn get(&self, table: &str, key: &str) -> Option<String> {
+        let (_, settings) = self.tables.iter().find(|(name, _)| name == table)?;
+        settings.iter().find(|(name, _)| name == key).and_then(|(_, value)| unquote(value))
+    }
+
     /// Removes a table.
     pub(super) fn remove(&mut self, table: &str) {
         self.tables.retain(|(name, _)| name != table);

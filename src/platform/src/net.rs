@@ -1,7 +1,7 @@
 //! Sockets.
 
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
-use std::io;
+use std::io::{self, BufRead as _, BufReader};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::path::Path;
@@ -54,6 +54,51 @@ pub fn ensure_free(address: SocketAddr) -> io::Result<()> {
         socket.set_only_v6(true)?;
     }
     socket.bind(&address.into())
+}
+
+/// Fails if another process listens where a socket at `address` would get clients too. Unlike [`ensure_free`] it may be asked
+/// while this process has the port. Without `/proc` nothing is found.
+pub fn ensure_alone(address: SocketAddr) -> io::Result<()> {
+    let mut others = listening_at(address);
+    for file in std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten() {
+        if others.is_empty() {
+            return Ok(());
+        }
+        let own = std::fs::read_link(file.path()).unwrap_or_default();
+        others.retain(|socket| own.as_os_str() != socket.as_str());
+    }
+    // One of ours may have closed meanwhile.
+    match listening_at(address).iter().any(|socket| others.contains(socket)) {
+        true => Err(rustix::io::Errno::ADDRINUSE.into()),
+        false => Ok(()),
+    }
+}
+
+/// The listening sockets of all processes that overlap with `address`, as `/proc` names open files.
+fn listening_at(address: SocketAddr) -> Vec<String> {
+    const LISTEN: &str = "0A";
+    // The system prints an address in words of 32 bits, each in the order of the machine.
+    let hex = |octets: &[u8]| -> String {
+        let word = |of: &[u8]| format!("{:08X}", u32::from_ne_bytes([of[0], of[1], of[2], of[3]]));
+        octets.chunks_exact(4).map(word).collect()
+    };
+    let (table, ip) = match address.ip() {
+        IpAddr::V4(ip) => ("/proc/self/net/tcp", hex(&ip.octets())),
+        IpAddr::V6(ip) => ("/proc/self/net/tcp6", hex(&ip.octets())),
+    };
+    let Ok(table) = std::fs::File::open(table) else { return Vec::new() };
+    let mut found = Vec::new();
+    for line in BufReader::new(table).lines().skip(1).map_while(Result::ok) {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        // Those that listen come first, and then all connections.
+        let [_, local, _, LISTEN, _, _, _, _, _, inode, ..] = fields[..] else { break };
+        let Some((theirs, port)) = local.split_once(':') else { continue };
+        let overlaps = theirs == ip || address.ip().is_unspecified() || theirs.bytes().all(|digit| digit == b'0');
+        if overlaps && u16::from_str_radix(port, 16) == Ok(address.port()) {
+            found.push(format!("socket:[{inode}]"));
+        }
+    }
+    found
 }
 
 /// Enables TCP keep-alive for a connection that this process has opened.

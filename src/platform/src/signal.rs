@@ -42,3 +42,13 @@ impl Signals {
         }
     }
 }
+
+/// Sends SIGHUP to a process.
+///
+/// # Errors
+/// When there is no such process, or it is another user's.
+pub fn request_reload(process: i32) -> io::Result<()> {
+    use rustix::process::{self, Pid};
+    let process = Pid::from_raw(process.max(0)).ok_or(io::ErrorKind::InvalidInput)?;
+    Ok(process::kill_process(process, process::Signal::HUP)?)
+}

@@ -57,7 +57,8 @@ pub fn overlaps(one: &str, other: &str) -> bool {
 }
 
 /// A topic that matches both, if there is one. Both must be valid and without `$share`.
-pub(crate) fn common_topic(one: &str, other: &str) -> Option<String> {
+#[must_use]
+pub fn common_topic(one: &str, other: &str) -> Option<String> {
     /// The filter's level at an index; `#` repeats for ever.
     fn at<'a>(filter: &[&'a str], index: usize) -> Option<&'a str> {
         filter.get(index).or_else(|| filter.last().filter(|last| **last == "#")).copied()

@@ -29,7 +29,7 @@ mod stamps;
 mod tokens;
 mod withheld;
 
-pub use crate::filter_sets::{covers, overlaps};
+pub use crate::filter_sets::{common_topic, covers, overlaps};
 pub use acl::Acl;
 pub use bridge::{Direction, RuleDirection, TopicRule, TopicRules};
 pub use bucket::Bucket;

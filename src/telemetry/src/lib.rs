@@ -15,7 +15,7 @@ pub use writer::{flush, written};
 use nightjar_config::{Format, Level, Log};
 use parking_lot::Mutex;
 use std::io::{IsTerminal as _, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -57,13 +57,18 @@ pub enum Error {
 
 /// Sets the log up for the whole process.
 pub fn setup(log: &Log) -> Result<Guard, Error> {
+    setup_with_private_folder(log, None)
+}
+
+/// The same. A log file in `private` is for its owner alone.
+pub fn setup_with_private_folder(log: &Log, private: Option<&Path>) -> Result<Guard, Error> {
     let format_lost: writer::FormatLost = match log.format {
         Format::Text => |count| format!("WARN log lines lost count={count}"),
         Format::Json => |count| format!("{{\"level\":\"WARN\",\"message\":\"log lines lost\",\"count\":{count}}}"),
     };
     let out: Box<dyn Write + Send> = match &log.file {
         Some(path) => {
-            let file = log_file::LogFile::open(path);
+            let file = log_file::LogFile::open(path, private.is_some_and(|folder| log_file::is_in(folder, path)));
             Box::new(file.map_err(|source| Error::File { path: path.clone(), source })?)
         }
         None => Box::new(std::io::stderr()),
@@ -85,6 +90,15 @@ pub fn setup(log: &Log) -> Result<Guard, Error> {
     .map_err(|_| Error::AlreadySetUp)?;
     LEVEL.set((handle, Mutex::new(log.level))).map_err(|_| Error::AlreadySetUp)?;
     Ok(Guard(()))
+}
+
+/// Writes why the process fails to the standard error, behind the log. For the journal each line has the priority of an error.
+pub fn print_failure(text: &str) {
+    flush();
+    let priority = if is_read_by_journal() { writer::priority(tracing::Level::ERROR) } else { "" };
+    let mut out = std::io::stderr().lock();
+    // There is nowhere to report that this fails.
+    let _ = text.lines().try_for_each(|line| writeln!(out, "{priority}{line}"));
 }
 
 /// Whether the standard error leads to the journal of systemd, which then has named it in the environment (systemd.exec(5)).

@@ -1,8 +1,8 @@
 //! The log in a file. Whoever rotates it renames or removes the file, and the next line begins a new one.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 #[derive(Debug)]
@@ -11,14 +11,26 @@ pub(super) struct LogFile {
     file: File,
     /// Device and inode of the open file.
     id: (u64, u64),
+    is_private: bool,
+}
+
+/// Whether `file` is in `folder` or below it, by whatever links they are named.
+pub(super) fn is_in(folder: &Path, file: &Path) -> bool {
+    let parent = std::path::absolute(file).ok().and_then(|file| file.parent()?.canonicalize().ok());
+    parent.zip(folder.canonicalize().ok()).is_some_and(|(parent, folder)| parent.starts_with(folder))
 }
 
 impl LogFile {
-    pub(super) fn open(path: &Path) -> io::Result<Self> {
+    pub(super) fn open(path: &Path, is_private: bool) -> io::Result<Self> {
         // Names of users and addresses are in it.
-        let file = OpenOptions::new().create(true).append(true).mode(0o640).open(path)?;
+        let mode = if is_private { 0o600 } else { 0o640 };
+        let file = OpenOptions::new().create(true).append(true).mode(mode).open(path)?;
         let found = file.metadata()?;
-        Ok(Self { path: path.to_owned(), file, id: (found.dev(), found.ino()) })
+        if is_private && found.is_file() {
+            // One that is another user's stays as it is.
+            let _ = file.set_permissions(Permissions::from_mode(mode));
+        }
+        Ok(Self { path: path.to_owned(), file, id: (found.dev(), found.ino()), is_private })
     }
 
     fn is_current(&self) -> bool {
@@ -29,7 +41,7 @@ impl LogFile {
 impl Write for LogFile {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
         if !self.is_current()
-            && let Ok(new) = Self::open(&self.path)
+            && let Ok(new) = Self::open(&self.path, self.is_private)
         {
             *self = new;
         }

@@ -136,7 +136,7 @@ fn run(mut out: Box<dyn Write + Send>, shared: &Shared, format_lost: FormatLost)
 }
 
 /// How the journal tells the priority of a line by its beginning.
-fn priority(level: Level) -> &'static str {
+pub(super) fn priority(level: Level) -> &'static str {
     match level {
         Level::ERROR => "<3>",
         Level::WARN => "<4>",

@@ -1,7 +1,9 @@
 //! Turns a new socket into a stream of MQTT bytes.
 
 use crate::acceptor::NewSocket;
+use crate::certificate;
 use crate::client_hello;
+use crate::client_verifier::take_refused_name;
 use crate::http;
 use crate::http::Request;
 use crate::layers::Layers;
@@ -96,6 +98,17 @@ pub enum AcceptError {
     /// TLS failed.
     #[error("TLS: {0}")]
     Tls(#[from] rustls::Error),
+    /// The client's certificate is refused.
+    #[error("TLS: {error}")]
+    Certificate {
+        /// The common name in it.
+        name: String,
+        /// Why.
+        error: rustls::Error,
+    },
+    /// A page of a site that is not in `origins`.
+    #[error("HTTP: pages of {0} may not connect here: origins does not name it")]
+    Origin(String),
     /// The WebSocket handshake failed, or it was another HTTP request.
     #[error("HTTP: {0}")]
     Http(&'static str),
@@ -132,6 +145,14 @@ impl AcceptError {
     #[must_use]
     pub fn is_quiet(&self) -> bool {
         matches!(self, Self::HealthCheck | Self::Full)
+    }
+
+    /// The error of TLS with a client whose certificate has this name, if that is known.
+    fn of_tls(name: Option<String>, error: rustls::Error) -> Self {
+        match name {
+            Some(name) => Self::Certificate { name, error },
+            None => Self::Tls(error),
+        }
     }
 
     /// The error of a balancer's connection for which it has named no client. A check ends with a close, or with a reset.
@@ -240,10 +261,14 @@ impl PendingConnection<'_> {
     async fn tls_handshake(&mut self) -> Result<(), AcceptError> {
         let Some(tls) = &self.options.tls else { return Ok(()) };
         let hello = self.layered.read_hello().await?;
-        let (connection, authorities) = tls.connection(client_hello::max_record_content(&hello))?;
-        self.layered.handshake(connection.into(), &hello).await?;
+        let (connection, loaded) = tls.connection(client_hello::max_record_content(&hello))?;
+        match self.layered.handshake(connection.into(), &hello).await {
+            Err(HandshakeError::Tls(error)) => return Err(AcceptError::of_tls(take_refused_name(), error)),
+            done => done?,
+        }
         let Some(connection) = self.layered.layers.tls() else { return Ok(()) };
-        self.tls = Some(tls.info(connection, authorities));
+        let name = || certificate::shown_name(connection.peer_certificates()?.first()?);
+        self.tls = Some(tls.info(connection, &loaded).map_err(|error| AcceptError::of_tls(name(), error))?);
         Ok(())
     }
 
@@ -288,9 +313,9 @@ impl PendingConnection<'_> {
         loop {
             match http::parse_request(self.layered.layers.inbox(), self.options.websocket.as_ref()) {
                 Request::Partial => self.layered.receive_more().await?,
-                Request::Refused { response: answer, why } => {
+                Request::Refused { response: answer, why, origin } => {
                     self.send_response(&answer).await;
-                    return Err(AcceptError::Http(why));
+                    return Err(origin.map_or(AcceptError::Http(why), AcceptError::Origin));
                 }
                 Request::Upgrade { response: answer, length, forwarded, is_relayed } => {
                     let rest = self.layered.layers.take_inbox().split_off(length);

@@ -6,6 +6,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 
+/// More connections than wait at a socket: its backlog has 16 bits.
+const MAX_WAITING: usize = 1 << 16;
+
 /// A listening socket that is not yet registered with a runtime.
 #[derive(Debug)]
 pub enum Bound {
@@ -63,6 +66,22 @@ impl Bound {
         }
     }
 
+    /// Accepts a connection for this thread's runtime, if one waits.
+    fn accept_waiting(&self) -> io::Result<NewSocket> {
+        match self {
+            Self::Tcp(socket) => {
+                let (stream, address) = socket.accept()?;
+                stream.set_nonblocking(true)?;
+                Ok(NewSocket::Tcp(TcpStream::from_std(stream)?, address))
+            }
+            Self::Unix(socket) => {
+                let (stream, _) = socket.accept()?;
+                stream.set_nonblocking(true)?;
+                UnixStream::from_std(stream).map(NewSocket::Unix)
+            }
+        }
+    }
+
     /// Registers the socket with this thread's runtime.
     ///
     /// # Errors
@@ -106,9 +125,32 @@ impl Acceptor {
             Self::Unix(socket) => socket.accept().await.map(|(stream, _)| NewSocket::Unix(stream)),
         }
     }
+
+    /// Closes it, and returns the connections that wait to be accepted, which the system would reset.
+    #[must_use]
+    pub fn close(self) -> Vec<NewSocket> {
+        // The system is asked, since the runtime may not have heard of the last ones.
+        let bound = match self {
+            Self::Tcp(socket) => socket.into_std().map(Bound::Tcp),
+            Self::Unix(socket) => socket.into_std().map(Bound::Unix),
+        };
+        let Ok(bound) = bound else { return Vec::new() };
+        std::iter::from_fn(|| bound.accept_waiting().ok()).take(MAX_WAITING).collect()
+    }
 }
 
 impl NewSocket {
+    /// Whether our end of it is a loopback address or a Unix socket.
+    #[must_use]
+    pub fn has_local_end(&self) -> bool {
+        match self {
+            Self::Tcp(stream, _) | Self::WebSocket(stream, ..) => {
+                stream.local_addr().is_ok_and(|address| ClientAddress::Ip(address).is_local())
+            }
+            Self::Unix(_) => true,
+        }
+    }
+
     /// The peer's address.
     #[must_use]
     pub fn remote(&self) -> ClientAddress {

@@ -143,6 +143,14 @@ pub(super) fn user_name(der: &CertificateDer<'_>, which: CertificateUser) -> Opt
     }
 }
 
+/// The name by which an operator knows a client certificate. Nothing has checked it.
+pub(super) fn shown_name(der: &CertificateDer<'_>) -> Option<String> {
+    /// The longest common name (RFC 5280 appendix A.1).
+    const MAX_CHARACTERS: usize = 64;
+    let name = user_name(der, CertificateUser::CommonName).or_else(|| user_name(der, CertificateUser::AlternativeName));
+    name.map(|name| name.chars().take(MAX_CHARACTERS).collect())
+}
+
 /// How a revocation list would refer to this certificate, and when it expires.
 pub(super) fn id_and_expiry(der: &CertificateDer<'_>) -> Option<(CertificateId, Wall)> {
     let certificate = parse(der).ok()?;

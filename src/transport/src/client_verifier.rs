@@ -11,14 +11,25 @@ use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, SignatureScheme};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, RootCertStore, SignatureScheme};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
+use std::cell::Cell;
 use std::collections::HashSet;
 use std::path::Path;
 use std::sync::Arc;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::{CertificateRevocationList, FromDer as _};
+
+thread_local! {
+    /// The library keeps nothing of a certificate that is refused, and its errors have no room for a name.
+    static REFUSED_NAME: Cell<Option<String>> = const { Cell::new(None) };
+}
+
+/// The name in the certificate that this thread has just refused. To be called before anything is waited for.
+pub(super) fn take_refused_name() -> Option<String> {
+    REFUSED_NAME.take()
+}
 
 /// How the certificates of a listener's clients are verified.
 #[derive(Debug)]
@@ -29,42 +40,125 @@ pub(super) struct ClientVerifier {
     is_required: bool,
     hints: Vec<DistinguishedName>,
     trusted: Vec<CertificateDer<'static>>,
+    /// The authorities among them.
+    roots: Arc<RootCertStore>,
     /// What all lists revoke.
     pub(super) revoked: HashSet<CertificateId>,
     /// When the first list ends: its authority has promised another one by then.
     pub(super) lists_end: Option<Wall>,
+    /// The issuer of a list that no known authority has signed.
+    pub(super) foreign_list: Option<String>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl ClientVerifier {
-    /// The verifier for these settings, if clients may have certificates.
-    pub(super) fn new(settings: &TlsSettings) -> Result<Option<Arc<Self>>, TlsProblem> {
+    /// The verifier for these settings, if clients may have certificates. `intermediates` may have signed lists too.
+    pub(super) fn new(
+        settings: &TlsSettings,
+        intermediates: &[CertificateDer<'static>],
+    ) -> Result<Option<Arc<Self>>, TlsProblem> {
         let Some(ca_path) = &settings.client_ca else { return Ok(None) };
-        let trusted = certificates("client_ca", ca_path)?;
-        let roots = chain::authorities(&trusted).map_err(|error| problem("client_ca", ca_path, error))?;
-        let (has_authority, hints) = (!roots.is_empty(), roots.subjects());
+        let mut trusted = certificates("client_ca", ca_path)?;
         let provider = nightjar_crypto::tls_provider();
         let algorithms = provider.signature_verification_algorithms;
-        let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
-        let (mut revoked, mut lists_end) = (HashSet::new(), None);
-        if let Some(crl_path) = &settings.crl {
-            let lists = RevocationLists::read(crl_path, &trusted, &algorithms)?;
-            (revoked, lists_end) = (lists.revoked, lists.end);
-            if !lists.for_library.is_empty() {
-                // Intermediate authorities have lists of their own; only the client's certificate has to be checked.
-                let builder_with_lists = builder.with_crls(lists.for_library);
-                builder = builder_with_lists.only_check_end_entity_revocation().allow_unknown_revocation_status();
-            }
+        let read = |path| RevocationLists::read(path, &[&trusted[..], intermediates].concat(), &algorithms);
+        let RevocationLists { revoked, end: lists_end, foreign: foreign_list, for_library } =
+            settings.crl.as_deref().map(read).transpose()?.unwrap_or_default();
+        remove_revoked_authorities(&mut trusted, &revoked, &algorithms);
+        let roots = Arc::new(chain::authorities(&trusted).map_err(|error| problem("client_ca", ca_path, error))?);
+        let mut builder = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider);
+        if !for_library.is_empty() {
+            // Not every authority has a list. Those that are revoked are left out before the library sees them.
+            builder =
+                builder.with_crls(for_library).only_check_end_entity_revocation().allow_unknown_revocation_status();
         }
         let library = builder.build().map_err(|error| problem("client_ca", ca_path, error));
-        let library = if has_authority { Some(library?) } else { None };
-        let is_required = settings.client_required;
-        Ok(Some(Arc::new(Self { library, is_required, hints, trusted, revoked, lists_end, algorithms })))
+        let library = if roots.is_empty() { None } else { Some(library?) };
+        let (is_required, hints) = (settings.client_required, roots.subjects());
+        let verifier =
+            Self { library, is_required, hints, trusted, roots, revoked, lists_end, foreign_list, algorithms };
+        Ok(Some(Arc::new(verifier)))
     }
 
     /// The trusted authorities.
     pub(super) fn trusted(&self) -> HashSet<CertificateDer<'static>> {
         self.trusted.iter().cloned().collect()
+    }
+
+    /// Those of `others` by which `leaf` is valid now. Clients also send some that nothing needs, expired ones too.
+    pub(super) fn path(
+        &self,
+        leaf: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<Vec<CertificateDer<'static>>, rustls::Error> {
+        if others.is_empty() {
+            return Ok(Vec::new());
+        }
+        let others = self.without_revoked(others);
+        let by_library = || {
+            let (leaf, usage) = (webpki::EndEntityCert::try_from(leaf).ok()?, webpki::KeyUsage::client_auth());
+            let path = leaf.verify_for_usage(self.algorithms.all, &self.roots.roots, &others, now, usage, None, None);
+            Some(path.ok()?.intermediate_certificates().map(|one| one.der().into_owned()).collect())
+        };
+        by_library().map_or_else(|| Ok(self.for_old_forms(now).path(leaf, &others)?), Ok)
+    }
+
+    fn for_old_forms(&self, now: UnixTime) -> ChainVerifier<'_> {
+        ChainVerifier { trusted: &self.trusted, purpose: Purpose::Client, now, algorithms: self.algorithms }
+    }
+
+    fn without_revoked<'c>(&self, all: &[CertificateDer<'c>]) -> Vec<CertificateDer<'c>> {
+        all.iter().filter(|one| !is_revoked(one, &self.revoked)).cloned().collect()
+    }
+
+    fn verify(
+        &self,
+        leaf: &CertificateDer<'_>,
+        sent: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), rustls::Error> {
+        let others = self.without_revoked(sent);
+        let verified = match &self.library {
+            Some(library) => library.verify_client_cert(leaf, &others, now),
+            None => Err(CertificateError::UnknownIssuer.into()),
+        };
+        match verified {
+            Err(rustls::Error::InvalidCertificate(CertificateError::Other(_) | CertificateError::UnknownIssuer)) => {
+                let why = |error| if others.len() < sent.len() { CertificateError::Revoked } else { error };
+                self.for_old_forms(now).verify(leaf, &others).map_err(why)?;
+            }
+            verified => {
+                verified?;
+            }
+        }
+        if certificate::id_and_expiry(leaf).is_none_or(|(id, _)| self.revoked.contains(&id)) {
+            return Err(CertificateError::Revoked.into());
+        }
+        Ok(())
+    }
+}
+
+fn is_revoked(der: &CertificateDer<'_>, revoked: &HashSet<CertificateId>) -> bool {
+    !revoked.is_empty() && certificate::id_and_expiry(der).is_some_and(|(id, _)| revoked.contains(&id))
+}
+
+/// Takes trust from the authorities that a list revokes, and from what they have signed.
+fn remove_revoked_authorities(
+    trusted: &mut Vec<CertificateDer<'static>>,
+    revoked: &HashSet<CertificateId>,
+    algorithms: &WebPkiSupportedAlgorithms,
+) {
+    let is_authority = |der: &CertificateDer<'_>| certificate::summarize(der).is_ok_and(|found| found.is_authority);
+    let mut removed: Vec<_> = trusted.extract_if(.., |der| is_revoked(der, revoked) && is_authority(der)).collect();
+    while !removed.is_empty() {
+        let is_below = |der: &mut CertificateDer<'static>| {
+            X509Certificate::from_der(der).is_ok_and(|(_, parsed)| {
+                let (content, signature) = (parsed.tbs_certificate.as_ref(), &parsed.signature_value.data);
+                is_signed(&Signed { der, content, signature }, parsed.issuer().as_raw(), &removed, algorithms)
+            })
+        };
+        removed = trusted.extract_if(.., is_below).collect();
     }
 }
 
@@ -83,22 +177,7 @@ impl ClientCertVerifier for ClientVerifier {
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let verified = match &self.library {
-            Some(library) => library.verify_client_cert(leaf, others, now),
-            None => Err(CertificateError::UnknownIssuer.into()),
-        };
-        match verified {
-            Err(rustls::Error::InvalidCertificate(CertificateError::Other(_) | CertificateError::UnknownIssuer)) => {
-                let (trusted, algorithms) = (&self.trusted[..], self.algorithms);
-                ChainVerifier { trusted, purpose: Purpose::Client, now, algorithms }.verify(leaf, others)?;
-            }
-            verified => {
-                verified?;
-            }
-        }
-        if certificate::id_and_expiry(leaf).is_none_or(|(id, _)| self.revoked.contains(&id)) {
-            return Err(CertificateError::Revoked.into());
-        }
+        self.verify(leaf, others, now).inspect_err(|_| REFUSED_NAME.set(certificate::shown_name(leaf)))?;
         Ok(ClientCertVerified::assertion())
     }
 
@@ -126,10 +205,13 @@ impl ClientCertVerifier for ClientVerifier {
 }
 
 /// The revocation lists in a file.
+#[derive(Default)]
 struct RevocationLists {
     revoked: HashSet<CertificateId>,
     /// When the first of them ends.
     end: Option<Wall>,
+    /// The issuer of one that no known authority has signed.
+    foreign: Option<String>,
     /// Those of version 2.
     for_library: Vec<CertificateRevocationListDer<'static>>,
 }
@@ -147,6 +229,7 @@ impl RevocationLists {
             return Err(problem("crl", path, "expected a CRL in PEM, found none"));
         }
         let (mut revoked, mut end, mut for_library) = (HashSet::new(), None::<Wall>, Vec::new());
+        let mut foreign = None;
         for der in lists {
             let (_, list) = CertificateRevocationList::from_der(&der)
                 .map_err(|error| problem("crl", path, format!("not a CRL: {error}")))?;
@@ -155,29 +238,34 @@ impl RevocationLists {
                 let next = Wall(u64::try_from(next.timestamp()).unwrap_or_default() * 1000);
                 end = Some(end.map_or(next, |before| before.min(next)));
             }
+            let signed =
+                Signed { der: &der, content: list.tbs_cert_list.as_ref(), signature: &list.signature_value.data };
+            if !is_signed(&signed, list.issuer().as_raw(), trusted, algorithms) {
+                if list.version().is_none() {
+                    let text = format!("no certificate in client_ca has signed the list of {}", list.issuer());
+                    return Err(problem("crl", path, text));
+                }
+                // It may be that of an authority which clients send, and then the library checks it.
+                foreign = Some(list.issuer().to_string());
+            }
             if list.version().is_some() {
                 drop(list);
                 for_library.push(der);
-            } else if !is_signed(&der, &list, trusted, algorithms) {
-                let text = format!("no certificate in client_ca has signed the list of {}", list.issuer());
-                return Err(problem("crl", path, text));
             }
         }
-        Ok(Self { revoked, end, for_library })
+        Ok(Self { revoked, end, foreign, for_library })
     }
 }
 
-/// Whether one of the trusted authorities has signed this list.
+/// Whether one of `authorities` is that `issuer`, and has signed it.
 fn is_signed(
-    der: &CertificateRevocationListDer<'_>,
-    list: &CertificateRevocationList<'_>,
-    trusted: &[CertificateDer<'static>],
+    signed: &Signed<'_>,
+    issuer: &[u8],
+    authorities: &[CertificateDer<'static>],
     algorithms: &WebPkiSupportedAlgorithms,
 ) -> bool {
-    let signed = Signed { der, content: list.tbs_cert_list.as_ref(), signature: &list.signature_value.data };
-    trusted.iter().filter_map(|authority| X509Certificate::from_der(authority).ok()).any(|(_, authority)| {
-        authority.subject().as_raw() == list.issuer().as_raw()
-            && signed.is_signed_by(authority.public_key().raw, algorithms)
+    authorities.iter().filter_map(|authority| X509Certificate::from_der(authority).ok()).any(|(_, authority)| {
+        authority.subject().as_raw() == issuer && signed.is_signed_by(authority.public_key().raw, algorithms)
     })
 }
 
@@ -211,14 +299,14 @@ mod tests {
         let now = UnixTime::since_unix_epoch(Duration::from_secs(1_893_456_000));
         let folder = tempfile::tempdir().unwrap();
         for (crl, expected) in [(None, Ok(())), (Some(FILE), Err(CertificateError::Revoked.into()))] {
-            let verifier = ClientVerifier::new(&settings(folder.path(), crl, authority)).unwrap().unwrap();
+            let verifier = ClientVerifier::new(&settings(folder.path(), crl, authority), &[]).unwrap().unwrap();
             assert!(verifier.verify_client_cert(valid, &[], now).is_ok());
             assert_eq!(verifier.verify_client_cert(revoked, &[], now).map(drop), expected);
         }
         let other = settings(folder.path(), Some(FILE), valid);
-        let error = ClientVerifier::new(&other).unwrap_err().to_string();
+        let error = ClientVerifier::new(&other, &[]).unwrap_err().to_string();
         assert!(error.contains("no certificate in client_ca has signed the list of CN=Test CA"), "{error}");
         let damaged = FILE.replace("BEGIN X509 CRL", "BEGIN CRL");
-        assert!(ClientVerifier::new(&settings(folder.path(), Some(&damaged), authority)).is_err());
+        assert!(ClientVerifier::new(&settings(folder.path(), Some(&damaged), authority), &[]).is_err());
     }
 }

@@ -10,6 +10,8 @@ use std::net::{IpAddr, SocketAddr};
 pub(super) const MAX_HEAD_BYTES: usize = 32 * 1024;
 /// Maximum number of header fields.
 const MAX_FIELDS: usize = 64;
+/// So many characters of a refused origin are logged.
+const MAX_SHOWN_ORIGIN: usize = 128;
 
 /// Accepted subprotocols in order of preference: the standard's, that of MQTT 3.1, and non-standard ones of other
 /// brokers.
@@ -29,8 +31,8 @@ pub(super) enum Request {
     /// last. `None` for what is no address. `is_relayed`: it comes by a proxy from another machine, or from a page of
     /// another site.
     Upgrade { response: String, length: usize, forwarded: Vec<Option<IpAddr>>, is_relayed: bool },
-    /// Any other request: the response, and the reason.
-    Refused { response: String, why: &'static str },
+    /// Any other request: the response, the reason, and the origin if that is the reason.
+    Refused { response: String, why: &'static str, origin: Option<String> },
 }
 
 /// Parses the beginning of an HTTP request. `websocket`: restrictions, or `None` if WebSockets are not accepted.
@@ -74,9 +76,11 @@ pub(super) fn parse_request(bytes: &[u8], websocket: Option<&WebSocket>) -> Requ
     // Only browsers send this field reliably.
     let origin = field("origin");
     let has_origin = request.headers.iter().any(|field| field.name.eq_ignore_ascii_case("origin"));
-    let allowed = |origin: &str| websocket.origins.as_ref().is_none_or(|all| all.iter().any(|one| one == origin));
-    if origin.is_some_and(|origin| !allowed(origin)) {
-        return refuse(403, "pages of this origin may not connect here");
+    let is_named = |origin: &str, all: &Vec<String>| all.iter().any(|one| is_same_origin(one, origin));
+    if let Some(origin) = origin.filter(|origin| websocket.origins.as_ref().is_some_and(|all| !is_named(origin, all))) {
+        let why = "pages of this origin may not connect here";
+        let origin = Some(origin.chars().take(MAX_SHOWN_ORIGIN).collect());
+        return Request::Refused { response: refusal(403, why), why, origin };
     }
     // A client that offers only unknown subprotocols is accepted without one. Browsers then close the connection by
     // themselves, and other clients mean MQTT whatever they call it.
@@ -104,6 +108,18 @@ pub(super) fn parse_request(bytes: &[u8], websocket: Option<&WebSocket>) -> Requ
     Request::Upgrade { response: answer, length, forwarded, is_relayed: is_forwarded || is_foreign_page }
 }
 
+/// Whether two origins are the same as a browser writes them: in lower case, without a slash and the usual port (RFC 6454
+/// section 6.2).
+fn is_same_origin(one: &str, other: &str) -> bool {
+    let plain = |origin: &str| {
+        let origin = origin.trim_end_matches('/').to_ascii_lowercase();
+        let usual =
+            [("https://", ":443"), ("http://", ":80")].into_iter().find(|(scheme, _)| origin.starts_with(scheme));
+        usual.and_then(|(_, port)| origin.strip_suffix(port)).unwrap_or(&origin).to_owned()
+    };
+    plain(one) == plain(other)
+}
+
 /// Whether a page was served by this machine, going by its origin. A page without an origin ("null") can be a part of any
 /// other.
 fn is_own_page(origin: &str) -> bool {
@@ -126,6 +142,10 @@ fn parse_hop(text: &[u8]) -> Option<IpAddr> {
 }
 
 fn refuse(status: u16, why: &'static str) -> Request {
+    Request::Refused { response: refusal(status, why), why, origin: None }
+}
+
+fn refusal(status: u16, why: &str) -> String {
     let phrase = match status {
         403 => "Forbidden",
         404 => "Not Found",
@@ -134,12 +154,11 @@ fn refuse(status: u16, why: &'static str) -> Request {
         _ => "Bad Request",
     };
     let version = if status == 426 { "Sec-WebSocket-Version: 13\r\n" } else { "" };
-    let answer = format!(
+    format!(
         "HTTP/1.1 {status} {phrase}\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: {}\r\n\
          Connection: close\r\n{version}\r\n{why}\n",
         why.len() + 1
-    );
-    Request::Refused { response: answer, why }
+    )
 }
 
 #[cfg(test)]
@@ -180,6 +199,16 @@ mod tests {
             assert!(answer.contains("Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n"), "{answer}");
             let line = answer.lines().find_map(|line| line.strip_prefix("Sec-WebSocket-Protocol: "));
             assert_eq!(line, chosen);
+        }
+    }
+
+    #[test]
+    fn origins_are_compared_as_browsers_write_them() {
+        for named in ["https://a.example/", "https://a.example:443", "HTTPS://A.example"] {
+            assert!(is_same_origin(named, "https://a.example"), "{named}");
+        }
+        for named in ["http://a.example", "https://a.example:80", "https://a.example:8443", "https://b.a.example"] {
+            assert!(!is_same_origin(named, "https://a.example"), "{named}");
         }
     }
 

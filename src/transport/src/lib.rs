@@ -44,5 +44,5 @@ pub use dial::{DialError, Target, dial};
 pub use dial_tls::{DialTls, DialTlsSettings};
 pub use socket::Socket;
 pub use tls::{CertificateInfo, CertificateUser, Renewal, Tls, TlsInfo, TlsProblem, TlsSettings};
-pub use tls::{certificates, expiry, private_key, problem, unreadable_files};
+pub use tls::{certificates, expiry, files_at, private_key, problem, unreadable_files};
 pub use wrapping::MayHold;

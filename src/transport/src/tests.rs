@@ -1,6 +1,8 @@
 //! The way from a socket to MQTT bytes, over loopback, with clients that block on threads of their own.
 #![allow(clippy::unwrap_used)]
 
+mod authorities;
+
 use super::*;
 use crate::dev_certificates::{Authority, Signed};
 use nightjar_platform::clock::Clock;
@@ -68,6 +70,16 @@ async fn write(socket: &Socket, mut bytes: &[u8]) {
 }
 
 const CONNECT: &[u8] = b"\x10\x0e\x00\x04MQTT\x04\x02\x00\x3c\x00\x02t1";
+
+#[tokio::test]
+async fn who_waits_at_a_socket_that_closes_is_accepted() {
+    let bound = Bound::tcp(([127, 0, 0, 1], 0).into()).unwrap();
+    bound.listen(16).unwrap();
+    let address = bound.address().unwrap();
+    let acceptor = bound.start().unwrap();
+    let _waiting = [(); 3].map(|()| TcpStream::connect(address).unwrap());
+    assert_eq!(acceptor.close().len(), 3);
+}
 
 #[tokio::test]
 async fn plain_mqtt_passes_unchanged() {
@@ -367,7 +379,7 @@ async fn client_certificates_name_their_user_until_revoked() {
     renewal.commit();
     assert!(!tls.still_accepts(&bad_id));
     let (arrived, thread) = accept_from(&options, talk(Box::new(files.client("localhost", Some(&bad))))).await;
-    assert!(matches!(arrived.err(), Some(AcceptError::Tls(_))));
+    assert!(matches!(arrived.err(), Some(AcceptError::Certificate { name, .. }) if name == "dev-2"));
     thread.join().unwrap();
 
     files.write("crl.pem", &files.authority.revocations(&[]).unwrap());

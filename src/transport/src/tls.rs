@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{Connection, ServerConfig, ServerConnection};
+use rustls::{CertificateError, Connection, ServerConfig, ServerConnection};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use std::collections::HashSet;
@@ -82,15 +82,16 @@ pub struct TlsInfo {
 /// A certificate that a client has presented.
 #[derive(Clone, Debug)]
 pub struct CertificateInfo {
-    id: CertificateId,
-    /// When it expires.
+    /// Itself, and the authorities that it came with and is valid by.
+    chain: Vec<CertificateId>,
+    /// When the first of these expires.
     expires: Wall,
     /// The authorities that were trusted at that time.
     authorities: Arc<Authorities>,
 }
 
 impl TlsInfo {
-    /// When the client's certificate expires, if it has presented one.
+    /// When the client's certificate expires, or an authority that it is valid by; if it has presented one.
     #[must_use]
     pub fn expires(&self) -> Option<Wall> {
         self.certificate.as_ref().map(|certificate| certificate.expires)
@@ -106,13 +107,14 @@ pub struct Tls {
     loaded: ArcSwap<LoadedTls>,
 }
 
-struct LoadedTls {
+/// The files of a listener as they were read once.
+pub(super) struct LoadedTls {
     config: Arc<ServerConfig>,
     expires: Option<Wall>,
     authorities: Arc<Authorities>,
-    revoked: HashSet<CertificateId>,
+    verifier: Option<Arc<ClientVerifier>>,
     /// When the first revocation list ends, until that was told.
-    lists_end: Mutex<Option<Wall>>,
+    untold_end: Mutex<Option<Wall>>,
     versions: Vec<FileVersion>,
 }
 
@@ -175,23 +177,42 @@ impl Tls {
     /// When the first of its revocation lists has ended, if it has: once for each load of the files.
     #[must_use]
     pub fn take_ended_revocation_list(&self, now: Wall) -> Option<Wall> {
-        self.loaded.load().lists_end.lock().take_if(|end| *end <= now)
+        self.loaded.load().untold_end.lock().take_if(|end| *end <= now)
     }
 
-    /// Whether a client certificate is still accepted: it is not revoked, and all authorities that may have signed it
-    /// are still trusted.
+    /// When the first of its revocation lists ends.
+    #[must_use]
+    pub fn revocation_lists_end(&self) -> Option<Wall> {
+        self.loaded.load().verifier.as_ref()?.lists_end
+    }
+
+    /// The issuer of a revocation list that no authority in `client_ca` or `intermediates` has signed.
+    #[must_use]
+    pub fn foreign_revocation_list(&self) -> Option<String> {
+        self.loaded.load().verifier.as_ref()?.foreign_list.clone()
+    }
+
+    /// Whether it refuses clients without a certificate.
+    #[must_use]
+    pub fn requires_certificate(&self) -> bool {
+        self.settings.client_required && self.settings.client_ca.is_some()
+    }
+
+    /// Whether a client certificate is still accepted: nothing in its chain is revoked, and all authorities that may have
+    /// signed it are still trusted.
     #[must_use]
     pub fn still_accepts(&self, presented: &CertificateInfo) -> bool {
         let loaded = self.loaded.load();
-        !loaded.revoked.contains(&presented.id) && presented.authorities.is_subset(&loaded.authorities)
+        let is_revoked = |id| loaded.verifier.as_ref().is_some_and(|verifier| verifier.revoked.contains(id));
+        !presented.chain.iter().any(is_revoked) && presented.authorities.is_subset(&loaded.authorities)
     }
 
-    /// The server side of a new connection, and the authorities that it trusts. `max_content`: how much a record may hold.
+    /// The server side of a new connection, and the files that it goes by. `max_content`: how much a record may hold.
     pub(super) fn connection(
         &self,
         max_content: Option<usize>,
-    ) -> Result<(ServerConnection, Arc<Authorities>), rustls::Error> {
-        let loaded = self.loaded.load();
+    ) -> Result<(ServerConnection, Arc<LoadedTls>), rustls::Error> {
+        let loaded = self.loaded.load_full();
         let mut config = Arc::clone(&loaded.config);
         if let Some(max_content) = max_content.filter(|size| *size < MAX_RECORD_CONTENT) {
             Arc::make_mut(&mut config).max_fragment_size = Some(max_content + RECORD_HEADER);
@@ -199,27 +220,29 @@ impl Tls {
         let mut connection = ServerConnection::new(config)?;
         // The caller limits the amount of data.
         connection.set_buffer_limit(None);
-        Ok((connection, Arc::clone(&loaded.authorities)))
+        Ok((connection, loaded))
     }
 
-    /// The result of the handshake of `connection`, which trusts `authorities`.
-    pub(super) fn info(&self, connection: &Connection, authorities: Arc<Authorities>) -> TlsInfo {
+    /// The result of the handshake of `connection`, which went by `loaded`. Fails if the client's certificate is no longer valid:
+    /// a session that is resumed skips its check.
+    pub(super) fn info(&self, connection: &Connection, loaded: &LoadedTls) -> Result<TlsInfo, rustls::Error> {
         let version = match connection.protocol_version() {
             Some(rustls::ProtocolVersion::TLSv1_2) => "1.2",
             _ => "1.3",
         };
-        let presented = connection.peer_certificates().and_then(|chain| chain.first());
-        TlsInfo {
+        let (Some([leaf, others @ ..]), Some(verifier)) = (connection.peer_certificates(), &loaded.verifier) else {
+            return Ok(TlsInfo { version, certificate_user: None, certificate: None });
+        };
+        let now = loaded.config.time_provider.current_time().ok_or(rustls::Error::FailedToGetCurrentTime)?;
+        let path = verifier.path(leaf, others, now)?;
+        let (chain, ends): (Vec<_>, Vec<_>) = path.iter().chain([leaf]).filter_map(certificate::id_and_expiry).unzip();
+        let expires = ends.into_iter().min().filter(|end| end.0 / 1000 > now.as_secs());
+        let (expires, authorities) = (expires.ok_or(CertificateError::Expired)?, Arc::clone(&loaded.authorities));
+        Ok(TlsInfo {
             version,
-            certificate_user: presented
-                .and_then(|presented| certificate::user_name(presented, self.settings.user))
-                .map(Into::into),
-            certificate: presented.and_then(certificate::id_and_expiry).map(|(id, expires)| CertificateInfo {
-                id,
-                expires,
-                authorities,
-            }),
-        }
+            certificate_user: certificate::user_name(leaf, self.settings.user).map(Into::into),
+            certificate: Some(CertificateInfo { chain, expires, authorities }),
+        })
     }
 }
 
@@ -228,11 +251,21 @@ fn paths(settings: &TlsSettings) -> impl Iterator<Item = &PathBuf> {
     pairs.chain(&settings.intermediates).chain(&settings.client_ca).chain(&settings.crl)
 }
 
+/// The file itself, or the files of a folder in order.
+#[must_use]
+pub fn files_at(path: &Path) -> Vec<PathBuf> {
+    let Ok(entries) = fs::read_dir(path) else { return vec![path.to_owned()] };
+    let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(|path| path.is_file()).collect();
+    files.sort();
+    files
+}
+
 fn file_versions(settings: &TlsSettings) -> Vec<FileVersion> {
-    let stamp = |path: &PathBuf| {
-        FileVersion(fs::metadata(path).ok().map(|found| (found.ino(), found.mtime(), found.mtime_nsec(), found.size())))
+    // The time of the last change, which no copy keeps.
+    let stamp = |path: PathBuf| {
+        FileVersion(fs::metadata(path).ok().map(|found| (found.ino(), found.ctime(), found.ctime_nsec(), found.size())))
     };
-    paths(settings).map(stamp).collect()
+    paths(settings).flat_map(|path| files_at(path)).map(stamp).collect()
 }
 
 /// An error for the file in the setting `key`.
@@ -241,7 +274,13 @@ pub fn problem(key: &'static str, path: &Path, what: impl std::fmt::Display) -> 
 }
 
 pub(super) fn read_file(key: &'static str, path: &Path) -> Result<Vec<u8>, TlsProblem> {
-    access::read_text(path).map(String::into_bytes).map_err(|why| problem(key, path, why))
+    access::read_text(path).map(String::into_bytes).map_err(|why| {
+        // A sequence of ASN.1, with a length of one or two bytes.
+        let is_der = fs::read(path).is_ok_and(|bytes| matches!(bytes[..], [0x30, 0x81 | 0x82, ..]));
+        let der =
+            "expected PEM, found DER: `openssl x509 -inform der`, or `pkey` or `crl` in place of `x509`, converts it";
+        problem(key, path, if is_der { der } else { &why })
+    })
 }
 
 /// A certificate chain and its key.
@@ -251,7 +290,8 @@ pub(super) fn load_pair(
     provider: &CryptoProvider,
 ) -> Result<CertifiedKey, TlsProblem> {
     let (chain, key) = (certificates("certificate", chain_path)?, private_key("key", key_path)?);
-    let signing = provider.key_provider.load_private_key(key).map_err(|error| problem("key", key_path, error))?;
+    let kinds = "expected a key of RSA with 2048 to 4096 bits, of ECDSA on P-256 or P-384, or of Ed25519";
+    let signing = provider.key_provider.load_private_key(key).map_err(|_| problem("key", key_path, kinds))?;
     let of_key = signing.public_key();
     let of_certificate = certificate::public_key(&chain[0]).map_err(|why| problem("certificate", chain_path, why))?;
     if of_key.is_some_and(|key| *key != *of_certificate) {
@@ -298,14 +338,17 @@ fn load(settings: &TlsSettings) -> Result<LoadedTls, TlsProblem> {
         expires = Some(expires.map_or(until, |before| before.min(until)));
         hosts.0.push((names, Arc::new(certified)));
     }
-    let verifier = ClientVerifier::new(settings)?;
+    let verifier = ClientVerifier::new(settings, &intermediates)?;
     let authorities = verifier.as_ref().map(|verifier| verifier.trusted()).unwrap_or_default();
-    let revoked = verifier.as_ref().map(|verifier| verifier.revoked.clone()).unwrap_or_default();
-    let lists_end = Mutex::new(verifier.as_ref().and_then(|verifier| verifier.lists_end));
+    let untold_end = Mutex::new(verifier.as_ref().and_then(|verifier| verifier.lists_end));
+    if let (Some(issuer), Some(file)) = (verifier.as_ref().and_then(|of| of.foreign_list.as_ref()), &settings.crl) {
+        let file = file.display();
+        tracing::warn!(%file, issuer, "no authority in client_ca or intermediates has signed this revocation list");
+    }
     let builder = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS12, &rustls::version::TLS13])
         .map_err(|error| problem("certificate", Path::new("TLS"), error))?;
-    let mut config = match verifier {
+    let mut config = match verifier.clone() {
         Some(verifier) => builder.with_client_cert_verifier(verifier),
         None => builder.with_no_client_auth(),
     }
@@ -314,7 +357,7 @@ fn load(settings: &TlsSettings) -> Result<LoadedTls, TlsProblem> {
     config.ticketer =
         nightjar_crypto::tls_ticketer().map_err(|error| problem("certificate", Path::new("TLS"), error))?;
     let (config, authorities) = (Arc::new(config), Arc::new(authorities));
-    Ok(LoadedTls { config, expires, authorities, revoked, lists_end, versions: stamps })
+    Ok(LoadedTls { config, expires, authorities, verifier, untold_end, versions: stamps })
 }
 
 /// The certificates in the file of a setting, or in all files of a folder; at least one.
@@ -330,12 +373,10 @@ pub fn certificates(key: &'static str, path: &Path) -> Result<Vec<CertificateDer
 
 /// The certificates in a folder, as `capath` of OpenSSL has them: each once, whatever else is there.
 fn certificates_of_folder(key: &'static str, folder: &Path) -> Result<Vec<CertificateDer<'static>>, TlsProblem> {
-    let entries = fs::read_dir(folder).map_err(|error| problem(key, folder, error))?;
-    let mut paths: Vec<PathBuf> = entries.filter_map(|entry| Some(entry.ok()?.path())).collect();
-    paths.sort();
+    fs::read_dir(folder).map_err(|error| problem(key, folder, error))?;
     let (mut all, mut known) = (Vec::new(), HashSet::new());
-    for path in paths.iter().filter(|path| path.is_file()) {
-        let Ok(found) = certificates(key, path) else { continue };
+    for path in files_at(folder) {
+        let Ok(found) = certificates(key, &path) else { continue };
         all.extend(found.into_iter().filter(|certificate| known.insert(certificate.clone())));
     }
     if all.is_empty() {
@@ -347,7 +388,18 @@ fn certificates_of_folder(key: &'static str, folder: &Path) -> Result<Vec<Certif
 
 /// The private key in the file of a setting. Logs a warning if other users can read it.
 pub fn private_key(key: &'static str, path: &Path) -> Result<PrivateKeyDer<'static>, TlsProblem> {
-    let private = PrivateKeyDer::from_pem_slice(&read_file(key, path)?)
+    let text = read_file(key, path)?;
+    if String::from_utf8_lossy(&text)
+        .lines()
+        .any(|line| line.ends_with("ENCRYPTED") || line.contains("BEGIN ENCRYPTED"))
+    {
+        return Err(problem(
+            key,
+            path,
+            "expected a key without a passphrase: `openssl pkey -in KEY -out NEW` removes it",
+        ));
+    }
+    let private = PrivateKeyDer::from_pem_slice(&text)
         .map_err(|error| problem(key, path, format!("expected a private key in PEM: {error}")))?;
     if fs::metadata(path).is_ok_and(|found| found.mode() & 0o004 != 0) {
         tracing::warn!(key = %path.display(), "this private key can be read by everybody on this machine: chmod o-r it");

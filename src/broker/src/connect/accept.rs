@@ -14,7 +14,7 @@ use crate::{Broker, stats, sys, trace};
 use nightjar_platform::net::{TcpStream, UnixStream};
 use nightjar_platform::task;
 use nightjar_telemetry::{LogThrottle, escape};
-use nightjar_transport::{Acceptor, NewSocket, TlsInfo};
+use nightjar_transport::{AcceptError, Acceptor, NewSocket};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -71,19 +71,33 @@ pub struct Worker {
 impl Worker {
     /// Accepts connections of `listener` on this thread, until it is closed or the broker stops.
     pub fn accept(&self, socket: Acceptor, listener: Arc<Listener>) {
+        self.accept_until(socket, listener, std::future::pending());
+    }
+
+    /// The same, or until the listener has `moved` to other sockets. Who waits at this one then is still let in.
+    pub fn accept_until(
+        &self,
+        socket: Acceptor,
+        listener: Arc<Listener>,
+        moved: impl Future<Output = ()> + Send + 'static,
+    ) {
         let (broker, inbox) = (Arc::clone(&self.broker), Arc::clone(&self.inbox));
         broker.listeners.opened(&listener);
         task::spawn(async move {
+            let take = |fresh| {
+                stats::add(|s| &s.sockets_opened, 1);
+                admit(&broker, &inbox, &listener, fresh);
+            };
+            let mut moved = std::pin::pin!(moved);
             while !broker.is_stopping() {
                 let accepted = tokio::select! {
-                    accepted = socket.accept() => accepted,
+                    biased;
                     () = listener.closed() => return,
+                    () = &mut moved => return socket.close().into_iter().for_each(take),
+                    accepted = socket.accept() => accepted,
                 };
                 match accepted {
-                    Ok(fresh) => {
-                        stats::add(|s| &s.sockets_opened, 1);
-                        admit(&broker, &inbox, &listener, fresh);
-                    }
+                    Ok(fresh) => take(fresh),
                     Err(error) => {
                         tracing::warn!(%error, listener = %listener.name, "cannot accept");
                         task::sleep(ACCEPT_RETRY_DELAY).await;
@@ -212,18 +226,22 @@ async fn enter(
     let settings = listener.settings().clone();
     let half_open = Counted::new(&broker.half_open);
     let direct = *remote;
+    // The listener may have moved since the socket was accepted.
+    let is_by_network = !direct.is_local() && (!settings.address.is_local() || !fresh.has_local_end());
     // Counted before anything is waited for. The address of a proxy is not that of its clients.
     let by_balancer = settings.transport.trusts_proxy(&direct);
     let counted = if by_balancer { None } else { broker.count_address(&direct)? };
     let half_sent = ArrivingShare::new(broker);
     let opening = async {
-        let arrived =
-            nightjar_transport::accept(fresh, &settings.transport, &|bytes| half_sent.may_hold(bytes)).await?;
+        let arrived = nightjar_transport::accept(fresh, &settings.transport, &|bytes| half_sent.may_hold(bytes)).await;
+        let arrived = arrived.map_err(|refused| match &refused {
+            // As with a wrong password, it is the name that the client claims.
+            AcceptError::Certificate { name, .. } => {
+                ConnectRefused::Denied { client_id: String::new(), user: name.clone(), reason: refused.to_string() }
+            }
+            _ => refused.into(),
+        })?;
         *remote = arrived.remote;
-        // A TLS session that is resumed skips the check of the certificate.
-        if arrived.tls.as_ref().and_then(TlsInfo::expires).is_some_and(|until| until <= broker.clock.now()) {
-            return Err(ConnectRefused::Refused("its certificate has expired"));
-        }
         let counted = if by_balancer { broker.count_address(remote)? } else { counted };
         let opening = broker.receive_connect(&arrived.socket, &settings.limits, &half_sent).await?;
         Ok((arrived, counted, opening))
@@ -237,6 +255,7 @@ async fn enter(
         client_address: arrived.remote,
         transport: arrived.kind,
         is_local: arrived.is_local,
+        is_by_network,
     };
     let entered = broker.attach(arrived.socket, ingress, arrived.tls, inbox, opening, (place, counted)).await?;
     drop((half_open, half_sent));

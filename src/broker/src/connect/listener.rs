@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use tokio::sync::Notify;
 
-/// The settings of a listener. A reload may replace them as long as the address stays.
+/// The settings of a listener. A reload may replace them.
 pub struct ListenerSettings {
     /// Where it listens.
     pub address: ListenAddress,
@@ -92,10 +92,15 @@ impl Listener {
         self.settings.store(Arc::new(settings));
     }
 
-    /// Stops accepting. Present connections stay.
+    /// Stops accepting. Present connections stay until [`Broker::drop_revoked`](crate::Broker::drop_revoked).
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.closing.notify_waiters();
+    }
+
+    /// Whether it has stopped accepting.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.closed.load(Ordering::Acquire)
     }
 
     /// Waits until the listener stops accepting.
@@ -103,7 +108,7 @@ impl Listener {
         let closing = self.closing.notified();
         tokio::pin!(closing);
         closing.as_mut().enable();
-        if !self.closed.load(Ordering::Acquire) {
+        if !self.is_closed() {
             closing.await;
         }
     }
@@ -148,7 +153,7 @@ impl OpenListeners {
     /// All, by name.
     pub(crate) fn all(&self) -> Vec<Arc<Listener>> {
         let all = self.0.lock().iter().filter_map(Weak::upgrade).collect::<Vec<_>>();
-        let mut open: Vec<_> = all.into_iter().filter(|one| !one.closed.load(Ordering::Acquire)).collect();
+        let mut open: Vec<_> = all.into_iter().filter(|one| !one.is_closed()).collect();
         open.sort_by(|one, other| one.name.cmp(&other.name));
         open
     }
@@ -197,4 +202,13 @@ pub(crate) struct Ingress {
     pub(crate) transport: TransportKind,
     /// Whether the client itself is a program on this machine.
     pub(crate) is_local: bool,
+    /// Whether it has come from another machine, to an address that those reach.
+    pub(crate) is_by_network: bool,
+}
+
+impl Ingress {
+    /// Whether its listener has moved to where it could not have come.
+    pub(crate) fn is_left_behind(&self) -> bool {
+        self.is_by_network && self.listener.settings().address.is_local()
+    }
 }

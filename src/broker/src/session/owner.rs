@@ -47,7 +47,7 @@ impl Broker {
         self.dynsec.note_owner(user.as_ref(), subscriber);
         let access = self.access.load();
         let rights = access.rights_of_absent(&subscriber.client_id, user.as_deref());
-        if access.exempts_some() {
+        if access.depends_on_entry(user.as_deref()) {
             subscriber.expect_more_rights();
         }
         let may_be_granted_more = access.may_be_granted_more(user.as_deref());

@@ -250,6 +250,7 @@ async fn admit(
         let control = member.control.lock();
         let settings = control.settings().ok_or("this node is only starting")?;
         if settings.shards != shards {
+            member.operator_requests.record_other_shards(member.clock.tick(), registration.address.to_string(), shards);
             return Err(format!(
                 "the cluster has {} shards, and its data folder was made for {shards}",
                 settings.shards

@@ -10,7 +10,7 @@
 use crate::bootstrap::rejoin;
 use crate::member::{InitialMembers, Member, RunningCluster};
 use crate::operator::status::{GroupView, Status, is_drained, stage};
-use nightjar_base::NodeId;
+use nightjar_base::{NodeId, Tick};
 use nightjar_control::{Control, ControlOp, Node, Stage};
 use nightjar_platform::task;
 use parking_lot::Mutex;
@@ -124,6 +124,8 @@ struct PendingRequests {
     refused: Option<String>,
     /// The nodes that a new node with the same address may replace.
     replaceable: BTreeSet<NodeId>,
+    /// When a node with another number of shards last asked to join, its address, and that number.
+    other_shards: Option<(Tick, String, u16)>,
 }
 
 #[derive(Clone, Debug)]
@@ -156,6 +158,10 @@ impl OperatorRequests {
 
     pub(crate) fn record_refused(&self, why: &str) {
         self.0.lock().refused = Some(why.to_owned());
+    }
+
+    pub(crate) fn record_other_shards(&self, now: Tick, address: String, shards: u16) {
+        self.0.lock().other_shards = Some((now, address, shards));
     }
 
     pub(crate) fn waiting_for(&self) -> Option<String> {
@@ -242,6 +248,15 @@ fn may_replace(old: &Node, new: Option<&Node>) -> Result<(), CommandError> {
 }
 
 impl Member {
+    /// The address and the number of shards of a node that keeps asking to join, and is refused for that number.
+    #[must_use]
+    pub fn refused_for_shards(&self) -> Option<(String, u16)> {
+        /// Far longer than such a node pauses.
+        const REMEMBERED_MS: u64 = 15_000;
+        let (at, address, shards) = self.operator_requests.0.lock().other_shards.clone()?;
+        (self.clock.tick().since(at) < REMEMBERED_MS).then_some((address, shards))
+    }
+
     /// Executes a command, and returns the state of the cluster afterwards.
     ///
     /// # Errors
@@ -357,6 +372,9 @@ impl Member {
             may_leave(&control, node, &groups)?;
             node.id()
         };
+        if self.status().nodes.iter().any(|node| node.id == id.to_string() && node.up && !node.drained) {
+            return Err(CommandError::NotDrained(id, "it still has clients".to_owned()));
+        }
         let op = ControlOp::NodeLeft { id, now: self.clock.now() };
         self.commit_until(&op, |control| control.node(id).is_some_and(|node| node.stage() == Stage::Gone)).await
     }

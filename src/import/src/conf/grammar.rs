@@ -1,6 +1,7 @@
 //! Parses mosquitto's config files: a name, a space, and the rest of the line as value. `include_dir` adds more files.
 
 use super::container::Container;
+use super::table::names_path;
 use nightjar_config::access;
 use std::fmt;
 use std::fs;
@@ -68,14 +69,19 @@ fn read_file(path: &Path, main: bool, container: &Container, wrong: &mut Vec<Con
     for (number, bytes) in bytes.split(|&byte| byte == b'\n').enumerate() {
         let location = Location { file: Arc::clone(&name), line: number + 1 };
         match parse_line(bytes, location.clone()) {
-            Ok(Some(line)) => lines.push(Line { rest: container.path_here(line.rest), ..line }),
+            Ok(Some(line)) if names_path(&line.name) => {
+                lines.push(Line { rest: container.path_here(line.rest), ..line })
+            }
+            Ok(Some(line)) => lines.push(line),
             Ok(None) => continue,
             Err(what) => wrong.push(ConfError { location: Some(location), what }),
         }
         if let Some(line) = lines.last_mut()
             && line.name == "include_dir"
+            // In other files mosquitto ignores it.
+            && main
         {
-            read_includes(line, main, container, wrong);
+            read_includes(line, container, wrong);
         }
     }
     lines
@@ -110,15 +116,12 @@ fn parse_line(bytes: &[u8], location: Location) -> Result<Option<Line>, String> 
     Ok(Some(Line { location, name: name.to_owned(), rest, included: Vec::new() }))
 }
 
-fn read_includes(line: &mut Line, main: bool, container: &Container, wrong: &mut Vec<ConfError>) {
+fn read_includes(line: &mut Line, container: &Container, wrong: &mut Vec<ConfError>) {
     let mut refuse = |what: String| wrong.push(ConfError { location: Some(line.location.clone()), what });
-    if !main {
-        return refuse("include_dir: expected in the main file alone".to_owned());
-    }
     if line.rest.is_empty() {
         return refuse("include_dir: expected a folder, found nothing".to_owned());
     }
-    match included_files(Path::new(&line.rest)) {
+    match included_files(&container.resolve(&line.rest)) {
         Ok(files) => line.included = files.iter().map(|path| read_file(path, false, container, wrong)).collect(),
         Err(what) => refuse(format!("include_dir: {}: {what}", line.rest)),
     }
@@ -151,7 +154,7 @@ mod tests {
 
     fn read_all(path: &Path) -> (Vec<Line>, Vec<String>) {
         let mut wrong = Vec::new();
-        let lines = read(path, &Container::of(path), &mut wrong);
+        let lines = read(path, &Container::of(path, Path::new("")), &mut wrong);
         (lines, wrong.iter().map(ToString::to_string).collect())
     }
 
@@ -191,9 +194,7 @@ mod tests {
         assert_eq!(lines.len(), 3);
         let users: Vec<_> = lines[1].included.iter().flatten().map(|line| &*line.rest).collect();
         assert_eq!(users[..6], ["A.conf", "a.conf", "ab.conf", "B.conf", "b.conf", "C.conf"]);
-        assert_eq!(
-            wrong,
-            [format!("{}:1: include_dir: expected in the main file alone", inner.join("z.conf").display())]
-        );
+        assert_eq!(wrong, [""; 0]);
+        assert!(lines[1].included.iter().flatten().all(|line| line.included.is_empty()));
     }
 }

@@ -29,6 +29,22 @@ impl ConfOption {
     pub(crate) fn text(&self) -> &str {
         if let Value::Text(text) = &self.value { text } else { "" }
     }
+
+    /// Whether mosquitto opens port 1883 for it, if it stands above the first `listener`. What is not known to, does not.
+    fn opens_default_listener(&self) -> bool {
+        match (self.definition.means, &self.value) {
+            ("port" | "bind_address" | "bind_interface" | "socket_domain" | "mount_point" | "psk_hint", _)
+            | ("cafile" | "capath" | "certfile" | "keyfile" | "crlfile" | "dhparamfile", _)
+            | ("ciphers" | "ciphers_tls1.3" | "tls_engine" | "tls_engine_kpass_sha1", _)
+            | ("require_certificate" | "use_username_as_clientid", Value::Flag(true))
+            | ("use_identity_as_username" | "use_subject_as_username", Value::Flag(true))
+            | ("max_connections", Value::Number(0..))
+            | ("max_qos", Value::Number(..2)) => true,
+            ("protocol", _) => self.text() != "mqtt",
+            ("tls_keyform", _) => self.text() == "engine",
+            _ => false,
+        }
+    }
 }
 
 /// The options of a listener, a bridge or the broker: indices into [`Conf::options`].
@@ -47,6 +63,10 @@ pub(crate) struct Conf {
     pub(crate) default_listener: Option<usize>,
     /// Options of a default listener that mosquitto does not open.
     pub(crate) unused: Group,
+    /// Whether its security options count all the same, as they do in some versions.
+    pub(crate) guards_local_listener: bool,
+    /// The folder that mosquitto runs in; empty if that is unknown.
+    pub(crate) working_folder: PathBuf,
     /// Whether security options are set for each listener.
     pub(crate) per_listener: bool,
     /// Where the files of the container were found, if paths name such.
@@ -64,11 +84,11 @@ struct Current {
 
 impl Conf {
     /// Reads the configuration, or returns all errors.
-    pub(crate) fn read(path: &Path) -> Result<Self, Vec<ConfError>> {
+    pub(crate) fn read(path: &Path, working_folder: &Path) -> Result<Self, Vec<ConfError>> {
         let mut wrong = Vec::new();
-        let container = Container::of(path);
+        let container = Container::of(path, working_folder);
         let lines = read(path, &container, &mut wrong);
-        let mut conf = Self::default();
+        let mut conf = Self { working_folder: working_folder.to_owned(), ..Self::default() };
         conf.add_lines(lines, &mut wrong);
         conf.drop_unused_default_listener();
         conf.container_folder = container.found();
@@ -92,7 +112,8 @@ impl Conf {
     fn add_option(&mut self, line: Line, current: &mut Current) -> Result<(), String> {
         let Line { location, name, rest, .. } = line;
         let Some(definition) = table::find(&name) else {
-            return Err(format!("{}: expected an option of mosquitto 2.0 or 2.1", escape(&name)));
+            // Without the text, which may be a password that has slipped into a line of its own.
+            return Err("expected an option of mosquitto 2.0 or 2.1, a space, and its value".to_owned());
         };
         let value = parse_value(definition.kind, &rest).map_err(|expected| {
             format!(
@@ -100,8 +121,15 @@ impl Conf {
                 if rest.is_empty() { "nothing".into() } else { shown_value(definition, &rest) }
             )
         })?;
-        if definition.name == "per_listener_settings" && value == Value::Flag(true) {
-            self.per_listener = true;
+        if definition.name == "per_listener_settings" {
+            let is_on = value == Value::Flag(true);
+            if self.per_listener && !is_on && self.options.iter().any(|one| one.definition.scope == Scope::Security) {
+                return Err(format!(
+                    "{name}: expected one value: with true above and false here, mosquitto ignores the passwords and rules \
+                     in between"
+                ));
+            }
+            self.per_listener = is_on;
         }
         let number = self.options.len();
         let scope = if definition.scope == Scope::Security && self.per_listener && definition.name != "global_plugin" {
@@ -171,25 +199,22 @@ impl Conf {
     /// say more than the defaults, and only if some line names a port or an address.
     fn drop_unused_default_listener(&mut self) {
         let Some(at) = self.default_listener else { return };
-        let opens = |option: &ConfOption| matches!(option.definition.means, "listener" | "port" | "bind_address");
-        let is_local_only = !self.options.iter().any(opens);
-        let is_default = |at: &usize| {
-            let option = &self.options[*at];
-            if option.definition.scope == Scope::Security {
-                return true;
-            }
-            match option.definition.means {
-                "allow_anonymous" | "max_topic_alias" | "max_topic_alias_broker" => true,
-                "max_connections" => option.value == Value::Number(-1),
-                "max_qos" => option.value == Value::Number(2),
-                "protocol" => option.text() == "mqtt",
-                "allow_zero_length_clientid" => option.value == Value::Flag(true),
-                _ => option.value == Value::Flag(false),
-            }
-        };
-        if is_local_only || self.listeners[at].0.iter().all(is_default) {
-            self.unused = self.listeners.remove(at);
-            self.default_listener = None;
+        let has_address = |option: &ConfOption| matches!(option.definition.means, "listener" | "port" | "bind_address");
+        let is_local_only = !self.options.iter().any(has_address);
+        let own = || self.each(&self.listeners[at]).map(|at| &self.options[at]);
+        let is_opened = own().any(ConfOption::opens_default_listener);
+        // Then 2.0.11 holds clients of its machine to them, and 2.0.20 lets all in.
+        self.guards_local_listener =
+            is_local_only && self.per_listener && (is_opened || own().any(|option| option.name == "password_file"));
+        if is_opened && !is_local_only {
+            return;
+        }
+        self.unused = self.listeners.remove(at);
+        self.default_listener = None;
+        if self.guards_local_listener {
+            let is_security = |at: &mut usize| self.options[*at].definition.scope == Scope::Security;
+            self.global.0.extend(self.unused.0.extract_if(.., is_security));
+            self.per_listener = false;
         }
     }
 
@@ -247,6 +272,11 @@ fn parse_value(kind: ValueKind, rest: &str) -> Result<Value, String> {
             "false" | "0" => Ok(Value::Flag(false)),
             _ => Err("true or false".to_owned()),
         },
+        // mosquitto takes any, and keeps its low 32 bits.
+        ValueKind::Number(from, to) if (from, to) == (i32::MIN.into(), i32::MAX.into()) => {
+            let number = parse_number(word).ok_or_else(|| format!("a whole number up to {to}"))?;
+            Ok(Value::Number((number as i32).into()))
+        }
         ValueKind::Number(from, to) => match parse_number(word).filter(|number| (from..=to).contains(number)) {
             Some(number) => Ok(Value::Number(number)),
             None if from <= i64::from(i32::MIN) => Err(format!("a whole number up to {to}")),
@@ -290,7 +320,7 @@ mod tests {
         let path = folder.path().join("m.conf");
         std::fs::write(&path, text).unwrap();
         let shorten = |wrong: &ConfError| wrong.to_string().replace(&format!("{}:", path.display()), "");
-        Conf::read(&path).map_err(|all| all.iter().map(shorten).collect())
+        Conf::read(&path, Path::new("")).map_err(|all| all.iter().map(shorten).collect())
     }
 
     #[test]
@@ -329,7 +359,7 @@ mod tests {
                 "1: persistence: expected true or false, found \"maybe\"",
                 "2: max_qos: expected a whole number from 0 to 2, found \"3\"",
                 "3: address: expected a `connection NAME` line above it",
-                "4: \"nonsense\": expected an option of mosquitto 2.0 or 2.1",
+                "4: expected an option of mosquitto 2.0 or 2.1, a space, and its value",
                 "5: protocol: expected one of mqtt, websockets, http_api, found \"smtp\"",
                 "6: user: expected a value, found nothing",
                 "7: sys_interval: expected a whole number from 0 to 65535, found \"70000\"",

@@ -72,6 +72,11 @@ pub(crate) fn find(name: &str) -> Option<&'static Definition> {
     TABLE.iter().find(named).or_else(plugin)
 }
 
+/// Whether the value of this option is a file or folder. Those of plugins are named alike.
+pub(crate) fn names_path(name: &str) -> bool {
+    ["file", "path", "_dir", "_location"].iter().any(|end| name.ends_with(end))
+}
+
 const COUNT: ValueKind = ValueKind::Number(0, i32::MAX as i64);
 const ANY: ValueKind = ValueKind::Number(i32::MIN as i64, i32::MAX as i64);
 const TWO_BYTES: ValueKind = ValueKind::Number(0, 65_535);
@@ -162,7 +167,7 @@ pub(crate) const TABLE: &[Definition] = &[
     option("local_cleansession", Bridge, Flag),
     option("local_clientid", Bridge, Text).changed("a bridge has no client identifier here"),
     option("local_password", Bridge, Text).changed("not needed: a bridge is part of the broker"),
-    option("local_username", Bridge, Text),
+    option("local_username", Bridge, Text).honoured("not needed: as in mosquitto, no access rules hold for a bridge"),
     option("log_dest", Global, Text),
     option("log_facility", Global, ANY).unsupported(JOURNAL),
     option("log_timestamp", Global, Flag).changed("lines always have their time"),

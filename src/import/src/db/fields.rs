@@ -1,6 +1,6 @@
 //! Parses the fields of a chunk. Every length is checked before it is used.
 
-use nightjar_mqtt::{Frame, PacketType, PublishProperties, Version, decode_publish_from_server, topic};
+use nightjar_mqtt::{Frame, PacketType, PublishProperties, Version, decode_publish_from_server};
 
 /// An error and its offset in the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -9,7 +9,30 @@ pub(crate) struct Damage {
     pub(crate) what: String,
 }
 
+/// The properties of a message that are passed on to subscribers.
+#[derive(Default)]
+pub(super) struct Forwarded {
+    /// Those that are valid, without a length.
+    pub(super) block: Vec<u8>,
+    /// What is wrong with the others.
+    pub(super) refused: Vec<String>,
+}
+
+/// Properties with their length before them, as in a packet.
+pub(super) fn with_length(block: &[u8]) -> Vec<u8> {
+    let mut whole = Vec::new();
+    let mut length = block.len();
+    while length >= 0x80 {
+        whole.push((length & 0x7f) as u8 | 0x80);
+        length >>= 7;
+    }
+    whole.push(length as u8);
+    whole.extend(block);
+    whole
+}
+
 /// The unread bytes of a chunk.
+#[derive(Clone, Copy)]
 pub(super) struct Fields<'b> {
     bytes: &'b [u8],
     offset: u64,
@@ -70,17 +93,45 @@ impl<'b> Fields<'b> {
         text.ok_or(Damage { offset: location, what: format!("{what}: expected text in UTF-8") })
     }
 
-    pub(super) fn topic(&mut self, length: u16) -> Result<&'b str, Damage> {
-        let location = self.offset;
-        let name = self.bytes(length.into(), "topic")?;
-        topic::validate_name(name).map_err(|error| Damage { offset: location, what: format!("topic: {error}") })
+    /// The remaining bytes as properties of a message. mosquitto stores some that MQTT forbids.
+    pub(super) fn forwarded(&mut self) -> Result<Forwarded, Damage> {
+        let decode = |fields: &mut Fields<'_>| {
+            let (mut whole, mut scratch) = (Vec::new(), Vec::new());
+            fields.properties(&mut whole).map(|properties| properties.forwarded(&mut scratch).to_vec())
+        };
+        let mut rest = *self;
+        let damage = match decode(self) {
+            Ok(block) => return Ok(Forwarded { block, refused: Vec::new() }),
+            Err(damage) => damage,
+        };
+        while rest.u8("length of properties")? & 0x80 != 0 {}
+        let mut found = Forwarded::default();
+        while rest.len() > 0 {
+            let one = rest.next_property().ok_or_else(|| damage.clone())?;
+            match decode(&mut Fields::new(&with_length(one), 0)) {
+                Ok(valid) => found.block.extend(valid),
+                Err(why) => found.refused.push(why.what.trim_start_matches("properties: ").to_owned()),
+            }
+        }
+        // Each is valid, so it is their number or their length that is wrong.
+        if found.refused.is_empty() { Err(damage) } else { Ok(found) }
     }
 
-    pub(super) fn filter(&mut self, length: u16) -> Result<&'b str, Damage> {
-        let location = self.offset;
-        let filter = self.text(length, "topic filter")?;
-        let parsed = topic::parse_filter(filter);
-        parsed.map_err(|error| Damage { offset: location, what: format!("topic filter: {error}") }).map(|_| filter)
+    /// The bytes of the next property of a message (v5 section 3.3.2.3), whatever its value is.
+    fn next_property(&mut self) -> Option<&'b [u8]> {
+        let all = self.bytes;
+        let (fixed, with_lengths) = match self.u8("property").ok()? {
+            0x01 => (1, 0),
+            0x02 => (4, 0),
+            0x03 | 0x08 | 0x09 => (0, 1),
+            0x26 => (0, 2),
+            _ => return None,
+        };
+        self.bytes(fixed, "property").ok()?;
+        for _ in 0..with_lengths {
+            self.u16("property").and_then(|length| self.bytes(length.into(), "property")).ok()?;
+        }
+        Some(&all[..all.len() - self.len()])
     }
 
     /// The remaining bytes as properties of a PUBLISH. They have the format of MQTT, so they are wrapped into a PUBLISH

@@ -22,7 +22,9 @@ pub(crate) mod tests;
 pub(crate) use fields::Damage;
 pub(crate) use read::{ReadError, read};
 
-use nightjar_mqtt::{Message, QoS, SubscriptionOptions};
+use fields::Forwarded;
+use nightjar_mqtt::{Message, QoS, SubscriptionOptions, topic};
+use nightjar_telemetry::escape;
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -41,6 +43,37 @@ pub(crate) struct Database {
     pub(crate) retained: Vec<u64>,
     /// Records of clients without a session in the file.
     pub(crate) orphans: u64,
+    /// What was changed or left out, since it is whole but not valid in MQTT: a sentence each, for the first of them.
+    pub(crate) invalid: Vec<String>,
+    /// How many more there are.
+    pub(crate) more_invalid: u64,
+}
+
+impl Database {
+    /// Notes a record that is whole but not valid.
+    fn note_invalid(&mut self, what: String) {
+        const MAX_NAMED: usize = 100;
+        if self.invalid.len() < MAX_NAMED { self.invalid.push(what) } else { self.more_invalid += 1 }
+    }
+
+    /// Makes a message of what mosquitto has stored. `None` if its topic is not valid.
+    fn message_of(&mut self, name: &[u8], properties: Forwarded, payload: &[u8]) -> Option<Message> {
+        let shown = || escape(&String::from_utf8_lossy(name)).to_string();
+        let topic = topic::validate_name(name);
+        let topic =
+            topic.map_err(|why| self.note_invalid(format!("a message on {} is left out: {why}", shown()))).ok()?;
+        for why in properties.refused {
+            self.note_invalid(format!("a message on {} comes along without a property: {why}", shown()));
+        }
+        Some(Message::new(topic, &properties.block, payload))
+    }
+
+    /// Whether the filter of a subscription is valid.
+    fn takes_filter(&mut self, client: &str, filter: &str) -> bool {
+        let Err(why) = topic::parse_filter(filter) else { return true };
+        self.note_invalid(format!("the subscription of {} to {} is left out: {why}", escape(client), escape(filter)));
+        false
+    }
 }
 
 /// A session.

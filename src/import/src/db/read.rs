@@ -3,7 +3,7 @@
 use super::fields::{Damage, Fields};
 use super::{Client, ClientMessage, Database, DeliveryState};
 use nightjar_base::Wall;
-use nightjar_mqtt::{Message, QoS, RetainHandling, SubscriptionOptions};
+use nightjar_mqtt::{QoS, RetainHandling, SubscriptionOptions};
 use std::collections::HashMap;
 use std::io::{ErrorKind, Read};
 use std::sync::Arc;
@@ -177,7 +177,7 @@ impl Builder {
         let retain = fields.u8("retain")? != 0;
         fields.text(source, "source")?;
         fields.text(user, "user name")?;
-        let topic = fields.topic(topic)?;
+        let topic = fields.bytes(topic.into(), "topic")?;
         if payload > MAX_PAYLOAD_BYTES {
             return Err(
                 fields.damage(format!("expected a payload of at most {MAX_PAYLOAD_BYTES} bytes, found {payload}"))
@@ -185,9 +185,7 @@ impl Builder {
         }
         let payload = fields.bytes(payload, "payload")?;
         let location = fields.damage("");
-        let (mut whole, mut scratch) = (Vec::new(), Vec::new());
-        let properties = fields.properties(&mut whole)?;
-        let mut message = Message::new(topic, properties.forwarded(&mut scratch), payload);
+        let Some(mut message) = self.database.message_of(topic, fields.forwarded()?, payload) else { return Ok(()) };
         message.qos = qos;
         message.retain = retain;
         message.expires = expiry_time(expires);
@@ -287,13 +285,16 @@ impl Builder {
         let fixed = fields.len().saturating_sub(usize::from(id) + usize::from(filter));
         skip_padding_of(fields, fixed, &[2])?;
         let client = fields.text(id, "client identifier")?;
-        let filter = fields.filter(filter)?.to_owned();
+        let filter = fields.text(filter, "topic filter")?.to_owned();
         fields.end(chunk_name(SUBSCRIPTION))?;
         if identifier > 268_435_455 {
             return Err(Damage {
                 what: format!("expected a subscription identifier up to 268435455, found {identifier}"),
                 ..location
             });
+        }
+        if !self.database.takes_filter(client, &filter) {
+            return Ok(());
         }
         let options = subscription_options(qos, bits, identifier);
         match self.client_indexes.get(client) {

@@ -1,10 +1,10 @@
 //! The database of mosquitto 2.1's plugin for SQLite. The program `sqlite3` reads it: its library would be a third of a
 //! first build.
 
-use super::fields::Fields;
+use super::fields::{Fields, with_length};
 use super::read::{expiry_time, parse_state, subscription_options};
 use super::{Client, ClientMessage, Database};
-use nightjar_mqtt::{Message, QoS, topic};
+use nightjar_mqtt::QoS;
 use serde_json::Value;
 use std::collections::HashMap;
 use std::io::{BufRead as _, BufReader};
@@ -26,11 +26,8 @@ pub(crate) fn read(path: &Path) -> Result<Database, String> {
     query(path, messages, |row| {
         let (number, expires) = (row.number::<i64>(0)?.cast_unsigned(), row.number::<i64>(1)?);
         let (name, payload, properties) = (row.bytes(4)?, row.bytes(5)?, row.bytes(6)?);
-        let name = topic::validate_name(&name).map_err(|error| format!("topic: {error}"))?;
-        let block = property_block(&properties);
-        let (mut whole, mut scratch) = (Vec::new(), Vec::new());
-        let parsed = Fields::new(&block, 0).properties(&mut whole).map_err(|damage| damage.what)?;
-        let mut message = Message::new(name, parsed.forwarded(&mut scratch), &payload);
+        let properties = Fields::new(&property_block(&properties), 0).forwarded().map_err(|damage| damage.what)?;
+        let Some(mut message) = database.message_of(&name, properties, &payload) else { return Ok(()) };
         (message.qos, message.retain) = (row.qos(2)?, row.number::<u8>(3)? != 0);
         message.expires = expiry_time(expires);
         database.messages.insert(number, Arc::new(message));
@@ -52,7 +49,9 @@ pub(crate) fn read(path: &Path) -> Result<Database, String> {
         "SELECT subscription_options, subscription_identifier, hex(client_id), hex(topic) FROM subscriptions";
     query(path, subscriptions, |row| {
         let (bits, identifier, filter) = (row.number::<u8>(0)?, row.number::<u32>(1)?, row.text(3)?);
-        topic::parse_filter(&filter).map_err(|error| format!("topic filter: {error}"))?;
+        if !database.takes_filter(&row.text(2)?, &filter) {
+            return Ok(());
+        }
         let qos = QoS::from_bits(bits & 3).unwrap_or_default();
         let options = subscription_options(qos, bits, identifier);
         match indexes.get(&row.text(2)?) {
@@ -182,13 +181,5 @@ fn property_block(json: &[u8]) -> Vec<u8> {
             _ => {}
         }
     }
-    let mut whole = Vec::new();
-    let mut length = block.len();
-    while length >= 0x80 {
-        whole.push((length & 0x7f) as u8 | 0x80);
-        length >>= 7;
-    }
-    whole.push(length as u8);
-    whole.extend(block);
-    whole
+    with_length(&block)
 }

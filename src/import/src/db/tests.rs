@@ -255,8 +255,6 @@ fn damage_is_reported_with_its_offset() {
         let damage = refused(&writer.bytes);
         assert!(damage.what.contains(what), "{what}: {damage:?}");
     };
-    wrong(&|writer| writer.message(2, "a/+", b"", (0, false), &[]), "wildcard in a topic name");
-    wrong(&|writer| writer.message(2, "", b"", (0, false), &[]), "empty topic name");
     wrong(&|writer| writer.message(2, "a", b"", (3, false), &[]), "expected QoS 0, 1 or 2, found 3");
     wrong(&|writer| writer.message(1, "a", b"", (0, false), &[]), "message number 1 is there twice");
     wrong(&|writer| writer.message(2, "a", b"", (0, false), &[0x7f]), "properties: ");
@@ -264,13 +262,31 @@ fn damage_is_reported_with_its_offset() {
     wrong(&|writer| writer.client_message("c", 1, 1, [1, 12, 0, 1], 0), "expected a state from 1 to 11");
     wrong(&|writer| writer.client_message("c", 1, 1, [1, 7, 0, 1], 0), "expected a state");
     wrong(&|writer| writer.client_message("c", 1, 1, [1, 11, 0, 2], 0), "expected direction 0 or 1");
-    wrong(&|writer| writer.subscription("c", "a/#/b", 0, 0, 0), "# is not the last level");
     wrong(&|writer| writer.subscription("c", "a", 0, 0, u32::MAX), "subscription identifier");
     wrong(&|writer| writer.chunk(4, &[0; 9]), "expected its chunk to end");
     wrong(
         &|writer| writer.chunk(6, b"\0\0\0\0\0\0\0\0\0\0\0\x01\0\0\xff\xff\0\0\0\0\0\0\0\0c"),
         "expected 65535 bytes",
     );
+}
+
+#[test]
+fn whole_records_that_mqtt_forbids_are_mended_or_left_out_and_named() {
+    let mut writer = Writer::new(6);
+    writer.client("c", "", 1, 1);
+    // A payload format of 2, a content type, and a wildcard in the response topic.
+    writer.message(1, "a", b"kept", (1, true), b"\x01\x02\x03\0\x01t\x08\0\x03r/#");
+    writer.message(2, "b/+", b"", (0, false), &[]);
+    writer.subscription("c", "a/#/b", 0, 0, 0);
+    let database = writer.database();
+    assert_eq!((database.messages.len(), database.clients[0].subscriptions.len()), (1, 0));
+    assert_eq!(
+        (database.messages[&1].payload(), database.messages[&1].properties()),
+        (&b"kept"[..], &b"\x03\0\x01t"[..])
+    );
+    let parts = ["on \"a\" comes along without", "wildcard in a response topic", "\"b/+\" is left out", "to \"a/#/b\""];
+    assert_eq!(database.invalid.len(), parts.len(), "{:#?}", database.invalid);
+    assert!(database.invalid.iter().zip(parts).all(|(said, part)| said.contains(part)), "{:#?}", database.invalid);
 }
 
 proptest! {

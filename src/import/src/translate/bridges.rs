@@ -1,10 +1,11 @@
 //! Bridges to other brokers.
 
-use super::{Writer, absolute, table_name};
+use super::{Writer, table_name};
 use crate::conf::{Group, parse_number};
+use crate::report::OptionOutcome;
 use crate::toml::{Toml, quote};
 use nightjar_broker::bridge_state_topic;
-use nightjar_policy::{TopicRule, TopicRules};
+use nightjar_policy::{Direction, TopicRule, TopicRules, common_topic};
 use nightjar_telemetry::escape;
 
 const PSK: &str = "TLS with pre-shared keys is not spoken";
@@ -70,8 +71,7 @@ impl Writer<'_> {
             let table = format!("bridges.{name}");
             let Some(rules) = self.rules(group, at) else { continue };
             if let Some(why) = self.bridge_obstacle(group, &rules) {
-                let why = format!("the bridge is left out: {why}");
-                conf.each(group).for_each(|option| self.unsupported(option, why.clone()));
+                self.leave_out_group(group, &format!("the bridge is left out: {why}"));
                 continue;
             }
             if name == mosquitto_name {
@@ -102,7 +102,7 @@ impl Writer<'_> {
 
     fn bridge_path(&mut self, group: &Group, table: &str, name: &str, key: &str) {
         let Some(at) = self.conf.last(group, name) else { return };
-        let value = quote(&absolute(self.option(at).text()).to_string_lossy());
+        let value = quote(&self.absolute(self.option(at).text()).to_string_lossy());
         self.set(at, table, key, value);
     }
 
@@ -128,6 +128,10 @@ impl Writer<'_> {
         for word in
             self.option(at).text().split(' ').filter(|word| !word.is_empty()).take_while(|word| !word.starts_with('#'))
         {
+            if word.contains(['@', '?']) {
+                let expected = "expected HOST or HOST:PORT: remote_username and remote_password have the credentials";
+                return self.error(at, expected);
+            }
             let (host, port) = word.rsplit_once(':').unwrap_or((word, "1883"));
             let host = host.trim_matches(['[', ']']);
             let Some(port) = parse_number(port).filter(|port| (1..=65_535).contains(port)).filter(|_| !host.is_empty())
@@ -176,8 +180,13 @@ impl Writer<'_> {
 
     fn topics(&mut self, table: &str, rules: &[(usize, TopicRule)]) {
         let mut lines = Vec::new();
-        for (at, rule) in rules {
+        for (index, (at, rule)) in rules.iter().enumerate() {
             self.honoured(*at, format!("{table}.topics: {rule}"));
+            if let Some((_, first)) = rules[..index].iter().find(|(_, first)| renames_otherwise(first, rule)) {
+                let text =
+                    format!("{table}.topics: {rule}: what {first} matches too is carried once, and named by that rule");
+                self.draft.set_loss(*at, OptionOutcome::Changed, text);
+            }
             let line = rule.to_string();
             if !lines.contains(&line) {
                 lines.push(line);
@@ -203,7 +212,11 @@ impl Writer<'_> {
     }
 
     fn client(&mut self, group: &Group, table: &str) {
-        self.bridge_text(group, table, "remote_username", "username");
+        if let Some(at) = self.conf.last(group, "remote_username") {
+            // It may be a token.
+            self.toml.text(table, "username", self.conf.options[at].text());
+            self.honoured(at, format!("{table}.username"));
+        }
         if let Some(at) = self.conf.last(group, "remote_password") {
             if self.conf.last(group, "remote_username").is_some() {
                 self.toml.text(table, "password", self.conf.options[at].text());
@@ -212,7 +225,6 @@ impl Writer<'_> {
                 self.unsupported(at, "a password needs a user name (remote_username)");
             }
         }
-        self.bridge_text(group, table, "local_username", "local_user");
         let version = match self.conf.text(group, "bridge_protocol_version") {
             Some("mqttv31") => Some("3.1"),
             Some("mqttv311") => Some("3.1.1"),
@@ -322,6 +334,19 @@ impl Writer<'_> {
         self.toml.set(table, "retry_cap", format!("\"{cap}s\""));
         self.changed(at, format!("{table}.retry_base = \"{base}s\", retry_cap = \"{cap}s\": twice as long after each loss, give or take a part"));
     }
+}
+
+/// Whether two rules carry the same topic in one direction under different names.
+fn renames_otherwise(one: &TopicRule, other: &TopicRule) -> bool {
+    let filter = |rule: &TopicRule, direction| match direction {
+        Direction::Out => rule.local_filter().to_owned(),
+        Direction::In => rule.remote_filter().to_owned(),
+    };
+    [Direction::Out, Direction::In].into_iter().any(|direction| {
+        let topic = common_topic(&filter(one, direction), &filter(other, direction));
+        let names = topic.and_then(|topic| one.map(direction, &topic).zip(other.map(direction, &topic)));
+        names.is_some_and(|(one, other)| one != other)
+    })
 }
 
 /// Parses a `topic` line. A `#` at the position of the QoS or later starts a comment.

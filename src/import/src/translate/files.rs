@@ -4,7 +4,7 @@
 //! A listener is left out if more clients could connect to it, or do more, than before. If a plugin may have decided
 //! about access, everything is denied until an operator writes rules.
 
-use super::{KeptListener, Writer, absolute};
+use super::{KeptListener, Writer};
 use crate::conf::{ConfOption, Group};
 use crate::report::OptionOutcome;
 use std::path::{Path, PathBuf};
@@ -49,6 +49,7 @@ impl Writer<'_> {
             self.without_listeners(closed);
         }
         let passwords = self.use_file(passwords, "auth", "password_file");
+        let first_acl = listeners.iter().find_map(|one| one.acls.first().copied());
         let acl = self.use_file(acls, "access", "mosquitto_acl");
         if acl {
             let without = self.kept.iter().zip(&listeners).filter(|(_, one)| one.acls.is_empty());
@@ -56,6 +57,7 @@ impl Writer<'_> {
                 self.toml.set(&format!("listeners.{table}"), "access_rules", "false");
             }
         }
+        first_acl.into_iter().for_each(|at| self.check_tabs(at));
         self.plugin_notes();
         AccessFiles { passwords, denies_all: closed }
     }
@@ -96,6 +98,37 @@ impl Writer<'_> {
             || self.files_of(group, ACLS).into_iter().any(contains)
     }
 
+    /// Whether an ACL file of a listener has `topic` lines for clients without a name, or `pattern` lines, which are for all.
+    pub(super) fn has_rules_for_nameless(&self, listener: &Group) -> bool {
+        self.files_of(self.security_of(listener), ACLS).into_iter().any(|at| {
+            let rules = self.text_of(at);
+            let lines = || rules.lines().map(str::trim_start);
+            lines().take_while(|line| !line.starts_with("user")).any(|line| line.starts_with("topic"))
+                || lines().any(|line| line.starts_with("pattern") && !line.contains("%u"))
+        })
+    }
+
+    /// The text in the file of an option; none if it cannot be read, which the check of the result tells.
+    fn text_of(&self, at: usize) -> String {
+        nightjar_config::access::read_text(&self.file_path(at)).unwrap_or_default()
+    }
+
+    /// Tells of a line in an ACL file whose access mosquitto takes for a part of the topic.
+    fn check_tabs(&mut self, at: usize) {
+        let has_tab = |line: &str| {
+            let rest = ["topic ", "pattern "].iter().find_map(|word| line.trim_start().strip_prefix(word));
+            rest.and_then(|rest| rest.trim().split_once('\t')).is_some_and(|(access, _)| !access.contains(' '))
+        };
+        if let Some(index) = self.text_of(at).lines().position(has_tab) {
+            let (path, line) = (self.file_path(at), index + 1);
+            self.draft.note_loss(format!(
+                "{}:{line}: with a tab behind the access a line has no effect in mosquitto, and has one here: remove it, or \
+                 write a space",
+                path.display()
+            ));
+        }
+    }
+
     fn listener_files(&self, location: usize) -> ListenerFiles {
         let listener = self.kept[location].group.filter(|_| self.conf.per_listener);
         let group = listener.map_or(&self.conf.global, |at| &self.conf.listeners[at]);
@@ -127,7 +160,7 @@ impl Writer<'_> {
     }
 
     fn file_path(&self, at: usize) -> PathBuf {
-        absolute(self.option(at).text())
+        self.absolute(self.option(at).text())
     }
 
     /// Whether a plugin for all listeners may decide.
@@ -156,7 +189,7 @@ impl Writer<'_> {
             self.draft.replace_outcome(*at, OptionOutcome::Unsupported, text);
         }
         let rules = rules.display();
-        self.draft.note(format!(
+        self.draft.note_loss(format!(
             "plugins may have decided who may do what, and nightjar has none: EVERYTHING IS DENIED by {rules}, and nobody \
              comes in without a name. Write rules there as docs/access-rules.md tells (`allow user ann to all on ann/#`), \
              and try them by `nightjar ctl acl test`; listeners.*.anonymous = true lets in who has no name"
@@ -229,8 +262,13 @@ impl Writer<'_> {
                 |at: &usize| ["user ", "%u"].iter().any(|text| self.rules_may_contain(&self.conf.listeners[*at], text));
             if let Some(at) = self.line_of(group.filter(names_users)) {
                 let text = "names that clients give there prove nothing: all have the rights of clients without a name";
-                self.draft.replace_outcome(at, OptionOutcome::Changed, format!("listeners.{}: {text}", tables[0]));
+                self.draft.set_loss(at, OptionOutcome::Changed, format!("listeners.{}: {text}", tables[0]));
             }
+            self.draft.note(format!(
+                "a client identifier belongs to the user who last proved a name with it: listeners.{} refuses it until that \
+                 session ends, or ends the session with auth.foreign_session = \"end\"",
+                tables[0]
+            ));
             self.nameless_ports.push(port);
             tables.iter().for_each(|table| self.toml.set(&format!("listeners.{table}"), "authentication", "[]"));
         }
@@ -249,9 +287,8 @@ impl Writer<'_> {
             listeners.remove(location);
             let kept = self.kept.remove(location);
             kept.tables.iter().for_each(|table| self.toml.remove(&format!("listeners.{table}")));
-            let group = kept.group.map(|at| &self.conf.listeners[at]);
-            for at in group.into_iter().flat_map(|group| self.conf.each(group)) {
-                self.draft.replace_outcome(at, OptionOutcome::Unsupported, format!("the listener is left out: {why}"));
+            if let Some(at) = kept.group {
+                self.leave_out_group(&self.conf.listeners[at], &format!("the listener is left out: {why}"));
             }
         }
     }
@@ -269,7 +306,8 @@ impl Writer<'_> {
                 let text = format!("{table}.{key} = {:?}: the file is read as it is", path.display().to_string());
                 self.draft.replace_outcome(at, OptionOutcome::Honoured, text);
             } else {
-                self.unsupported(at, format!("there is one {table}.{key} for all listeners: join the files"));
+                let text = format!("there is one {table}.{key} for all listeners: join the files");
+                self.draft.set_loss(at, OptionOutcome::Unsupported, text);
             }
         }
         used.is_some()
@@ -285,7 +323,8 @@ impl Writer<'_> {
             );
         }
         if persist {
-            self.draft.note("sessions and messages that a persistence plugin keeps are not read: only mosquitto.db is");
+            self.draft
+                .note_loss("sessions and messages that a persistence plugin keeps are not read: only mosquitto.db is");
         }
     }
 }

@@ -1,7 +1,9 @@
 //! Sessions, queues, packets, and where the data is.
 
 use super::files::is_plugin;
-use super::{Writer, absolute, seconds};
+use super::{Writer, seconds};
+use crate::conf::parse_number;
+use crate::report::OptionOutcome;
 use std::path::PathBuf;
 
 const MAX_PACKET_BYTES: i64 = 268_435_455;
@@ -55,6 +57,11 @@ impl Writer<'_> {
         self.fixed_flag(global, "allow_duplicate_messages", false, several);
         if let Some(at) = self.conf.last(global, "per_listener_settings") {
             match self.conf.flag(global, "per_listener_settings") {
+                Some(true) if self.conf.guards_local_listener => self.draft.set_loss(
+                    at,
+                    OptionOutcome::Changed,
+                    "without a `listener` line mosquitto 2.0.20 ignores passwords and rules, and 2.0.11 does not: they count",
+                ),
                 Some(true) => self.changed(
                     at,
                     "one password file and one ACL file are for all listeners that had one; `authentication` and \
@@ -215,8 +222,8 @@ impl Writer<'_> {
         let file = if has_sqlite { "mosquitto.sqlite3" } else { file };
         let named = self.conf.options.iter().rfind(|option| has_sqlite && option.name == "plugin_opt_db_file");
         let path = match self.conf.text(global, "persistence_location") {
-            Some(folder) => absolute(&format!("{folder}/{file}")),
-            None => absolute(named.map_or(file, |option| option.text())),
+            Some(folder) => self.absolute(&format!("{folder}/{file}")),
+            None => self.absolute(named.map_or(file, |option| option.text())),
         };
         for name in ["persistence_file", "persistence_location"] {
             if let Some(at) = self.conf.last(global, name) {
@@ -243,6 +250,6 @@ fn duration(text: &str) -> Option<u64> {
         'y' => 365 * 86_400,
         _ => return None,
     };
-    let number: u64 = text[..text.len() - 1].parse().ok()?;
+    let number = u64::try_from(parse_number(text)?).ok()?;
     number.checked_mul(factor).filter(|&span| span > 0)
 }

@@ -1,7 +1,7 @@
 //! Doors: where clients come in, and how.
 
-use super::{KeptListener, Writer, absolute, table_name};
-use crate::conf::Group;
+use super::{KeptListener, Writer, table_name};
+use crate::conf::{Group, Value};
 use crate::report::OptionOutcome;
 use crate::toml::quote;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
@@ -33,13 +33,35 @@ impl Writer<'_> {
         for at in self.conf.each(&self.conf.unused) {
             if is_local_only {
                 self.honoured(at, "without a `listener` line mosquitto does not use it, and serves this machine alone");
-            } else if self.option(at).name == "password_file" {
+            } else if self.opens_in_mosquitto_alone(at) {
                 let text = "it stands outside all listeners, and none is opened for it, though mosquitto 2.0 opens port 1883: \
                     to keep that one, write `listener 1883` above it";
-                self.unsupported(at, text);
+                self.draft.set_loss(at, OptionOutcome::Unsupported, text);
             } else {
                 self.honoured(at, "it belongs to a listener on port 1883 that mosquitto does not open");
             }
+        }
+    }
+
+    /// Whether mosquitto 2.0 opens its default listener for a security option, which hardly anybody means.
+    fn opens_in_mosquitto_alone(&self, at: usize) -> bool {
+        let option = self.option(at);
+        matches!(option.name.as_str(), "password_file" | "psk_file")
+            || (option.name == "allow_zero_length_clientid" && option.value == Value::Flag(false))
+    }
+
+    /// Tells of a listener that no line opens by its port or address.
+    pub(super) fn note_implied_listener(&mut self) {
+        let is_implied = |kept: &&KeptListener| kept.group.is_some() && self.line_of(kept.group).is_none();
+        if let Some(KeptListener { tables, .. }) = self.kept.iter().find(is_implied) {
+            let address = |table| {
+                Some(format!("listeners.{table} at {}", self.toml.get(&format!("listeners.{table}"), "address")?))
+            };
+            let all: Vec<String> = tables.iter().filter_map(address).collect();
+            self.draft.note(format!(
+                "options above the first `listener` line open a listener of their own, as in mosquitto: {}",
+                all.join(" and ")
+            ));
         }
     }
 
@@ -79,7 +101,7 @@ impl Writer<'_> {
     pub(super) fn disabled_listener(&mut self) {
         let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1883).to_string();
         let tables = self.tables("local", &[address]);
-        self.draft.note(format!(
+        self.draft.note_loss(format!(
             "no listener could be kept: nightjar listens on this machine alone (listeners.{}), and lets nobody in there \
              without a name",
             tables[0]
@@ -103,16 +125,13 @@ impl Writer<'_> {
         let group = &self.conf.listeners[at];
         let Some(location) = self.listener_address(group) else { return };
         if let Some(why) = self.obstacle(group) {
-            let why = format!("the listener is left out: {why}");
-            self.conf.each(group).for_each(|option| self.unsupported(option, why.clone()));
-            return;
+            return self.leave_out_group(group, &format!("the listener is left out: {why}"));
         }
         let Some(addresses) = self.addresses(group, &location) else { return };
         let addresses: Vec<String> =
             addresses.into_iter().filter(|address| !self.used_addresses.contains(address)).collect();
         if addresses.is_empty() {
-            let why = "the listener is left out: another one has its address";
-            return self.conf.each(group).for_each(|option| self.unsupported(option, why));
+            return self.leave_out_group(group, "the listener is left out: another one has its address");
         }
         self.used_addresses.extend(addresses.iter().cloned());
         let kind = if location.port == 0 {
@@ -195,6 +214,11 @@ impl Writer<'_> {
                 "clients choose their identifiers, and so the rights of %c: write %u in the rules, and add it",
             );
         }
+        if is_on("use_username_as_clientid") && self.anonymous(group) && self.has_rules_for_nameless(group) {
+            return Some(
+                "clients without a name would come in, and have rights: remove those from its rules, and add it",
+            );
+        }
         if wants_certificates && !has("cafile") && !has("capath") {
             return Some("require_certificate needs the authorities of the clients: cafile, or capath");
         }
@@ -204,13 +228,13 @@ impl Writer<'_> {
     fn addresses(&mut self, group: &Group, location: &ListenerAddress) -> Option<Vec<String>> {
         let domain = self.conf.text(group, "socket_domain");
         if let (0, Some(path)) = (location.port, &location.host) {
-            return Some(vec![format!("unix:{}", absolute(path).display())]);
+            return Some(vec![format!("unix:{}", self.absolute(path).display())]);
         }
         let of = |ip: IpAddr| SocketAddr::new(ip, location.port).to_string();
         let (any_v4, any_v6) = (IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED));
         // mosquitto binds to the interface and ignores the address; a host can have several interfaces.
         if let Some(at) = self.conf.last(group, "bind_interface") {
-            self.changed(at, LOOPBACK);
+            self.draft.set_loss(at, OptionOutcome::Changed, LOOPBACK);
             return Some(vec![of(IpAddr::V4(Ipv4Addr::LOCALHOST))]);
         }
         match &location.host {
@@ -300,7 +324,7 @@ impl Writer<'_> {
         ];
         for (name, key, is_used) in files {
             if let Some(at) = conf.last(group, name).filter(|_| is_tls && is_used) {
-                let path = quote(&absolute(self.option(at).text()).to_string_lossy());
+                let path = quote(&self.absolute(self.option(at).text()).to_string_lossy());
                 self.set_in_tables(Some(at), key, &path);
             }
         }
@@ -340,25 +364,23 @@ impl Writer<'_> {
                 _ => self.honoured(at, "identity is \"none\""),
             }
         }
-        self.fixed_flag(
-            group,
-            "use_subject_as_username",
-            false,
-            "set identity to \"cn\" or \"san\", and change rules and users to those names",
-        );
-        self.fixed_flag(
+        let instead = "set identity to \"cn\" or \"san\", and change rules and users to those names";
+        match self.names_by_subject(group) {
+            true => self.lost_flag(group, "use_subject_as_username", instead),
+            false => self.fixed_flag(group, "use_subject_as_username", false, instead),
+        }
+        self.lost_flag(
             group,
             "use_username_as_clientid",
-            false,
-            "let clients send their user names as client identifiers; a session belongs to its user all the same",
+            "clients find their sessions only if they send their user names as client identifiers; where no password is \
+             asked for, they need no name",
         );
     }
 
     fn tls_options(&mut self, group: &Group) {
-        self.fixed_flag(
+        self.lost_flag(
             group,
             "disable_client_cert_date_checks",
-            false,
             "certificates that are out of date are refused: renew them",
         );
         if let Some(at) = self.conf.last(group, "tls_keyform") {
@@ -375,11 +397,13 @@ impl Writer<'_> {
 
     fn proxy(&mut self, group: &Group) {
         if let Some(at) = self.conf.last(group, "enable_proxy_protocol") {
-            self.changed(at, "proxy_protocol = true, version 1 or 2; trusted_proxies must name the balancers, now it is this machine alone");
+            let text = "proxy_protocol = true, version 1 or 2; trusted_proxies must name the balancers, now it is this \
+                machine alone";
+            self.draft.set_loss(at, OptionOutcome::Changed, text);
             self.set_in_tables(None, "proxy_protocol", "true");
             self.set_in_tables(None, "trusted_proxies", "[\"127.0.0.0/8\", \"::1/128\"]");
         }
-        self.fixed_flag(group, "proxy_protocol_v2_require_tls", false, "let the balancer refuse clients without TLS");
+        self.lost_flag(group, "proxy_protocol_v2_require_tls", "let the balancer refuse clients without TLS");
     }
 
     /// Other options of a listener.
@@ -389,6 +413,12 @@ impl Writer<'_> {
                 Some(most @ 1..) => most.to_string(),
                 _ => "\"unlimited\"".to_owned(),
             };
+            if let (Some([first, _, ..]), Ok(1_u64..)) = (self.kept.last().map(|kept| &kept.tables[..]), value.parse())
+            {
+                let text =
+                    format!("listeners.{first}.max_connections = {value}, and as many at each of its other addresses");
+                self.changed(at, text);
+            }
             self.set_in_tables(Some(at), "max_connections", &value);
         }
     }

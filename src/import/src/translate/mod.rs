@@ -62,19 +62,28 @@ impl Translation {
         self.draft.note(text);
     }
 
+    /// Adds one that tells of something that clients or their messages lose.
+    pub(super) fn note_loss(&mut self, text: impl Into<String>) {
+        self.draft.note_loss(text);
+    }
+
     /// The config file and the report.
     pub(super) fn finish(self) -> (Toml, Report) {
         (self.toml, self.draft.finish(&self.conf))
     }
 }
 
-/// Translates the file `path`. `out` is the output folder, `data` that of the data.
+/// Translates the file `path`. `out` is the output folder, `data` that of the data, `working` the one that mosquitto
+/// runs in.
 ///
 /// # Errors
 /// With all errors in the files.
-pub(super) fn translate(path: &Path, out: &Path, data: &Path) -> Result<Translation, Vec<ConfError>> {
-    let conf = Conf::read(path)?;
+pub(super) fn translate(path: &Path, out: &Path, data: &Path, working: &Path) -> Result<Translation, Vec<ConfError>> {
+    let conf = Conf::read(path, working)?;
     let mut draft = Draft::new(&conf);
+    for at in conf.all(&conf.global, "include_dir").filter(|&at| *conf.options[at].location.file != *path) {
+        draft.replace_outcome(at, OptionOutcome::Honoured, "mosquitto ignores it in a file that is included itself");
+    }
     if let Some(folder) = &conf.container_folder {
         draft.note(format!(
             "paths below {CONTAINER_FOLDER} are those of mosquitto's container: the files were taken from {}",
@@ -163,6 +172,20 @@ impl<'c> Writer<'c> {
         self.draft.set_outcome(at, OptionOutcome::Unsupported, text);
     }
 
+    /// Leaves out the listener or bridge that has these options.
+    fn leave_out_group(&mut self, group: &Group, why: &str) {
+        self.conf.each(group).for_each(|at| self.draft.replace_outcome(at, OptionOutcome::Unsupported, why));
+        if let Some(first) = self.conf.each(group).next() {
+            self.draft.set_loss(first, OptionOutcome::Unsupported, why);
+        }
+    }
+
+    /// Makes a path absolute, like mosquitto. If the folder that it runs in is unknown, the current one is used.
+    fn absolute(&self, path: &str) -> PathBuf {
+        let path = self.conf.working_folder.join(path);
+        std::path::absolute(&path).unwrap_or(path)
+    }
+
     fn error(&mut self, at: usize, what: impl Into<String>) {
         let option = self.option(at);
         let what = format!("{}: {}", option.name, what.into());
@@ -189,11 +212,14 @@ impl<'c> Writer<'c> {
             self.unsupported(at, else_unsupported);
         }
     }
-}
 
-/// Makes a path absolute, like mosquitto. Its working directory is unknown, so the current one is used.
-fn absolute(path: &str) -> PathBuf {
-    std::path::absolute(path).unwrap_or_else(|_| PathBuf::from(path))
+    /// An option that Nightjar does not have, and that clients notice if it is on.
+    fn lost_flag(&mut self, group: &Group, name: &str, instead: &str) {
+        self.fixed_flag(group, name, false, instead);
+        if let Some(at) = self.conf.last(group, name).filter(|_| self.conf.flag(group, name) == Some(true)) {
+            self.draft.set_loss(at, OptionOutcome::Unsupported, instead);
+        }
+    }
 }
 
 /// Seconds as a duration setting.

@@ -29,6 +29,7 @@ impl Writer<'_> {
 
     pub(super) fn security(&mut self, out: &Path) -> Security {
         let AccessFiles { passwords, denies_all: needs_rules } = self.access_files(out);
+        self.note_implied_listener();
         let none_kept = self.kept.is_empty();
         if none_kept {
             self.disabled_listener();

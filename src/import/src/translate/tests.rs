@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod listeners;
+mod losses;
 mod users;
 
 use super::*;
@@ -43,7 +44,7 @@ fn translated(text: &str) -> Result<Imported, Vec<String>> {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("m.conf");
     std::fs::write(&path, text).unwrap();
-    let translation = translate(&path, Path::new("/out"), Path::new("/out/data")).map_err(|wrong| {
+    let translation = translate(&path, Path::new("/out"), Path::new("/out/data"), Path::new("")).map_err(|wrong| {
         wrong.iter().map(|wrong| wrong.to_string().replace(&format!("{}:", path.display()), "")).collect::<Vec<_>>()
     })?;
     let facts = (
@@ -187,13 +188,6 @@ fn listeners_that_admitted_nobody_stay_closed() {
 
 fn names(config: &Config) -> Vec<(&str, bool)> {
     config.listeners.iter().map(|listener| (listener.name.as_str(), listener.anonymous != Anonymous::No)).collect()
-}
-
-#[test]
-fn defaults_above_the_first_listener_open_none() {
-    let of =
-        |line| import(&format!("{line}\nlistener 1884 127.0.0.1\nallow_anonymous true\n")).config().listeners.len();
-    assert!(of("max_qos 2") == 1 && of("require_certificate false") == 1 && of("max_qos 1") > 1);
 }
 
 #[test]
@@ -387,7 +381,6 @@ fn a_bridge_becomes_a_table() {
         "topics = [\"\\\"s/#\\\" both 1 \\\"\\\" \\\"\\\"\", \"\\\"a b/#\\\" in 2 \\\"x/\\\" \\\"y/\\\"\"]",
         "username = \"u\"",
         "password = \"p\\\"w\"",
-        "local_user = \"l\"",
         "version = \"5\"",
         "clean_start = true",
         "clean_local = true",
@@ -416,6 +409,7 @@ fn a_bridge_becomes_a_table() {
     assert!(
         bridge.insecure && bridge.clean_start && bridge.clean_local && !bridge.bridge_flag && bridge.password.is_some()
     );
+    assert_eq!(bridge.local_user, None, "mosquitto holds no bridge to its rules");
     came.is(1, Changed, "lower-case");
     came.is(6, Honoured, "bridges.my.password");
     assert!(!came.report.to_string().contains("p\"w"), "a secret is not told");

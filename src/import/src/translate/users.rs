@@ -3,8 +3,8 @@
 //! They come along if that plugin alone has decided about access, for all listeners, and its file can be read. Otherwise it is a
 //! plugin as any other, and everything is denied.
 
+use super::Writer;
 use super::files::{is_plugin, may_decide};
-use super::{Writer, absolute};
 use crate::report::OptionOutcome;
 use nightjar_dynsec::Command;
 
@@ -35,7 +35,7 @@ impl Writer<'_> {
         if conf.per_listener || option.definition.means != "plugin" {
             return;
         }
-        let path = absolute(self.option(at).text());
+        let path = self.absolute(self.option(at).text());
         let shown = path.display();
         let text = std::fs::read_to_string(&path).map_err(|error| error.to_string());
         let (mut commands, mut notes) = match text.and_then(|text| nightjar_dynsec::read_file(&text)) {

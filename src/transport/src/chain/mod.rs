@@ -162,13 +162,22 @@ impl ChainVerifier<'_> {
         leaf: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
     ) -> Result<(), CertificateError> {
+        self.path(leaf, others).map(drop)
+    }
+
+    /// The same. Returns those of `others` that stand between `leaf` and a trusted certificate.
+    pub(super) fn path(
+        &self,
+        leaf: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+    ) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
         let certificate = Certificate::parse(leaf)?;
         certificate.check_time(self.now)?;
         certificate.check_extensions()?;
         certificate.check_purpose(self.purpose)?;
         // Exactly this one is trusted, whoever has signed it.
         if self.trusted.iter().any(|trusted| trusted == leaf) {
-            return Ok(());
+            return Ok(Vec::new());
         }
         if certificate.parsed.is_ca() {
             return Err(CertificateError::InvalidPurpose);
@@ -187,7 +196,7 @@ impl ChainVerifier<'_> {
         others: &[Certificate<'_>],
         below: usize,
         signatures: &mut usize,
-    ) -> Result<(), CertificateError> {
+    ) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
         let mut error = CertificateError::UnknownIssuer;
         let candidates = trusted.iter().map(|issuer| (issuer, true)).chain(others.iter().map(|issuer| (issuer, false)));
         for (issuer, is_trusted) in candidates {
@@ -201,13 +210,13 @@ impl ChainVerifier<'_> {
             } else if !issuer.may_sign(is_trusted, below) || !issuer.has_signed(certificate, &self.algorithms) {
                 error = CertificateError::BadSignature;
             } else if is_trusted {
-                return Ok(());
+                return Ok(Vec::new());
             } else if below < MAX_DEPTH {
                 let rest = issuer
                     .check_purpose(self.purpose)
                     .and_then(|()| self.find_issuer(issuer, trusted, others, below + 1, signatures));
                 match rest {
-                    Ok(()) => return Ok(()),
+                    Ok(above) => return Ok([vec![issuer.der.to_vec().into()], above].concat()),
                     Err(why) => error = why,
                 }
             }

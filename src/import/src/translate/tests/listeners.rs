@@ -45,7 +45,7 @@ fn a_password_file_outside_all_listeners_is_told_to_open_none() {
 
 #[test]
 fn without_a_port_or_an_address_only_this_machine_is_served() {
-    for options in ["allow_anonymous true\nmax_connections 10", "per_listener_settings true\nallow_anonymous true"] {
+    for options in ["allow_anonymous true\nmax_connections 10", "per_listener_settings true\nallow_anonymous false"] {
         let came = import(&format!("{options}\n"));
         let addresses: Vec<_> = came.config().listeners.iter().map(|listener| listener.address.to_string()).collect();
         assert!(
@@ -80,4 +80,42 @@ fn names_that_the_rules_of_an_open_listener_went_by_are_told_to_count_no_more() 
     );
     came.is(2, Changed, "the rights of clients without a name");
     came.is(5, Honoured, "listeners.mqtt-1884");
+}
+
+/// As mosquitto 2.0.11 and 2.0.20 were seen to do. Options of later versions open none.
+#[test]
+fn only_some_options_above_the_first_listener_open_port_1883_and_that_is_told() {
+    let opening = "bind_interface lo,cafile /c,capath /c,certfile /c\nkeyfile /k,ciphers HIGH,ciphers_tls1.3 X,crlfile /c,\
+        dhparamfile /d,max_connections 0,max_qos 1,protocol websockets,socket_domain ipv4,tls_engine e,\
+        use_username_as_clientid true";
+    let others = "http_dir /h,max_connections -5,max_qos 2,max_topic_alias 3,protocol mqtt,require_certificate false,\
+        tls_keyform pem,tls_version tlsv1.2,accept_protocol_versions 5,websockets_origin https://a,enable_proxy_protocol 2";
+    for (options, opens) in [(opening, true), (others, false)] {
+        for option in options.split(',') {
+            let came = import(&format!("{option}\nlistener 1884 127.0.0.1\nallow_anonymous true\n"));
+            assert_eq!(came.toml.contains(":1883"), opens, "{option}");
+            assert_eq!(came.report.to_string().contains(":1883"), opens, "{option}: {}", came.report);
+        }
+    }
+}
+
+#[test]
+fn where_versions_differ_the_passwords_of_the_local_listener_count() {
+    let came = import("per_listener_settings true\nallow_anonymous false\npassword_file /a\nacl_file /acl\n");
+    let config = came.config();
+    assert!(
+        config.listeners.iter().all(|one| one.anonymous == Anonymous::No && one.address.is_local() && one.access_rules)
+    );
+    assert!(config.auth.password_file == Some("/a".into()) && config.access.mosquitto_acl == Some("/acl".into()));
+    came.is(1, Changed, "they count");
+}
+
+#[test]
+fn settings_for_each_listener_can_be_taken_back_only_before_any() {
+    let config =
+        import("per_listener_settings true\nper_listener_settings false\npassword_file /a\nlistener 1884\n").config();
+    assert_eq!(config.auth.password_file, Some("/a".into()));
+    let wrong =
+        super::translated("per_listener_settings true\nlistener 1883\npassword_file /a\nper_listener_settings false\n");
+    assert!(wrong.err().unwrap()[0].starts_with("4: per_listener_settings: expected one value"));
 }

@@ -1,0 +1,59 @@
+//! What clients would notice is listed, and secrets are not.
+
+use super::{import, translated};
+use crate::report::OptionOutcome::Changed;
+
+#[test]
+fn what_keeps_clients_out_or_sends_messages_elsewhere_is_a_loss() {
+    let folder = tempfile::tempdir().unwrap();
+    let acl = |name: &str, text: &str| {
+        std::fs::write(folder.path().join(name), text).unwrap();
+        format!("acl_file {}", folder.path().join(name).display())
+    };
+    let bridge = "connection b\naddress h\ntopic # out";
+    for (options, loss) in [
+        ("bind_interface eth0".to_owned(), "this machine alone"),
+        ("enable_proxy_protocol 2".to_owned(), "trusted_proxies"),
+        ("listener 1884\nmount_point a/".to_owned(), "the listener is left out"),
+        ("plugin /some.so".to_owned(), "EVERYTHING IS DENIED"),
+        ("use_username_as_clientid true".to_owned(), "they need no name"),
+        (
+            format!("listener 1884\nuse_username_as_clientid true\n{}", acl("all", "topic a\n")),
+            "without a name would come",
+        ),
+        (acl("tab", "user ann\ntopic read\ta/b\n"), "tab:2: with a tab"),
+        (format!("{bridge}\nbridge_psk 12"), "the bridge is left out"),
+        (format!("{bridge}\ntopic a/# out 1 \"\" there/"), "carried once"),
+    ] {
+        let losses = import(&format!("listener 1883\nallow_anonymous true\n{options}\n")).report.losses;
+        assert!(matches!(&losses[..], [one] if one.contains(loss)), "{options}: {losses:#?}");
+    }
+    let harmless =
+        format!("listener 1883\npid_file /p\n{bridge}\ntopic a/# out 1\ntopic a/# in 1\nlocal_username br\n");
+    assert_eq!(import(&harmless).report.losses, [""; 0]);
+}
+
+#[test]
+fn a_limit_of_a_listener_with_two_addresses_is_told_to_be_for_each() {
+    let came = import("listener 1883\nmax_connections 2\n");
+    if came.config().listeners.len() > 1 {
+        came.is(2, Changed, "as many at each");
+    }
+}
+
+#[test]
+fn numbers_beyond_their_range_are_read_as_mosquitto_reads_them() {
+    let (_, _, expiration, queues, _) =
+        import("persistent_client_expiration 1.5d\nmax_queued_bytes 4294967296\n").translation;
+    assert_eq!((expiration, queues.bytes), (Some(86_400), Some(u64::MAX)));
+}
+
+#[test]
+fn neither_mistakes_nor_the_report_have_secrets() {
+    for line in ["remote_password=SECRET", "SECRET", "address u:SECRET@host", "address u:SECRET@host:1883"] {
+        let wrong = translated(&format!("connection b\naddress h\ntopic # out\n{line}\n")).err().unwrap().join("\n");
+        assert!(wrong.starts_with("4: ") && !wrong.contains("SECRET"), "{wrong}");
+    }
+    let came = import("connection b\naddress h\ntopic # out\nremote_username SECRET\n");
+    assert!(came.toml.contains("SECRET") && !came.report.to_string().contains("SECRET"));
+}

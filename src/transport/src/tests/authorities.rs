@@ -1,0 +1,162 @@
+//! Authorities between a client's certificate and the root: their ends, their revocation, and their files.
+
+use super::*;
+use rcgen::{
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType, IsCa, KeyIdMethod,
+    KeyPair, RevokedCertParams, date_time_ymd,
+};
+use rustls::HandshakeKind;
+use rustls::time_provider::TimeProvider as _;
+
+type Issuer = CertifiedIssuer<'static, KeyPair>;
+
+const YEAR: i64 = 365 * 86_400;
+
+fn now() -> u64 {
+    rustls::time_provider::DefaultTimeProvider.current_time().unwrap().as_secs()
+}
+
+/// A certificate that ends in so many `seconds`; that of an authority unless its name is `device`.
+fn make(name: &str, issuer: Option<&Issuer>, seconds: i64) -> Issuer {
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.serial_number = Some(u64::from(name.as_bytes()[0]).into());
+    params.not_after = date_time_ymd(1970, 1, 1) + Duration::from_secs(now().saturating_add_signed(seconds));
+    if name != "device" {
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    }
+    match issuer {
+        Some(issuer) => CertifiedIssuer::signed_by(params, KeyPair::generate().unwrap(), issuer).unwrap(),
+        None => CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap(),
+    }
+}
+
+/// A list of `issuer` that revokes the certificates with these names.
+fn list(issuer: &Issuer, revoked: &[&str]) -> String {
+    let then = date_time_ymd(2020, 1, 1);
+    let revoke = |name: &&str| RevokedCertParams {
+        serial_number: u64::from(name.as_bytes()[0]).into(),
+        revocation_time: then,
+        reason_code: None,
+        invalidity_date: None,
+    };
+    let params = CertificateRevocationListParams {
+        this_update: then,
+        next_update: date_time_ymd(2090, 1, 1),
+        crl_number: 1.into(),
+        issuing_distribution_point: None,
+        revoked_certs: revoked.iter().map(revoke).collect(),
+        key_identifier_method: KeyIdMethod::Sha256,
+    };
+    params.signed_by(issuer).unwrap().pem().unwrap()
+}
+
+/// A listener that trusts the file or folder `trusted`, and has the lists in `crl`.
+fn listener(files: &Files) -> Options {
+    let (client_ca, crl) = (Some(files.path("trusted")), Some(files.path("crl")).filter(|path| path.exists()));
+    files.options(TlsSettings { client_ca, client_required: true, crl, ..files.settings() })
+}
+
+/// A client that sends this chain, and resumes its sessions.
+fn device(files: &Files, chain: &[&Issuer]) -> Arc<ClientConfig> {
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_slice(files.authority.certificate().as_bytes()).unwrap()).unwrap();
+    let builder = ClientConfig::builder_with_provider(nightjar_crypto::tls_provider());
+    let builder = builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+    let key = PrivateKeyDer::try_from(chain[0].key().serialize_der()).unwrap();
+    Arc::new(builder.with_client_auth_cert(chain.iter().map(|one| one.der().clone()).collect(), key).unwrap())
+}
+
+/// What the listener makes of the client, and whether that has resumed a session.
+async fn connect(options: &Options, config: &Arc<ClientConfig>) -> (Result<TlsInfo, String>, bool) {
+    let connection = ClientConnection::new(Arc::clone(config), ServerName::try_from("localhost").unwrap()).unwrap();
+    let (arrived, thread) = accept_from(options, move |stream| {
+        let mut stream = StreamOwned::new(connection, stream);
+        let _ = stream.write_all(CONNECT).and_then(|()| stream.read(&mut [0]));
+        stream.conn.handshake_kind() == Some(HandshakeKind::Resumed)
+    })
+    .await;
+    let found = arrived.map(|arrived| arrived.tls.unwrap()).map_err(|error| format!("{error:?}"));
+    (found, thread.join().unwrap())
+}
+
+#[tokio::test]
+async fn a_certificate_ends_with_the_authority_that_it_is_valid_by_also_in_a_resumed_session() {
+    let (files, root) = (Files::new(), make("root", None, YEAR));
+    files.write("trusted", &root.pem());
+    let options = listener(&files);
+    let (between, surplus) = (make("between", Some(&root), 4), make("surplus", Some(&root), -60));
+    let device = device(&files, &[&make("device", Some(&between), YEAR), &surplus, &between]);
+    let end = certificate::summarize(between.der()).unwrap().valid_until;
+    for resumes in [false, true] {
+        let (found, resumed) = connect(&options, &device).await;
+        assert_eq!((found.unwrap().expires(), resumed), (Some(end), resumes));
+    }
+    while now() <= end.0 / 1000 {
+        task::sleep(Duration::from_millis(50)).await;
+    }
+    let (found, resumed) = connect(&options, &device).await;
+    let why = found.unwrap_err();
+    assert!(resumed && why.contains("Expired") && why.contains("device"), "{why}");
+}
+
+#[tokio::test]
+async fn an_authority_that_is_revoked_lets_nobody_in_whether_it_is_sent_or_trusted() {
+    let (files, root) = (Files::new(), make("root", None, YEAR));
+    let between = make("between", Some(&root), YEAR);
+    let lower = make("lower", Some(&between), YEAR);
+    let own = make("device", Some(&lower), YEAR);
+    let innocent = device(&files, &[&make("device", Some(&root), YEAR), &between]);
+    for (trusted, chain) in
+        [(root.pem(), &[&own, &lower, &between][..]), (root.pem() + &between.pem() + &lower.pem(), &[&own])]
+    {
+        files.write("trusted", &trusted);
+        files.write("crl", &list(&root, &[]));
+        let (options, device) = (listener(&files), device(&files, chain));
+        let presented = connect(&options, &device).await.0.unwrap().certificate.unwrap();
+        files.write("crl", &list(&root, &["between"]));
+        let tls = options.tls.as_ref().unwrap();
+        tls.load_if_changed().unwrap().unwrap().commit();
+        assert!(!tls.still_accepts(&presented) && connect(&options, &device).await.0.is_err());
+        assert!(connect(&options, &innocent).await.0.is_ok());
+    }
+}
+
+#[test]
+fn a_list_of_an_unknown_authority_is_told() {
+    let (files, root) = (Files::new(), make("root", None, YEAR));
+    files.write("trusted", &root.pem());
+    for (issuer, told) in [(&root, None), (&make("other", None, YEAR), Some("CN=other"))] {
+        files.write("crl", &list(issuer, &[]));
+        assert_eq!(listener(&files).tls.unwrap().foreign_revocation_list().as_deref(), told);
+    }
+}
+
+#[tokio::test]
+async fn a_file_that_changes_in_a_folder_of_authorities_is_read_again() {
+    let (files, [old, new]) = (Files::new(), ["old", "the new one"].map(|name| make(name, None, YEAR)));
+    fs::create_dir(files.path("trusted")).unwrap();
+    fs::write(files.path("trusted/a.pem"), old.pem()).unwrap();
+    let options = listener(&files);
+    fs::write(files.path("trusted/a.pem"), new.pem()).unwrap();
+    options.tls.as_ref().unwrap().load_if_changed().unwrap().unwrap().commit();
+    for (issuer, is_let_in) in [(old, false), (new, true)] {
+        let device = device(&files, &[&make("device", Some(&issuer), YEAR)]);
+        assert_eq!(connect(&options, &device).await.0.is_ok(), is_let_in);
+    }
+}
+
+#[test]
+fn files_in_another_form_are_told_as_such() {
+    let files = Files::new();
+    let encrypted = "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n";
+    for (file, content, why) in [
+        ("server.key", encrypted.replace("ENCRYPTED ", "").into_bytes(), "expected a key of RSA with 2048"),
+        ("server.key", encrypted.into(), "without a passphrase"),
+        ("server.crt", make("root", None, YEAR).der().to_vec(), "expected PEM, found DER"),
+    ] {
+        fs::write(files.path(file), content).unwrap();
+        let problem = Tls::new(files.settings()).unwrap_err();
+        assert!(problem.text.contains(why), "{problem}");
+    }
+}
