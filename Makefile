@@ -2,7 +2,7 @@
 
 CARGO ?= cargo
 
-.PHONY: run test test-long growth test-packages test-remotes test-clients test-containers verify audit fix config-docs proto packages deb image
+.PHONY: run test test-long growth test-packages test-remotes test-clients test-containers verify audit fix config-docs openapi proto packages deb image
 
 # Serve on 127.0.0.1:1883 with the data in ./nightjar-data.
 run:
@@ -43,7 +43,7 @@ test-containers:
 # Read-only checks: format, lints, and what the dependencies bring in (if cargo-deny is installed). They need no network.
 verify:
 	$(CARGO) fmt --all --check
-	$(CARGO) clippy --workspace --all-targets $(CARGOFLAGS) -- -D warnings
+	$(CARGO) clippy --workspace --all-targets --features nightjar-admin/openapi $(CARGOFLAGS) -- -D warnings
 	@if command -v cargo-deny >/dev/null; then $(CARGO) deny --locked check bans licenses sources; else \
 		echo "verify: cargo-deny is not installed, dependencies were not checked"; fi
 
@@ -55,6 +55,7 @@ audit:
 fix: config-docs
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged $(CARGOFLAGS)
 	$(CARGO) fmt --all
+	$(MAKE) openapi
 
 # The manual of the settings, the example config file and the list of metrics, from the code.
 config-docs:
@@ -62,6 +63,10 @@ config-docs:
 	$(CARGO) run --quiet $(CARGOFLAGS) -- config-docs > docs/configuration.md
 	$(CARGO) run --quiet $(CARGOFLAGS) -- config-docs --example > deploy/nightjar.toml
 	$(CARGO) run --quiet $(CARGOFLAGS) -- config-docs --metrics > docs/metrics.md
+
+# The description of the admin API, from its table of operations and its types.
+openapi:
+	$(CARGO) run -p nightjar-admin --features openapi --example openapi --profile generate $(CARGOFLAGS)
 
 # The code of the protocol between nodes, from proto/.
 proto:

@@ -1,9 +1,13 @@
-//! The description of the API: complete, and true.
+//! The description of the API: up to date, valid, complete, and true.
 
-use crate::http::{AdminClient, cluster_of_one};
-use crate::support::{Connect, Will, prop, secs, wait_until};
+#[path = "../../src/admin/examples/openapi/checksum.rs"]
+mod checksum;
+
+use crate::http::{AdminClient, Answer, READ_TOKEN, TOKEN, bearer, cluster_of_one};
+use crate::support::{Connect, WAIT_TIMEOUT, Will, prop, wait_until};
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 /// Resolves a `$ref`.
 fn resolve<'d>(document: &'d Value, schema: &'d Value) -> &'d Value {
@@ -13,34 +17,121 @@ fn resolve<'d>(document: &'d Value, schema: &'d Value) -> &'d Value {
     }
 }
 
-/// Compares `value` with `schema`. Undocumented and missing fields are errors.
-fn check(document: &Value, schema: &Value, value: &Value, path: &str, errors: &mut Vec<String>) {
-    let schema = resolve(document, schema);
-    if let Some(variants) = schema["oneOf"].as_array() {
-        let fits = |variant: &&Value| {
-            let mut found = Vec::new();
-            check(document, variant, value, path, &mut found);
-            found.is_empty()
-        };
-        if !variants.iter().any(|variant| fits(&variant)) {
-            errors.push(format!("{path}: {value} fits none of {schema}"));
-        }
-        return;
-    }
-    let parts: Vec<&Value> = schema["allOf"].as_array().map_or_else(|| vec![schema], |all| all.iter().collect());
-    let parts: Vec<&Value> = parts.into_iter().map(|part| resolve(document, part)).collect();
-    let nested: Vec<&Value> = parts
-        .iter()
-        .flat_map(|part| part["allOf"].as_array().into_iter().flatten())
-        .map(|p| resolve(document, p))
-        .collect();
-    let parts: Vec<&Value> = parts.into_iter().chain(nested).collect();
-    let types: Vec<&str> = match &schema["type"] {
-        Value::String(one) => vec![one],
-        Value::Array(some) => some.iter().filter_map(Value::as_str).collect(),
-        _ => Vec::new(),
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn entries(object: &Value) -> impl Iterator<Item = (&str, &Value)> {
+    object.as_object().into_iter().flatten().map(|(name, value)| (name.as_str(), value))
+}
+
+/// Each operation with its method and path.
+fn operations(document: &Value) -> impl Iterator<Item = (&str, &str, &Value)> {
+    entries(&document["paths"]).flat_map(|(path, of)| entries(of).map(move |(method, one)| (method, path, one)))
+}
+
+/// The objects in `value` at any depth, each with the way to it.
+fn objects<'d>(value: &'d Value, place: &str) -> Vec<(String, &'d Value)> {
+    let own = value.is_object().then(|| (place.to_owned(), value));
+    let below = entries(value).chain(items(value).map(|item| ("", item)));
+    own.into_iter().chain(below.flat_map(|(name, part)| objects(part, &format!("{place}/{name}")))).collect()
+}
+
+#[test]
+fn the_document_is_up_to_date() {
+    let top = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let written = std::fs::read_to_string(top.join(checksum::FILE)).unwrap();
+    assert!(
+        written == checksum::of(top).unwrap(),
+        "the API's types, paths or document have changed: run `make openapi`"
+    );
+}
+
+#[test]
+fn only_what_the_document_is_made_of_counts_for_its_checksum() {
+    let source = "/// A.\n#[derive(JsonSchema)]\nstruct A {\n    /// One.\n    one: u8,\n\n    two: u8,\n}\n\n\
+                  impl A {\n    /// The OpenAPI document lists them.\n    const ALL: [u8; 1] =\n        [7];\n\n    \
+                  fn helper() {}\n}\n\npub(super) async fn handler(_: Query<A>) -> Json<A> {\n    body\n}\n";
+    let counted = |source: &str| {
+        checksum::described_items(source).concat() + &checksum::handler_signatures(source).collect::<String>()
     };
-    let kind = match value {
+    for (part, counts) in [
+        ("/// A.", true),
+        ("One.", true),
+        ("two", true),
+        ("7", true),
+        ("Query", true),
+        ("helper", false),
+        ("body", false),
+    ] {
+        assert_eq!(counted(source) != counted(&source.replace(part, "other")), counts, "{part}");
+    }
+}
+
+#[test]
+fn the_document_is_valid() {
+    let document = nightjar::admin::document();
+    assert_eq!(
+        (&document["openapi"], &document["info"]["version"]),
+        (&json!("3.1.0"), &json!(env!("CARGO_PKG_VERSION")))
+    );
+    let mut ids = BTreeSet::new();
+    for (method, path, operation) in operations(&document) {
+        assert!(ids.insert(operation["operationId"].as_str().unwrap()), "{method} {path}: another has its operationId");
+        let mut parameters = BTreeSet::new();
+        for parameter in items(&operation["parameters"]) {
+            let (place, name) = (parameter["in"].as_str().unwrap(), parameter["name"].as_str().unwrap());
+            assert!(parameters.insert((place, name)), "{method} {path} has {name} twice");
+            assert!(parameter["schema"]["type"].is_string(), "{method} {path}: {parameter}");
+        }
+        let declared = parameters.iter().filter(|(place, _)| *place == "path").map(|(_, name)| *name);
+        let in_path = path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+        assert_eq!(declared.collect::<BTreeSet<_>>(), in_path.collect(), "{method} {path}");
+        assert!(entries(&operation["responses"]).any(|(status, _)| status.starts_with('2')), "{method} {path}");
+    }
+    assert!(ids.len() > 60, "{}", ids.len());
+    for (name, _) in entries(&document["components"]["schemas"]) {
+        assert!(name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_'), "{name} is no name of a component");
+    }
+    for (place, object) in objects(&document, "") {
+        let required: Vec<&str> = items(&resolve(&document, object)["required"]).filter_map(Value::as_str).collect();
+        assert_eq!(required.len(), required.iter().collect::<BTreeSet<_>>().len(), "{place} requires a field twice");
+    }
+}
+
+#[test]
+fn the_document_says_what_everything_means() {
+    const STOCK: [&str; 6] =
+        ["it is done", "no such thing", "has a mistake", "present state", "says why", "says which"];
+    let document = nightjar::admin::document();
+    let mut successes = BTreeSet::new();
+    for (method, path, operation) in operations(&document) {
+        let summary = operation["summary"].as_str().unwrap();
+        for (status, response) in entries(&operation["responses"]) {
+            let meaning = resolve(&document, response)["description"].as_str().unwrap();
+            let is_stock = meaning.split(' ').count() < 4 || STOCK.iter().any(|of| meaning.to_lowercase().contains(of));
+            assert!(!is_stock && meaning != summary, "{method} {path}: {meaning:?} does not say what {status} means");
+            assert!(
+                !status.starts_with('2') || successes.insert(meaning),
+                "{method} {path}: another says {meaning:?} too"
+            );
+            assert_eq!(resolve(&document, response)["content"].is_null(), status == "204", "{method} {path} {status}");
+        }
+        for parameter in items(&operation["parameters"]) {
+            assert!(parameter["description"].is_string(), "{method} {path}: {parameter} has no doc comment");
+        }
+    }
+    for (place, object) in objects(&document, "") {
+        for (name, field) in entries(&object["properties"]) {
+            assert!(field["description"].is_string(), "{place}: {name} has no doc comment");
+        }
+        let text = object["description"].as_str().unwrap_or_default();
+        assert!(!text.contains("[`"), "{place}: readers of the document cannot follow the link in {text:?}");
+    }
+}
+
+fn kind_of(value: &Value) -> &'static str {
+    match value {
         Value::Null => "null",
         Value::Bool(_) => "boolean",
         Value::Number(number) if number.is_f64() => "number",
@@ -48,129 +139,289 @@ fn check(document: &Value, schema: &Value, value: &Value, path: &str, errors: &m
         Value::String(_) => "string",
         Value::Array(_) => "array",
         Value::Object(_) => "object",
-    };
-    if !types.is_empty() && !types.contains(&kind) {
-        errors.push(format!("{path}: {value} is no {types:?}"));
-    }
-    match value {
-        Value::Array(items) => {
-            for (number, item) in items.iter().enumerate() {
-                check(document, &schema["items"], item, &format!("{path}[{number}]"), errors);
-            }
-        }
-        Value::Object(fields) => {
-            let known = |name: &str| {
-                let own = parts.iter().rev().map(|part| &part["properties"][name]).find(|found| !found.is_null());
-                own.or_else(|| parts.iter().map(|part| &part["additionalProperties"]).find(|more| more.is_object()))
-            };
-            for (name, field) in fields {
-                match known(name) {
-                    Some(of) => check(document, of, field, &format!("{path}.{name}"), errors),
-                    None => errors.push(format!("{path}.{name} is not documented")),
-                }
-            }
-            for part in &parts {
-                for name in part["required"].as_array().into_iter().flatten().filter_map(Value::as_str) {
-                    if !fields.contains_key(name) {
-                        errors.push(format!("{path}.{name} is missing"));
-                    }
-                }
-            }
-        }
-        _ => {}
     }
 }
 
-#[test]
-fn answers_match_the_openapi_document() {
-    let cluster = cluster_of_one();
-    let admin = AdminClient::open(&cluster.each_ref().map(String::as_str));
-    let bridge = json!({"address": "mqtt://127.0.0.1:1", "topics": ["out/# out 1", "in/# in 1"]});
-    assert_eq!(admin.send("PUT", "/api/v1/bridges/hub", &bridge).status, 200);
-    wait_until("the bridge fails", secs(10), || admin.get("/api/v1/bridges/hub").json()["last_error"].is_string());
-    let will = Will::new("w", "x").delay(5);
-    let connect = Connect::v5("a").clean(false).expiry(300).prop(prop::maximum_packet_size(100)).will(will);
-    let mut client = connect.open(&admin.broker);
-    client.subscribe("t/#", 1);
-    let mut publisher = admin.broker.v5("p");
-    publisher.publish("t/large", "x".repeat(200), 0);
-    publisher.retain("t/r", "kept", 1);
-    client.expect_publish();
-    let commands = json!([
-        {"command": "createRole", "rolename": "r", "acls": [{"acltype": "subscribePattern", "topic": "#", "allow": true}]},
-        {"command": "createGroup", "groupname": "g", "roles": [{"rolename": "r"}]},
-        {"command": "createClient", "username": "u", "password": "p", "groups": [{"groupname": "g"}], "roles": [{"rolename": "r"}]},
-    ]);
-    let done = admin.send("POST", "/api/v1/dynsec", &json!({"commands": commands})).json();
-    assert_eq!(done["responses"].as_array().unwrap().iter().filter(|one| one["error"].is_null()).count(), 3, "{done}");
-    let answer = admin.ask("GET", "/api/openapi.json", &[], None);
-    assert_eq!(answer.status, 200);
-    let document = answer.json();
-    assert_eq!(document["openapi"], "3.1.0");
-    let paths = document["paths"].as_object().unwrap();
-    let mut asked = 0;
-    for (path, methods) in paths {
-        assert!(methods.as_object().unwrap().values().all(|of| of["responses"].is_object()), "{path}");
-        let Some(responses) = methods["get"]["responses"].as_object() else { continue };
-        let real = path.replace("{client_id}", "a").replace("{topic}", "t%2Fr").replace("{bridge}", "hub");
-        let real = real.replace("{user}", "u").replace("{group}", "g").replace("{role}", "r");
-        let real = match path.rsplit('/').next() {
-            Some("test") => format!("{real}?action=receive&topic=t"),
-            Some("explain") => format!("{real}?client=a&topic=t/x"),
-            Some("map") => format!("{real}?topic=out/x"),
-            Some("trace") => format!("{real}?client=a&seconds=1"),
-            _ => real,
-        };
-        let answer = admin.get(&real);
-        assert_eq!(answer.status, 200, "{path}: {}", answer.text());
-        asked += 1;
-        let content = &responses["200"]["content"]["application/json"]["schema"];
-        if content.is_null() {
-            assert!(["/metrics", "/api/v1/trace"].contains(&path.as_str()), "{path}");
-            continue;
-        }
-        let mut errors = Vec::new();
-        check(&document, content, &answer.json(), path, &mut errors);
-        assert!(errors.is_empty(), "{errors:#?}\n{}", answer.text());
-    }
-    assert!(asked > 15, "{asked}");
-    let published = admin.send("POST", "/api/v1/publish", &json!({"topic": "t"})).json();
-    let schema =
-        &document["paths"]["/api/v1/publish"]["post"]["responses"]["200"]["content"]["application/json"]["schema"];
-    let mut errors = Vec::new();
-    check(&document, schema, &published, "publish", &mut errors);
-    check(&document, schema, &json!({"reason": 1, "more": 2}), "made up", &mut errors);
-    assert_eq!(errors.len(), 3, "{errors:#?}");
+fn variants(schema: &Value) -> impl Iterator<Item = &Value> {
+    items(&schema["anyOf"]).chain(items(&schema["oneOf"]))
 }
 
-/// The routes in `routes.rs` for operators, by path and method.
-fn routes() -> BTreeSet<(String, String)> {
-    let source = include_str!("../../src/admin/src/routes.rs");
-    let (_, routes) = source.split_once("fn documented_routes()").unwrap();
-    let (routes, _) = routes.split_once("\n}").unwrap();
-    let mut found = BTreeSet::new();
-    for route in routes.split(".route(").skip(1) {
-        let path = route.split('"').nth(1).unwrap();
-        for method in ["get", "put", "post", "patch", "delete"] {
-            if route.contains(&format!("{method}(")) {
-                found.insert((path.to_owned(), method.to_owned()));
-            }
+/// The schema of a field of an object: its own, or that of an enum which is flattened into it.
+fn field_schema<'d>(schema: &'d Value, name: &str) -> Option<&'d Value> {
+    let own = schema["properties"].get(name).or_else(|| schema.get("additionalProperties"));
+    own.or_else(|| variants(schema).find_map(|variant| field_schema(variant, name)))
+}
+
+/// Where `value` differs from `schema`. Fields that it does not describe count too.
+fn differences(document: &Value, schema: &Value, value: &Value, place: &str) -> Vec<String> {
+    let schema = resolve(document, schema);
+    if schema == true {
+        return Vec::new();
+    }
+    if schema["type"].is_null() && variants(schema).next().is_some() {
+        let of_each = variants(schema).map(|variant| differences(document, variant, value, place));
+        return of_each.min_by_key(Vec::len).unwrap();
+    }
+    if schema["type"] != kind_of(value) && !items(&schema["type"]).any(|kind| kind == kind_of(value)) {
+        return vec![format!("{place}: {value} is no {}", schema["type"])];
+    }
+    let allowed: Vec<&Value> = items(&schema["enum"]).chain(schema.get("const")).collect();
+    if !allowed.is_empty() && !allowed.contains(&value) {
+        return vec![format!("{place}: {value} is none of {allowed:?}")];
+    }
+    let mut found = Vec::new();
+    for (number, item) in items(value).enumerate() {
+        found.extend(differences(document, &schema["items"], item, &format!("{place}[{number}]")));
+    }
+    for (name, field) in entries(value) {
+        match field_schema(schema, name) {
+            Some(of) => found.extend(differences(document, of, field, &format!("{place}.{name}"))),
+            None => found.push(format!("{place}.{name} is not documented")),
         }
     }
+    let required = items(&schema["required"]).filter_map(Value::as_str).filter(|_| value.is_object());
+    found.extend(required.filter(|name| value.get(name).is_none()).map(|name| format!("{place}.{name} is missing")));
     found
 }
 
 #[test]
-fn the_document_has_exactly_the_served_routes() {
+fn answers_that_differ_from_their_schema_are_noticed() {
     let document = nightjar::admin::document();
-    assert_eq!(document["info"]["version"], env!("CARGO_PKG_VERSION"));
-    let mut documented = BTreeSet::new();
-    for (path, methods) in document["paths"].as_object().unwrap() {
-        for (method, of) in methods.as_object().unwrap() {
-            assert!(of["summary"].is_string() || of["description"].is_string(), "{method} {path} says nothing");
-            documented.insert((path.clone(), method.clone()));
+    let of = |name: &str, value: Value| differences(&document, &document["components"]["schemas"][name], &value, "it");
+    assert_eq!(
+        of("Published", json!({"reason": 1, "more": 2})),
+        ["it.more is not documented", "it.reason: 1 is no \"string\"", "it.code is missing"]
+    );
+    assert_eq!(of("Severity", json!("warning")).len(), 0);
+    assert_eq!(of("Severity", json!("mild")).len(), 1);
+}
+
+/// A broker whose requests and answers are all compared with the document that it serves.
+struct Described {
+    admin: AdminClient,
+    document: Value,
+    /// The statuses that were seen, by operationId.
+    seen: BTreeMap<String, BTreeSet<u16>>,
+}
+
+impl Described {
+    fn open(settings: &[&str]) -> Self {
+        let admin = AdminClient::open(settings);
+        wait_until("the broker is ready", WAIT_TIMEOUT, || admin.get("/readyz").status == 200);
+        let document = admin.ask("GET", "/api/openapi.json", &[], None).json();
+        Self { admin, document, seen: BTreeMap::new() }
+    }
+
+    /// Sends `request`, such as `GET /livez`, with the full token. `Null` is no body.
+    #[track_caller]
+    fn expect(&mut self, status: u16, request: &str, body: &Value) -> Answer {
+        self.expect_with(&[bearer(TOKEN)], status, request, body)
+    }
+
+    #[track_caller]
+    fn expect_with(&mut self, head: &[String], status: u16, request: &str, body: &Value) -> Answer {
+        let (method, target) = request.split_once(' ').unwrap();
+        let answer = self.admin.ask(method, target, head, Some(body).filter(|body| !body.is_null()));
+        assert_eq!(answer.status, status, "{request}: {}", answer.text());
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        let fits = |template: &str| {
+            let is_same = |(part, real): (&str, &str)| part == real || part.starts_with('{');
+            template.split('/').count() == path.split('/').count()
+                && template.split('/').zip(path.split('/')).all(is_same)
+        };
+        let found =
+            operations(&self.document).find(|(of, template, _)| of.eq_ignore_ascii_case(method) && fits(template));
+        let (_, _, operation) = found.unwrap_or_else(|| panic!("{request} is not documented"));
+        for (name, _) in query.split('&').filter_map(|pair| pair.split_once('=')) {
+            assert!(
+                items(&operation["parameters"]).any(|of| of["name"] == name),
+                "{request}: {name} is not documented"
+            );
+        }
+        let mut found = Vec::new();
+        if status < 300 && !body.is_null() {
+            let schema = &operation["requestBody"]["content"]["application/json"]["schema"];
+            found.extend(differences(&self.document, schema, body, "request"));
+        }
+        let response = resolve(&self.document, &operation["responses"][status.to_string()]);
+        assert!(response.is_object(), "{request}: {status} is not documented");
+        if status != 204 {
+            let kind = answer.header("content-type").unwrap().split(';').next().unwrap();
+            let schema = &response["content"][kind]["schema"];
+            assert!(schema.is_object(), "{request}: {kind} is not documented");
+            if kind.ends_with("json") {
+                for value in serde_json::Deserializer::from_slice(&answer.body).into_iter() {
+                    found.extend(differences(&self.document, schema, &value.unwrap(), "answer"));
+                }
+            }
+        }
+        assert!(found.is_empty(), "{request}: {found:#?}\n{}", answer.text());
+        self.seen.entry(operation["operationId"].as_str().unwrap().to_owned()).or_default().insert(status);
+        answer
+    }
+
+    /// Each line is a status, a request and perhaps its body.
+    #[track_caller]
+    fn expect_all(&mut self, script: &str) {
+        for line in script.lines().map(str::trim).filter(|line| !line.is_empty()) {
+            let words: Vec<&str> = line.splitn(4, ' ').collect();
+            let body = words.get(3).map_or(Value::Null, |body| serde_json::from_str(body).unwrap());
+            self.expect(words[0].parse().unwrap(), &words[1..3].join(" "), &body);
         }
     }
-    assert!(documented.len() > 40, "{}", documented.len());
-    assert_eq!(documented, routes());
+}
+
+/// A path of the document, with the names of what the tests have made.
+fn example_of(path: &str) -> String {
+    let names = [
+        ("{client_id}", "a"),
+        ("{topic}", "t%2Fr"),
+        ("{bridge}", "hub"),
+        ("{setting}", "mode"),
+        ("{node}", "nobody"),
+        ("{user}", "u"),
+        ("{group}", "g"),
+        ("{role}", "r"),
+    ];
+    names.iter().fold(path.to_owned(), |path, (parameter, name)| path.replace(parameter, name))
+}
+
+/// Makes something for each list.
+const MAKE: &str = r##"
+    200 PUT /api/v1/bridges/hub {"address": "mqtt://127.0.0.1:1", "topics": ["out/# out 1", "in/# in 1"]}
+    200 PUT /api/v1/roles/r {"acls": [{"acltype": "subscribePattern", "topic": "#", "allow": true}]}
+    200 PUT /api/v1/groups/g {"roles": [{"rolename": "r"}]}
+    200 PUT /api/v1/users/u {"password": "p", "groups": [{"groupname": "g", "priority": 1}], "roles": [{"rolename": "r"}]}
+    200 GET /api/v1/topics
+"##;
+
+/// Other forms of answers, all changes, and their errors.
+const CHANGE: &str = r##"
+    200 GET /api/v1/explain?about=a
+    200 GET /api/v1/topics?under=t
+    200 GET /api/v1/dynsec/file?mosquitto=2.0
+    422 GET /api/v1/explain
+    404 GET /api/v1/explain?about=nobody
+    422 GET /api/v1/clients?sort=colour
+    400 GET /api/v1/clients?limit=many
+    404 GET /api/v1/status?node=nobody
+    200 POST /api/v1/publish {"topic": "t/s", "payload": "x", "qos": 1, "retain": true}
+    422 POST /api/v1/publish {"topic": "#"}
+    415 POST /api/v1/publish
+    200 PUT /api/v1/retained/t%2Fr {"payload_base64": "eA=="}
+    204 DELETE /api/v1/retained/t%2Fr?notify=true
+    404 DELETE /api/v1/retained/t%2Fr
+    200 DELETE /api/v1/retained?filter=t/%23
+    204 DELETE /api/v1/clients/p
+    404 DELETE /api/v1/clients/nobody
+    204 DELETE /api/v1/sessions/-?name=a
+    404 GET /api/v1/sessions/nobody
+    409 PUT /api/v1/bridges/hub {"address": "mqtt://127.0.0.1:1"}
+    422 PATCH /api/v1/bridges/hub {"mode": "asleep"}
+    200 PATCH /api/v1/bridges/hub {"mode": "paused"}
+    200 POST /api/v1/bridges/hub/resume
+    200 POST /api/v1/bridges/hub/drain
+    200 POST /api/v1/bridges/hub/pause
+    200 DELETE /api/v1/bridges/hub/settings/mode
+    409 DELETE /api/v1/bridges/hub/settings
+    204 DELETE /api/v1/bridges/hub
+    404 POST /api/v1/bridges/hub/pause
+    200 POST /api/v1/backup
+    200 POST /api/v1/reload?nodes=all
+    200 PUT /api/v1/log {"level": "info"}
+    422 PUT /api/v1/log {"level": "loud"}
+    200 POST /api/v1/cluster/replicas {"replicas": 1}
+    422 POST /api/v1/cluster/replicas {"replicas": 8}
+    409 POST /api/v1/cluster/form
+    422 POST /api/v1/cluster/join {"address": "no address"}
+    404 POST /api/v1/cluster/nodes/nobody/drain
+    404 POST /api/v1/cluster/nodes/nobody/resume
+    404 POST /api/v1/cluster/nodes/nobody/leave
+    404 POST /api/v1/cluster/nodes/nobody/replace {}
+    200 POST /api/v1/dynsec {"commands": [{"command": "getClient", "username": "u", "correlationData": "1"}, {"command": "no"}]}
+    200 POST /api/v1/dynsec/init {"username": "admin", "password": "secret"}
+    409 POST /api/v1/dynsec/init {"username": "admin", "password": "secret"}
+    200 PATCH /api/v1/dynsec {"on": false}
+    422 PUT /api/v1/users/u {"colour": "red"}
+    200 DELETE /api/v1/users/u
+    200 DELETE /api/v1/groups/g
+    200 DELETE /api/v1/roles/r
+    404 DELETE /api/v1/roles/r
+    200 PUT /api/v1/dynsec/file {"clients": [{"username": "v"}], "groups": [], "roles": []}
+    204 DELETE /api/v1/login
+"##;
+
+/// Operations that succeed only with more nodes, or with a bridge in the config file. Each has the answer of another that succeeds.
+const ONLY_REFUSED: [&str; 6] = ["drain_node", "form", "join", "leave", "replace", "reset"];
+
+#[test]
+fn answers_match_the_openapi_document() {
+    let mut api = Described::open(&cluster_of_one().each_ref().map(String::as_str));
+    api.expect_all(MAKE);
+    wait_until("the bridge fails", WAIT_TIMEOUT, || {
+        api.admin.get("/api/v1/bridges/hub").json()["last_error"].is_string()
+    });
+    let will = Will::new("w", "x").delay(5);
+    let connect = Connect::v5("a").clean(false).expiry(300).prop(prop::maximum_packet_size(100)).will(will);
+    let mut client = connect.open(&api.admin.broker);
+    client.subscribe("t/#", 1);
+    let mut publisher = api.admin.broker.v5("p");
+    publisher.publish("t/large", "x".repeat(200), 0);
+    publisher.retain("t/r", "kept", 1);
+    client.expect_publish();
+
+    let document = api.document.clone();
+    for (_, path, operation) in operations(&document).filter(|(method, _, _)| *method == "get") {
+        let query = match path.rsplit('/').next() {
+            Some("test") => "action=receive&topic=t",
+            Some("explain") => "client=a&topic=t/x",
+            Some("map") => "topic=out/x",
+            Some("trace") => "client=a&seconds=1",
+            _ => "",
+        };
+        let request = format!("GET {}?{query}", example_of(path));
+        api.expect(200, &request, &Value::Null);
+        for parameter in items(&operation["parameters"]) {
+            let all = (parameter["name"] == "nodes").then_some("all");
+            for value in items(&parameter["schema"]["enum"]).filter_map(Value::as_str).chain(all) {
+                api.expect(200, &format!("{request}&{}={value}", parameter["name"].as_str().unwrap()), &Value::Null);
+            }
+        }
+    }
+    api.expect_all(CHANGE);
+    let node = api.admin.get("/api/v1/cluster").json()["node"].as_str().unwrap().to_owned();
+    api.expect_all(&format!(
+        "200 GET /api/v1/status?node={node}
+         200 POST /api/v1/cluster/nodes/{node}/resume
+         409 POST /api/v1/cluster/nodes/{node}/drain
+         409 POST /api/v1/cluster/nodes/{node}/leave
+         409 POST /api/v1/cluster/nodes/{node}/replace {{}}"
+    ));
+    api.expect_with(&[], 200, "POST /api/v1/login", &json!({"token": TOKEN}));
+    api.expect_with(&[], 401, "GET /api/v1/status", &Value::Null);
+    api.expect_with(&[bearer(READ_TOKEN)], 403, "POST /api/v1/reload", &Value::Null);
+    api.expect_with(&[bearer(READ_TOKEN)], 403, "GET /api/v1/dynsec/file", &Value::Null);
+
+    for (method, path, operation) in operations(&document) {
+        let id = operation["operationId"].as_str().unwrap();
+        let statuses = api.seen.get(id).unwrap_or_else(|| panic!("{method} {path} needs a line in CHANGE"));
+        assert!(statuses.first() < Some(&300) || ONLY_REFUSED.contains(&id), "{method} {path} has never succeeded");
+    }
+}
+
+#[test]
+fn the_document_has_all_methods_of_its_paths_and_knows_which_need_a_token() {
+    let api = Described::open(&[]);
+    for (path, methods) in entries(&api.document["paths"]) {
+        let refused = api.admin.ask("TRACE", &example_of(path), &[bearer(TOKEN)], None);
+        assert_eq!(refused.status, 405, "{path}");
+        let allowed = refused.header("allow").unwrap().to_lowercase();
+        let served: BTreeSet<&str> = allowed.split(',').filter(|method| *method != "head").collect();
+        assert_eq!(served, entries(methods).map(|(method, _)| method).collect(), "{path}");
+        let is_open = api.admin.ask("TRACE", &example_of(path), &[], None).status != 401;
+        assert!(
+            entries(methods).all(|(_, one)| items(&one["security"]).any(|of| *of == json!({})) == is_open),
+            "{path}"
+        );
+    }
 }

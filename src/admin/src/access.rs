@@ -22,8 +22,8 @@ use std::time::Duration;
 /// Delay before a request with a wrong token is answered.
 const WRONG_TOKEN_DELAY: Duration = Duration::from_millis(250);
 
-/// Paths without a token: what probes, browsers and API clients need before they have one.
-const PUBLIC_PATHS: &[&str] = &["/", "/livez", "/readyz", "/startupz", "/api/openapi.json", "/api/v1/login"];
+/// Paths without a token: what probes, browsers and API clients need before they have one. The OpenAPI document tells which.
+pub(super) const PUBLIC_PATHS: &[&str] = &["/", "/livez", "/readyz", "/startupz", "/api/openapi.json", "/api/v1/login"];
 
 /// Where a request comes from.
 #[derive(Clone, Copy, Debug)]

@@ -11,6 +11,7 @@ use std::fmt::Write as _;
 
 /// How bad it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
     /// Something that was promised is not kept now.
@@ -69,8 +70,9 @@ kinds! {
 
 /// Something that needs attention.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Alert {
-    /// What kind of thing; see [`KINDS`].
+    /// What kind of thing: the manual's page about alerts lists them.
     pub kind: String,
     /// How bad it is.
     pub severity: Severity,
@@ -84,7 +86,7 @@ pub struct Alert {
     pub link: Option<String>,
     /// What it is about: a node, a bridge, a listener, a client, an address. `null` if that is the node that tells it.
     pub subject: Option<String>,
-    /// Others with the same trouble, the first of them.
+    /// Others with the same trouble, up to 20.
     pub others: Vec<Other>,
     /// The node that tells it; `null` on a standalone node, and for what concerns the whole cluster.
     pub node: Option<String>,
@@ -96,6 +98,7 @@ pub struct Alert {
 
 /// Another subject of an alert.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Other {
     /// Its name.
     pub name: String,

@@ -47,6 +47,7 @@ pub(super) struct LastAlerts {
 
 /// What needs attention.
 #[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Attention {
     /// Whether there is nothing.
     ok: bool,

@@ -4,7 +4,7 @@ use super::access::Caller;
 use super::routes::AdminState;
 use crate::peers::split;
 use crate::response::{ApiError, ApiResult, Json, Query};
-use crate::sorting::OrderQuery;
+use crate::sorting::NodesQuery;
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -25,6 +25,7 @@ pub const BRIDGE_STATES: [&str; 9] =
 
 /// The status of a bridge.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct BridgeStatus {
     /// Its name in the configuration.
     pub name: String,
@@ -103,6 +104,7 @@ impl BridgeStatus {
 
 /// The queue of a bridge.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct BridgeQueue {
     /// Messages, including those in flight.
     pub messages: u64,
@@ -121,8 +123,9 @@ pub struct BridgeQueue {
 
 /// Messages that the remote will never accept, by reason.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct SetAside {
-    /// The packet or the topic was too large.
+    /// The packet was larger, or the topic longer or deeper, than the remote accepts.
     pub too_large: u64,
     /// Refused with a reason code.
     pub refused: u64,
@@ -132,6 +135,7 @@ pub struct SetAside {
 
 /// Messages of the remote that this broker did not accept, by reason.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct NotTaken {
     /// Larger than this broker accepts.
     pub too_large: u64,
@@ -141,6 +145,7 @@ pub struct NotTaken {
 
 /// A rule of a bridge, with counters since the start or since the rules were changed.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct BridgeRule {
     /// The rule as written in the configuration.
     pub line: String,
@@ -152,6 +157,7 @@ pub struct BridgeRule {
 
 /// Messages, and bytes of their payloads.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Carried {
     /// Messages.
     pub messages: u64,
@@ -161,6 +167,7 @@ pub struct Carried {
 
 /// How the rules of a bridge map a topic.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct MappedTopic {
     /// The topic.
     pub topic: String,
@@ -173,6 +180,7 @@ pub struct MappedTopic {
 
 /// The name on the other side.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Mapped {
     /// The name.
     pub topic: String,
@@ -229,10 +237,12 @@ impl From<BridgeChangeError> for ApiError {
 
 /// Settings of a bridge with the types of the config file: strings, numbers, booleans, lists.
 #[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(transparent)]
 pub(super) struct BridgeSettings(Map<String, Value>);
 
 #[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct TopicQuery {
     /// The topic.
     topic: String,
@@ -242,9 +252,9 @@ pub(super) struct TopicQuery {
 pub(super) async fn bridges(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
-    Query(order): Query<OrderQuery>,
+    Query(nodes): Query<NodesQuery>,
 ) -> Result<Response, ApiError> {
-    if !order.is_of_all()? || caller.is_peer() {
+    if !nodes.is_of_all()? || caller.is_peer() {
         return Ok(Json(state.node.bridges()).into_response());
     }
     let (answers, _) = split(state.ask_all("/api/v1/bridges").await);

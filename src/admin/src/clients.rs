@@ -3,7 +3,7 @@
 use super::access::Caller;
 use super::routes::AdminState;
 use crate::response::{ApiError, ApiResult, Json, Name, PageQuery, Query, encode_cursor};
-use crate::sorting::{OrderQuery, merge};
+use crate::sorting::{NodesQuery, OrderQuery, merge};
 use axum::Extension;
 use axum::extract::State;
 use axum::http::{Method, StatusCode, Uri};
@@ -16,14 +16,15 @@ use std::sync::Arc;
 
 /// Filters for the list of clients.
 #[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct ClientQuery {
-    /// User name.
+    /// Only those of this user.
     user: Option<String>,
-    /// IP address without port; `unix` for Unix sockets.
+    /// Only those from this IP address, without a port; `unix` for Unix sockets.
     address: Option<String>,
-    /// Listener.
+    /// Only those of this listener.
     listener: Option<String>,
-    /// Part of the client identifier.
+    /// Only those with this in their client identifier.
     #[serde(rename = "match")]
     part: Option<String>,
 }
@@ -39,9 +40,10 @@ pub(super) async fn clients(
     uri: Uri,
     Query(query): Query<ClientQuery>,
     Query(order): Query<OrderQuery>,
+    Query(nodes): Query<NodesQuery>,
     Query(page_query): Query<PageQuery>,
 ) -> Result<Response, ApiError> {
-    let of_all = order.is_of_all()?;
+    let of_all = nodes.is_of_all()?;
     let order_by = match of_all {
         true => Some(order.order_or_first(Handle::CLIENT_COLUMNS)?),
         false => order.order(Handle::CLIENT_COLUMNS)?,
@@ -125,10 +127,19 @@ pub(super) async fn kick(
     Ok(answer)
 }
 
+/// The filter for the list of sessions.
+#[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(super) struct SessionQuery {
+    /// Only those with this in their client identifier.
+    #[serde(rename = "match")]
+    part: Option<String>,
+}
+
 /// Persistent sessions, connected or not. Each node has all of them.
 pub(super) async fn sessions(
     State(state): State<Arc<AdminState>>,
-    Query(query): Query<ClientQuery>,
+    Query(query): Query<SessionQuery>,
     Query(order): Query<OrderQuery>,
     Query(page_query): Query<PageQuery>,
 ) -> ApiResult<Page<SessionSummary>> {

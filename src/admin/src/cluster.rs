@@ -26,21 +26,28 @@ fn standalone_error() -> ApiError {
     ApiError::new(StatusCode::NOT_FOUND, "this is a standalone node: a cluster needs the setting cluster.listen")
 }
 
+/// Whom a node asks to be let in.
 #[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Join"))]
 pub(super) struct JoinBody {
     /// `host:port` of `cluster.listen` at any node of the cluster.
     address: String,
 }
 
+/// Who takes the place of a node.
 #[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Replace"))]
 pub(super) struct ReplaceBody {
-    /// The replacement, by id, name or address. Without it, the new node that starts at the old address.
+    /// A node that is in the cluster already, by id, name or address. Without it, the new node that starts at the old address.
     by: Option<String>,
 }
 
+/// How many nodes vote on each shard.
 #[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Replicas"))]
 pub(super) struct ReplicasBody {
-    /// The number of nodes.
+    /// The number of nodes. Three survive the loss of any one, five that of any two, seven that of any three.
+    #[cfg_attr(feature = "openapi", schemars(range(min = 1, max = 7)))]
     replicas: u8,
 }
 

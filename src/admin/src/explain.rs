@@ -10,7 +10,6 @@ use crate::routes::AdminState;
 use axum::Extension;
 use axum::extract::State;
 use axum::http::Method;
-use axum::response::{IntoResponse, Response};
 use futures_util::future::{join as join_two, join_all};
 use nightjar_broker::BRIDGE_PREFIX;
 use nightjar_broker::inspect::{Sentence, Story, Subject, Unnamed, named};
@@ -22,17 +21,19 @@ use std::sync::Arc;
 
 /// What is asked. `about` alone, or a client and a topic.
 #[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct ExplainQuery {
     /// The client identifier.
     client: Option<String>,
     /// The topic.
     topic: Option<String>,
-    /// A client identifier, a user, an IP address or a topic.
+    /// A client identifier, a user, an IP address, a topic or the filter of a shared subscription. It stands alone.
     about: Option<String>,
 }
 
 /// What is known of one subject.
 #[derive(Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Answer {
     /// What it is: `client`, `user`, `address`, `topic` or `share`.
     kind: &'static str,
@@ -42,12 +43,13 @@ pub(super) struct Answer {
     node: Option<String>,
     /// Whether it is connected; `null` for a topic and a shared subscription.
     connected: Option<bool>,
-    /// What holds now, and then what happened, the last first.
+    /// What holds now, and then what happened, in the order in which a message meets it.
     sentences: Vec<Sentence>,
 }
 
 /// Everything that is known of a name.
 #[derive(Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Answers {
     /// What was asked.
     about: String,
@@ -197,22 +199,31 @@ async fn add_bridge_alerts(state: &Arc<AdminState>, sentences: &mut [Sentence]) 
     }
 }
 
+/// An `Explanation` for a client and a topic, otherwise `Answers`.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[serde(untagged)]
+pub(super) enum Explained {
+    Pair(#[cfg_attr(feature = "openapi", schemars(with = "nightjar_broker::inspect::Explanation"))] Pair),
+    About(Answers),
+}
+
 /// Explains what happens to a client, a user, an address or a topic; or whether a client would receive a message on a topic.
 pub(super) async fn explain(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Query(query): Query<ExplainQuery>,
-) -> Result<Response, ApiError> {
+) -> ApiResult<Explained> {
     let (about, kinds) = match (query.about, query.client, query.topic) {
         (None, Some(client), Some(topic)) => {
-            return Ok(Json(explain_pair(&state, caller, &client, &topic).await?).into_response());
+            return Ok(Json(Explained::Pair(explain_pair(&state, caller, &client, &topic).await?)));
         }
         (Some(about), None, None) => (about, &["client", "user", "address", "topic", "share"][..]),
         (None, Some(client), None) => (client, &["client"][..]),
         (None, None, Some(topic)) => (topic, &["topic"][..]),
         _ => return Err(ApiError::invalid("expected about, or client and topic")),
     };
-    Ok(Json(explain_about(&state, about, kinds).await?).into_response())
+    Ok(Json(Explained::About(explain_about(&state, about, kinds).await?)))
 }
 
 async fn explain_about(state: &Arc<AdminState>, about: String, kinds: &[&'static str]) -> Result<Answers, ApiError> {
@@ -233,7 +244,7 @@ async fn explain_about(state: &Arc<AdminState>, about: String, kinds: &[&'static
 
 /// [`Explanation`](nightjar_broker::inspect::Explanation), perhaps of another node, with its fields in their order.
 #[derive(Serialize, Deserialize)]
-struct Pair {
+pub(super) struct Pair {
     receives: bool,
     summary: String,
     steps: Vec<PairStep>,

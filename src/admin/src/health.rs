@@ -19,6 +19,7 @@ const PATIENCE: Duration = Duration::from_millis(250);
 
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Check {
     /// Its name.
     pub(super) name: String,
@@ -30,12 +31,13 @@ pub(super) struct Check {
 
 /// The results of all checks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Checked"))]
 pub(super) struct HealthReport {
     /// Whether all checks passed.
     pub(super) ok: bool,
     /// The checks.
     pub(super) checks: Vec<Check>,
-    /// What needs attention in a sentence without names, if it was looked for.
+    /// What needs attention, in a sentence without names. Only of `/readyz`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(super) attention: Option<String>,
 }

@@ -79,6 +79,7 @@ struct Begin {
 
 /// Something that explains why a figure changed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Mark {
     /// When.
     at: Time,
@@ -231,14 +232,15 @@ impl History {
 
 /// Figures over time, of all nodes together.
 #[derive(Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Charts {
     /// Seconds between two figures.
     step_seconds: u64,
     /// When the first ones were taken; `null` if there are none yet.
     since: Option<Time>,
-    /// The figures by name; `null` where there were none.
+    /// The figures by name; `null` where there were none. Rates are by the second.
     series: BTreeMap<&'static str, Vec<Option<f32>>>,
-    /// What happened meanwhile.
+    /// What happened meanwhile: starts of nodes, and changes of settings.
     marks: Vec<Mark>,
     /// The times at which the figures lack a node.
     gaps: Vec<Gap>,
@@ -248,9 +250,13 @@ pub(super) struct Charts {
 
 /// A time of which no figures of a node are known: it did not run, or nobody has heard it.
 #[derive(Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 struct Gap {
+    /// Its name.
     node: String,
+    /// The first figures without it.
     since: Time,
+    /// The last ones.
     until: Time,
 }
 
@@ -310,6 +316,7 @@ fn gaps(node: &str, own: &Points, all: &Points) -> Vec<Gap> {
 
 /// The part of the past that is asked for.
 #[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct HistoryQuery {
     /// How many seconds; an hour by default, a day at most.
     span: Option<u64>,

@@ -7,7 +7,9 @@
 //! | --- | --- |
 //! | `server`, `write_timeout` | sockets and their limits |
 //! | `access`, `token`, `login` | who may ask what |
-//! | `routes`, `response` | the paths; what all answers have in common |
+//! | `operations` | the table of all paths: handlers, and what each status means |
+//! | `routes`, `response` | what all requests pass through; what all answers have in common |
+//! | `openapi` | makes `openapi.json` of the table and the types, for `make openapi` alone |
 //! | `health`, `status`, `rates`, `metrics`, `openmetrics` | the state of the broker |
 //! | `alerts`, `node_alerts`, `cluster_alerts` | what needs attention: its kinds; as pure functions of one node, and of all |
 //! | `attention`, `lately` | the facts for these, and the headline that everything shows |
@@ -38,7 +40,10 @@ mod metrics;
 mod node;
 mod node_alerts;
 mod nodes;
+#[cfg(feature = "openapi")]
+pub mod openapi;
 mod openmetrics;
+mod operations;
 pub mod page;
 mod peers;
 mod publish;
@@ -185,6 +190,7 @@ pub trait NodeApi: Send + Sync {
 
 /// The result of a reload.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Reloaded {
     /// Changed settings that are now in effect.
     pub applied: Vec<String>,
@@ -196,6 +202,7 @@ pub struct Reloaded {
 
 /// An open listener.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct ListenerStatus {
     /// Its name in the configuration.
     pub name: String,

@@ -71,6 +71,7 @@ impl Logins {
 
 /// The body of a login request.
 #[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct LoginBody {
     /// The token.
     token: String,
@@ -78,6 +79,7 @@ pub(super) struct LoginBody {
 
 /// The scope of a login.
 #[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct LoggedIn {
     /// `full` or `read`.
     scope: &'static str,

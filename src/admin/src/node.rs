@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 /// The effective configuration.
 #[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Effective {
     /// As a config file with the origin of each value; secrets are masked.
     toml: String,
@@ -26,13 +27,15 @@ pub(super) async fn effective_config(State(state): State<Arc<AdminState>>) -> Js
 
 /// Which nodes are to reload.
 #[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct ReloadQuery {
-    /// `all` for every node of the cluster; otherwise this one alone.
+    /// `all` for every node of the cluster, each with its own configuration; otherwise this one alone.
     nodes: Option<String>,
 }
 
 /// The result of a reload, here and at the other nodes.
 #[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Reloaded"))]
 pub(super) struct ReloadAnswer {
     #[serde(flatten)]
     here: Reloaded,
@@ -60,6 +63,7 @@ pub(super) async fn reload(
 
 /// The log level.
 #[derive(Deserialize, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct LogLevel {
     /// `error`, `warn`, `info`, `debug` or `trace`.
     level: String,
@@ -86,6 +90,7 @@ pub(super) async fn set_level(
 
 /// A question to the access rules.
 #[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct RuleTest {
     /// The user name, if there is one.
     user: Option<String>,
@@ -103,8 +108,9 @@ pub(super) struct RuleTest {
     groups: Option<String>,
 }
 
-/// The answer.
+/// What the access rules say.
 #[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Tested"))]
 pub(super) struct RuleVerdict {
     /// Whether it is allowed.
     allowed: bool,
@@ -116,6 +122,7 @@ pub(super) struct RuleVerdict {
 
 /// A rule and its location.
 #[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "RulePlace"))]
 pub(super) struct RuleLocation {
     /// The file.
     file: String,

@@ -12,10 +12,12 @@ use std::sync::Arc;
 
 /// What a node says of itself.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct NodeFigures {
     /// The program's version.
     version: String,
     /// When it was started.
+    #[cfg_attr(feature = "openapi", schemars(with = "nightjar_broker::inspect::Time"))]
     started_at: String,
     /// Whether it serves clients.
     ready: bool,
@@ -43,12 +45,13 @@ pub(super) struct NodeFigures {
 
 /// A node, and what it says of itself.
 #[derive(Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct NodeSummary {
     /// Its name; `null` on a standalone node.
     name: Option<String>,
     /// Whether it is the one that was asked.
     this: bool,
-    /// Whether it has answered.
+    /// Whether it has answered, or is known to be up.
     up: bool,
     /// How far it is: `joining`, `active` or `draining`; `null` on a standalone node.
     stage: Option<&'static str>,
@@ -57,6 +60,7 @@ pub(super) struct NodeSummary {
     /// Where other nodes reach it.
     address: Option<String>,
     /// When it was last heard of, if it is not up.
+    #[cfg_attr(feature = "openapi", schemars(with = "Option<nightjar_broker::inspect::Time>"))]
     last_seen: Option<String>,
     /// Why it has not answered.
     why: Option<String>,

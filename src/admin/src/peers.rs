@@ -15,6 +15,7 @@ use axum::response::{IntoResponse, Response};
 use futures_util::future::join_all;
 use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
+use nightjar_broker::inspect::Page;
 use nightjar_cluster::{NodeStatus, QueryHandler};
 use nightjar_platform::task;
 use serde::de::DeserializeOwned;
@@ -64,6 +65,7 @@ pub(super) struct FromNode {
 
 /// A node that has not answered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Missing {
     /// Its name.
     pub(super) node: String,
@@ -111,8 +113,8 @@ pub(super) async fn answer_all(state: Arc<AdminState>, mut asked: mpsc::Receiver
     }
 }
 
-/// Whether a node answers this for others. The rest is its own affair, or has no end.
-fn is_answered(method: &Method, path: &str) -> bool {
+/// Whether a node answers this for others. The rest is its own affair, or has no end. The OpenAPI document tells which.
+pub(super) fn is_answered(method: &Method, path: &str) -> bool {
     let path = path.split('?').next().unwrap_or_default();
     if *method == Method::GET {
         let own = ["/api/v1/trace", "/api/v1/login"].contains(&path);
@@ -245,8 +247,11 @@ pub(super) fn split(all: Vec<FromNode>) -> (Vec<(Option<String>, Value)>, Vec<Mi
     read_all(all)
 }
 
+/// Which node is to answer.
 #[derive(Deserialize)]
-struct NodeQuery {
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(super) struct NodeQuery {
+    /// The name or id of the node of the cluster that is to answer; by default the one that is asked.
     node: Option<String>,
 }
 
@@ -269,12 +274,14 @@ pub(super) async fn to_named_node(State(state): State<Arc<AdminState>>, request:
     state.forward(&name, &method, &path, body).await.unwrap_or_else(IntoResponse::into_response)
 }
 
-/// A list that is put together from those of all nodes.
+/// A part of a list, which with `nodes=all` is put together from those of all nodes.
 #[derive(Debug, Serialize)]
-pub(super) struct Merged {
-    pub(super) items: Vec<Value>,
-    pub(super) next: Option<String>,
-    /// Nodes whose items are not in it.
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Page_{T}"))]
+pub(super) struct Merged<T = Value> {
+    #[serde(flatten)]
+    pub(super) page: Page<T>,
+    /// Nodes whose items are not in it. Only with `nodes=all`.
+    #[cfg_attr(feature = "openapi", schemars(skip_serializing_if = "Vec::is_empty"))]
     pub(super) missing: Vec<Missing>,
 }
 

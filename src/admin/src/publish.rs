@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 /// A message to publish.
 #[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct PublishBody {
     /// Its topic.
     topic: String,
@@ -28,12 +29,13 @@ pub(super) struct PublishBody {
     retain: bool,
 }
 
-/// The result.
+/// What became of a message.
 #[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Published {
     /// The reason code as text.
     reason: &'static str,
-    /// The reason code of a PUBACK: 0, or 16 if there are no subscribers.
+    /// The reason code of a PUBACK: 0, 16 if there are no subscribers, 128 or more if the message was not accepted.
     code: u8,
 }
 

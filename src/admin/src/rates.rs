@@ -14,6 +14,7 @@ pub(super) struct Samples(VecDeque<(Tick, Totals)>);
 
 /// Rates a second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Rates {
     /// PUBLISH packets received.
     pub(super) publish_received: f64,

@@ -19,6 +19,7 @@ const MAX_PAGE_SIZE: usize = 1_000;
 
 /// The body of an error response.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct ErrorBody {
     /// What is wrong.
     pub(super) error: String,
@@ -142,8 +143,11 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
 #[derive(Debug)]
 pub(super) struct Name(pub(super) String);
 
+/// The other way to give a [`Name`].
 #[derive(Deserialize)]
-struct NameQuery {
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(super) struct NameQuery {
+    /// Takes the place of the last part of the path, which cannot be `.` or `..`.
     name: Option<String>,
 }
 
@@ -161,6 +165,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Name {
 
 /// Which page of a list is requested.
 #[derive(Debug, Default, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct PageQuery {
     /// Page size; 100 by default, at most 1000.
     pub(super) limit: Option<usize>,

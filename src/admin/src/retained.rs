@@ -18,8 +18,9 @@ use std::time::Duration;
 
 /// Filters for the list of retained messages.
 #[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct RetainedQuery {
-    /// Topic filter; `#` by default.
+    /// Only those whose topic this filter matches; `#` by default.
     filter: Option<String>,
 }
 
@@ -45,6 +46,7 @@ pub(super) async fn list(
 
 /// The new payload of a retained message.
 #[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct EditBody {
     /// As text.
     payload: Option<String>,
@@ -87,11 +89,19 @@ fn check_done(code: ReasonCode, otherwise: &str) -> Result<(), ApiError> {
     }
 }
 
-/// Which messages are deleted, and who learns of it.
+/// Which messages are deleted.
 #[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct DeleteQuery {
-    /// The filter of the topics.
+    /// The filter of their topics; `#` for all.
+    #[cfg_attr(feature = "openapi", schemars(required))]
     filter: Option<String>,
+}
+
+/// Who learns of a deletion.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(super) struct NotifyQuery {
     /// Whether subscribers get an empty message, as when a client deletes it.
     #[serde(default)]
     notify: bool,
@@ -99,6 +109,7 @@ pub(super) struct DeleteQuery {
 
 /// How many messages were deleted.
 #[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Deleted {
     /// Messages that were deleted.
     deleted: usize,
@@ -122,6 +133,7 @@ pub(super) async fn delete_all(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Query(query): Query<DeleteQuery>,
+    Query(NotifyQuery { notify }): Query<NotifyQuery>,
 ) -> ApiResult<Deleted> {
     let filter = query.filter.filter(|filter| !filter.is_empty());
     let filter = filter.ok_or_else(|| ApiError::invalid("filter: expected the topics to delete, # for all"))?;
@@ -135,7 +147,7 @@ pub(super) async fn delete_all(
     loop {
         let page = state.handle.retained(&filter, cursor.as_deref(), DELETED_TOGETHER);
         let page = page.map_err(|error| ApiError::internal(&error))?;
-        let all = page.items.iter().map(|message| delete_one(&state, &message.topic, query.notify));
+        let all = page.items.iter().map(|message| delete_one(&state, &message.topic, notify));
         for done in join_all(all).await {
             deleted += usize::from(done?);
         }
@@ -157,13 +169,13 @@ pub(super) async fn read(State(state): State<Arc<AdminState>>, Name(topic): Name
 pub(super) async fn delete(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
-    Query(query): Query<DeleteQuery>,
+    Query(NotifyQuery { notify }): Query<NotifyQuery>,
     Name(topic): Name,
 ) -> Result<StatusCode, ApiError> {
-    if query.notify || Handle::is_presence_topic(&topic) {
+    if notify || Handle::is_presence_topic(&topic) {
         check_not_reserved(&state, &topic)?;
     }
-    if !delete_one(&state, &topic, query.notify).await? {
+    if !delete_one(&state, &topic, notify).await? {
         return Err(ApiError::not_found("retained message"));
     }
     caller.audit("remove retained message", &topic);

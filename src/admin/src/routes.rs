@@ -1,4 +1,4 @@
-//! The paths of the admin API.
+//! The routers of the admin API, and the state that all requests share. The paths for operators are in `operations`.
 
 use super::access::{Tokens, authorize, is_public};
 use super::login::Logins;
@@ -9,17 +9,14 @@ use crate::attention::LastAlerts;
 use crate::history::History;
 use crate::peers::to_named_node;
 use crate::response::{ApiError, Json};
-use crate::{
-    assets, attention, backup, bridges, clients, cluster, console, explain, health, history, login, node, nodes,
-    openmetrics, publish, retained, status, subscriptions, topics, trace, users,
-};
+use crate::{assets, attention, console, explain, history, nodes, operations, topics};
 use arc_swap::ArcSwap;
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::{Method, StatusCode};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{delete, get, post};
+use axum::routing::get;
 use nightjar_base::Tick;
 use nightjar_broker::Handle;
 use nightjar_broker::inspect::Time;
@@ -98,75 +95,16 @@ fn parse_tokens(rules: &ReloadableSettings) -> Tokens {
     Tokens { full: rules.token.as_deref().map(Token::new), read: rules.read_token.as_deref().map(Token::new) }
 }
 
-/// The OpenAPI 3.1 document of all paths, served at `/api/openapi.json`.
+/// The OpenAPI 3.1 document of all paths, served at `/api/openapi.json`. `make openapi` writes it.
 #[must_use]
 pub fn document() -> Value {
     let text = include_str!("openapi.json").replace("{version}", env!("CARGO_PKG_VERSION"));
     serde_json::from_str(&text).expect("a test reads it")
 }
 
-/// The paths for operators' programs. `openapi.json` describes each of them.
-fn documented_routes() -> Router<Arc<AdminState>> {
-    Router::new()
-        .route("/livez", get(health::livez))
-        .route("/readyz", get(health::readyz))
-        .route("/startupz", get(health::startupz))
-        .route("/metrics", get(openmetrics::metrics))
-        .route("/api/v1/login", get(login::current_login).post(login::login).delete(login::logout))
-        .route("/api/v1/status", get(status::status))
-        .route("/api/v1/alerts", get(attention::attention))
-        .route("/api/v1/nodes", get(nodes::nodes))
-        .route("/api/v1/history", get(history::history))
-        .route("/api/v1/listeners", get(status::listeners))
-        .route("/api/v1/clients", get(clients::clients))
-        .route("/api/v1/clients/{client_id}", get(clients::client).delete(clients::kick))
-        .route("/api/v1/sessions", get(clients::sessions))
-        .route("/api/v1/sessions/{client_id}", get(clients::session).delete(clients::end_session))
-        .route("/api/v1/subscriptions", get(subscriptions::subscriptions))
-        .route("/api/v1/topics", get(topics::topics))
-        .route("/api/v1/retained", get(retained::list).delete(retained::delete_all))
-        .route("/api/v1/retained/{topic}", get(retained::read).put(retained::edit).delete(retained::delete))
-        .route("/api/v1/publish", post(publish::publish))
-        .route("/api/v1/bridges", get(bridges::bridges))
-        .route(
-            "/api/v1/bridges/{bridge}",
-            get(bridges::bridge).put(bridges::add).patch(bridges::set).delete(bridges::remove),
-        )
-        .route("/api/v1/bridges/{bridge}/settings", delete(bridges::reset))
-        .route("/api/v1/bridges/{bridge}/settings/{setting}", delete(bridges::reset_setting))
-        .route("/api/v1/bridges/{bridge}/pause", post(bridges::pause))
-        .route("/api/v1/bridges/{bridge}/resume", post(bridges::resume))
-        .route("/api/v1/bridges/{bridge}/drain", post(bridges::drain))
-        .route("/api/v1/bridges/{bridge}/map", get(bridges::map_topic))
-        .route("/api/v1/backup", get(backup::status).post(backup::make))
-        .route("/api/v1/cluster", get(cluster::cluster))
-        .route("/api/v1/cluster/join", post(cluster::join))
-        .route("/api/v1/cluster/form", post(cluster::form))
-        .route("/api/v1/cluster/replicas", post(cluster::replicas))
-        .route("/api/v1/cluster/nodes/{node}/drain", post(cluster::drain))
-        .route("/api/v1/cluster/nodes/{node}/resume", post(cluster::resume))
-        .route("/api/v1/cluster/nodes/{node}/leave", post(cluster::leave))
-        .route("/api/v1/cluster/nodes/{node}/replace", post(cluster::replace))
-        .route("/api/v1/dynsec", get(users::summary).post(users::request).patch(users::switch))
-        .route("/api/v1/dynsec/init", post(users::initialize))
-        .route("/api/v1/dynsec/file", get(users::export).put(users::import))
-        .route("/api/v1/users", get(users::users))
-        .route("/api/v1/users/{user}", get(users::user).put(users::put_user).delete(users::delete_user))
-        .route("/api/v1/groups", get(users::groups))
-        .route("/api/v1/groups/{group}", get(users::group).put(users::put_group).delete(users::delete_group))
-        .route("/api/v1/roles", get(users::roles))
-        .route("/api/v1/roles/{role}", get(users::role).put(users::put_role).delete(users::delete_role))
-        .route("/api/v1/rules/test", get(node::test_rule))
-        .route("/api/v1/config", get(node::effective_config))
-        .route("/api/v1/reload", post(node::reload))
-        .route("/api/v1/log", get(node::log_level).put(node::set_level))
-        .route("/api/v1/trace", get(trace::trace))
-        .route("/api/v1/explain", get(explain::explain))
-}
-
 /// The paths for other nodes of the cluster: the same, and what only they ask.
 pub(super) fn peer_router(state: Arc<AdminState>) -> Router {
-    documented_routes()
+    operations::routes()
         .route("/peer/figures", get(nodes::figures))
         .route("/peer/history", get(history::known_past))
         .route("/peer/report", get(attention::report))
@@ -183,7 +121,7 @@ pub(super) fn peer_router(state: Arc<AdminState>) -> Router {
 pub(super) fn router(state: Arc<AdminState>) -> Router {
     // Built on each request: kept in memory, it would be a quarter of what an idle broker uses.
     let description = || async { Json(document()).into_response() };
-    documented_routes()
+    operations::routes()
         .route("/api/openapi.json", get(description))
         .route("/mqtt", get(console::mqtt))
         .route("/", get(assets::asset))

@@ -1,7 +1,7 @@
 //! The order of lists, on one node and over all of them.
 
 use crate::peers::{Merged, TOO_LARGE, split};
-use crate::response::{ApiError, PageQuery, encode_text};
+use crate::response::{ApiError, PageQuery, encode_cursor};
 use crate::routes::AdminState;
 use axum::http::Uri;
 use nightjar_broker::inspect::{Order, SortValue, Sorting, Time};
@@ -9,15 +9,33 @@ use serde::Deserialize;
 use serde_json::Value;
 use std::sync::Arc;
 
-/// How a list is sorted, and whose items are in it.
+/// Whose items are in a list.
+#[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(super) struct NodesQuery {
+    /// `all` for the items of every node of the cluster, not of this one alone.
+    nodes: Option<String>,
+}
+
+impl NodesQuery {
+    /// Whether the items of all nodes are asked for.
+    pub(super) fn is_of_all(&self) -> Result<bool, ApiError> {
+        match self.nodes.as_deref() {
+            None | Some("") => Ok(false),
+            Some("all") => Ok(true),
+            Some(_) => Err(ApiError::invalid("nodes: expected all")),
+        }
+    }
+}
+
+/// How a list is sorted.
 #[derive(Debug, Default, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct OrderQuery {
     /// The field to sort by.
     sort: Option<String>,
-    /// `asc` or `desc`.
+    /// `asc`, which is the default, or `desc`.
     order: Option<String>,
-    /// `all` for the items of every node of the cluster.
-    nodes: Option<String>,
 }
 
 impl OrderQuery {
@@ -33,15 +51,6 @@ impl OrderQuery {
             None => Ok(None),
             Some(column) if columns.contains(&column) => Ok(Some(Order { column: column.to_owned(), descending })),
             Some(_) => Err(ApiError::invalid(format!("sort: expected one of {}", columns.join(", ")))),
-        }
-    }
-
-    /// Whether the items of all nodes are asked for.
-    pub(super) fn is_of_all(&self) -> Result<bool, ApiError> {
-        match self.nodes.as_deref() {
-            None | Some("") => Ok(false),
-            Some("all") => Ok(true),
-            Some(_) => Err(ApiError::invalid("nodes: expected all")),
         }
     }
 
@@ -103,7 +112,7 @@ pub(super) async fn merge(
     }
     // A node that has more than it sent has them behind the last one here.
     let merged = sorting.page_of_parts(has_more);
-    Ok(Merged { items: merged.items, next: merged.next.map(encode_text), missing })
+    Ok(Merged { page: encode_cursor(merged), missing })
 }
 
 #[cfg(test)]
@@ -131,7 +140,7 @@ mod tests {
     fn only_known_columns_are_sorted_by() {
         let query = |sort: Option<&str>, order: Option<&str>| {
             let own = |text: Option<&str>| text.map(str::to_owned);
-            OrderQuery { sort: own(sort), order: own(order), nodes: None }.order(&["a", "b"])
+            OrderQuery { sort: own(sort), order: own(order) }.order(&["a", "b"])
         };
         let order = |column: &str, descending| Some(Order { column: column.into(), descending });
         assert_eq!(query(None, None).ok(), Some(None));

@@ -6,7 +6,7 @@ use super::rates::Rates;
 use super::routes::AdminState;
 use crate::peers::split;
 use crate::response::{ApiError, Json, Query};
-use crate::sorting::OrderQuery;
+use crate::sorting::NodesQuery;
 use axum::Extension;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 /// The state of the broker.
 #[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Status {
     /// The program's version.
     version: &'static str,
@@ -56,7 +57,7 @@ pub(super) struct Status {
     dropped: BTreeMap<&'static str, u64>,
     /// Refused requests since the start, by reason.
     refused: BTreeMap<&'static str, u64>,
-    /// Denied actions since the start, by action.
+    /// What clients had no right to since the start, by what they tried.
     denied: BTreeMap<&'static str, u64>,
     /// Rates a second, over the last ten seconds.
     rates: Rates,
@@ -99,9 +100,9 @@ pub(super) async fn status(State(state): State<Arc<AdminState>>) -> Json<Status>
 pub(super) async fn listeners(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
-    Query(order): Query<OrderQuery>,
+    Query(nodes): Query<NodesQuery>,
 ) -> Result<Response, ApiError> {
-    if !order.is_of_all()? || caller.is_peer() {
+    if !nodes.is_of_all()? || caller.is_peer() {
         return Ok(Json(state.node.listeners()).into_response());
     }
     let (answers, _) = split(state.ask_all("/api/v1/listeners").await);

@@ -3,7 +3,7 @@
 use super::routes::AdminState;
 use crate::access::Caller;
 use crate::response::{ApiError, Json, PageQuery, Query, encode_cursor};
-use crate::sorting::{OrderQuery, merge};
+use crate::sorting::{NodesQuery, OrderQuery, merge};
 use axum::Extension;
 use axum::extract::State;
 use axum::http::Uri;
@@ -17,10 +17,11 @@ use std::sync::Arc;
 
 /// Filters for the list of subscriptions.
 #[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct SubscriptionQuery {
-    /// Client identifier.
+    /// Only those of this client.
     client: Option<String>,
-    /// A topic that the subscription's filter matches.
+    /// Only those whose filter matches this topic.
     topic: Option<String>,
 }
 
@@ -31,10 +32,11 @@ pub(super) async fn subscriptions(
     uri: Uri,
     Query(query): Query<SubscriptionQuery>,
     Query(order): Query<OrderQuery>,
+    Query(nodes): Query<NodesQuery>,
     Query(page_query): Query<PageQuery>,
 ) -> Result<Response, ApiError> {
     let columns = Handle::SUBSCRIPTION_COLUMNS;
-    let of_all = order.is_of_all()?;
+    let of_all = nodes.is_of_all()?;
     let order_by = if of_all { Some(order.order_or_first(columns)?) } else { order.order(columns)? };
     if let Some(order_by) = order_by.as_ref().filter(|_| of_all && !caller.is_peer()) {
         return Ok(merge(&state, &uri, order_by, &page_query, key_of).await?.into_response());

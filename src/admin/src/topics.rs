@@ -14,15 +14,19 @@ use std::sync::Arc;
 
 /// The level that is asked for.
 #[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct TopicsQuery {
-    /// The topic above it; without one, the first levels.
+    /// The topic above the levels; without one, the first levels.
     under: Option<String>,
 }
 
 /// Levels on which something moves.
 #[derive(Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Levels {
+    /// The levels, by name.
     items: Vec<TopicLevel>,
+    /// The `cursor` for the next part; `null` at the end.
     next: Option<String>,
     /// Whether more topics move than are followed, so that those are left out which were quiet longest.
     too_many: bool,
@@ -60,6 +64,8 @@ pub(super) async fn topics(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
+    // Each node reads it from the query that is passed on.
+    _: Query<TopicsQuery>,
     Query(page): Query<PageQuery>,
 ) -> ApiResult<Levels> {
     page.cursor()?;

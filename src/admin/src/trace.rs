@@ -27,14 +27,15 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What to trace; all given conditions must match.
 #[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct TraceQuery {
-    /// Client identifier.
+    /// Only events of this client identifier.
     client: Option<String>,
-    /// Topic filter.
+    /// Only events on topics that this filter matches.
     topic: Option<String>,
-    /// IP address of the client.
+    /// Only events of clients from this IP address.
     address: Option<String>,
-    /// Duration; 60 seconds by default, one day at most.
+    /// For how many seconds; 60 by default, a day at most.
     seconds: Option<u64>,
 }
 

@@ -14,8 +14,8 @@ use nightjar_dynsec::{
     User, UserConnections, UserView,
 };
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use serde_json::value::RawValue;
-use serde_json::{Value, json};
 use std::sync::Arc;
 
 fn failure(refusal: &Refusal, missing: StatusCode) -> ApiError {
@@ -33,6 +33,7 @@ fn refused(refusal: Refusal) -> ApiError {
 
 /// Whether users, groups and roles count, and how many there are.
 #[derive(Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "DynsecSummary"))]
 pub(super) struct Summary {
     /// Whether they count.
     on: bool,
@@ -44,7 +45,7 @@ pub(super) struct Summary {
     pub(super) roles: usize,
     /// Commands that have changed something.
     pub(super) changes: u64,
-    /// Why they do not do what one may expect.
+    /// Why they do not do what one may expect: they are off, or no listener asks them.
     #[serde(skip_serializing_if = "Option::is_none")]
     note: Option<&'static str>,
 }
@@ -64,10 +65,18 @@ pub(super) async fn summary(State(state): State<Arc<AdminState>>) -> Json<Summar
 }
 
 /// A request as on `$CONTROL/dynamic-security/v1`.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[serde(transparent)]
+pub(super) struct DynsecRequest(
+    #[cfg_attr(feature = "openapi", schemars(with = "crate::openapi::Commands"))] Box<RawValue>,
+);
+
+/// Does the commands of a request.
 pub(super) async fn request(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
-    Json(request): Json<Box<RawValue>>,
+    Json(DynsecRequest(request)): Json<DynsecRequest>,
 ) -> ApiResult<nightjar_dynsec::Response> {
     state.handle.serve_users_request(text_of(request).into_bytes(), caller.origin()).await.map(Json).map_err(refused)
 }
@@ -79,6 +88,7 @@ fn text_of(body: Box<RawValue>) -> String {
 
 /// The first administrator.
 #[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct FirstAdministrator {
     /// The user name.
     username: String,
@@ -97,7 +107,9 @@ pub(super) async fn initialize(
 
 /// Whether users, groups and roles are to count.
 #[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "DynsecSwitch"))]
 pub(super) struct Switch {
+    /// Whether they are to count.
     on: bool,
 }
 
@@ -118,15 +130,17 @@ async fn apply(state: Arc<AdminState>, caller: &Caller, change: Change) -> ApiRe
 
 /// For which mosquitto a file is.
 #[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct FileQuery {
-    /// `2.0` or `2.1`.
+    /// For which mosquitto: `2.0`, or `2.1`, which is the default.
     mosquitto: Option<String>,
 }
 
 /// A file of mosquitto's, and what is to be said about it.
 #[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "DynsecFile"))]
 pub(super) struct ExportedFile {
-    /// The content of `dynamic-security.json`.
+    /// The content of `dynamic-security.json`, with the hashes of all passwords.
     file: File,
     /// What mosquitto does not know, or cannot read.
     notes: Vec<String>,
@@ -156,15 +170,25 @@ pub(super) async fn export(
 
 /// What was left out of an import, or means something else.
 #[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Imported {
+    /// A line for each thing.
     notes: Vec<String>,
 }
+
+/// The content of mosquitto's `dynamic-security.json`.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[serde(transparent)]
+pub(super) struct ImportedFile(
+    #[cfg_attr(feature = "openapi", schemars(with = "serde_json::Map<String, Value>"))] Box<RawValue>,
+);
 
 /// Puts the content of mosquitto's `dynamic-security.json` in the place of all users, groups and roles.
 pub(super) async fn import(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
-    Json(file): Json<Box<RawValue>>,
+    Json(ImportedFile(file)): Json<ImportedFile>,
 ) -> ApiResult<Imported> {
     let notes = state.handle.import_users(text_of(file), caller.origin()).await.map_err(refused)?;
     Ok(Json(Imported { notes: notes.notes }))
@@ -249,6 +273,27 @@ async fn read(state: &AdminState, kind: ObjectKind, name: &str) -> Result<Respon
     })
 }
 
+/// The fields of the command `createClient`; what is left out stays. `disabled` keeps the user out, and `expires` ends it
+/// at that time.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[serde(transparent)]
+pub(super) struct UserFields(#[cfg_attr(feature = "openapi", schemars(with = "serde_json::Map<String, Value>"))] Value);
+
+/// The fields of the command `createGroup`, and `clients` for its members; what is left out stays.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[serde(transparent)]
+pub(super) struct GroupFields(
+    #[cfg_attr(feature = "openapi", schemars(with = "serde_json::Map<String, Value>"))] Value,
+);
+
+/// The fields of the command `createRole`; what is left out stays.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[serde(transparent)]
+pub(super) struct RoleFields(#[cfg_attr(feature = "openapi", schemars(with = "serde_json::Map<String, Value>"))] Value);
+
 /// Makes an object, or changes what `fields` say of one that there is.
 async fn put(
     state: &AdminState,
@@ -262,7 +307,12 @@ async fn put(
     read(state, kind, name).await
 }
 
-async fn delete(state: &AdminState, caller: &Caller, kind: ObjectKind, name: &str) -> ApiResult<Value> {
+/// An empty object.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(super) struct Removed {}
+
+async fn delete(state: &AdminState, caller: &Caller, kind: ObjectKind, name: &str) -> ApiResult<Removed> {
     let command = match kind {
         ObjectKind::User => Command::DeleteUser(name.into()),
         ObjectKind::Group => Command::DeleteGroup(name.into()),
@@ -270,12 +320,12 @@ async fn delete(state: &AdminState, caller: &Caller, kind: ObjectKind, name: &st
     };
     let done = state.handle.change_users(Change { command, password: None }, caller.origin()).await;
     done.map_err(|refusal| failure(&refusal, StatusCode::NOT_FOUND))?;
-    Ok(Json(json!({})))
+    Ok(Json(Removed {}))
 }
 
 /// The handlers for one kind of objects.
 macro_rules! handlers {
-    ($kind:expr, $read:ident, $put:ident, $delete:ident) => {
+    ($kind:expr, $fields:ident, $read:ident, $put:ident, $delete:ident) => {
         /// All about one.
         pub(super) async fn $read(
             State(state): State<Arc<AdminState>>,
@@ -289,7 +339,7 @@ macro_rules! handlers {
             State(state): State<Arc<AdminState>>,
             Extension(caller): Extension<Caller>,
             Path(name): Path<String>,
-            Json(fields): Json<Value>,
+            Json($fields(fields)): Json<$fields>,
         ) -> Result<Response, ApiError> {
             put(&state, &caller, $kind, &name, &fields).await
         }
@@ -299,12 +349,12 @@ macro_rules! handlers {
             State(state): State<Arc<AdminState>>,
             Extension(caller): Extension<Caller>,
             Path(name): Path<String>,
-        ) -> ApiResult<Value> {
+        ) -> ApiResult<Removed> {
             delete(&state, &caller, $kind, &name).await
         }
     };
 }
 
-handlers!(ObjectKind::User, user, put_user, delete_user);
-handlers!(ObjectKind::Group, group, put_group, delete_group);
-handlers!(ObjectKind::Role, role, put_role, delete_role);
+handlers!(ObjectKind::User, UserFields, user, put_user, delete_user);
+handlers!(ObjectKind::Group, GroupFields, group, put_group, delete_group);
+handlers!(ObjectKind::Role, RoleFields, role, put_role, delete_role);

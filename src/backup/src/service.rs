@@ -26,6 +26,7 @@ type FileSource = Box<dyn Fn() -> io::Result<Vec<KeptFile>> + Send + Sync>;
 
 /// How it is with the backups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct BackupStatus {
     /// Whether one is being made.
     pub running: bool,
@@ -35,9 +36,9 @@ pub struct BackupStatus {
     pub folder: Option<String>,
     /// When the newest whole one was begun, as far as is known.
     pub last_at: Option<Time>,
-    /// When the last one of its own failed; `null` if it did not.
+    /// When the last one of its own was begun, if it has failed.
     pub failed_at: Option<Time>,
-    /// Why.
+    /// Why it has failed.
     pub error: Option<String>,
 }
 

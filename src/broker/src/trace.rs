@@ -38,6 +38,7 @@ pub struct TraceFilter {
 
 /// Something that happened.
 #[derive(Clone, Debug, Default, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "TraceEvent"))]
 pub struct Event {
     /// When, in milliseconds since 1970.
     pub at: u64,

@@ -77,12 +77,18 @@ impl Query {
 
 /// What became of one command.
 #[derive(Clone, Debug, PartialEq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "DynsecReply"))]
 pub struct Reply {
+    /// The name of the command.
     command: String,
+    /// What the command had as `correlationData`, if anything.
     #[serde(rename = "correlationData", skip_serializing_if = "Option::is_none")]
     correlation: Option<String>,
+    /// What the command has asked for, in the form that mosquitto gives it.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schemars(with = "serde_json::Map<String, Value>"))]
     data: Option<Told>,
+    /// Why the command has failed; left out if it has not.
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
 }
@@ -117,6 +123,7 @@ impl Reply {
 
 /// The answer to a request.
 #[derive(Clone, Debug, PartialEq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "DynsecResponse"))]
 pub struct Response {
     /// What became of each command.
     pub responses: Vec<Reply>,

@@ -25,15 +25,23 @@ pub enum Edition {
 
 /// All users, groups and roles, as they were at one place in the log.
 #[derive(Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "MosquittoFile"))]
 pub struct File {
+    /// The group of clients without a user name, if there is one.
     #[serde(rename = "anonymousGroup", skip_serializing_if = "Option::is_none")]
     anonymous_group: Option<Arc<str>>,
+    /// Commands that have changed something. Not for mosquitto 2.0.
     #[serde(rename = "changeIndex", skip_serializing_if = "Option::is_none")]
     changes: Option<u64>,
+    /// The users.
+    #[cfg_attr(feature = "openapi", schemars(with = "Vec<Entry>"))]
     clients: Users,
+    /// What is allowed where no rule decides, by the type of ACL.
     #[serde(rename = "defaultACLAccess")]
     defaults: BTreeMap<&'static str, bool>,
+    /// The groups.
     groups: Vec<GroupView>,
+    /// The roles.
     roles: Vec<RoleView>,
 }
 
@@ -46,32 +54,53 @@ struct Users {
     now: Wall,
 }
 
+/// A user in the file, with the hash of its password if it has one.
 #[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "MosquittoUser"))]
 struct Entry<'u> {
+    /// The user name.
     username: &'u str,
+    /// What people call it.
     #[serde(skip_serializing_if = "Option::is_none")]
     textname: Option<&'u str>,
+    /// A description.
     #[serde(skip_serializing_if = "Option::is_none")]
     textdescription: Option<&'u str>,
+    /// The only client identifier that it may use, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     clientid: Option<&'u str>,
+    /// There, and true, if the user is kept out.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     disabled: bool,
     /// It is disabled only because it has ended, which mosquitto would not see.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     disabled_by_end: bool,
+    /// When the user ends, if it does.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires: Option<String>,
+    /// Its own roles.
+    #[cfg_attr(feature = "openapi", schemars(with = "Vec<crate::view::schema::HeldRole>"))]
     roles: Vec<Member>,
     #[serde(flatten)]
     password: Option<FilePassword<'u>>,
 }
 
 #[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(untagged)]
 enum FilePassword<'u> {
-    Old { password: &'u str, salt: &'u str, iterations: u64 },
-    New { encoded_password: &'u str },
+    Old {
+        /// The PBKDF2 hash, as base64.
+        password: &'u str,
+        /// Its salt, as base64.
+        salt: &'u str,
+        /// Its rounds.
+        iterations: u64,
+    },
+    New {
+        /// The hash with its algorithm and salt, as mosquitto 2.1 writes it.
+        encoded_password: &'u str,
+    },
 }
 
 impl<'u> FilePassword<'u> {

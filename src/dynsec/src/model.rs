@@ -147,7 +147,8 @@ pub enum AclKind {
 }
 
 impl AclKind {
-    const ALL: [Self; 6] = [
+    /// The OpenAPI document lists them.
+    pub(crate) const ALL: [Self; 6] = [
         Self::PublishClientSend,
         Self::PublishClientReceive,
         Self::SubscribeLiteral,

@@ -29,6 +29,45 @@ impl Serialize for Member {
     }
 }
 
+/// The three forms in which a [`Member`] is written.
+#[cfg(feature = "openapi")]
+#[allow(dead_code, reason = "only their schemas are used")]
+pub(crate) mod schema {
+    /// A role that a user or group has.
+    #[derive(schemars::JsonSchema)]
+    pub(crate) struct HeldRole {
+        /// The role.
+        rolename: String,
+        /// The highest comes first; left out if it has none.
+        #[schemars(skip_serializing_if = "has_none")]
+        priority: i32,
+    }
+
+    /// A group that a user is in.
+    #[derive(schemars::JsonSchema)]
+    pub(crate) struct UserGroup {
+        /// The group.
+        groupname: String,
+        /// The highest comes first, for this user; left out if it has none.
+        #[schemars(skip_serializing_if = "has_none")]
+        priority: i32,
+    }
+
+    /// A user that is in a group.
+    #[derive(schemars::JsonSchema)]
+    pub(crate) struct GroupMember {
+        /// The user name.
+        username: String,
+        /// The priority of the group for this user, if it has one. Only in mosquitto's file.
+        #[schemars(skip_serializing_if = "has_none")]
+        priority: i32,
+    }
+
+    fn has_none(priority: &i32) -> bool {
+        *priority == super::NO_PRIORITY
+    }
+}
+
 /// The roles or groups among `held` that there are, in the order in which they are asked.
 pub(crate) fn members(field: &'static str, held: &[Held], names: &Names) -> Vec<Member> {
     let member = |held: &Held| Some(Member(field, Arc::clone(names.get(&held.id)?), held.priority));
@@ -39,25 +78,40 @@ pub(crate) fn members(field: &'static str, held: &[Held], names: &Names) -> Vec<
 
 /// A user as answers show it, never with its password.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "User"))]
 pub struct UserView {
+    /// The only client identifier that it may use, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     clientid: Option<Arc<str>>,
+    /// Its connections, at all nodes.
     connections: Vec<Connection>,
+    /// There, and true, if the user is kept out.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     disabled: bool,
+    /// When the user ends, if it does.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires: Option<String>,
+    /// Its groups, in the order in which they are asked.
+    #[cfg_attr(feature = "openapi", schemars(with = "Vec<schema::UserGroup>"))]
     groups: Vec<Member>,
+    /// Its own roles, in the order in which they are asked.
+    #[cfg_attr(feature = "openapi", schemars(with = "Vec<schema::HeldRole>"))]
     roles: Vec<Member>,
+    /// A description.
     #[serde(skip_serializing_if = "Option::is_none")]
     textdescription: Option<Arc<str>>,
+    /// What people call it.
     #[serde(skip_serializing_if = "Option::is_none")]
     textname: Option<Arc<str>>,
+    /// The user name.
     pub(crate) username: Arc<str>,
 }
 
+/// A connection of a user.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "UserConnection"))]
 struct Connection {
+    /// Where it comes from.
     address: String,
 }
 
@@ -86,34 +140,56 @@ impl UserView {
 
 /// A group as answers show it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "UserGroupDetail"))]
 pub struct GroupView {
+    /// Its members.
+    #[cfg_attr(feature = "openapi", schemars(with = "Vec<schema::GroupMember>"))]
     pub(crate) clients: Vec<Member>,
+    /// Its name.
     groupname: Arc<str>,
+    /// Its roles, in the order in which they are asked.
+    #[cfg_attr(feature = "openapi", schemars(with = "Vec<schema::HeldRole>"))]
     roles: Vec<Member>,
+    /// A description.
     #[serde(skip_serializing_if = "Option::is_none")]
     textdescription: Option<Arc<str>>,
+    /// What people call it.
     #[serde(skip_serializing_if = "Option::is_none")]
     textname: Option<Arc<str>>,
 }
 
-/// A role as answers show it.
+/// A role as answers show it: what those who have it may do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Role"))]
 pub struct RoleView {
+    /// Its rules, in the order in which they are asked.
     pub(crate) acls: Vec<AclView>,
+    /// Whether filters with wildcards are looked up in its ACLs; otherwise they are denied. A file for mosquitto 2.0
+    /// lacks it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) allowwildcardsubs: Option<bool>,
+    /// Its name.
     rolename: Arc<str>,
+    /// A description.
     #[serde(skip_serializing_if = "Option::is_none")]
     textdescription: Option<Arc<str>>,
+    /// What people call it.
     #[serde(skip_serializing_if = "Option::is_none")]
     textname: Option<Arc<str>>,
 }
 
+/// A rule of a role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "RoleAcl"))]
 pub(crate) struct AclView {
+    /// What it is about.
+    #[cfg_attr(feature = "openapi", schemars(extend("enum" = crate::AclKind::ALL.map(crate::AclKind::name))))]
     acltype: &'static str,
+    /// Whether it allows or denies.
     allow: bool,
+    /// The highest of a type comes first.
     priority: i32,
+    /// A topic filter.
     topic: Arc<str>,
 }
 

@@ -27,6 +27,7 @@ pub struct ClientFilter {
 
 /// A connected client.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct ClientSummary {
     /// The client identifier.
     pub client_id: String,
@@ -58,9 +59,11 @@ pub struct ClientSummary {
 
 /// Everything about a connected client.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct ClientDetail {
     /// What a list says of it.
     #[serde(flatten)]
+    #[cfg_attr(feature = "openapi", schemars(with = "super::subscriptions::Uncounted<ClientSummary>"))]
     pub summary: ClientSummary,
     /// How it proved who it is.
     pub method: &'static str,
@@ -92,6 +95,7 @@ pub struct ClientDetail {
 
 /// The session of a connected client.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct SessionOfClient {
     /// There was one to go on with when it connected.
     pub present: bool,
@@ -107,6 +111,7 @@ pub struct SessionOfClient {
 
 /// What a client may cost.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct ClientLimits {
     /// Messages of its own that it may have under way at a time.
     pub receive_maximum: u16,
@@ -124,6 +129,7 @@ pub struct ClientLimits {
 
 /// Messages in a row that were dropped on one topic for one reason.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct DroppedRun {
     /// When the first was dropped.
     pub at: Time,
@@ -161,7 +167,7 @@ impl Handle {
         paging.page().map(|client| ClientSummary { node: node.clone(), ..self.summary(&client).0 })
     }
 
-    /// The columns that [`Self::clients_by`] sorts by.
+    /// The columns that [`Self::clients_by`] sorts by. The OpenAPI document lists them.
     pub const CLIENT_COLUMNS: &[&str] = &[
         "client_id",
         "user",

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 /// The answer, and how it comes about.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Explanation {
     /// Whether it would receive the message, at once or when it comes back.
     pub receives: bool,
@@ -27,6 +28,7 @@ pub struct Explanation {
 
 /// One thing between a message and a client.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Step {
     /// The name of the step.
     pub what: &'static str,

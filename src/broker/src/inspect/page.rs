@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 /// A part of a list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Page_{T}"))]
 pub struct Page<T> {
     /// The items.
     pub items: Vec<T>,

@@ -23,6 +23,7 @@ const PREVIEW: usize = 120;
 
 /// A retained message.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct RetainedSummary {
     /// Its topic.
     pub topic: String,
@@ -40,6 +41,7 @@ pub struct RetainedSummary {
 
 /// All of a retained message.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct RetainedDetail {
     /// Its topic.
     pub topic: String,
@@ -65,6 +67,7 @@ pub struct RetainedDetail {
 
 /// A name and its value.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct UserProperty {
     /// The name.
     pub name: String,
@@ -119,7 +122,7 @@ impl Handle {
         Ok(Page { items, next })
     }
 
-    /// The columns that [`Self::retained_by`] sorts by.
+    /// The columns that [`Self::retained_by`] sorts by. The OpenAPI document lists them.
     pub const RETAINED_COLUMNS: &[&str] = &["topic", "payload_preview", "bytes", "qos", "retained_at", "expires_at"];
 
     /// Retained messages whose topics match `filter`, sorted by a column; `None` if there are too many to sort.

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 /// A persistent session.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct SessionSummary {
     /// The client identifier.
     pub client_id: String,
@@ -28,15 +29,17 @@ pub struct SessionSummary {
     pub queued_bytes: u64,
     /// How many subscriptions it has.
     pub subscriptions: usize,
-    /// The node of the cluster that it is connected to, if it is.
+    /// The node of the cluster that it is connected to, if it is; `null` on a standalone node.
     pub node: Option<String>,
 }
 
 /// Everything about a persistent session.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct SessionDetail {
     /// What a list says of it.
     #[serde(flatten)]
+    #[cfg_attr(feature = "openapi", schemars(with = "super::subscriptions::Uncounted<SessionSummary>"))]
     pub summary: SessionSummary,
     /// For how many seconds it outlives a connection; `null` for ever.
     pub expiry_seconds: Option<u32>,
@@ -56,6 +59,7 @@ pub struct SessionDetail {
 
 /// A will.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct WillSummary {
     /// Its topic.
     pub topic: String,
@@ -114,7 +118,7 @@ impl Handle {
         Page { items: items.collect(), next }
     }
 
-    /// The columns that [`Self::sessions_by`] sorts by.
+    /// The columns that [`Self::sessions_by`] sorts by. The OpenAPI document lists them.
     pub const SESSION_COLUMNS: &[&str] =
         &["client_id", "user", "connected", "expires_at", "queued", "queued_bytes", "subscriptions", "node"];
 

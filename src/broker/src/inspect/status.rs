@@ -38,6 +38,7 @@ pub struct Snapshot {
 
 /// Connections and sessions.
 #[derive(Clone, Copy, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Clients {
     /// Connections now.
     pub connected: usize,
@@ -54,6 +55,7 @@ pub struct Clients {
 
 /// Retained messages.
 #[derive(Clone, Copy, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Retained {
     /// How many.
     pub messages: usize,
@@ -63,6 +65,7 @@ pub struct Retained {
 
 /// Messages in queues.
 #[derive(Clone, Copy, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Queued {
     /// How many.
     pub messages: u64,
@@ -72,6 +75,7 @@ pub struct Queued {
 
 /// The journal, by which an acknowledgement is true.
 #[derive(Clone, Copy, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Journal {
     /// Bytes that wait to be written.
     pub waiting_bytes: u64,
@@ -91,6 +95,7 @@ pub struct Journal {
 
 /// Memory of the process, as the system counts it.
 #[derive(Clone, Copy, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Memory {
     /// Resident bytes now.
     pub resident_bytes: u64,

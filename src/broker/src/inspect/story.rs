@@ -41,14 +41,17 @@ pub enum Subject<'a> {
 
 /// One sentence of an answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Sentence {
-    /// What it is about. The sentences come in the order of [`Sentence::ORDER`].
+    /// What it is about. The sentences come in the order of these values.
+    #[cfg_attr(feature = "openapi", schemars(extend("enum" = Sentence::ORDER)))]
     pub about: String,
     /// The sentence.
     pub text: String,
     /// `true` if all is well there, `false` if something is in the way; `null` if it is neither.
     pub ok: Option<bool>,
     /// When it happened last; `null` for what holds now.
+    #[cfg_attr(feature = "openapi", schemars(with = "Option<super::Time>"))]
     pub at: Option<String>,
     /// The node that tells it; `null` on a standalone node.
     pub node: Option<String>,
@@ -57,7 +60,7 @@ pub struct Sentence {
 }
 
 impl Sentence {
-    /// All values of [`Self::about`], in the order in which things happen.
+    /// All values of [`Self::about`], in the order in which things happen. The OpenAPI document lists them.
     pub const ORDER: &[&str] = &[
         "connection",
         "session",

@@ -13,6 +13,7 @@ const SEPARATOR: char = '\0';
 
 /// One subscription of a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct SubscriptionOfClient {
     /// The filter as the client sent it, `$share/…/` included.
     pub filter: String,
@@ -30,15 +31,39 @@ pub struct SubscriptionOfClient {
     pub identifier: Option<u32>,
 }
 
+/// The schema of a summary inside its details. There `subscriptions` is written twice, as the count and then as the list,
+/// and readers of JSON keep the last.
+#[cfg(feature = "openapi")]
+pub(super) struct Uncounted<T>(std::marker::PhantomData<T>);
+
+#[cfg(feature = "openapi")]
+impl<T: schemars::JsonSchema> schemars::JsonSchema for Uncounted<T> {
+    fn schema_name() -> std::borrow::Cow<'static, str> {
+        T::schema_name()
+    }
+
+    fn json_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
+        let mut schema = T::json_schema(generator);
+        if let Some(fields) = schema.get_mut("properties").and_then(|fields| fields.as_object_mut()) {
+            fields.remove("subscriptions");
+        }
+        if let Some(required) = schema.get_mut("required").and_then(|names| names.as_array_mut()) {
+            required.retain(|name| name != "subscriptions");
+        }
+        schema
+    }
+}
+
 /// One subscription, and whose it is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct SubscriptionSummary {
     /// The client identifier.
     pub client_id: String,
     /// The subscription.
     #[serde(flatten)]
     pub subscription: SubscriptionOfClient,
-    /// The node of the cluster that the client is connected to, if it is.
+    /// The node of the cluster that the client is connected to, if it is; `null` on a standalone node.
     pub node: Option<String>,
 }
 
@@ -95,7 +120,7 @@ impl Handle {
         paging.page()
     }
 
-    /// The columns that [`Self::subscriptions_by`] sorts by.
+    /// The columns that [`Self::subscriptions_by`] sorts by. The OpenAPI document lists them.
     pub const SUBSCRIPTION_COLUMNS: &[&str] = &["client_id", "filter", "qos", "node"];
 
     /// The same subscriptions, sorted by a column.

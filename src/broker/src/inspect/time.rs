@@ -7,6 +7,8 @@ use std::fmt;
 
 /// A moment, written as RFC 3339 says, in UTC with milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "openapi", schemars(with = "String", extend("format" = "date-time")))]
 pub struct Time(pub Wall);
 
 impl Time {

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A topic on which something was published while somebody looked.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct MovingTopic {
     /// Who published last; empty for a will and for the admin API.
     pub client_id: String,
@@ -22,22 +23,24 @@ pub struct MovingTopic {
     pub bytes: usize,
     /// The beginning of its payload, if that is text.
     pub payload_preview: Option<String>,
-    /// How many clients have subscribed to it and may receive it; `null` if they are not counted.
+    /// How many clients of all nodes have subscribed to it and may receive it; `null` if they are too many to count.
     pub receivers: Option<usize>,
 }
 
 /// A level of topics, with all below it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct TopicLevel {
     /// The topic down to this level.
     pub topic: String,
     /// Topics here and below.
     pub topics: usize,
-    /// Messages on them since [`Self::since_ms`].
+    /// Messages on them during `since_ms`.
     pub messages: u64,
     /// For how many milliseconds they have been counted.
     pub since_ms: u64,
     /// When the last one came.
+    #[cfg_attr(feature = "openapi", schemars(with = "super::Time"))]
     pub last_at: String,
     /// The node that it came to; `null` on a standalone node.
     pub node: Option<String>,

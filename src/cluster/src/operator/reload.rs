@@ -29,6 +29,7 @@ impl std::fmt::Debug for Reloader {
 
 /// What became of the reload at another node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct NodeReload {
     /// Its name.
     pub node: String,

@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 
 /// The cluster as one of its nodes sees it.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "ClusterStatus"))]
 pub struct Status {
     /// The cluster's id; null while this node belongs to none.
     pub cluster: Option<String>,
@@ -26,7 +27,7 @@ pub struct Status {
     pub waiting_for: Option<String>,
     /// Whether it may acknowledge: it has heard from a majority lately.
     pub in_touch: bool,
-    /// The same by its plain name.
+    /// The same as `in_touch`, by its plain name.
     pub has_quorum: bool,
     /// The node that leads the control group, as far as this one knows.
     pub control_leader: Option<String>,
@@ -56,6 +57,7 @@ pub struct Status {
 
 /// A node of a cluster.
 #[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct NodeStatus {
     /// Its id.
     pub id: String,

@@ -1,0 +1,65 @@
+//! Bodies as the document shows them, and those that the program passes on without a type of their own.
+
+#![allow(dead_code, reason = "only the schemas of these types are used")]
+
+use schemars::{JsonSchema, SchemaGenerator};
+use serde_json::{Map, Value, json};
+
+/// The body of a request or an answer.
+pub(crate) trait Body {
+    /// Its schemas, by media type.
+    fn content(generator: &mut SchemaGenerator) -> Value;
+}
+
+impl<T: JsonSchema> Body for T {
+    fn content(generator: &mut SchemaGenerator) -> Value {
+        json!({"application/json": {"schema": generator.subschema_for::<T>()}})
+    }
+}
+
+/// A stream with one `T` a line.
+pub(crate) struct Lines<T>(T);
+
+impl<T: JsonSchema> Body for Lines<T> {
+    fn content(generator: &mut SchemaGenerator) -> Value {
+        json!({"application/x-ndjson": {"schema": generator.subschema_for::<T>()}})
+    }
+}
+
+/// A file.
+pub(crate) struct Binary;
+
+impl Body for Binary {
+    fn content(_: &mut SchemaGenerator) -> Value {
+        json!({"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}})
+    }
+}
+
+/// Metrics in either of their formats.
+pub(crate) struct MetricsText;
+
+impl Body for MetricsText {
+    fn content(_: &mut SchemaGenerator) -> Value {
+        let text = json!({"schema": {"type": "string"}});
+        json!({"application/openmetrics-text": text, "text/plain": text})
+    }
+}
+
+/// The status of a bridge or listener in a list, which with `nodes=all` comes from all nodes.
+#[derive(JsonSchema)]
+#[schemars(rename = "{T}AtNode")]
+pub(crate) struct AtNode<T> {
+    #[schemars(flatten)]
+    item: T,
+    /// The node that runs it; `null` if none does, and on a standalone node. Only with `nodes=all`.
+    #[schemars(skip_serializing_if = "Option::is_none")]
+    node: Option<String>,
+}
+
+/// Commands of mosquitto's dynamic security.
+#[derive(JsonSchema)]
+#[schemars(inline)]
+pub(crate) struct Commands {
+    /// The commands, which are done in order, each for itself.
+    commands: Vec<Map<String, Value>>,
+}

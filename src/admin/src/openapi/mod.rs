@@ -1,0 +1,230 @@
+//! Makes the OpenAPI document of the table in `operations`, the handlers' signatures and the types' doc comments.
+//!
+//! Only `make openapi` builds this. The program serves the file that it has written.
+
+mod bodies;
+mod handlers;
+mod schemas;
+
+pub(crate) use bodies::{AtNode, Binary, Commands, Lines, MetricsText};
+
+use crate::access::PUBLIC_PATHS;
+use crate::operations::{self, meanings::PATH_PARAMETERS};
+use crate::peers::{NodeQuery, is_answered};
+use crate::response::ErrorBody;
+use axum::http::Method;
+use bodies::Body;
+use handlers::Handler;
+use schemas::Schemas;
+use serde_json::{Map, Value, json};
+
+const ABOUT: &str = "Health, metrics, and what an operator sees and does. Errors are `{\"error\": \"…\"}`. Lists are \
+    `{\"items\": […], \"next\": …}`: send `next` as `cursor=` until it is `null`. In a cluster, `node=` has another node \
+    answer. In place of the token, a request may have the cookie of a login, or come from the broker's own user or root by the \
+    Unix socket.";
+
+/// An error that does not depend on the handler.
+struct CommonError {
+    status: &'static str,
+    /// Its name among the document's components.
+    name: &'static str,
+    meaning: &'static str,
+    applies: fn(&Operation<'_>) -> bool,
+}
+
+const COMMON_ERRORS: &[CommonError] = &[
+    CommonError {
+        status: "400",
+        name: "Unreadable",
+        meaning: "A query parameter is missing, repeated or cannot be read, or the body is no JSON.",
+        applies: |operation| operation.request.is_some() || operation.parameters.iter().any(|of| of["in"] == "query"),
+    },
+    CommonError {
+        status: "401",
+        name: "NoToken",
+        meaning: "The token is wrong, or missing where one is needed.",
+        applies: |_| true,
+    },
+    CommonError {
+        status: "403",
+        name: "ReadOnly",
+        meaning: "The token is read-only.",
+        applies: |operation| operation.method != "get" && !PUBLIC_PATHS.contains(&operation.path),
+    },
+    CommonError {
+        status: "404",
+        name: "UnknownNode",
+        meaning: "`node` names no node of the cluster.",
+        applies: |operation| operation.is_forwarded(),
+    },
+    CommonError {
+        status: "413",
+        name: "TooLarge",
+        meaning: "The body is too large: see `admin.max_body`.",
+        applies: |operation| operation.request.is_some(),
+    },
+    CommonError {
+        status: "415",
+        name: "NotJson",
+        meaning: "`Content-Type` is not `application/json`.",
+        applies: |operation| operation.request.is_some(),
+    },
+    CommonError {
+        status: "422",
+        name: "WrongBody",
+        meaning: "The body lacks a field, or has one of the wrong type.",
+        applies: |operation| operation.request.is_some(),
+    },
+    CommonError {
+        status: "502",
+        name: "SilentNode",
+        meaning: "The node that has to answer does not.",
+        applies: |operation| operation.is_forwarded(),
+    },
+    CommonError {
+        status: "default",
+        name: "OtherError",
+        meaning: "421: the API listens on loopback, and `Host` names another machine. 422: `node` is given where only the node \
+                  itself can answer. 500: the broker has failed, and its log says how. 504: there was no answer in time, and \
+                  the request may still be completed.",
+        applies: |_| true,
+    },
+];
+
+/// The OpenAPI 3.1 document, with `{version}` in the place of the program's version.
+///
+/// # Panics
+/// If the table or a type leaves something undescribed.
+#[must_use]
+pub fn generate() -> Value {
+    let mut document = Document { paths: json!({}), schemas: Schemas::new() };
+    operations::describe(&mut document);
+    let Document { paths, mut schemas } = document;
+    let content = ErrorBody::content(&mut schemas.answers);
+    let response =
+        |error: &CommonError| (error.name.to_owned(), json!({"description": error.meaning, "content": content}));
+    let responses: Map<String, Value> = COMMON_ERRORS.iter().map(response).collect();
+    json!({
+        "openapi": "3.1.0",
+        "info": {"title": "Nightjar's admin API", "description": ABOUT, "version": "{version}"},
+        "security": [{"token": []}],
+        "paths": paths,
+        "components": {
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+            "responses": responses,
+            "schemas": schemas.into_components(),
+        },
+    })
+}
+
+/// The document, while operations are added.
+pub(crate) struct Document {
+    paths: Value,
+    schemas: Schemas,
+}
+
+impl Document {
+    /// Begins an operation with what its path and its handler tell.
+    pub(crate) fn operation<Arguments, H: Handler<Arguments>>(
+        &mut self,
+        method: &'static str,
+        path: &'static str,
+        _: H,
+    ) -> Operation<'_> {
+        let parameters =
+            path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}')).map(path_parameter);
+        let (parameters, responses) = (parameters.collect(), json!({}));
+        let mut operation =
+            Operation { document: self, method, path, parameters, request: None, returned: None, responses };
+        H::describe(&mut operation);
+        if operation.is_forwarded() {
+            operation.parameters.extend(operation.document.schemas.query::<NodeQuery>());
+        }
+        operation
+    }
+}
+
+fn path_parameter(name: &str) -> Value {
+    let known = PATH_PARAMETERS.iter().find(|(known, _)| *known == name);
+    let (_, about) = known.unwrap_or_else(|| panic!("{{{name}}} needs a line in PATH_PARAMETERS"));
+    json!({"name": name, "in": "path", "required": true, "description": about, "schema": {"type": "string"}})
+}
+
+/// One method of one path, while it is described.
+pub(crate) struct Operation<'d> {
+    document: &'d mut Document,
+    method: &'static str,
+    path: &'static str,
+    parameters: Vec<Value>,
+    /// The content of the request.
+    request: Option<Value>,
+    /// The content that the handler returns, if its type tells.
+    returned: Option<Value>,
+    responses: Value,
+}
+
+impl Operation<'_> {
+    /// Whether `?node=` has another node answer.
+    fn is_forwarded(&self) -> bool {
+        self.method.to_uppercase().parse::<Method>().is_ok_and(|method| is_answered(&method, self.path))
+    }
+
+    /// Lists the values of the parameter `sort`.
+    pub(crate) fn sorts_by(&mut self, columns: &[&str]) {
+        let sort = self.parameters.iter_mut().find(|parameter| parameter["name"] == "sort");
+        sort.unwrap_or_else(|| panic!("{} has no parameter `sort`", self.path))["schema"]["enum"] = json!(columns);
+    }
+
+    /// Adds a status, with the usual body for it.
+    pub(crate) fn answers(&mut self, status: u16, meaning: &str) {
+        let response = &mut self.responses[status.to_string()];
+        response["description"] = meaning.into();
+        let content = match status {
+            200 => self.returned.clone(),
+            400.. => Some(ErrorBody::content(&mut self.document.schemas.answers)),
+            _ => None,
+        };
+        if let Some(content) = content {
+            response["content"] = content;
+        }
+    }
+
+    /// Names the body of a status.
+    pub(crate) fn with_body<T: Body>(&mut self, status: u16) {
+        self.responses[status.to_string()]["content"] = T::content(&mut self.document.schemas.answers);
+    }
+
+    fn add_common_errors(&mut self) {
+        for error in COMMON_ERRORS {
+            if !(error.applies)(self) {
+                continue;
+            }
+            let response = &mut self.responses[error.status];
+            match response["description"].as_str() {
+                Some(own) => response["description"] = format!("{own} Or: {}", error.meaning).into(),
+                None => *response = json!({"$ref": format!("#/components/responses/{}", error.name)}),
+            }
+        }
+    }
+
+    /// Puts the operation into the document. The first sentence of `about` is its summary.
+    pub(crate) fn finish(mut self, id: &str, tag: &str, about: &str) {
+        self.add_common_errors();
+        let mut operation =
+            json!({"operationId": id, "tags": [tag], "summary": about.trim(), "responses": self.responses});
+        if let Some((summary, description)) = about.trim().split_once(". ") {
+            (operation["summary"], operation["description"]) = (format!("{summary}.").into(), description.into());
+        }
+        if !self.parameters.is_empty() {
+            operation["parameters"] = self.parameters.into();
+        }
+        if let Some(content) = self.request {
+            operation["requestBody"] = json!({"required": true, "content": content});
+        }
+        // A setting decides about the metrics.
+        if PUBLIC_PATHS.contains(&self.path) || self.path == "/metrics" {
+            operation["security"] = json!([{}, {"token": []}]);
+        }
+        self.document.paths[self.path][self.method] = operation;
+    }
+}
