@@ -3,7 +3,7 @@
 use crate::headline::leave_subscribed;
 use crate::http::AdminClient;
 use crate::operating::{explain, sentences};
-use crate::support::{Connect, Will, secs, wait_until};
+use crate::support::{Connect, Publish, Will, prop, secs, wait_until};
 
 fn with_rules(text: &str) -> (AdminClient, tempfile::TempDir) {
     let folder = tempfile::tempdir().unwrap();
@@ -67,4 +67,19 @@ fn each_twin_is_told_with_where_it_comes_from() {
         let ends = sentences(&explain(&admin, "twin"), "disconnected").join("\n");
         ["one", "other"].iter().all(|user| ends.contains(&format!("twin from 127.0.0.1 as {user} ended 2 times")))
     });
+}
+
+#[test]
+fn what_a_queue_on_disk_has_dropped_is_told() {
+    let admin = AdminClient::open(&["session.queue_messages=2"]);
+    leave_subscribed(&admin, "away", "offers", 1);
+    leave_subscribed(&admin, "worker", "$share/g/jobs", 1);
+    let mut publisher = admin.broker.v5("publisher");
+    publisher.publish_as(Publish::new("offers", "x").qos(1).prop(prop::message_expiry(1)));
+    for _ in 0..3 {
+        publisher.publish("jobs", "x", 1);
+    }
+    for (name, why) in [("away", "expired before it could be sent"), ("worker", "its queue was full")] {
+        wait_until(why, secs(30), || sentences(&explain(&admin, name), "dropped").join("").contains(why));
+    }
 }

@@ -26,8 +26,8 @@ pub(crate) struct EffectApplier {
     /// Shared subscriptions that have messages for members of this node.
     waiting: Vec<Arc<LocalGroup>>,
     overflowed: HashSet<(ShardId, SessionId)>,
-    /// How many messages found no place in a client's queue: noted once a batch, since others may hold that lock.
-    lost: HashMap<ClientId, u64>,
+    /// How many messages were dropped from each queue, and why: noted once a batch, since others may hold that lock.
+    lost: HashMap<(ShardId, SessionId, Reason), u64>,
     entered: bool,
 }
 
@@ -98,12 +98,10 @@ impl EffectApplier {
     /// Counts a dropped message, and records it among the client's drops, for `explain`.
     fn note_overflow(&mut self, shard: ShardId, session: SessionId) {
         let subscriber = self.subscriber(shard, session).map(Arc::clone);
-        if let Some(subscriber) = &subscriber {
-            if let Some(policy) = subscriber.bridge_queue_policy() {
-                policy.note_overflow();
-            }
-            *self.lost.entry(Arc::clone(&subscriber.client_id)).or_default() += 1;
+        if let Some(policy) = subscriber.as_ref().and_then(|subscriber| subscriber.bridge_queue_policy()) {
+            policy.note_overflow();
         }
+        *self.lost.entry((shard, session, Reason::QueueFull)).or_default() += 1;
         let client = subscriber.and_then(|subscriber| subscriber.client().clone());
         match client {
             Some(client) => client.lock().drops.note(Reason::QueueFull, b""),
@@ -129,6 +127,11 @@ impl EffectApplier {
         }
     }
 
+    /// The client or shared subscription whose queue this is.
+    fn queue_name(&self, shard: ShardId, session: SessionId) -> Option<String> {
+        Some(self.broker.store.lock(shard).session(session)?.client_id().trim_start_matches('\0').to_owned())
+    }
+
     fn overflowed(&mut self, shard: ShardId, session: SessionId, reason: DropReason) {
         self.note_overflow(shard, session);
         if self.overflowed.len() >= REMEMBERED_OVERFLOWS {
@@ -137,9 +140,8 @@ impl EffectApplier {
         if !self.overflowed.insert((shard, session)) {
             return;
         }
-        let queue = self.broker.store.lock(shard).session(session).map(|session| Arc::clone(session.client_id()));
-        let client = queue.as_ref().map(|queue| escape(queue.trim_start_matches('\0')));
-        let Some(client) = client else { return };
+        let Some(name) = self.queue_name(shard, session) else { return };
+        let client = escape(&name);
         if reason == DropReason::TooLarge {
             tracing::warn!(%client, "a message is larger than the whole queue may be (session.queue_bytes): dropped");
         } else {
@@ -175,7 +177,10 @@ impl EffectHandler for EffectApplier {
                 Effect::Queued { session, entry } => self.queued(shard, session, &entry, now),
                 Effect::PubrecReceived { holder: Some(holder), .. } => self.received_by_member(&holder),
                 Effect::PubrecReceived { session, sequence, .. } => self.received(shard, session, sequence),
-                Effect::Dropped { reason: DropReason::Expired, .. } => stats::add(|s| &s.dropped_expired, 1),
+                Effect::Dropped { session, reason: DropReason::Expired, .. } => {
+                    stats::add(|s| &s.dropped_expired, 1);
+                    *self.lost.entry((shard, session, Reason::Expired)).or_default() += 1;
+                }
                 Effect::Dropped { session, reason, .. } => self.overflowed(shard, session, reason),
                 Effect::QueuedForGroup(queued) => {
                     let group = self.broker.on_queued_for_group(shard, *queued, &mut self.done);
@@ -245,8 +250,10 @@ impl EffectHandler for EffectApplier {
     fn applied(&mut self, _position: Position) {
         self.last = None;
         std::mem::take(&mut self.waiting).iter().for_each(|group| self.broker.hand_out(group));
-        for (client_id, count) in self.lost.drain() {
-            self.broker.incidents.queue_full(&client_id, count, self.broker.clock.now());
+        for ((shard, session, reason), count) in std::mem::take(&mut self.lost) {
+            if let Some(name) = self.queue_name(shard, session) {
+                self.broker.incidents.dropped_from_store(&name, reason, count, self.broker.clock.now());
+            }
         }
         if !self.done.is_empty() {
             self.broker.store.submit(&mut self.done, None);

@@ -47,8 +47,8 @@ pub(crate) enum Kind {
 pub(crate) enum Cause {
     Refused(AckReason),
     Dropped(Reason),
-    /// A queue in the store was full. Each node of a cluster has the same queue, and knows it.
-    StoredQueueFull,
+    /// Dropped from a queue in the store. Each node of a cluster has the same queue, and knows it.
+    DroppedFromStore(Reason),
     /// A queue was full, so a publisher was refused.
     QueueRefused,
     Text(Box<str>),
@@ -137,6 +137,15 @@ fn text(why: &str) -> Cause {
     Cause::Text(short(why).into())
 }
 
+/// What has expired, or is denied, is dropped because somebody wants it so.
+fn trouble(reason: Reason) -> Option<Trouble> {
+    match reason {
+        Reason::QueueFull => Some(Trouble::QueueFull),
+        Reason::Slow | Reason::TooLarge => Some(Trouble::Dropped),
+        Reason::Expired | Reason::Denied => None,
+    }
+}
+
 impl Incidents {
     /// A PUBLISH or SUBSCRIBE of a client was refused.
     pub(crate) fn refused(&self, client: &ClientHandle, kind: Kind, topic: &str, reason: AckReason, now: Wall) {
@@ -151,11 +160,11 @@ impl Incidents {
         self.refusals.lock().note(&client.client_id, &incident, None);
     }
 
-    /// So many messages were dropped from a queue in the store, because it was full.
-    pub(crate) fn queue_full(&self, name: &str, count: u64, now: Wall) {
+    /// So many messages were dropped from a queue in the store.
+    pub(crate) fn dropped_from_store(&self, name: &str, reason: Reason, count: u64, now: Wall) {
         self.stored_drops.fetch_add(count, Ordering::Relaxed);
-        let incident = Incident::new(Kind::Dropped, Cause::StoredQueueFull, "", Streak::new(count, now));
-        self.refusals.lock().note(name, &incident, Some(Trouble::QueueFull));
+        let incident = Incident::new(Kind::Dropped, Cause::DroppedFromStore(reason), "", Streak::new(count, now));
+        self.refusals.lock().note(name, &incident, trouble(reason));
     }
 
     /// A publisher was refused, because the queue of this client or shared subscription was full.
@@ -188,14 +197,8 @@ impl Incidents {
     fn dropped(&self, name: &str, client: Option<&ClientHandle>, drops: &[DropRun]) {
         for run in drops {
             let Some(streak) = run.new else { continue };
-            // What has expired, or is denied, is dropped because somebody wants it so.
-            let trouble = match run.reason {
-                Reason::QueueFull => Some(Trouble::QueueFull),
-                Reason::Slow | Reason::TooLarge => Some(Trouble::Dropped),
-                Reason::Expired | Reason::Denied => None,
-            };
             let incident = Incident::new(Kind::Dropped, Cause::Dropped(run.reason), &run.topic, streak).of(client);
-            self.refusals.lock().note(name, &incident, trouble);
+            self.refusals.lock().note(name, &incident, trouble(run.reason));
         }
     }
 
@@ -382,13 +385,17 @@ impl Run {
         let reason = match &self.cause {
             Cause::Refused(reason) => return describe_refusal(self.kind, *reason),
             Cause::Text(text) => return nightjar_telemetry::plain(text),
-            Cause::StoredQueueFull | Cause::QueueRefused | Cause::Dropped(Reason::QueueFull) => "its queue was full",
-            Cause::Dropped(Reason::Slow) => "it read too slowly",
-            Cause::Dropped(Reason::TooLarge) => "larger than it takes (its Maximum Packet Size)",
-            Cause::Dropped(Reason::Expired) => "expired before it could be sent",
-            Cause::Dropped(Reason::Denied) => "it may not receive that",
+            Cause::Dropped(reason) | Cause::DroppedFromStore(reason) => *reason,
+            Cause::QueueRefused => Reason::QueueFull,
         };
-        reason.to_owned()
+        let why = match reason {
+            Reason::QueueFull => "its queue was full",
+            Reason::Slow => "it read too slowly",
+            Reason::TooLarge => "larger than it takes (its Maximum Packet Size)",
+            Reason::Expired => "expired before it could be sent",
+            Reason::Denied => "it may not receive that",
+        };
+        why.to_owned()
     }
 }
 
@@ -411,7 +418,7 @@ mod tests {
     use crate::inspect::streak::PAUSE_MS;
 
     fn note(table: &mut Table, key: &str, topic: &str, now: u64) {
-        let incident = Incident::new(Kind::Dropped, Cause::StoredQueueFull, topic, Streak::new(1, Wall(now)));
+        let incident = Incident::new(Kind::Dropped, Cause::QueueRefused, topic, Streak::new(1, Wall(now)));
         table.note(key, &incident, Some(Trouble::QueueFull));
     }
 

@@ -29,7 +29,8 @@ impl Handle {
             let count = told.entry(about(run.kind)).or_default();
             *count += 1;
             if *count <= TOLD {
-                let all = if run.cause == Cause::StoredQueueFull { &mut story.replicated } else { &mut story.events };
+                let is_replicated = matches!(run.cause, Cause::DroppedFromStore(_));
+                let all = if is_replicated { &mut story.replicated } else { &mut story.events };
                 all.push(self.event_sentence(name, run));
             }
         }

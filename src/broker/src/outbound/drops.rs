@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 const REMEMBERED: usize = 8;
 
 /// Why a message was dropped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Reason {
     /// The outbox was over its mark (QoS 0).
     Slow,
