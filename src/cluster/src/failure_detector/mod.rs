@@ -23,7 +23,7 @@ use crate::rpc::{CallError, ConnectionClass, RemoteError};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use nightjar_base::{NodeId, ShardId, Tick, Wall, millis};
 use nightjar_broker::ClusterHandle as _;
-use nightjar_control::{Node, Stage};
+use nightjar_control::Node;
 use nightjar_platform::task;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -139,14 +139,7 @@ pub(crate) async fn run(member: Arc<Member>) {
             _ = heartbeat.tick() => {}
             () = member.failure_detector.check.notified() => {}
         }
-        let (nodes, marked_down): (BTreeSet<NodeId>, BTreeSet<NodeId>) = {
-            let control = member.control.lock();
-            let members = || control.members().filter(|node| node.stage() != Stage::Gone);
-            (
-                members().map(Node::id).collect(),
-                members().filter(|of| of.incarnation().is_none()).map(Node::id).collect(),
-            )
-        };
+        let (nodes, marked_down) = watched_nodes(&member);
         let others: Vec<NodeId> = {
             let mut peer_health = member.failure_detector.peer_health.lock();
             peer_health.set_nodes(&nodes, &marked_down);
@@ -173,6 +166,16 @@ pub(crate) async fn run(member: Arc<Member>) {
         }
         check_leaders(&member);
     }
+}
+
+/// The nodes of the cluster, and those of them that are marked as down.
+fn watched_nodes(member: &Member) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
+    let voters = member.running.get().map(|running| running.groups.control().members().voters);
+    let control = member.control.lock();
+    // After a start the log is ahead of the state until a leader says what is committed, and it may take these voters to elect one.
+    let only_in_log = voters.into_iter().flatten().map(NodeId).filter(|voter| control.node(*voter).is_none());
+    let marked_down = control.members().filter(|node| node.incarnation().is_none());
+    (control.members().map(Node::id).chain(only_in_log).collect(), marked_down.map(Node::id).collect())
 }
 
 async fn send_heartbeat(member: Arc<Member>, node: NodeId) {
