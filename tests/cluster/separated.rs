@@ -94,7 +94,8 @@ fn a_publisher_that_moves_does_not_overtake_its_own_messages() {
     let mut writer = cluster[0].v5("writer");
     cluster.set_link(0, 2, LinkMode::Silent);
     writer.publish("state", "old", 0);
-    writer.disconnect();
+    writer.ping();
+    drop(writer);
     std::thread::scope(|scope| {
         scope.spawn(|| cluster[1].v5("writer").publish("state", "new", 0));
         // The time in which the new value would come.

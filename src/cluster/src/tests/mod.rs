@@ -5,6 +5,7 @@
 mod node;
 mod versions;
 
+use crate::raft::GroupError;
 use crate::replication::replicator::ControlListener;
 use crate::rpc::{PROTOCOL, SimNetwork};
 use bytes::Bytes;
@@ -179,8 +180,17 @@ async fn register(nodes: &[Node]) {
     let members = nodes.iter().map(registration).collect();
     let form = ControlOp::Form { settings, protocol: PROTOCOL, members, now: Wall(1) }.encode().unwrap();
     let leader = || nodes.iter().find(|node| node.groups.control().leads());
-    until("the control group has a leader", || leader().is_some()).await;
-    leader().unwrap().groups.control().propose(form.into()).await.unwrap();
+    // All nodes campaign at the beginning, so the first leader may not last. A second `Form` changes nothing.
+    loop {
+        until("the control group has a leader", || leader().is_some()).await;
+        let Some(leader) = leader() else { continue };
+        match leader.groups.control().propose(form.clone().into()).await {
+            Err(GroupError::NotLeader { .. } | GroupError::Unknown { .. }) => {
+                task::sleep(Duration::from_millis(10)).await
+            }
+            proposed => return drop(proposed.unwrap()),
+        }
+    }
 }
 
 /// Submits a message for every shard on every node.
