@@ -21,6 +21,20 @@ cut_the_power() { NIGHTJAR_CRASH_POWER_CUTS=60 cargo_test --test power power_cut
 fail_disks() { NIGHTJAR_CRASH_FAILING_DISKS=100 cargo_test --test power failing --; }
 spare_neighbours() { cargo_test --test power neighbours -- --ignored --test-threads 1; }
 grow() { cargo_test --test growth -- --ignored; }
+model_queues() {
+    NIGHTJAR_MODEL_SEEDS=$((day * 1000)).."$((day * 1000 + 200))" cargo_test --test broker whatever_clients_do --
+}
+# The faults are those of a release, which is built from the history unless NIGHTJAR_OLD_BIN names its program.
+find_old_faults() {
+    local old=${CARGO_TARGET_DIR:-target}/5e8adba
+    if [ -z "${NIGHTJAR_OLD_BIN:-}" ]; then
+        mkdir -p "$old/source"
+        git archive 5e8adba | tar -x -C "$old/source"
+        "${CARGO:-cargo}" build --locked --manifest-path "$old/source/Cargo.toml" --target-dir "$old" --bin nightjar
+    fi
+    NIGHTJAR_OLD_BIN=$(realpath "${NIGHTJAR_OLD_BIN:-$old/debug/nightjar}") \
+        cargo_test --test broker each_old_fault -- --ignored
+}
 kill_at_start() { NIGHTJAR_CRASH_STARTUP_KILLS=150 cargo_test --test power startup --; }
 fill_the_disk() { NIGHTJAR_CRASH_FULL_ROUNDS=6 cargo_test --test power full_disk --; }
 kill_bridges() { NIGHTJAR_BRIDGE_ROUNDS=60 cargo_test --test bridge crash --; }
@@ -38,7 +52,7 @@ simulate_nodes() {
 }
 
 parts=(build_clients kill_a_process cut_the_power fail_disks spare_neighbours grow kill_at_start fill_the_disk kill_bridges kill_nodes keep_leaders
-    part_networks break_machines attack simulate_nodes back_up)
+    part_networks break_machines attack simulate_nodes back_up model_queues find_old_faults)
 [ $# -gt 0 ] || set -- "${parts[@]}"
 for part in "$@"; do
     [ "$part" != today ] || part=${parts[day % ${#parts[@]}]}

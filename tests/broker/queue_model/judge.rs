@@ -22,6 +22,8 @@ pub(super) enum Rule {
     OnePlace,
     /// No more than the receive maximum is under way.
     Window,
+    /// What a publisher's earlier connection left does not count against the broker's receive maximum.
+    Quota,
     /// QoS 0 waits for no window.
     NoWindow,
     /// Nor does a retained copy of QoS 0.

@@ -39,9 +39,14 @@ impl World {
 
     /// Resumes a worker's session, or begins one.
     pub(super) fn connect_with(&mut self, at: usize, window: usize) {
+        let is_transient = if self.has(OnePersistent) { at > 0 } else { self.has(Transient) && self.one_in(2) };
+        self.connect_as(at, window, is_transient);
+    }
+
+    /// The same; a session that begins `is_transient` or not.
+    pub(super) fn connect_as(&mut self, at: usize, window: usize, is_transient: bool) {
         let is_new = self.judge.workers[at].session == Session::None;
         if is_new {
-            let is_transient = if self.has(OnePersistent) { at > 0 } else { self.has(Transient) && self.one_in(2) };
             let group_qos = if self.has(ExactlyOnce) && !self.one_in(3) { 2 } else { 1 };
             let worker = &mut self.judge.workers[at];
             (worker.session, worker.group_qos) =
@@ -67,6 +72,8 @@ impl World {
             let qos = worker.group_qos;
             client.subscribe(GROUP, qos);
             self.tell(format_args!("w{at} joins at QoS {qos}"));
+            // It may be the only member, and too small for what waits.
+            self.judge.excuse();
         }
     }
 
@@ -93,7 +100,7 @@ impl World {
     }
 
     /// Ends a connection with DISCONNECT, which may set the session's `expiry`, or without.
-    fn close(&mut self, at: usize, expiry: Option<u8>) {
+    pub(super) fn close(&mut self, at: usize, expiry: Option<u8>) {
         self.confirm(at);
         let says_so = expiry.is_some() || self.one_in(2);
         let Some(client) = &mut self.clients[at] else { return };
@@ -186,6 +193,10 @@ impl World {
 
     pub(super) fn change_rights(&mut self) {
         let is_denied = [self.one_in(2), self.one_in(2)];
+        self.set_rights(is_denied);
+    }
+
+    pub(super) fn set_rights(&mut self, is_denied: [bool; 2]) {
         self.broker.write("rules", &rules(is_denied));
         self.broker.reload();
         self.tell(format_args!("denied: {is_denied:?}"));

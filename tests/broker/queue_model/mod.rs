@@ -1,8 +1,8 @@
 //! Queues, windows and shared subscriptions under whatever clients do. A seed decides which habits they have, and each step;
 //! a plain model says what must come.
 //!
-//! `NIGHTJAR_MODEL_SEEDS=7..8` repeats a run. `tests/long.sh model_queues` tries many seeds, and shows with a build of commit
-//! 5e8adba that the rules find its faults.
+//! `NIGHTJAR_MODEL_SEEDS=7..8` repeats a run. `tests/long.sh model_queues` tries many seeds; `find_old_faults` shows with a
+//! build of commit 5e8adba that the rules find its faults.
 
 mod judge;
 mod members;
@@ -11,6 +11,7 @@ mod world;
 
 use crate::support::Random;
 use judge::Rule;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use world::World;
 
@@ -51,11 +52,19 @@ enum Habit {
     Forgetting,
     /// All packet identifiers go by while some messages take long.
     Many,
+    /// Some of these are jobs.
+    LongJobs,
+    /// A publisher's connection ends before it has released its messages.
+    Unreleased,
+    /// The listener allows a wider window than `session.max_inflight`.
+    ListenerWindow,
+    /// Thousands of jobs wait for a member that is away. Queues are never full.
+    Backlog,
 }
 
 use Habit::*;
 
-const HABITS: [Habit; 19] = [
+const HABITS: [Habit; 23] = [
     Transient,
     OnePersistent,
     Absence,
@@ -75,22 +84,29 @@ const HABITS: [Habit; 19] = [
     Overflow,
     Forgetting,
     Many,
+    LongJobs,
+    Unreleased,
+    ListenerWindow,
+    Backlog,
 ];
 
 /// The faults of commit 5e8adba: the habits that bring each one out, and the rule that it breaks.
-const OLD_FAULTS: [(&str, &[Habit], Rule); 13] = [
-    ("a member that leaves takes jobs of others along", &[Endings], Rule::Accepted),
+const OLD_FAULTS: [(&str, &[Habit], Rule); 16] = [
+    ("a member that leaves takes jobs of others along", &[Endings, Overflow], Rule::Accepted),
     ("jobs are dropped when the last persistent member goes", &[Transient, OnePersistent, Endings], Rule::Accepted),
     ("a message that takes long stops delivery", &[Many], Rule::OnePlace),
+    ("a job that takes long stops delivery", &[Many, LongJobs], Rule::OnePlace),
     ("QoS 0 waits for the window", &[Unacknowledged, QueuedQos0], Rule::NoWindow),
     ("retained copies of QoS 0 wait for the window", &[Retained], Rule::Retained),
     ("PUBREL waits for the window", &[Absence], Rule::Release),
+    ("what an old connection left counts against the new quota", &[Unreleased], Rule::Quota),
     ("what an old connection left comes beyond the new window", &[Absence], Rule::Window),
+    ("after a crash the window is guessed", &[Crashes, ListenerWindow], Rule::Identifier),
     ("an acknowledgement before the repetition does not count", &[Absence, EarlyAnswers], Rule::Again),
     ("QoS 2 comes twice", &[Absence, EarlyAnswers, ExactlyOnce], Rule::Twice),
-    ("a job comes under a second identifier", &[ExactlyOnce, Load, Flapping], Rule::Identifier),
     ("another message under a known identifier is lost", &[Forgetting], Rule::NewMessage),
     ("jobs overtake each other", &[Load], Rule::Order),
+    ("jobs for an absent member stand in the way of others", &[Backlog], Rule::Progress),
     ("a job too large for one member is lost", &[Sizes], Rule::Fitting),
 ];
 
@@ -99,8 +115,8 @@ const OLD_FAULTS: [(&str, &[Habit], Rule); 13] = [
 fn habits_of(seed: u64) -> Vec<Habit> {
     let mut random = Random(!seed);
     let has = |habit: &Habit| match (seed, habit) {
-        (1, _) => *habit != OnePersistent,
-        (_, Many) => random.below(10) == 0,
+        (1, _) => !matches!(habit, OnePersistent | Backlog),
+        (_, Many | Backlog) => random.below(10) == 0,
         (_, OnePersistent | Expiry) => random.below(3) == 0,
         _ => random.below(3) > 0,
     };
@@ -122,25 +138,33 @@ fn whatever_clients_do_the_rules_hold() {
         world.run(|broken| !broken.is_empty());
         if !world.judge.broken.is_empty() {
             println!("{}seed {seed} with {habits:?}: {:#?}", world.story, world.judge.broken);
-            failed.push((seed, world.judge.broken.keys().copied().collect::<Vec<_>>()));
+            failed.push((seed, std::mem::take(&mut world.judge.broken)));
         }
     }
     assert!(failed.is_empty(), "{failed:?}");
 }
 
+/// The rules that `program`, or else this build, has broken when it breaks `rule` or the run ends.
+fn broken_by(program: Option<&str>, seed: u64, habits: &[Habit], rule: Rule) -> BTreeMap<Rule, String> {
+    let mut world = World::new(seed, habits, program);
+    world.run(|broken| broken.contains_key(&rule));
+    std::mem::take(&mut world.judge.broken)
+}
+
 #[test]
-#[ignore = "needs a build of commit 5e8adba in NIGHTJAR_OLD_BIN: tests/long.sh model_queues"]
+#[ignore = "needs a build of commit 5e8adba in NIGHTJAR_OLD_BIN: tests/long.sh find_old_faults"]
 fn each_old_fault_is_found() {
     let program = std::env::var("NIGHTJAR_OLD_BIN").expect("NIGHTJAR_OLD_BIN names the program");
-    let is_missed = |(fault, habits, rule): &&(&str, &[Habit], Rule)| {
-        let found = (1..=30).find_map(|seed| {
-            let mut world = World::new(seed, habits, Some(&program));
-            world.run(|broken| broken.contains_key(rule));
-            world.judge.broken.remove(rule).map(|what| format!("seed {seed}: {what}"))
-        });
-        println!("{fault}: {}", found.as_deref().unwrap_or("not found"));
-        found.is_none()
-    };
-    let missed: Vec<_> = OLD_FAULTS.iter().filter(is_missed).collect();
-    assert!(missed.is_empty(), "{missed:#?}");
+    let mut missed = Vec::new();
+    for (fault, habits, rule) in OLD_FAULTS {
+        let find = |seed| Some((seed, broken_by(Some(&program), seed, habits, rule).remove(&rule)?));
+        let Some((seed, what)) = (1..=30).find_map(find) else {
+            missed.push(fault);
+            continue;
+        };
+        println!("{fault}: seed {seed}: {what}");
+        // Else the fault might be the model's.
+        assert_eq!(broken_by(None, seed, habits, rule), BTreeMap::new(), "this build, with {habits:?}");
+    }
+    assert!(missed.is_empty(), "not found: {missed:#?}");
 }

@@ -1,15 +1,17 @@
 //! What is published and acknowledged.
 
 use super::Habit::*;
-use super::judge::{Job, Rule, SMALL, Session, WORKERS};
+use super::judge::{DENIABLE, Job, Rule, SMALL, Session, WORKERS};
 use super::members::WIDE;
-use super::world::{IN_MEMORY, ON_DISK, World};
+use super::world::{BACKLOG, IN_MEMORY, ON_DISK, World};
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL, Packet};
 use crate::support::{Connect, Publish, Read, WAIT_TIMEOUT};
 
 const NO_MATCHING_SUBSCRIBERS: u8 = 0x10;
 /// The most own messages that wait for a worker: its queue has room for them, and for retained ones.
 const MAX_EXPECTED: usize = 12;
+/// `mqtt.receive_maximum`.
+const QUOTA: u16 = 1_000;
 
 impl World {
     pub(super) fn step(&mut self) {
@@ -49,6 +51,7 @@ impl World {
             96 if self.has(Rights) => self.change_rights(),
             97 if self.has(Crashes) && self.judge.may_lose == 0 => self.crash(),
             98 if self.has(Load) => self.load(at),
+            99 if self.has(Unreleased) => self.publish_unreleased(),
             _ => {}
         }
         self.read();
@@ -86,7 +89,7 @@ impl World {
     /// For how many more jobs the group's queue has room, for certain.
     fn room(&self) -> usize {
         let members = self.judge.persistent_members();
-        (if members == 0 { IN_MEMORY } else { members * ON_DISK }).saturating_sub(self.judge.waiting().count())
+        (if members == 0 { IN_MEMORY } else { members * self.on_disk }).saturating_sub(self.judge.waiting().count())
     }
 
     fn publish_jobs(&mut self, most: usize) {
@@ -147,6 +150,49 @@ impl World {
         }
     }
 
+    /// A publisher leaves messages unreleased, and uses all of its quota on its next connection.
+    fn publish_unreleased(&mut self) {
+        let left = 1 + self.random.below(QUOTA.into()) as u16;
+        self.tell(format_args!("a publisher leaves {left} messages unreleased"));
+        for mut ids in [1..=left, left + 1..=left + QUOTA] {
+            let mut publisher = Connect::v5("unreleased").persistent().manual().open(&self.broker);
+            let message = |id| Publish::new("nowhere", "x").qos(2).id(id).encode(5);
+            publisher.send(&ids.clone().flat_map(message).collect::<Vec<_>>());
+            let refusal = ids.find_map(|_| match publisher.read_packet(WAIT_TIMEOUT) {
+                Read::Packet(Packet::Ack { kind: PUBREC, code: ..0x80, .. }) => None,
+                other => Some(other),
+            });
+            if let Some(answer) = refusal {
+                self.judge.violation(Rule::Quota, format!("{answer:?} after {left} messages were left"));
+            }
+            publisher.rst();
+        }
+        Connect::v5("unreleased").open(&self.broker).disconnect();
+    }
+
+    /// A job for a member that is here follows very many that only an absent one may have.
+    pub(super) fn backlog(&mut self) {
+        const AT_A_TIME: usize = 500;
+        let (absent, present) = (0, 1);
+        if self.judge.workers[absent].session != Session::Persistent {
+            self.end(absent);
+            self.connect_as(absent, WIDE, false);
+        }
+        if self.clients[present].is_none() {
+            self.connect(present);
+        }
+        (0..WORKERS).for_each(|at| if at <= present { self.join(at) } else { self.unsubscribe(at) });
+        self.set_rights([false, true]);
+        self.close(absent, None);
+        for (topic, count) in [(DENIABLE[present], AT_A_TIME); BACKLOG / AT_A_TIME].into_iter().chain([("jobs/c", 1)]) {
+            let jobs: Vec<Publish> = (0..count).map(|_| self.new_job(topic, false).qos(1)).collect();
+            let ids: Vec<u16> = jobs.into_iter().map(|job| self.publisher.send_publish(job)).collect();
+            ids.into_iter().for_each(|id| assert_eq!(self.publisher.wait_ack(PUBACK, id), 0));
+        }
+        self.expect_progress();
+        self.connect_with(absent, WIDE);
+    }
+
     /// Publishes without waiting for acknowledgements, as fast as jobs are done.
     fn load(&mut self, at: usize) {
         self.drain();
@@ -180,7 +226,7 @@ impl World {
         }
     }
 
-    /// All packet identifiers go by while a worker has jobs and a message of its own in its hands.
+    /// All packet identifiers go by while a worker has a message of its own in its hands, and perhaps jobs.
     pub(super) fn many(&mut self) {
         const AT_A_TIME: usize = 400;
         let at = WORKERS - 1;
@@ -193,7 +239,9 @@ impl World {
         }
         let (topic, long) = (format!("own/{at}"), self.expected_by(at, "own"));
         self.publisher.publish(&topic, long, 1);
-        self.publish_jobs(usize::MAX);
+        if self.has(LongJobs) {
+            self.publish_jobs(usize::MAX);
+        }
         self.expect_progress();
         self.tell(format_args!("w{at} gets very many messages"));
         let ids = 1..=AT_A_TIME as u16;

@@ -2,6 +2,7 @@
 
 use super::Habit;
 use super::judge::{DENIABLE, Judge, Rule, Session, WORKERS};
+use super::members::WIDE;
 use crate::support::wire::{PUBCOMP, PUBREL, Packet};
 use crate::support::{Broker, Client, Random, Read, WAIT_TIMEOUT, ms};
 use std::collections::BTreeMap;
@@ -12,10 +13,12 @@ use std::time::{Duration, Instant};
 /// The room of a queue on disk, for each persistent member of the group, and of one in memory.
 pub(super) const ON_DISK: usize = 20;
 pub(super) const IN_MEMORY: usize = 30;
+/// More jobs than the broker looks at in one go.
+pub(super) const BACKLOG: usize = 5_000;
 pub(super) const GROUP: &str = "$share/g/jobs/#";
 
-const CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n[access]\n\
-                      rules = \"{folder}/rules\"\n[limits]\ntakeovers_per_minute = 1000000\n";
+const CONFIG: &str = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
+                      max_inflight = 1000\n[access]\nrules = \"{folder}/rules\"\n[limits]\ntakeovers_per_minute = 1000000\n";
 /// A run has so many acts of so many steps. After each act, everything that was accepted must have come.
 const ACTS: usize = 4;
 const STEPS: usize = 120;
@@ -24,6 +27,8 @@ pub(super) struct World {
     pub(super) broker: Broker,
     pub(super) random: Random,
     habits: Vec<Habit>,
+    /// The room on disk that is used, for each persistent member.
+    pub(super) on_disk: usize,
     pub(super) publisher: Client,
     pub(super) clients: [Option<Client>; WORKERS],
     pub(super) judge: Judge,
@@ -46,8 +51,11 @@ pub(super) fn poll(client: &mut Client) -> Read {
 
 impl World {
     pub(super) fn new(seed: u64, habits: &[Habit], program: Option<&str>) -> Self {
+        // More than fits in memory can wait when the last persistent member goes.
+        let on_disk = if habits.contains(&Habit::OnePersistent) { 3 * IN_MEMORY } else { ON_DISK };
         let settings = [
-            format!("session.queue_messages={ON_DISK}"),
+            format!("session.queue_messages={}", if habits.contains(&Habit::Backlog) { 2 * BACKLOG } else { on_disk }),
+            format!("session.max_inflight={}", if habits.contains(&Habit::ListenerWindow) { 1 } else { WIDE }),
             format!("session.transient_queue_messages={IN_MEMORY}"),
             format!("session.queue_qos0={}", habits.contains(&Habit::QueuedQos0)),
         ];
@@ -62,7 +70,7 @@ impl World {
             publisher.retain(&format!("kept/{name}"), format!("kept {name}"), qos);
         }
         let (random, habits, clients, story) = (Random(seed), habits.to_vec(), Default::default(), String::new());
-        Self { broker, random, habits, publisher, clients, judge, story }
+        Self { broker, random, habits, on_disk, publisher, clients, judge, story }
     }
 
     pub(super) fn has(&self, habit: Habit) -> bool {
@@ -92,6 +100,10 @@ impl World {
             }
             if self.has(Habit::Many) {
                 self.many();
+                self.drain();
+            }
+            if self.has(Habit::Backlog) {
+                self.backlog();
                 self.drain();
             }
         }));
