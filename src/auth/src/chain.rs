@@ -151,9 +151,10 @@ impl Auth {
     /// # Errors
     /// When it is refused.
     pub async fn authenticate(&self, attempt: &Credentials<'_>) -> Result<Identity, Denied> {
-        // An empty name is none, as mosquitto has it. But before MQTT 5 a token needs a name beside it.
+        // An empty name is none, as mosquitto has it. But before MQTT 5 a token needs a name beside it. And where a name is
+        // needed, methods judge it as any other: a service may go by the client identifier alone.
         let has_token = self.may_grant() && attempt.password.is_some_and(|password| !password.is_empty());
-        let is_nameless = attempt.user == Some("") && !has_token;
+        let is_nameless = attempt.user == Some("") && attempt.anonymous && !has_token;
         let has_credentials = attempt.user.is_some() || attempt.password.is_some();
         let nothing = (!has_credentials || is_nameless) && attempt.certificate_user.is_none();
         if attempt.anonymous && attempt.methods.is_some_and(<[String]>::is_empty) {
@@ -463,7 +464,7 @@ mod tests {
         assert!(auth.authenticate(&open(Some("eve"), None)).await.is_err());
         for password in [None, Some(""), Some("pw")] {
             assert_eq!(auth.authenticate(&open(Some(""), password)).await.unwrap().user, None, "an empty name is none");
-            assert_eq!(auth.authenticate(&attempt(Some(""), password)).await.err(), Some(Denied::NoCredentials));
+            assert_eq!(auth.authenticate(&attempt(Some(""), password)).await.err(), Some(Denied::BadCredentials));
         }
         let nobody = Auth::new(&nightjar_config::Auth::default(), false, case.clock.clone(), None).unwrap();
         let claimed = nobody.authenticate(&open(Some("eve"), Some("x"))).await.unwrap();
