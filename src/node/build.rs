@@ -69,6 +69,7 @@ pub fn build_parts(loaded: &Loaded, clock: &Clock, previous: Option<&Previous<'_
     };
     let (mut listeners, mut renewals) = (Vec::new(), Vec::new());
     for listener in &config.listeners {
+        warn_of_useless_origins(listener);
         match open_tls(listener, previous) {
             Ok((tls, renewal)) => {
                 listeners.push((listener.name.as_str().into(), listener_settings(listener, config, tls)));
@@ -169,6 +170,18 @@ fn tls_of(listener: &nightjar_config::Listener) -> TlsSettings {
             nightjar_config::Identity::CommonName => CertificateUser::CommonName,
             nightjar_config::Identity::AlternativeName => CertificateUser::AlternativeName,
         },
+    }
+}
+
+/// No browser sends a path or a wildcard. It is no mistake, since the other origins work beside it.
+fn warn_of_useless_origins(listener: &nightjar_config::Listener) {
+    let is_more =
+        |origin: &&String| origin.trim_end_matches('/').matches('/').count() > 2 || origin.contains(['*', '?', '#']);
+    for origin in listener.origins.iter().flatten().filter(is_more) {
+        tracing::warn!(
+            listener = %listener.name, origin,
+            "no page has this origin: expected scheme, host and perhaps port, without a path or wildcard"
+        );
     }
 }
 

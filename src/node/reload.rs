@@ -18,7 +18,7 @@ use thiserror::Error as ThisError;
 
 /// How many days before its expiry a certificate causes a warning.
 const EXPIRY_WARNING_DAYS: u64 = 14;
-/// The day, counted from 1970, on which certificates that expire were logged; 0 if they have changed since.
+/// The day, counted from 1970, on which certificates that expire were logged.
 static EXPIRY_TOLD_ON: AtomicU64 = AtomicU64::new(0);
 const DAY_MILLIS: u64 = 86_400_000;
 
@@ -175,6 +175,7 @@ impl NodeShared {
         save_overrides(state)?;
         // Nothing below can fail.
         state.listeners.apply(change);
+        state.listeners.listeners().for_each(|listener| self.broker.note_listener(listener));
         state.listeners.set_console_limits(Arc::new(Limits::new(&loaded.config, None)));
         new.apply(&self.broker);
         self.broker.drop_revoked();
@@ -191,10 +192,10 @@ impl NodeShared {
         if let Some(admin) = &*self.admin.lock() {
             admin.replace(reloadable_settings(&loaded.config));
         }
-        if changes.applied.iter().any(|key| key.starts_with("listeners.") || key == "cluster.certificate") {
-            EXPIRY_TOLD_ON.store(0, Ordering::Relaxed);
-        }
         (state.loaded, state.files, state.needs_restart) = (loaded, files, changes.needs_restart.clone());
+        if changes.applied.iter().any(|key| key.starts_with("listeners.") || key == "cluster.certificate") {
+            warn_of_expiries(state, self.clock.now());
+        }
         Ok(changes)
     }
 
@@ -207,12 +208,6 @@ impl NodeShared {
             state.listeners.listeners().filter_map(with_tls).collect()
         };
         let now = self.clock.now();
-        // At the start, and once a day.
-        let today = now.0 / DAY_MILLIS + 1;
-        let warns = EXPIRY_TOLD_ON.swap(today, Ordering::Relaxed) != today;
-        if let Some(until) = self.state.lock().files.node_certificate_expires.filter(|_| warns) {
-            warn_of_expiry("cluster.certificate", until, now);
-        }
         let mut renewed = false;
         for (name, tls) in listeners {
             match tls.load_if_changed() {
@@ -224,17 +219,29 @@ impl NodeShared {
                 }
                 Err(problem) => tracing::error!(listener = %name, %problem, "certificates stay as they were"),
             }
-            if let Some(until) = tls.expires().filter(|_| warns) {
-                warn_of_expiry(&format!("listeners.{name}"), until, now);
-            }
             if let Some(end) = tls.take_ended_revocation_list(now) {
                 let days = now.0.saturating_sub(end.0) / DAY_MILLIS;
                 tracing::warn!(listener = %name, days, "a revocation list has ended: what was revoked since is let in");
             }
         }
         if renewed {
-            EXPIRY_TOLD_ON.store(0, Ordering::Relaxed);
             self.broker.drop_revoked();
+        }
+        // At the start, once a day, and of new ones.
+        let today = now.0 / DAY_MILLIS + 1;
+        if EXPIRY_TOLD_ON.swap(today, Ordering::Relaxed) != today || renewed {
+            warn_of_expiries(&self.state.lock(), now);
+        }
+    }
+}
+
+fn warn_of_expiries(state: &State, now: Wall) {
+    if let Some(until) = state.files.node_certificate_expires {
+        warn_of_expiry("cluster.certificate", until, now);
+    }
+    for listener in state.listeners.listeners() {
+        if let Some(until) = listener.tls().and_then(|tls| tls.expires()) {
+            warn_of_expiry(&format!("listeners.{}", listener.name), until, now);
         }
     }
 }

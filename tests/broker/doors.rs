@@ -159,9 +159,10 @@ fn a_listener_only_accepts_its_configured_protocols() {
     let port = free_port();
     let config = format!(
         "{PLAIN}protocols = [\"mqtt\"]\n[listeners.web]\naddress = \"127.0.0.1:{port}\"\nanonymous = true\n\
-         protocols = [\"websocket\"]\npaths = [\"/mqtt\"]\norigins = [\"https://app.example\"]\n"
+         protocols = [\"websocket\"]\npaths = [\"/mqtt\"]\norigins = [\"https://app.example/\", \"https://*.example\"]\n"
     );
     let broker = Broker::configured(&config, &[]);
+    broker.wait_log(&["WARN", "no page has this origin", "https://*.example"]);
     let (_, answer) = Stream::tcp(broker.port()).upgrade("/mqtt", "");
     assert!(answer.starts_with("HTTP/1.1 400 "), "{answer}");
     broker.v5("mqtt").ping();
@@ -180,6 +181,7 @@ fn a_listener_only_accepts_its_configured_protocols() {
             Connect::v5("ws").open_over(stream).ping();
         }
     }
+    broker.wait_log(&["refused", "pages of https://evil.example may not connect"]);
 }
 
 #[test]

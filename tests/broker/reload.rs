@@ -107,7 +107,7 @@ fn a_file_with_mistakes_changes_nothing_at_all() {
 }
 
 #[test]
-fn listeners_are_added_changed_and_moved_without_disconnects_and_removed_with_their_clients() {
+fn listeners_are_added_changed_and_removed_without_disconnects() {
     let (port, other) = (free_port(), free_port());
     let broker = Broker::configured(MAIN, &[]);
     let mut main = broker.v5("main");
@@ -134,10 +134,36 @@ fn listeners_are_added_changed_and_moved_without_disconnects_and_removed_with_th
     broker.configure(MAIN);
     broker.reload();
     wait_until("the listener is gone", WAIT_TIMEOUT, || !is_open(other));
-    early.expect_disconnect(&[0x98]);
-    moved.expect_disconnect(&[0x98]);
-    main.ping();
+    for client in [&mut main, &mut early, &mut moved] {
+        client.ping();
+    }
     broker.v5("next").ping();
+}
+
+#[test]
+fn clients_of_a_listener_that_is_gone_stay_as_long_as_another_would_let_them_in() {
+    let broker = Broker::configured(PASSWORDS, &[("passwords", &password_line("ann", "pw"))]);
+    let (mut nobody, mut ann) = (broker.v5("nobody"), Connect::v5("ann").user("ann", Some(b"pw")).open(&broker));
+    let renamed = PASSWORDS.replace("listeners.main", "listeners.renamed");
+    broker.configure(&renamed);
+    broker.reload();
+    nobody.ping();
+    broker.configure(&renamed.replace("anonymous = true", "anonymous = false"));
+    broker.reload();
+    nobody.expect_disconnect(&[0x87]);
+    ann.ping();
+}
+
+#[test]
+fn a_certificate_that_comes_by_a_reload_is_told_to_expire_soon() {
+    let (authority, port) = (Authority::new(), free_port());
+    let config = second(port, "certificate = \"{folder}/crt\"\nkey = \"{folder}/key\"\n");
+    let (good, brief) = (authority.sign("localhost", 1), authority.sign_for("localhost", 2, 3 * 86_400 + 3_600));
+    let broker = Broker::configured(&config, &[("crt", &good.certificate), ("key", &good.key)]);
+    broker.write("crt", &brief.certificate);
+    broker.write("key", &brief.key);
+    broker.reload();
+    broker.wait_log(&["a certificate expires soon", "listeners.second", "days=3"]);
 }
 
 #[test]
@@ -291,6 +317,8 @@ fn a_revoked_certificate_ends_its_connections() {
     // An additional authority changes nothing. Without the first one its certificates are invalid.
     let another = Authority::new().certificate();
     broker.write("ca.crt", &(ca.clone() + &another));
+    // Nor does another name of the listener.
+    broker.configure(&config.replace("listeners.tls", "listeners.renamed"));
     broker.reload();
     other.ping();
     broker.write("ca.crt", &another);

@@ -65,8 +65,6 @@ fn an_unknown_key_is_reported_with_a_similar_one() {
             "[[listener]]\nport = 1883",
             "FILE:1: listener: no such setting: a listener is a table [listeners.NAME], with",
         ),
-        ("[listeners.main]\norigins = [\"https://*.a\"]", "FILE:2: listeners.main.origins: expected scheme, host and"),
-        ("[listeners.main]\norigins = [\"https://a/b\"]", "FILE:2: listeners.main.origins: expected scheme, host and"),
         ("[bridge]\ntopics = []", "FILE:2: bridge.topics: expected below a bridge's name: [bridges.NAME]"),
         ("[store.shards]\nnumber = 1", "FILE:2: store.shards.number: no such setting"),
         (

@@ -1,7 +1,7 @@
 //! Authentication and access rules. A reload replaces them as a whole.
 
 use super::Broker;
-use crate::connect::listener::Ingress;
+use crate::connect::listener::{Ingress, Listener};
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::session::bridge::is_bridge;
 use crate::session::subscriber::Subscriber;
@@ -10,7 +10,6 @@ use nightjar_base::ClientId;
 use nightjar_dynsec::{Directory, KeptOut};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_policy::{Policy, Rights, Subject};
-use nightjar_transport::Tls;
 use std::sync::Arc;
 
 /// What happens when a client before MQTT 5 publishes without the right to: there is no reason code for it.
@@ -175,7 +174,7 @@ impl Broker {
         if is_reloaded || !subscriber.has_rights_of_login() || self.dynsec.directory.has_been_on() {
             self.hold_to_access(subscriber);
         }
-        hold_to_listener(client);
+        self.hold_to_listener(client);
     }
 
     /// The present authentication and access rules.
@@ -184,9 +183,32 @@ impl Broker {
         self.access.load_full()
     }
 
-    /// Disconnects clients whose listener is gone, or no longer accepts their certificates.
+    /// Disconnects clients whose certificates are no longer accepted, and those of closed listeners that no other would let in.
     pub fn drop_revoked(&self) {
-        self.registry.clients().iter().for_each(|client| hold_to_listener(client));
+        self.registry.clients().iter().for_each(|client| self.hold_to_listener(client));
+    }
+
+    /// Makes a listener known before a thread accepts for it, so that the clients of one that it replaces can stay.
+    pub fn note_listener(&self, listener: &Arc<Listener>) {
+        self.listeners.opened(listener);
+    }
+
+    /// A listener that is closed has no rules that a reload could change, so its clients are held to those of the others.
+    fn hold_to_listener(&self, client: &ClientHandle) {
+        let own = &client.info.ingress;
+        let would_let_in = |listener: Arc<Listener>| {
+            let ingress = Ingress { listener, ..own.clone() };
+            passes_tls(client, &ingress.listener)
+                && !ingress.is_left_behind()
+                && self.access.load().check_again(&client.info.identity, &client.client_id, &ingress).is_ok()
+        };
+        let stays = match own.listener.is_closed() {
+            true => self.listeners.all().into_iter().any(would_let_in),
+            false => own.listener.tls().is_none() || passes_tls(client, &own.listener),
+        };
+        if !stays {
+            client.close(CloseReason::Revoked);
+        }
     }
 
     /// Whether the will of a session without a connection may still be published. The right to it was checked at
@@ -207,18 +229,11 @@ fn absent<'a>(client_id: &'a str, user: Option<&'a str>) -> Option<Subject<'a>> 
     (!is_free).then(|| Subject { user, client_id, ..Subject::default() })
 }
 
-/// Disconnects a client whose listener would not let it as far as CONNECT now. One that is gone has no rules that a reload
-/// could change, so its clients cannot stay.
-fn hold_to_listener(client: &ClientHandle) {
-    let listener = &client.info.ingress.listener;
-    let is_accepted = |tls: &Tls| match client.info.tls.as_ref().and_then(|tls| tls.certificate.as_ref()) {
-        Some(certificate) => tls.still_accepts(certificate),
-        None => !tls.requires_certificate(),
-    };
-    if listener.is_closed() {
-        client.close(CloseReason::Kicked);
-    } else if listener.tls().is_some_and(|tls| !is_accepted(&tls)) {
-        client.close(CloseReason::Revoked);
+/// Whether a listener accepts the certificate that a client has come with, or that it has none.
+fn passes_tls(client: &ClientHandle, listener: &Listener) -> bool {
+    match client.info.tls.as_ref().and_then(|tls| tls.certificate.as_ref()) {
+        Some(certificate) => listener.tls().is_some_and(|tls| tls.still_accepts(certificate)),
+        None => listener.tls().is_none_or(|tls| !tls.requires_certificate()),
     }
 }
 

@@ -258,14 +258,6 @@ impl Listener {
         if self.proxy_protocol && self.trusted_proxies.is_empty() && !matches!(self.address, ListenAddress::Unix(_)) {
             reader.mistake(&key("proxy_protocol"), "expected trusted_proxies to name the balancers".to_owned());
         }
-        let is_more = |origin: &&String| {
-            origin.trim_end_matches('/').matches('/').count() > 2 || origin.contains(['*', '?', '#'])
-        };
-        if let Some(origin) = self.origins.iter().flatten().find(is_more) {
-            let problem =
-                format!("expected scheme, host and perhaps port, without a path or wildcard, found {origin:?}");
-            reader.mistake(&key("origins"), problem);
-        }
         if self.protocols.is_empty() {
             reader.mistake(&key("protocols"), format!("expected {}, or both", PROTOCOLS.expected()));
         }

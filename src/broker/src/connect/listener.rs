@@ -92,7 +92,7 @@ impl Listener {
         self.settings.store(Arc::new(settings));
     }
 
-    /// Stops accepting. Present connections stay until [`Broker::drop_revoked`](crate::Broker::drop_revoked).
+    /// Stops accepting. Present connections stay as long as another listener would let them in.
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.closing.notify_waiters();
