@@ -56,7 +56,7 @@ pub(super) async fn reload(
         Some(_) => return Err(ApiError::invalid("nodes: expected all")),
     };
     caller.audit("reload", if all { "all nodes" } else { "" });
-    let here = state.node.reload().map_err(ApiError::invalid_config)?;
+    let here = state.node.reload().map_err(ApiError::not_reloaded)?;
     let others = state.node.reload_others(all).await;
     Ok(Json(ReloadAnswer { here, others }))
 }

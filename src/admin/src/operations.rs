@@ -82,7 +82,7 @@ operations! {
     "/metrics" in health {
         /// All metrics of this node, for Prometheus. They need a token only with `admin.open_metrics = false`.
         get metrics = openmetrics::metrics {
-            200: MetricsText => "The metrics as OpenMetrics 1.0, or in Prometheus's older format if `Accept` prefers that.",
+            200: MetricsText => "The metrics in Prometheus's text format 0.0.4, or as OpenMetrics 1.0 if `Accept` prefers that.",
         }
     }
 
@@ -552,7 +552,8 @@ operations! {
         post reload = node::reload {
             200 => "This node has reloaded. The lists name the settings that have changed, and `others` the nodes that \
                     have reloaded too, or have not.",
-            422 => "The configuration has `mistakes`, and everything stays as it was; or `nodes` is not `all`.",
+            422 => "Everything stays as it was, for the `mistakes`: in the configuration, an address that is taken, or a node \
+                    that is not ready. Or `nodes` is not `all`.",
         }
     }
     "/api/v1/log" in operate {
@@ -571,6 +572,7 @@ operations! {
         get trace = trace::trace {
             200: Lines<Event> => "One JSON object a line, until the time is over. Empty lines keep the connection alive.",
             422 => "None of `client`, `topic` and `address` is given, or `topic` is no filter, or `address` no IP address.",
+            503 => "As many traces are running as may: one has to end first.",
         }
     }
     "/api/v1/explain" in watch {

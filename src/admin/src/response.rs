@@ -64,7 +64,16 @@ impl ApiError {
     }
 
     pub(super) fn invalid_config(mistakes: Vec<String>) -> Self {
-        let error = "the configuration has mistakes: everything stays as it was".to_owned();
+        Self::with_mistakes("the configuration has mistakes", mistakes)
+    }
+
+    /// An address that is taken, or a node that is not ready, is no mistake in the file.
+    pub(super) fn not_reloaded(mistakes: Vec<String>) -> Self {
+        Self::with_mistakes("the configuration has mistakes, or cannot be applied now", mistakes)
+    }
+
+    fn with_mistakes(what: &str, mistakes: Vec<String>) -> Self {
+        let error = format!("{what}: everything stays as it was");
         Self {
             status: StatusCode::UNPROCESSABLE_ENTITY,
             body: ErrorBody { error, mistakes: Some(mistakes), missing: Vec::new() },
