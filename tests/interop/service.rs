@@ -22,8 +22,8 @@ cat >"$DIR/bin/systemctl" <<'END'
 echo "systemctl $*" >>"$DIR/calls"
 case "$*" in
 show*) echo activating ;;
-"is-enabled --quiet nightjar") exit 1 ;;
-"disable --now mosquitto") kill "$(cat "$DIR/mosquitto.pid")"; while kill -0 "$(cat "$DIR/mosquitto.pid")" 2>/dev/null; do sleep 0.05; done ;;
+"is-enabled --quiet mosquitto") ! grep -q 'disable mosquitto' "$DIR/calls" ;;
+"stop mosquitto") kill "$(cat "$DIR/mosquitto.pid")"; while kill -0 "$(cat "$DIR/mosquitto.pid")" 2>/dev/null; do sleep 0.05; done ;;
 "start nightjar") [ ! -e "$DIR/fails" ] ;;
 esac
 END
@@ -78,20 +78,25 @@ fn the_service_takes_the_place_of_mosquittos() {
             sleep 0.05
         done
         echo "retained: $kept"
+        # A trial broker that was killed has left its socket here.
+        cd "$DIR" && mkdir nightjar-data
+        python3 -c 'import socket; socket.socket(socket.AF_UNIX).bind("nightjar-data/admin.sock")'
+        for _ in $(seq 200); do "$NIGHTJAR" ctl listeners && break; sleep 0.05; done
         kill "$broker"; wait "$broker"
         "#,
     );
     for told in [
         "mosquitto runs (process ",
         "systemctl stop nightjar",
-        "systemctl disable --now mosquitto",
-        "systemctl enable nightjar",
-        "systemctl start nightjar",
+        // What starts at a boot changes last.
+        "systemctl stop mosquitto\nsystemctl start nightjar\nsystemctl enable nightjar\nsystemctl disable mosquitto\n",
+        "To go back: ",
+        "unix:/run/nightjar/socket",
         "/var/lib/nightjar 4242:4242 700",
         "/etc/nightjar/nightjar.toml 0:4242 640",
         "/etc/nightjar/mosquitto/passwords 0:4242 640",
         "/etc/nightjar/mosquitto/passwords is a copy of /etc/mosquitto/passwords",
-        "/var/lib/mosquitto/socket is /run/nightjar/socket now",
+        "/var/lib/mosquitto/socket becomes /run/nightjar/socket",
         "retained: value",
     ] {
         assert!(said.contains(told), "{told}:\n{said}");
@@ -106,11 +111,34 @@ fn an_import_for_the_service_that_fails_leaves_everything_as_it_was() {
         ! "$NIGHTJAR" import mosquitto --service --stop-mosquitto 2>&1 || exit 1
         cat "$DIR/calls"
         cat /etc/nightjar/nightjar.toml
-        echo "there is:" $(ls /etc/nightjar) "and" $(ls /var/lib)
+        echo "there is:" $(ls /etc/nightjar) "and" $(ls /var/lib/nightjar)
         "#,
     );
-    for told in ["journalctl -u nightjar", "systemctl enable --now mosquitto", "# of the package"] {
+    for told in ["journalctl -u nightjar", "as before: systemctl start mosquitto", "# of the package"] {
         assert!(said.contains(told), "{told}:\n{said}");
     }
-    assert!(said.contains("there is: nightjar.toml and mosquitto nightjar\n"), "{said}");
+    assert!(said.contains("there is: nightjar.toml and\n") && !said.contains("able "), "{said}");
+}
+
+#[test]
+fn mistakes_and_losses_are_found_before_anything_is_stopped() {
+    let said = on_a_machine(
+        r#"
+        try() {
+            for more in --dry-run ''; do "$NIGHTJAR" import mosquitto --service --stop-mosquitto $more 2>&1 || echo "exit $?"; done
+        }
+        cp /etc/mosquitto/passwords "$DIR/good"
+        echo old:plain >>/etc/mosquitto/passwords
+        try
+        cp "$DIR/good" /etc/mosquitto/passwords
+        echo 'mount_point a/' >>/etc/mosquitto/mosquitto.conf
+        try
+        [ ! -e "$DIR/calls" ]
+        "$NIGHTJAR" import mosquitto --service --stop-mosquitto --accept-losses
+        "#,
+    );
+    let exits: Vec<&str> = said.lines().filter_map(|line| line.strip_prefix("exit ")).collect();
+    assert_eq!(exits, ["2", "2", "1", "1"], "{said}");
+    let left = said.rsplit("Left to do:\n").next().unwrap();
+    assert!(said.contains("passwords:2") && left.lines().next().unwrap().contains("left out"), "{said}");
 }

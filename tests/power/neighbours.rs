@@ -4,7 +4,7 @@
 
 use crate::support::burst::{absent_subscriber, absent_subscribers, publish_all};
 use crate::support::service::{BadReads, thread_time};
-use crate::support::{Broker, Client, Connect, Publish, ms, secs};
+use crate::support::{Broker, Client, Connect, Publish, Read, ms, secs};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -46,6 +46,19 @@ fn what_is_in_memory_does_not_wait_for_a_read_of_the_disk() {
     }
     assert!(!reading.is_finished());
     reads.mend();
+    reading.join().unwrap();
+}
+
+#[test]
+fn a_stop_ends_within_the_ten_seconds_of_docker_although_the_disk_hangs() {
+    let (mut broker, reads, readers) = with_old_queues(1, 4_000);
+    reads.hang();
+    let mut reader = readers[0].open(&broker);
+    let reading = std::thread::spawn(move || while let Read::Packet(_) = reader.read_packet(secs(20)) {});
+    reads.wait_until_met();
+    broker.signal_term();
+    assert!(broker.wait_exit(secs(10)).success());
+    broker.wait_log(&["stopped before all was tidied"]);
     reading.join().unwrap();
 }
 
