@@ -65,23 +65,20 @@ pub enum PublisherKind {
 pub struct Quality {
     is_acknowledged: bool,
     retain: bool,
-    /// It has QoS 0, which may overtake.
-    is_live: bool,
 }
 
 impl Quality {
-    /// That of a copy with this QoS and retain flag. A retained value that is lost on its way comes with the next replay, so its
-    /// QoS does not matter.
+    /// That of a copy with this QoS and retain flag.
     #[must_use]
     pub const fn new(qos: QoS, retain: bool) -> Self {
-        let is_live = matches!(qos, QoS::AtMostOnce);
-        Self { is_acknowledged: retain || !is_live, retain, is_live }
+        Self { is_acknowledged: !matches!(qos, QoS::AtMostOnce), retain }
     }
 
     /// Whether nothing is lost without a copy of this `other` quality. A second copy is worth its repetition only where the
-    /// first one may have been lost on the way, or was not retained.
+    /// first one may have been lost on the way, or was not retained. A retained value that is lost on its way comes with the next
+    /// replay, so between two of those the QoS does not matter.
     fn covers(self, other: Self) -> bool {
-        self.is_acknowledged >= other.is_acknowledged && self.retain >= other.retain
+        if other.retain { self.retain } else { self.is_acknowledged >= other.is_acknowledged }
     }
 
     fn add(&mut self, other: Self) {
@@ -107,6 +104,8 @@ pub struct LoopGuard {
     /// The newest value of a topic.
     values: RecentMap<Published>,
     contents: ExpiringMap<Content>,
+    /// The content that was last retained on a topic.
+    retained: RecentMap<u64>,
     /// When a content was found to be repeated by a client, and not by a loop.
     innocent: RecentMap<Tick>,
     /// Topics on which a repetition was dropped.
@@ -172,13 +171,13 @@ impl SourceCounts {
 }
 
 impl Content {
-    /// Leaves behind what is older than `window`.
-    fn advance(&mut self, now: Tick, window: u64) {
+    /// Leaves behind what is older than `window`. Returns go on counting while it `comes_back`: a slow loop has few in a window.
+    fn advance(&mut self, now: Tick, window: u64, comes_back: bool) {
         let windows = now.since(self.since) / window.max(1);
         if windows == 0 {
             return;
         }
-        (self.since, self.returns) = (now, 0);
+        (self.since, self.returns) = (now, if comes_back { self.returns } else { 0 });
         for _ in 0..windows.min(2) {
             self.sources.iter_mut().for_each(SourceCounts::next_window);
         }
@@ -195,6 +194,7 @@ impl Default for LoopGuard {
             stamps: SeenStamps::default(),
             values: RecentMap::new(KEPT_VALUES),
             contents: ExpiringMap::default(),
+            retained: RecentMap::new(KEPT_VALUES),
             innocent: RecentMap::new(KEPT_VALUES),
             looping_topics: RecentMap::new(KEPT_VALUES),
             evidence: LoopEvidence::default(),
@@ -210,7 +210,7 @@ impl LoopGuard {
         Self { stamps: SeenStamps::new(kept), ..Self::default() }
     }
 
-    /// Whether another bridge has delivered this stamped message before, under the same topic and no worse.
+    /// Whether this stamped message has come before, by another way, under the same topic and no worse.
     pub fn is_duplicate(&mut self, stamp: &Stamp, topic: &str, way: Way, quality: Quality) -> bool {
         self.stamps.is_duplicate(stamp, topic, way, quality)
     }
@@ -253,14 +253,23 @@ impl LoopGuard {
         self.compare(content, Arrival { by, stamped: true, is_original: true, quality }, now, window)
     }
 
+    /// Whether such a message has come from this source before. If not, one with the DUP flag is new here: its first copy was
+    /// lost on the way.
+    #[must_use]
+    pub fn has_come_by(&self, content: (&str, &[u8]), by: PublisherKind) -> bool {
+        let known = self.contents.values.get(&self.hasher.hash_one(content)).and_then(Option::as_ref);
+        known.is_some_and(|content| content.sources.iter().any(|counts| counts.source == by))
+    }
+
     fn compare(&mut self, content: (&str, &[u8]), arrival: Arrival, now: Tick, window: u64) -> bool {
-        let (Arrival { by, stamped, is_original, quality }, topic) = (arrival, content.0);
+        let (Arrival { by, stamped, is_original, quality }, name) = (arrival, content.0);
+        let topic = || self.hasher.hash_one(name);
         let (key, max_lap) = (self.hasher.hash_one(content), self.max_lap().min(window));
         self.contents.remove_expired(now, window);
         let content = self.contents.entry(key, now).get_or_insert_with(|| Content { since: now, ..Content::default() });
-        content.advance(now, window);
         // No message comes back that was not passed on.
         let comes_back = content.passed_at.is_some_and(|at| now.since(at) <= max_lap);
+        content.advance(now, window, comes_back);
         let (mut accepted_elsewhere, mut earlier, mut from_client) = (0_u32, 0_u32, false);
         let is_other_message =
             |other: &SourceCounts| (stamped && other.stamped) || (is_original && other.source == PublisherKind::Client);
@@ -290,21 +299,20 @@ impl LoopGuard {
         let is_dropped = is_equal && self.evidence.is_valid(now) && content.best.covers(quality);
         let is_same_source = content.last_by.replace(by) == Some(by);
         if is_dropped {
-            self.looping_topics.insert(self.hasher.hash_one(topic), ());
+            self.looping_topics.insert(topic(), ());
         } else if !stamped && by != PublisherKind::Client && is_same_source {
             // Many messages that circle make the lap longer.
-            let is_looping =
-                self.evidence.is_valid(now) && self.looping_topics.get(self.hasher.hash_one(topic)).is_some();
+            let is_looping = self.evidence.is_valid(now) && self.looping_topics.get(topic()).is_some();
             let longest = if is_looping { window } else { max_lap };
             let goes_on = content.passed_at.is_some_and(|at| now.since(at) <= longest);
-            // A retained value that is repeated changes nothing, so no other evidence is needed.
-            let may_try = || {
-                (quality.retain || self.evidence.has_any(now))
-                    && self.innocent.get(key).is_none_or(|at| now.since(*at) > INNOCENT_MS)
-            };
+            // A retained value that is repeated changes nothing, so no other evidence is needed. One that takes turns with
+            // others does: without it the wrong one may stay.
+            let is_change = quality.retain && self.retained.get(topic()) != Some(&key);
+            let has_reason = if is_change { is_looping } else { quality.retain || self.evidence.has_any(now) };
+            let may_try = || has_reason && self.innocent.get(key).is_none_or(|at| now.since(*at) > INNOCENT_MS);
             match content.streak.next(goes_on, now, (max_lap, longest), may_try) {
-                Step::Pass => {}
-                Step::Drop => return true,
+                Step::Drop if has_reason => return true,
+                Step::Pass | Step::Drop => {}
                 Step::Innocent => self.innocent.insert(key, now),
             }
         }
@@ -317,6 +325,9 @@ impl LoopGuard {
             source.accepted[0] = source.accepted[0].saturating_add(1);
             content.passed_at = Some(now);
             content.best.add(quality);
+            if quality.retain {
+                self.retained.insert(topic(), key);
+            }
         }
         is_dropped
     }

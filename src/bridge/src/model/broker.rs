@@ -420,7 +420,7 @@ impl Broker {
         let by = way.map_or(PublisherKind::Client, |way| PublisherKind::Bridge(way.bridge));
         let content = (&*message.topic, message.payload.as_bytes());
         match message.stamp {
-            _ if is_repeated || self.ways < 2 => false,
+            _ if self.ways < 2 || (is_repeated && self.guard.has_come_by(content, by)) => false,
             Some(stamp) if stamp.is_timed => {
                 self.guard.is_repetition_of_original(content, by, quality, time.tick(), WINDOW)
             }

@@ -185,7 +185,7 @@ impl LoopDetection {
         &self,
         content: (&str, &[u8]),
         (by, stamp): (PublisherKind, Option<&Stamp>),
-        quality: Quality,
+        (quality, is_repeated): (Quality, bool),
         now: Tick,
     ) -> bool {
         let window = self.window();
@@ -194,6 +194,8 @@ impl LoopDetection {
         }
         let mut guard = self.guard.lock();
         let known = match stamp {
+            // A repetition is no other message.
+            _ if is_repeated && guard.has_come_by(content, by) => false,
             Some(stamp) if stamp.is_timed => guard.is_repetition_of_original(content, by, quality, now, window),
             _ => guard.is_repetition(content, (by, stamp.is_some()), quality, now, window),
         };
@@ -241,9 +243,8 @@ impl Connection {
             }
             None => false,
         };
-        // A repetition is no other message.
-        let counts = !publish.dup && (self.is_bridge_connection || route.has_bridge_receiver);
-        if known || (counts && loops.is_known(content, (by, stamp.as_ref()), quality, now)) {
+        let counts = self.is_bridge_connection || route.has_bridge_receiver;
+        if known || (counts && loops.is_known(content, (by, stamp.as_ref()), (quality, publish.dup), now)) {
             stats::add(|s| &s.dropped_loop, 1);
             loops.count_drop(&self.subscriber.client_id, topic, now);
             return LoopVerdict::Known;
@@ -311,6 +312,11 @@ fn stamp_of(message: &Message) -> Option<Stamp> {
         Forwarded::User(STAMP_PROPERTY, value) => value.parse().ok(),
         _ => None,
     })
+}
+
+/// Whether a message has got its stamp at this node.
+pub(crate) fn has_new_stamp(message: &Message) -> bool {
+    stamp_of(message).is_some_and(|stamp| stamp.hops == 0)
 }
 
 impl Broker {

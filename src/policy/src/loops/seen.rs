@@ -46,11 +46,29 @@ struct Recent {
     range: Range,
 }
 
+/// How a copy of a message has come.
+#[derive(Clone, Copy, Debug)]
+struct Taken {
+    way: Way,
+    hops: u8,
+    quality: Quality,
+}
+
+impl Taken {
+    /// Whether the `other` one may be this copy once more, which QoS 1 allows: the first may have been refused. One that has
+    /// gone round, or took another way before that bridge, has other hops or the same connection. Retained messages are sent
+    /// again on the same connection too.
+    fn may_be_repeated_as(self, other: Self) -> bool {
+        let is_resent = self.way.connection != other.way.connection || other.quality.retain;
+        self.way.bridge == other.way.bridge && self.hops == other.hops && is_resent
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct SeenStamps {
     hasher: RandomState,
-    /// The bridge that has brought the best copy of a recent stamp, and how good it was.
-    best: HashMap<u64, (u64, Quality)>,
+    /// The best copy of each recent stamp.
+    best: HashMap<u64, Taken>,
     /// Oldest first.
     recent: VecDeque<Recent>,
     kept: usize,
@@ -71,17 +89,17 @@ impl SeenStamps {
         Self { hasher: RandomState::new(), best, recent, kept, ranges: RecentMap::new(KEPT_TOPICS) }
     }
 
-    /// Whether another bridge has brought this message before, no worse. If not, it is seen from now on.
+    /// Whether this message has come before by another way, no worse. If not, it is seen from now on.
     pub(super) fn is_duplicate(&mut self, stamp: &Stamp, topic: &str, way: Way, quality: Quality) -> bool {
         let source = self.hasher.hash_one((stamp.node, topic));
         let key = self.hasher.hash_one((source, stamp.number, stamp.payload_hash));
+        let copy = Taken { way, hops: stamp.hops, quality };
         match self.best.get(&key) {
-            // From the same bridge it is a repetition, which QoS 1 allows: the first one may have been refused.
-            Some((first, known)) if known.covers(quality) => return *first != way.bridge,
+            Some(first) if first.quality.covers(quality) => return !first.may_be_repeated_as(copy),
             None if self.is_in_other_range(source, stamp.number, way.bridge, quality) => return true,
             _ => {}
         }
-        self.best.insert(key, (way.bridge, quality));
+        self.best.insert(key, copy);
         let range = Range { way, quality, first: stamp.number, last: stamp.number };
         self.recent.push_back(Recent { key, source, range });
         if self.recent.len() > self.kept
@@ -98,8 +116,9 @@ impl SeenStamps {
     fn is_in_other_range(&self, source: u64, number: u64, bridge: u64, quality: Quality) -> bool {
         let Some(ranges) = self.ranges.get(source) else { return false };
         // Retained messages are sent again by themselves, so their ranges say nothing about the others. One of QoS 0 has gaps.
-        let is_as_good =
-            |range: &&Range| range.quality.retain == quality.retain && range.quality.is_live <= quality.is_live;
+        let is_as_good = |range: &&Range| {
+            range.quality.retain == quality.retain && range.quality.is_acknowledged >= quality.is_acknowledged
+        };
         let mut found = ranges.iter().filter(is_as_good).filter(|range| (range.first..=range.last).contains(&number));
         found.next().is_some_and(|first| first.way.bridge != bridge && found.all(|range| range.way.bridge != bridge))
     }

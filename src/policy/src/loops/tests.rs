@@ -123,11 +123,32 @@ fn stamp(number: u64) -> Stamp {
 #[test]
 fn a_stamped_message_is_accepted_from_one_bridge() {
     let mut guard = LoopGuard::default();
-    let mut is_duplicate = |topic, link| guard.is_duplicate(&stamp(2), topic, way(link), AT_QOS_1);
-    assert!(!is_duplicate("a", 1));
-    assert!(is_duplicate("a", 2));
-    assert!(!is_duplicate("a", 1), "a repetition");
-    assert!(!is_duplicate("b", 2), "under another name it is another message");
+    let mut is_duplicate = |topic, way, hops| guard.is_duplicate(&Stamp { hops, ..stamp(2) }, topic, way, AT_QOS_1);
+    let next_connection = Way { connection: 2, ..way(1) };
+    assert!(!is_duplicate("a", way(1), 0));
+    assert!(is_duplicate("a", way(2), 0));
+    assert!(is_duplicate("a", way(1), 0), "it has had two ways before that bridge");
+    assert!(!is_duplicate("a", next_connection, 0), "a repetition");
+    assert!(is_duplicate("a", next_connection, 2), "it has gone round");
+    assert!(!is_duplicate("b", way(2), 0), "under another name it is another message");
+}
+
+#[test]
+fn a_message_that_has_waited_is_ended_also_if_a_window_has_few_laps() {
+    let mut guard = LoopGuard::default();
+    assert!(!is_repetition_of_x(&mut guard, PublisherKind::Bridge(1), false, 0));
+    let end = (0..100).find(|lap| is_repetition_of_x(&mut guard, PublisherKind::Bridge(2), false, 5_000 + lap * 400));
+    assert_eq!(end, Some(6));
+}
+
+#[test]
+fn a_retained_value_that_takes_turns_with_another_is_not_dropped_for_a_trial() {
+    let (mut guard, by) = (guard_with_loop(), (PublisherKind::Bridge(1), false));
+    for number in 0..1_000 {
+        let content = ("valve", [&b"on"[..], b"off"][number as usize % 2]);
+        let retained = Quality::new(QoS::ExactlyOnce, true);
+        assert!(!guard.is_repetition(content, by, retained, Tick(number * 200), 10_000), "{number}");
+    }
 }
 
 #[test]
@@ -140,6 +161,7 @@ fn a_better_copy_counts_even_if_it_comes_second() {
         (AT_QOS_1, Quality::new(QoS::ExactlyOnce, false), true),
         (AT_QOS_1, retained, false),
         (retained, AT_QOS_0, true),
+        (retained, AT_QOS_1, false),
         (retained, Quality::new(QoS::AtLeastOnce, true), true),
     ] {
         let mut guard = LoopGuard::default();
