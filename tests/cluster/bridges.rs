@@ -4,8 +4,10 @@
 #[allow(dead_code, reason = "the tests of bridges use the rest")]
 mod streams;
 
+use crate::support::wire::PUBREC;
 use crate::support::{
-    Broker, Client, Connect, Mosquitto, Packet, Proxy, Random, Read, WAIT_TIMEOUT, mosquitto, ms, secs, wait_until,
+    Broker, Client, Connect, Mosquitto, Packet, Proxy, Publish, Random, Read, WAIT_TIMEOUT, mosquitto, ms, secs,
+    wait_until,
 };
 use crate::{Cluster, leave_session};
 use serde_json::Value;
@@ -152,6 +154,35 @@ fn nothing_is_lost_or_repeated_when_the_owner_is_killed_under_load() {
     });
     streams.out.iter().chain(&streams.inwards).for_each(|stream| check(stream, Guarantee::Order, &HashSet::new()));
     streams.check_values(&[&ports[..], &[remote.port()]].concat());
+}
+
+/// A message for a bridge gets a stamp, and another one when it is repeated.
+#[test]
+fn a_qos2_message_that_is_repeated_at_another_node_crosses_the_bridge_once() {
+    let remote = Broker::start();
+    let mut cluster = Cluster::bridged(remote.port(), r##"["t/# out 2"]"##, "");
+    let lost = cluster.others(cluster.wait_bridge(&[0, 1, 2]))[0];
+    let other = cluster.others(lost)[0];
+    let mut there = watch(remote.port(), "there", "t/#");
+    let reads = Connect::v5("reads").persistent();
+    leave_session(&cluster, other, &reads, "t/#");
+    let publisher = Connect::v5("publisher").persistent().manual();
+    let publish = |client: &mut Client, dup| {
+        for (id, retain) in [(7, false), (8, true)] {
+            client.send_publish(Publish { dup, retain, ..Publish::new("t/x", id.to_string()).qos(2).id(id) });
+            assert_eq!(client.wait_ack(PUBREC, id), 0);
+        }
+    };
+    let mut client = cluster.connect_client(lost, &publisher);
+    publish(&mut client, false);
+    cluster.kill(lost);
+    // The client has heard no PUBREC.
+    let mut client = cluster.connect_client(other, &publisher);
+    publish(&mut client, true);
+    client.send_publish(Publish::new("t/x", "end").qos(2).id(9));
+    for client in [&mut there, &mut cluster.connect_client(other, &reads)] {
+        assert_eq!(crate::payloads(client, 3), ["7", "8", "end"]);
+    }
 }
 
 /// The remote sees the same client.

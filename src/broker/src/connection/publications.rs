@@ -3,6 +3,7 @@
 //! the open ones in the same way.
 
 use crate::connection::{Connection, SessionBinding};
+use crate::publish::loops::has_new_stamp;
 use crate::publish::message_view::MessageView;
 use nightjar_base::ShardId;
 use nightjar_flow::Arrival;
@@ -37,7 +38,15 @@ impl Connection {
         let id = PublicationId { session: (binding.shard, binding.session), number: publish.packet_id.into() };
         // The session knows its open exchanges. Only a process that was lost may have passed one on that it does not know.
         let again = arrival == Arrival::Repeat || (publish.dup && !self.broker.recent_publications.is_released(id));
-        Some(Publication::new(id.session, id.number, source.message(), again))
+        if !has_new_stamp(source.message()) {
+            return Some(Publication::new(id.session, id.number, source.message(), again));
+        }
+        // A repetition gets another stamp, so it is known only by what the client has sent.
+        let mut scratch = Vec::new();
+        let mut sent =
+            Message::new(source.message().topic(), publish.properties.forwarded(&mut scratch), publish.payload);
+        sent.retain = publish.retain;
+        Some(Publication::new(id.session, id.number, &sent, again))
     }
 
     /// Records the publication in the session's own shard, even without recipients there. So the node that resumes the
