@@ -80,6 +80,20 @@ fn a_node_can_be_drained_resumed_and_removed() {
     assert_eq!(one.ctl_fails(&["drain", "n3"], 5).lines().count(), 1);
 }
 
+/// They are sent away at a hundred a second, which takes longer than its votes need to move.
+#[test]
+fn a_node_does_not_leave_before_its_clients() {
+    let [one, _two, three] = three();
+    let clients: Vec<_> = (0..300).map(|number| three.client(&Connect::v5(&format!("c{number}")))).collect();
+    one.ctl(&["drain", "n3"]);
+    wait_until("it may leave", CLUSTER_TIMEOUT, || one.run(&["ctl", "cluster", "leave", "n3"]).status.success());
+    for mut client in clients {
+        let last = client.recv();
+        let Packet::Disconnect { code: 0x9c, props } = last else { panic!("{last:?}") };
+        assert!(!reference(&props).is_empty());
+    }
+}
+
 /// A node with an empty folder replaces one that is down, but only after the command.
 #[test]
 fn a_node_with_a_lost_disk_is_replaced() {

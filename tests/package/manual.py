@@ -90,6 +90,21 @@ def package(start):
         broker.run(line)
     assert publishes(broker, *ANN, "-r", "-t", "kept", "-m", "hello") and not knocks(broker)
 
+    # A listener that goes back to this machine keeps no anonymous clients of others.
+    is_open = config.replace('1883"\n', '1883"\nanonymous = true\n')
+    broker.write(CONFIG, is_open)
+    broker.run("sudo systemctl reload nightjar")
+    command = ["mosquitto_sub", "-h", broker.address, "-i", "stranger", "-t", "kept", "-W", "60"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as stranger:
+        assert stranger.stdout.readline() == "hello\n" and "stranger" in broker.run("sudo nightjar ctl clients")
+        broker.write(CONFIG, is_open.replace("0.0.0.0", "127.0.0.1"))
+        broker.run("sudo systemctl reload nightjar")
+        wait_until("it is disconnected", lambda: "stranger" not in broker.run("sudo nightjar ctl clients"))
+        assert stranger.poll() != 27, "it has given up by itself"
+        stranger.terminate()
+    broker.write(CONFIG, config)
+    broker.run("sudo systemctl reload nightjar")
+
     broker.write(CONFIG, config + "[mqtt]\nmax_qos = 3\n")
     assert not broker.works("sudo systemctl reload nightjar")
     assert "max_qos" in broker.ask("sudo nightjar ctl reload").stdout
