@@ -1,9 +1,10 @@
 //! Retained messages, set at one node and seen at another.
 
 use crate::support::wire::PUBACK;
-use crate::support::{Connect, Publish, Random, ms};
+use crate::support::{Connect, Packet, Publish, Random, ms};
 use crate::{Cluster, drain};
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 #[test]
 fn an_acknowledged_retained_message_is_at_every_node_f52() {
@@ -99,5 +100,33 @@ fn a_message_retained_at_another_node_after_suback_arrives_once() {
         reader.ack(PUBACK, first.id);
         let wanted = ["before", "after"].map(|text| (text.to_owned(), 1));
         assert_eq!(drain(&mut reader, ms(400)), BTreeMap::from(wanted), "kept: {kept}");
+    }
+}
+
+/// The subscription is made known to all nodes before its retained messages are read. What it gets meanwhile is newer.
+#[test]
+fn an_old_retained_value_does_not_follow_newer_ones() {
+    let cluster = Cluster::start(3);
+    let mut random = Random(53);
+    let mut writers: Vec<_> = (0..3).map(|node| cluster[node].v5(&format!("writes {node}"))).collect();
+    writers[0].retain("mark", "mark", 1);
+    for round in 0..60 {
+        let (writer, topic) = (&mut writers[round % 3], format!("state/{round}"));
+        writer.retain(&topic, "0", 1);
+        let mut reader = cluster[round % 3].v5("reads");
+        reader.send_subscribe(&[(&topic, 1)], &[]);
+        let ids = ["1", "2", "3"].map(|value| {
+            std::thread::sleep(Duration::from_micros(random.below(1_500)));
+            writer.send_publish(Publish::new(&topic, value).qos(1).retain())
+        });
+        for id in ids {
+            writer.wait_ack(PUBACK, id);
+        }
+        reader.recv_where("SUBACK", |packet| matches!(packet, Packet::Suback { .. }).then_some(()));
+        reader.subscribe("mark", 1);
+        let values: Vec<_> =
+            std::iter::repeat_with(|| reader.expect_publish().text()).take_while(|value| value != "mark").collect();
+        assert_eq!(values.last().map(String::as_str), Some("3"), "round {round}: {values:?}");
+        reader.disconnect();
     }
 }

@@ -297,6 +297,7 @@ impl Connection {
         if let (true, Some(position)) = (needs_barrier, position) {
             let replays = std::mem::take(&mut self.new_replays);
             let session = self.binding.filter(|binding| binding.queue).map(|binding| binding.shard);
+            state.replays_at_barrier += 1;
             task::spawn(wait_for_barrier(Arc::clone(&self.broker), Arc::clone(client), session, position, replays));
         }
         for mut replay in self.new_replays.drain(..) {

@@ -54,6 +54,8 @@ pub(crate) async fn wait_for_barrier(
             replay.wait_for(position);
             state.replays.push_back(replay);
         }
+        state.replays_at_barrier -= 1;
+        state.end_replays();
         if state.release_acks(broker.store.applied()) {
             client.schedule(&mut state);
         }

@@ -101,6 +101,8 @@ pub(crate) struct SendState {
     pub(crate) drops: Drops,
     /// A SUBSCRIBE is being handled whose replays follow.
     pub(crate) awaits_replays: bool,
+    /// The number of SUBSCRIBEs whose replays wait until all nodes know of them.
+    pub(crate) replays_at_barrier: u32,
     /// Messages that were retained during a replay: they replace what the replay still finds.
     live_retained: Option<Box<LiveRetained>>,
     /// The client that this state belongs to; set once, when its handle is made.
@@ -145,6 +147,7 @@ impl SendState {
             sent: 0,
             drops: Drops::default(),
             awaits_replays: false,
+            replays_at_barrier: 0,
             live_retained: None,
             client: Weak::new(),
         }
@@ -213,9 +216,7 @@ impl SendState {
     /// same topic.
     pub(crate) fn record_live_retained(&mut self, message: &Arc<Message>, store: &Store) {
         let reading = self.active_replay.is_some();
-        if (reading || self.awaits_replays || !self.replays.is_empty())
-            && !self.live_retained.get_or_insert_default().note(message, store, reading)
-        {
+        if self.has_replays() && !self.live_retained.get_or_insert_default().note(message, store, reading) {
             self.close.get_or_insert(CloseReason::TooSlow);
         }
     }
@@ -226,9 +227,14 @@ impl SendState {
         Arc::clone(fresh.unwrap_or(found))
     }
 
+    /// Whether a replay runs or is to come.
+    fn has_replays(&self) -> bool {
+        self.active_replay.is_some() || !self.replays.is_empty() || self.awaits_replays || self.replays_at_barrier > 0
+    }
+
     /// The last replay is over.
     pub(crate) fn end_replays(&mut self) {
-        if self.replays.is_empty() && self.active_replay.is_none() && !self.awaits_replays {
+        if !self.has_replays() {
             self.live_retained = None;
             self.replays.clear();
         }
