@@ -104,3 +104,14 @@ fn a_change_of_voters_ends_though_its_leader_dies() {
             && status["nodes"].as_array().into_iter().flatten().filter_map(|of| of["votes"].as_u64()).sum::<u64>() == 12
     });
 }
+
+/// Of two nodes one votes. The dead one is still among the two, since it has not stayed away for long.
+#[test]
+fn a_drain_gives_no_group_to_a_node_that_has_just_died() {
+    let mut cluster = Cluster::with(3, &["store.shards=3"]);
+    formed_voters(&cluster, 3);
+    lose(&mut cluster, &[0]);
+    cluster.ctl(1, &["cluster", "drain", "n3"]);
+    wait_until("the node that is left has the votes", MOVE_TIMEOUT, || voters(&cluster, 1).0 == [1]);
+    wait_until("a message is acknowledged", secs(20), || is_accepted(cluster.port(1), "new", secs(2)));
+}

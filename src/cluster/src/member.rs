@@ -126,6 +126,8 @@ pub struct Member {
     /// Whether the folder has data of a standalone node.
     pub(super) has_state: bool,
     pub(super) identity: Mutex<Option<ClusterIdentity>>,
+    /// Held while the identity is written.
+    pub(super) identity_file: Mutex<()>,
     pub(super) running: OnceLock<RunningCluster>,
     broker: OnceLock<Arc<Broker>>,
     pub(super) local_routes: Mutex<LocalRoutes>,
@@ -178,6 +180,7 @@ impl Member {
             incarnation: AtomicU64::new(entropy::u64()),
             has_state: opened.has_state(),
             identity: Mutex::new(identity),
+            identity_file: Mutex::default(),
             running: OnceLock::new(),
             broker: OnceLock::new(),
             local_routes: Mutex::default(),

@@ -1,6 +1,6 @@
 //! openraft's log store for one group, in the journal that all groups share.
 
-use super::read_disk;
+use super::on_disk_thread;
 use super::types::{
     RaftEntry, RaftLogId, RaftVote, Types, decode_vote, encode_vote, entry_id_of, from_log, invalid, log_id_of, to_log,
 };
@@ -32,7 +32,7 @@ impl LogStore {
                 Some(entries) => entries,
                 None => {
                     let log = self.0.clone();
-                    match read_disk("log", move || log.read(from, to, max_bytes)).await? {
+                    match on_disk_thread("log", move || log.read(from, to, max_bytes)).await? {
                         // The first ones were purged meanwhile.
                         Err(error) if error.kind() == io::ErrorKind::NotFound && self.0.state().first > from => {
                             continue;

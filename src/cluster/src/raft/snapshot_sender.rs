@@ -7,7 +7,7 @@
 //! ```
 
 use crate::raft::codec::{self, ChunkId};
-use crate::raft::read_disk;
+use crate::raft::on_disk_thread;
 use crate::raft::state_machine::snapshot_meta;
 use crate::raft::types::{RaftVote, Types};
 use crate::requests::{RaftRpc, error_code};
@@ -188,7 +188,7 @@ impl SnapshotOffer {
                 return Err(SendError::Over);
             }
             let (read, number) = (Arc::clone(&copy), next.number as usize);
-            let Some(chunk) = read_disk("snapshot", move || read.chunk(number)).await?? else { break };
+            let Some(chunk) = on_disk_thread("snapshot", move || read.chunk(number)).await?? else { break };
             let (chunk, mut timeout) = (next.prefix(&chunk), ANSWER_TIMEOUT);
             while let Err(error) = call(RaftRpc::SnapshotChunk, chunk.clone(), timeout).await {
                 timeout *= 2;

@@ -13,7 +13,7 @@ pub(crate) mod stalled_followers;
 
 use crate::bootstrap::identity::ClusterIdentity;
 use crate::member::{Member, RunningCluster};
-use crate::raft::{Group, GroupError};
+use crate::raft::{Group, GroupError, on_disk_thread};
 use crate::reconcile::absent_nodes::AbsentNodes;
 use crate::reconcile::leader_balancer::LeaderBalancer;
 use crate::rpc::registered_version;
@@ -106,7 +106,17 @@ pub(crate) fn update_peers(member: &Arc<Member>) {
     let Some(identity) = identity.as_mut().filter(|identity| !is_known(identity)) else { return };
     running.network.set_peers(&addresses);
     (identity.own, identity.nodes) = (own, addresses);
-    if let Err(error) = identity.write(&member.settings.folder) {
+    drop(task::spawn(save_identity(Arc::clone(member))));
+}
+
+async fn save_identity(member: Arc<Member>) {
+    let save = move || {
+        // Whoever writes last has read last.
+        let _writing = member.identity_file.lock();
+        let identity = member.identity.lock().clone();
+        identity.map_or(Ok(()), |identity| identity.write(&member.settings.folder))
+    };
+    if let Err(error) = on_disk_thread("identity", save).await.flatten() {
         tracing::error!(%error, "the nodes of the cluster cannot be noted in the data folder");
     }
 }
@@ -199,6 +209,12 @@ async fn reconcile_voters(member: &Arc<Member>, group: &Arc<Group>) -> Result<()
         if !caught_up {
             return Ok(());
         }
+    }
+    // A change cannot be taken back, and ends only if most of the new voters agree. One that has just died is still placed.
+    let now = member.clock.tick();
+    let responding = wanted_voters.iter().filter(|node| member.failure_detector.is_reached(**node, now));
+    if responding.count() * 2 <= wanted_voters.len() {
+        return Ok(());
     }
     group.change_voters(&wanted_voters, &removed).await
 }
