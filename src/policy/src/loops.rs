@@ -65,20 +65,29 @@ pub enum PublisherKind {
 pub struct Quality {
     is_acknowledged: bool,
     retain: bool,
+    /// It is retained, and its QoS is known to be the publisher's.
+    has_own_qos: bool,
 }
 
 impl Quality {
     /// That of a copy with this QoS and retain flag.
     #[must_use]
     pub const fn new(qos: QoS, retain: bool) -> Self {
-        Self { is_acknowledged: !matches!(qos, QoS::AtMostOnce), retain }
+        Self { is_acknowledged: !matches!(qos, QoS::AtMostOnce), retain, has_own_qos: false }
+    }
+
+    /// The same for a copy with this stamp.
+    #[must_use]
+    pub fn with_stamp(self, stamp: Option<&Stamp>) -> Self {
+        Self { has_own_qos: self.retain && stamp.is_some_and(Stamp::was_acknowledged), ..self }
     }
 
     /// Whether nothing is lost without a copy of this `other` quality. A second copy is worth its repetition only where the
-    /// first one may have been lost on the way, or was not retained. A retained value that is lost on its way comes with the next
-    /// replay, so between two of those the QoS does not matter.
+    /// first one may have been lost on the way, or was not retained. A retained message may have its QoS only from a bridge,
+    /// which raises it: then that is no reason.
     fn covers(self, other: Self) -> bool {
-        if other.retain { self.retain } else { self.is_acknowledged >= other.is_acknowledged }
+        let needs_qos = other.is_acknowledged && (!other.retain || other.has_own_qos);
+        self.is_acknowledged >= needs_qos && self.retain >= other.retain
     }
 
     fn add(&mut self, other: Self) {
@@ -227,6 +236,12 @@ impl LoopGuard {
         is_outdated
     }
 
+    /// Whether it is known when the newest value of `topic` was published.
+    #[must_use]
+    pub fn knows_value(&self, topic: &str) -> bool {
+        self.values.get(self.hasher.hash_one(topic)).is_some()
+    }
+
     /// Whether a message has already arrived by another path, no worse than this one. Stamped messages are compared with
     /// unstamped ones only, since stamps distinguish them from each other. Always false until a loop is detected.
     pub fn is_repetition(
@@ -308,7 +323,7 @@ impl LoopGuard {
             // A retained value that is repeated changes nothing, so no other evidence is needed. One that takes turns with
             // others does: without it the wrong one may stay.
             let is_change = quality.retain && self.retained.get(topic()) != Some(&key);
-            let has_reason = if is_change { is_looping } else { quality.retain || self.evidence.has_any(now) };
+            let has_reason = (quality.retain && !is_change) || self.evidence.has_any(now);
             let may_try = || has_reason && self.innocent.get(key).is_none_or(|at| now.since(*at) > INNOCENT_MS);
             match content.streak.next(goes_on, now, (max_lap, longest), may_try) {
                 Step::Drop if has_reason => return true,

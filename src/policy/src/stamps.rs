@@ -3,7 +3,8 @@
 //! `NODE/NUMBER/HOPS/MARK`. The number begins with the time of publishing, so of two values of a topic every broker knows
 //! the newer one, whichever comes last. It is a hybrid logical clock: a broker whose clock is behind numbers its messages
 //! on from the highest number that it has seen. Older Nightjars count without the time, and read numbers as they are. They
-//! write the hops without a leading zero, by which the two kinds are told apart.
+//! write the hops without a leading zero, by which the two kinds are told apart. The last bit of the number is set if the
+//! message had QoS 1 or 2 when it got the stamp.
 
 use nightjar_base::{Wall, fnv1a};
 use std::fmt;
@@ -61,7 +62,7 @@ impl Stamp {
     /// it are known as one.
     #[must_use]
     pub fn of_retained(node: u64, at: Wall, topic: &str, payload: &[u8]) -> Self {
-        let number = Self::first_number(at) | fnv1a(topic.as_bytes()) & ((1 << COUNTER_BITS) - 1);
+        let number = Self::first_number(at) | fnv1a(topic.as_bytes()) & ((1 << COUNTER_BITS) - 2);
         Self { node, number, hops: 0, payload_hash: Self::hash_payload(payload), is_timed: true }
     }
 
@@ -70,6 +71,12 @@ impl Stamp {
     #[must_use]
     pub fn of_deletion(&self, node: u64) -> Self {
         Self { node, number: self.number.saturating_add(1), hops: 0, payload_hash: Self::hash_payload(&[]), ..*self }
+    }
+
+    /// Whether the message had QoS 1 or 2 when it got the stamp. Its copies do not tell: bridges raise a retained one of QoS 0.
+    #[must_use]
+    pub fn was_acknowledged(&self) -> bool {
+        self.number & 1 != 0
     }
 
     /// When the message was published, if the stamp says so in a way that can be believed at `now`.

@@ -15,7 +15,7 @@ use crate::session::bridge::{bridge_of, is_bridge, is_nightjar};
 use crate::{Broker, Handle, stats};
 use nightjar_base::{ClientId, Tick, Wall};
 use nightjar_mqtt::property::{Forwarded, append_user, forwarded_in};
-use nightjar_mqtt::{Connect, Message, PublishRef, without_user};
+use nightjar_mqtt::{Connect, Message, PublishRef, QoS, without_user};
 use nightjar_policy::{LoopGuard, Published, PublisherKind, Quality, Stamp, Way};
 use nightjar_telemetry::escape;
 use parking_lot::Mutex;
@@ -142,9 +142,9 @@ impl LoopDetection {
         self.window.load(Ordering::Relaxed)
     }
 
-    fn stamp(&self, node: u64, payload: &[u8], now: Wall) -> Stamp {
+    fn stamp(&self, node: u64, payload: &[u8], qos: QoS, now: Wall) -> Stamp {
         let first = Stamp::first_number(now) | self.process;
-        let next = |last: u64| first.max(last.saturating_add(1));
+        let next = |last: u64| first.max((last | 1).saturating_add(1)) | u64::from(qos > QoS::AtMostOnce);
         let last = self.last_number.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
         let number = next(last.unwrap_or_else(|last| last));
         Stamp { node, number, hops: 0, payload_hash: Stamp::hash_payload(payload), is_timed: true }
@@ -229,7 +229,7 @@ impl Connection {
         let carried = if self.is_bridge_connection { publish.properties.user(STAMP_PROPERTY) } else { None };
         let stamp = carried.and_then(|text| text.parse::<Stamp>().ok());
         let stamp = stamp.filter(|stamp| stamp.payload_hash == Stamp::hash_payload(publish.payload));
-        let quality = Quality::new(publish.qos, publish.retain);
+        let quality = Quality::new(publish.qos, publish.retain).with_stamp(stamp.as_ref());
         if self.is_bridge_connection && loops.reverse_bridges.record_arrival(self.subscriber.id, content) {
             broker.routes_changed();
         }
@@ -255,7 +255,10 @@ impl Connection {
             None if route.has_bridge_receiver || (publish.retain && self.is_bridge_connection) => {
                 // When a message of a remote was published is not known: it may have waited there.
                 let is_timed = !self.is_bridge_connection;
-                Stamp { is_timed, ..loops.stamp(broker.broker_id(), publish.payload, self.now) }
+                if is_timed && publish.retain && !loops.guard.lock().knows_value(topic) {
+                    broker.observe_retained(topic, self.now);
+                }
+                Stamp { is_timed, ..loops.stamp(broker.broker_id(), publish.payload, publish.qos, self.now) }
             }
             None => return LoopVerdict::Plain,
         };
@@ -320,6 +323,14 @@ pub(crate) fn has_new_stamp(message: &Message) -> bool {
 }
 
 impl Broker {
+    /// What is published from now on is newer than the value of `topic`, even if that came before the start, by a clock that is ahead.
+    fn observe_retained(&self, topic: &str, now: Wall) {
+        let stamp = self.retained_message(topic).and_then(|(message, _)| stamp_of(&message));
+        if let Some(stamp) = stamp.filter(|stamp| stamp.published(now).is_some()) {
+            self.loops.observe(stamp.number);
+        }
+    }
+
     /// When the message was published that is retained on `topic`.
     fn retained_since(&self, topic: &str, now: Wall) -> Option<Published> {
         let (message, at) = self.retained_message(topic)?;
@@ -346,7 +357,7 @@ impl Broker {
         if self.loops.bridge_count() == 0 || is_reserved_topic(message.topic()) {
             return Arc::clone(message);
         }
-        with_stamp(message, &self.loops.stamp(self.broker_id(), message.payload(), self.clock.now()))
+        with_stamp(message, &self.loops.stamp(self.broker_id(), message.payload(), message.qos, self.clock.now()))
     }
 }
 

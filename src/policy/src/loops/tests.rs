@@ -142,8 +142,8 @@ fn a_message_that_has_waited_is_ended_also_if_a_window_has_few_laps() {
 }
 
 #[test]
-fn a_retained_value_that_takes_turns_with_another_is_not_dropped_for_a_trial() {
-    let (mut guard, by) = (guard_with_loop(), (PublisherKind::Bridge(1), false));
+fn a_retained_value_that_takes_turns_with_another_is_not_dropped_without_a_sign_of_a_loop() {
+    let (mut guard, by) = (LoopGuard::default(), (PublisherKind::Bridge(1), false));
     for number in 0..1_000 {
         let content = ("valve", [&b"on"[..], b"off"][number as usize % 2]);
         let retained = Quality::new(QoS::ExactlyOnce, true);
@@ -162,6 +162,8 @@ fn a_better_copy_counts_even_if_it_comes_second() {
         (AT_QOS_1, retained, false),
         (retained, AT_QOS_0, true),
         (retained, AT_QOS_1, false),
+        (retained, Quality::new(QoS::AtLeastOnce, true).with_stamp(Some(&stamp(2))), true),
+        (retained, Quality::new(QoS::AtLeastOnce, true).with_stamp(Some(&stamp(3))), false),
         (retained, Quality::new(QoS::AtLeastOnce, true), true),
     ] {
         let mut guard = LoopGuard::default();
