@@ -122,6 +122,12 @@ fn ring(version: &str) {
     for (from, to) in [(0, 1), (1, 2), (2, 0), (1, 0), (2, 1), (0, 2)] {
         wait_until_bridged(ports[from], ports[to], &format!("joined/{from}/{to}"), &format!("joined/{from}/{to}"));
     }
+    // Without stamps a message may arrive three times until its broker has evidence of the loop.
+    wait_until("all know the loop", WAIT_TIMEOUT, || {
+        let topic = format!("joined/{}", super::support::broker::free_port());
+        ports.iter().for_each(|port| publish(*port, &topic, &port.to_string(), 1));
+        version == "5" || brokers.iter().all(|broker| broker.log().contains("bridges make a circle"))
+    });
     each_message_once(&ports, version == "3.1.1");
 }
 

@@ -17,6 +17,7 @@ mod remotes;
 mod retained;
 mod reverse;
 mod servers;
+mod sessions;
 mod settings;
 mod streams;
 mod upgrade;

@@ -50,6 +50,70 @@ fn a_hub_that_lost_power_gets_the_newer_value_again() {
 }
 
 #[test]
+fn a_hub_that_lost_power_does_not_bring_back_the_values_of_its_own_clients() {
+    let mut remote = Mosquitto::with("persistence true\npersistence_location {folder}/\n");
+    let broker = bridged(&hub(remote.port(), r##"["t/# both 1"]"##, ""));
+    let ports = [broker.port(), remote.port()];
+    wait_state(&broker, "1");
+    for topic in ["t/changed", "t/deleted"] {
+        remote.client(5, "there").retain(topic, "old", 1);
+        expect_value(ports, topic, Some("old"));
+    }
+    remote.stop();
+    remote.launch();
+    let values = [("t/changed", Some("new")), ("t/deleted", None)];
+    for (topic, value) in values {
+        broker.v5("client").retain(topic, value.unwrap_or_default(), 1);
+        expect_value(ports, topic, value);
+    }
+    remote.kill();
+    remote.launch();
+    values.into_iter().for_each(|(topic, value)| expect_value(ports, topic, value));
+}
+
+#[test]
+fn a_value_that_was_renewed_at_the_remote_is_not_deleted_because_it_has_expired_here() {
+    let remote = Mosquitto::start();
+    let proxy = Proxy::to(remote.port());
+    let broker = bridged(&hub(proxy.port(), r##"["t/# both 1"]"##, ""));
+    wait_state(&broker, "1");
+    let (mut here, mut device) = (subscriber(broker.port(), "here", &["t/#"]), remote.client(5, "device"));
+    let online = |qos, expiry| Publish { retain: true, ..Publish::new("t/x", "online").qos(qos).prop(expiry) };
+    device.publish_as(online(1, prop::message_expiry(2)));
+    here.expect_payload("online");
+    wait_until("it has expired", WAIT_TIMEOUT, || retained(broker.port(), "t/x").is_none());
+    proxy.down();
+    wait_state(&broker, "0");
+    // It does not wait for the bridge.
+    device.send_publish(online(0, prop::message_expiry(600)));
+    device.ping();
+    proxy.up();
+    expect_value([broker.port(), remote.port()], "t/x", Some("online"));
+}
+
+#[test]
+fn a_replay_that_the_remotes_queue_has_cut_replaces_nothing_there() {
+    const COUNT: usize = 150;
+    let remote = Mosquitto::with("max_queued_messages 100\nset_tcp_nodelay true\n");
+    let proxy = Proxy::to(remote.port());
+    let broker = bridged(&hub(proxy.port(), r##"["t/# both 1"]"##, "receive_maximum = 10\n"));
+    wait_state(&broker, "1");
+    let mut client = broker.v5("client");
+    (0..COUNT).for_each(|number| assert_eq!(client.retain(&format!("t/{number}"), "old", 1), 0));
+    wait_until("all are there", WAIT_TIMEOUT, || queued(&broker) == 0);
+    proxy.down();
+    wait_state(&broker, "0");
+    let mut there = remote.client(5, "there");
+    (0..COUNT).for_each(|number| assert_eq!(there.retain(&format!("t/{number}"), "new", 1), 0));
+    let mut last = subscriber(remote.port(), "last", &[&format!("t/{}", COUNT - 1)]);
+    last.expect_payload("new");
+    proxy.up();
+    expect_value([broker.port(), remote.port()], "t/0", Some("new"));
+    // Until the replay is over.
+    last.expect_nothing_for(ms(3_000));
+}
+
+#[test]
 fn a_value_that_has_expired_here_does_not_come_back() {
     for version in ["5", "3.1.1"] {
         let remote = Mosquitto::start();
@@ -303,4 +367,81 @@ fn two_remotes_do_not_share_packet_identifiers() {
     broker.configure(&config(&table.replace(&format!("\"mqtt://127.0.0.1:{first}\""), &addresses)));
     broker.reload();
     assert_eq!(payloads(&mut here, 2), ["1", "1"]);
+}
+
+#[test]
+fn retained_alarms_reach_a_client_that_was_away_though_a_way_at_qos_0_is_faster() {
+    let origin = Broker::start();
+    let slow = Proxy::to(origin.port());
+    let middle = bridged(&hub(slow.port(), r##"["alarm/# in 1"]"##, ""));
+    let direct = hub(origin.port(), r##"["alarm/# in 0"]"##, "").replace("bridges.hub", "bridges.direct");
+    let broker = bridged(&(direct + &hub(middle.port(), r##"["alarm/# in 1"]"##, "")));
+    [&middle, &broker].into_iter().for_each(|broker| wait_state(broker, "1"));
+    subscriber(broker.port(), "state", &["$SYS/broker/connection/direct/state"]).recv_where("state 1", |packet| {
+        matches!(packet, super::support::Packet::Publish(of) if of.payload == b"1").then_some(())
+    });
+    let away = Connect::v5("away").persistent();
+    let mut client = away.open(&broker);
+    client.subscribe("alarm/#", 1);
+    client.disconnect();
+    slow.stall();
+    let (mut here, mut publisher) = (subscriber(broker.port(), "here", &["alarm/#"]), origin.v5("publishes"));
+    for number in 0..5 {
+        publisher.retain("alarm/x", number.to_string(), 1);
+        here.expect_payload(number.to_string());
+    }
+    slow.up();
+    assert_eq!(payloads(&mut away.open(&broker), 5), ["0", "1", "2", "3", "4"]);
+}
+
+#[test]
+fn a_value_is_newer_than_the_one_it_replaces_after_a_restart_though_that_has_a_later_time() {
+    let remote = Broker::start();
+    let mut broker = bridged(&hub(remote.port(), r##"["t/# both 1"]"##, ""));
+    wait_state(&broker, "1");
+    // From a bridge whose clock is an hour ahead. The checksum is that of the payload.
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+    let stamp = format!("0000000000000007/{:x}/00/fd0c5087", (now + 3_600_000) << 22);
+    let stamped = |payload: &str| Publish { retain: true, ..Publish::new("t/x", payload).qos(1) };
+    let mut ahead = Connect::v5("ahead").prop(prop::user("nightjar-bridge", "7")).open(&remote);
+    ahead.publish_as(stamped("x").prop(prop::user("nightjar", &stamp)));
+    expect_value([broker.port(), remote.port()], "t/x", Some("x"));
+    // Before it hears the remote's clock again.
+    let link = Proxy::to(remote.port());
+    link.down();
+    broker.configure(&config(&hub(link.port(), r##"["t/# both 1"]"##, "")));
+    broker.crash();
+    broker.v5("client").publish_as(stamped("new"));
+    link.up();
+    expect_value([broker.port(), remote.port()], "t/x", Some("new"));
+}
+
+#[test]
+fn a_rule_that_is_widened_does_not_send_its_values_again() {
+    let remote = Mosquitto::start();
+    let broker = bridged(&hub(remote.port(), r##"["t/# out 1"]"##, ""));
+    wait_state(&broker, "1");
+    let (mut client, mut there) = (broker.v5("client"), subscriber(remote.port(), "there", &["#"]));
+    client.retain("t/x", "once", 1);
+    there.expect_payload("once");
+    client.retain("u", "new", 1);
+    wait_until("it is acknowledged", WAIT_TIMEOUT, || queued(&broker) == 0);
+    broker.configure(&config(&hub(remote.port(), r##"["# out 1"]"##, "")));
+    broker.reload();
+    there.expect_payload("new");
+    there.expect_nothing();
+}
+
+#[test]
+fn a_value_that_comes_without_its_flag_does_not_come_again_at_each_connection() {
+    let remote = Mosquitto::start();
+    let proxy = Proxy::to(remote.port());
+    let broker = bridged(&hub(proxy.port(), r##"["t/# in 2 retain=drop"]"##, "version = \"3.1.1\"\n"));
+    wait_state(&broker, "1");
+    let mut here = subscriber(broker.port(), "here", &["t/#"]);
+    remote.client(5, "there").retain("t/door", "open", 2);
+    here.expect_payload("open");
+    here.expect_nothing();
+    proxy.cut();
+    here.expect_nothing_for(ms(2_500));
 }

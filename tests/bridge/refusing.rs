@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 
 /// What a remote does with a packet.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Reaction {
+pub(crate) enum Reaction {
     /// What the protocol asks for.
     Usual,
     /// It closes the connection.
@@ -26,7 +26,7 @@ enum Reaction {
 
 /// A remote that speaks MQTT 5 if `is_v5`, else 3.1.1, and reacts to the first byte and the body of each packet as `judge`
 /// says. Returns its port, and the QoS and payload of each message that arrives.
-fn start_remote(
+pub(crate) fn start_remote(
     is_v5: bool,
     judge: impl Fn(u8, &[u8]) -> Reaction + Send + Sync + 'static,
 ) -> (u16, Receiver<(u8, String)>) {
@@ -66,7 +66,7 @@ fn start_remote(
     (port, arrived)
 }
 
-fn has(body: &[u8], text: &str) -> bool {
+pub(crate) fn has(body: &[u8], text: &str) -> bool {
     body.windows(text.len()).any(|part| part == text.as_bytes())
 }
 
@@ -283,20 +283,71 @@ fn a_remote_that_closes_at_a_retained_will_gets_another_one() {
 
 #[test]
 fn a_remote_that_closes_at_qos_2_gets_qos_1() {
+    let (port, arrived) = start_remote(false, |first, _| {
+        if (first >> 4 == 3 && first & 4 != 0) || first >> 4 == 6 { Reaction::Close } else { Reaction::Usual }
+    });
+    let table = hub(port, r##"["a/# out 2"]"##, "version = \"3.1.1\"\n").replace("\"500ms\"", "\"100ms\"");
+    let broker = bridged(&table);
+    // The first time it may just have recovered.
+    for payload in ["first", "second"] {
+        publish(broker.port(), "a/x", payload, 2);
+        assert_eq!(arrived.recv_timeout(WAIT_TIMEOUT), Ok((1, payload.to_owned())));
+        wait_until("nothing is left", WAIT_TIMEOUT, || queued(&broker) == 0);
+    }
+    assert_eq!(shown(&broker, "set_aside.closed_at"), "0");
+    wait_until("it is shown", WAIT_TIMEOUT, || shown(&broker, "limitations") == "QoS 2 (messages are sent with QoS 1)");
+}
+
+#[test]
+fn a_remote_that_has_closed_at_everything_for_a_while_gets_retain_flags() {
+    let (closes, (retained, values)) = (AtomicUsize::new(0), channel());
+    let (port, _arrived) = start_remote(false, move |first, _| match first >> 4 {
+        // It is well again just when the retain flag is left out.
+        3 if closes.fetch_add(1, Ordering::Relaxed) < 5 => Reaction::Close,
+        3 if first & 1 != 0 && retained.send(()).is_ok() => Reaction::Usual,
+        _ => Reaction::Usual,
+    });
+    let lines = "version = \"3.1.1\"\nnotifications = false\n";
+    let broker = bridged(&hub(port, r##"["a/# out 1"]"##, lines).replace("\"500ms\"", "\"100ms\""));
+    broker.v5("client").retain("a/x", "value", 1);
+    values.recv_timeout(WAIT_TIMEOUT).expect("the value with its flag");
+}
+
+#[test]
+fn several_messages_that_the_remote_closes_at_do_not_hold_up_the_others() {
     let (port, arrived) =
         start_remote(
             false,
-            |first, _| {
-                if first >> 4 == 3 && first & 4 != 0 { Reaction::Close } else { Reaction::Usual }
+            |first, body| {
+                if first >> 4 == 3 && has(body, "bad") { Reaction::Close } else { Reaction::Usual }
             },
         );
-    let table = hub(port, r##"["a/# out 2"]"##, "version = \"3.1.1\"\n").replace("\"500ms\"", "\"100ms\"");
-    let broker = bridged(&table);
-    publish(broker.port(), "a/x", "of qos 2", 2);
-    assert_eq!(arrived.recv_timeout(WAIT_TIMEOUT), Ok((1, "of qos 2".to_owned())));
-    wait_until("nothing is left", WAIT_TIMEOUT, || queued(&broker) == 0);
-    assert_eq!(shown(&broker, "set_aside.closed_at"), "0");
-    assert_eq!(shown(&broker, "limitations"), "QoS 2 (messages are sent with QoS 1)");
+    let table = hub(port, r##"["a/# out 1"]"##, "version = \"3.1.1\"\nnotifications = false\n");
+    let broker = bridged(&table.replace("\"500ms\"", "\"100ms\""));
+    let mut client = broker.v5("client");
+    ["a/1", "a/2"].into_iter().for_each(|topic| assert_eq!(client.publish(topic, "bad", 1), 0));
+    (0..5).for_each(|number| assert_eq!(client.publish("a/good", number.to_string(), 1), 0));
+    for number in 0..5 {
+        assert_eq!(arrived.recv_timeout(2 * WAIT_TIMEOUT), Ok((1, number.to_string())));
+    }
+    assert_eq!(shown(&broker, "set_aside.closed_at"), "2");
+}
+
+#[test]
+fn a_large_message_that_the_system_has_taken_has_time_to_arrive() {
+    let (port, arrived) = start_remote(false, |first, body| {
+        if first >> 4 == 3 && body.len() > 10_000 {
+            // As if it were still on the line.
+            std::thread::sleep(secs(3));
+        }
+        Reaction::Usual
+    });
+    let lines = "version = \"3.1.1\"\nack_timeout = \"1s\"\nkeep_alive = \"1s\"\n";
+    let broker = bridged(&hub(port, r##"["a/# out 1"]"##, lines));
+    wait_state(&broker, "1");
+    publish(broker.port(), "a/large", &"x".repeat(50_000), 1);
+    wait_until("it is acknowledged", WAIT_TIMEOUT, || queued(&broker) == 0);
+    assert_eq!(arrived.try_iter().count(), 1);
 }
 
 #[test]

@@ -10,6 +10,8 @@ use std::collections::HashSet;
 const QUIET_MS: u64 = 500;
 /// The least time between two questions, in milliseconds.
 const PING_INTERVAL_MS: u64 = 50;
+/// A remote's queue that has held so many messages may have been full: the default of mosquitto 1.
+pub(crate) const MAY_BE_FULL: usize = 100;
 
 /// The remote's messages of QoS 1 and 2 at the beginning of a connection.
 #[derive(Debug, Default)]
@@ -19,6 +21,8 @@ pub(crate) struct Backlog {
     is_running: bool,
     /// Packet identifiers of the exchanges that are not complete.
     open: HashSet<u16>,
+    /// How many packets have come while it was running.
+    length: usize,
     moved_at: Tick,
     /// When the last PINGREQ was sent, and whether nothing has moved since.
     pinged: (Tick, bool),
@@ -37,6 +41,7 @@ impl Backlog {
     pub(crate) fn opened(&mut self, packet_id: u16, now: Tick) {
         if self.is_watched {
             self.open.insert(packet_id);
+            self.length += usize::from(self.is_running);
             self.moved(now);
         }
     }
@@ -92,6 +97,10 @@ impl Backlog {
     /// Whether a message that comes now has probably waited.
     pub(crate) fn is_running(&self) -> bool {
         self.is_running
+    }
+
+    pub(crate) fn length(&self) -> usize {
+        self.length
     }
 
     /// Whether all has arrived that had waited.

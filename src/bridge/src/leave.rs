@@ -18,6 +18,10 @@ use nightjar_platform::task;
 use nightjar_policy::Direction;
 use nightjar_telemetry::escape;
 
+/// If the remote accepts the new name so often and the old session is not reached, it is not the line: the remote closes the
+/// connection at the old name, or at a filter.
+const MAX_ATTEMPTS: u32 = 5;
+
 /// The session of an old client identifier, which a bridge is leaving.
 #[derive(Clone, Debug)]
 pub(super) struct OldSession {
@@ -45,7 +49,15 @@ impl BridgeTask {
         connection: &mut MqttConnection,
         remote: &RemoteInfo,
     ) -> Result<bool, connection::ConnectionError> {
-        let Some(old) = self.abandoned_session(remote).filter(|_| self.leaving.is_none()) else { return Ok(false) };
+        let Some(old) = self.abandoned_session(remote).filter(|_| self.leaving.is_none()) else {
+            self.attempts_to_leave = 0;
+            return Ok(false);
+        };
+        if self.attempts_to_leave >= MAX_ATTEMPTS {
+            self.end_leaving(None).await;
+            return Ok(false);
+        }
+        self.attempts_to_leave += 1;
         let (bridge, version) = (&self.config.bridge, remote.protocol.version);
         tracing::info!(bridge = bridge.name, client_id = %escape(&old), "leaves the session of its old client identifier");
         let mut filters = self.config.filters(Direction::In);
@@ -73,9 +85,15 @@ impl BridgeTask {
         match version {
             Some(Version::V5) => {}
             Some(_) => self.end_remote_session().await,
-            // This broker may not have taken all that it has brought.
-            None => self.handover.clear(),
+            None => {
+                let (bridge, old) = (&self.config.bridge.name, self.memory.session.as_ref());
+                let client_id = escape(old.map_or("", |old| &old.client_id));
+                tracing::warn!(bridge, %client_id, "cannot leave its old session: what waits there stays");
+                // This broker may not have taken all that it has brought.
+                self.handover.clear();
+            }
         }
+        self.attempts_to_leave = 0;
         self.memory.left(self.leaving.take().is_some_and(|old| old.is_next_unused));
         self.note_session().await;
     }
@@ -102,7 +120,10 @@ impl BridgeTask {
 
     /// Whether the remote refuses the old name, so that there is nothing to leave.
     pub(super) fn cannot_leave(&self, error: &ConnectError) -> bool {
-        self.leaving.is_some() && matches!(error, ConnectError::Refused(..))
+        use ReasonCode::{ConnectionRateExceeded, QuotaExceeded, ServerBusy, ServerUnavailable};
+        let may_pass =
+            |reason| matches!(reason, ServerUnavailable | ServerBusy | QuotaExceeded | ConnectionRateExceeded);
+        self.leaving.is_some() && matches!(error, ConnectError::Refused(reason, _) if !may_pass(*reason))
     }
 }
 

@@ -7,7 +7,8 @@ use crate::opening::NotedFilters;
 use crate::task::BridgeTask;
 use nightjar_base::Tick;
 use nightjar_broker::{
-    Handle, bridge_session_topic, bridge_state_topic, bridge_subscriptions_topic, bridge_values_topic,
+    BridgeSessionState, Handle, bridge_session_topic, bridge_state_topic, bridge_subscriptions_topic,
+    bridge_values_topic,
 };
 use nightjar_mqtt::{Message, QoS};
 use nightjar_platform::task;
@@ -121,10 +122,10 @@ impl BridgeTask {
     }
 
     /// Reads what this node, or the last owner of the bridge, has noted.
-    pub(super) fn restore_memory(&mut self) {
+    pub(super) fn restore_memory(&mut self, queue: &BridgeSessionState) {
         let mut memory = RemoteMemory::default();
         if let Some(text) = self.session_topic().read() {
-            memory.read(&text, self.handle.bridge_queue(&self.client_id).head);
+            memory.read(&text, queue);
         }
         for part in 0..VALUE_PARTS {
             let topic = bridge_values_topic(&self.config.bridge.name, part);

@@ -101,7 +101,6 @@ impl BridgeTask {
     pub(super) async fn open(&mut self, relay: &mut Relay, remote: &RemoteInfo) {
         let (properties, version) = (&remote.connack.properties, remote.protocol.version);
         let is_draining = self.config.bridge.mode == Mode::Draining || relay.leaves();
-        self.has_unsubscribed = is_draining && !relay.leaves();
         let mut wanted = if is_draining { Vec::new() } else { self.config.filters(Direction::In) };
         let known = self.update_subscriptions(relay, &wanted, remote.connack.session_present).await;
         if properties.wildcard_available == Some(false) {
@@ -401,7 +400,7 @@ impl Relay {
         let takes_all = !self.opening.has_refused && self.config.bridge.mode != Mode::Draining;
         if takes_all && !self.config.bridge.clean_start {
             let way = &self.splice.way;
-            way.ways.connected(&way.bridge, &way.remote, &self.config.rules);
+            way.ways.connected(&way.bridge, &way.remote, &self.config.rules, self.splice.sends_retain());
         }
         let granted: NotedFilters = self.opening.filters.iter().map(|(filter, _)| (filter.clone(), true)).collect();
         if granted != self.opening.noted {

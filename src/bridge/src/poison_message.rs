@@ -14,6 +14,7 @@
 
 use crate::splice::{DeadLetterReason, Treatment};
 use nightjar_mqtt::ReasonCode;
+use std::collections::HashSet;
 
 /// Closes without a reason after which the suspect is compared with others.
 const MAX_UNEXPLAINED_CLOSES: u32 = 5;
@@ -25,6 +26,8 @@ const MAX_REFUSALS: u32 = 5;
 const MAX_SILENCES: u32 = 3;
 /// Failures after which the message is sent alone, and named.
 const SEND_ALONE_AFTER: u32 = 2;
+/// Topics that are remembered to have been offered in vain. Then all are tried again.
+const MAX_FAILED_TOPICS: usize = 4_096;
 
 /// How a connection has failed at a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +69,8 @@ pub(super) struct PoisonMessage {
     was_compared: bool,
     /// It has failed alone after that.
     is_convicted: bool,
+    /// Hashes of the topics that were offered in its place in vain, or in that of the suspects just before it.
+    failed_topics: HashSet<u64>,
 }
 
 impl PoisonMessage {
@@ -78,7 +83,7 @@ impl PoisonMessage {
             return;
         }
         if oldest.is_none() || oldest != self.suspect {
-            *self = Self { suspect: oldest, ..Self::default() };
+            *self = Self { suspect: oldest, failed_topics: std::mem::take(&mut self.failed_topics), ..Self::default() };
         }
         self.failures += u32::from(oldest.is_some());
         self.last = Some(failure);
@@ -96,6 +101,18 @@ impl PoisonMessage {
     /// The remote has taken another message than the suspect.
     pub(super) fn record_others_taken(&mut self) {
         self.others_taken = true;
+    }
+
+    /// It has not taken a message of the topic with this hash either.
+    pub(super) fn record_failed_topic(&mut self, topic: u64) {
+        if self.failed_topics.len() >= MAX_FAILED_TOPICS {
+            self.failed_topics.clear();
+        }
+        self.failed_topics.insert(topic);
+    }
+
+    pub(super) fn failed_topics(&self) -> HashSet<u64> {
+        self.failed_topics.clone()
     }
 
     /// Nothing else is in the queue: the suspect is tried again.
@@ -133,7 +150,12 @@ impl PoisonMessage {
         }
     }
 
-    /// Forgets the suspicion: the message was acknowledged or given up.
+    /// The suspect was given up. Those that have failed beside it may be the next.
+    pub(super) fn record_given_up(&mut self) {
+        *self = Self { failed_topics: std::mem::take(&mut self.failed_topics), ..Self::default() };
+    }
+
+    /// Forgets the suspicion: the message was acknowledged.
     pub(super) fn clear(&mut self) {
         *self = Self::default();
     }

@@ -6,6 +6,14 @@ use nightjar_base::Tick;
 
 /// A line on which so many bytes a second arrive is busy.
 const BUSY_BYTES_PER_SECOND: u64 = 256;
+/// Bytes that the system and the line may hold after they were written, and how many a millisecond a slow line carries: 8 kbit/s.
+const MAX_HELD_BYTES: usize = 128 * 1024;
+const SLOW_BYTES_PER_MS: u64 = 1;
+
+/// For how many milliseconds a message of this size may still be on its way when the system has taken its last byte.
+pub(super) fn time_in_system(size: usize) -> u64 {
+    size.min(MAX_HELD_BYTES) as u64 / SLOW_BYTES_PER_MS
+}
 
 /// Positions in the stream of bytes to the remote: how much was written, and how much there is to write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,16 +126,22 @@ impl Ping {
     }
 
     /// Whether the remote is silent: nothing came for one and a half `keep_alive`, and not in the last half of one since it
-    /// could answer.
-    pub(super) fn is_overdue(&mut self, position: Position, received_at: Tick, now: Tick, keep_alive: u64) -> bool {
+    /// could answer, which is `behind` milliseconds after PINGREQ was written.
+    pub(super) fn is_overdue(
+        &mut self,
+        position: Position,
+        received_at: Tick,
+        now: Tick,
+        (keep_alive, behind): (u64, u64),
+    ) -> bool {
         if position.written != self.written {
             (self.written, self.progress_at) = (position.written, now);
         }
         let Some(awaited) = &mut self.awaited else { return false };
         awaited.update(position, now);
         let may_answer = match awaited.written_at {
-            Some(at) => now.since(at) >= keep_alive / 2,
-            None => now.since(self.progress_at) >= keep_alive + keep_alive / 2,
+            Some(at) => now.since(at) >= keep_alive / 2 + behind,
+            None => now.since(self.progress_at) >= keep_alive + keep_alive / 2 + behind,
         };
         may_answer && now.since(received_at) >= keep_alive + keep_alive / 2
     }
@@ -172,13 +186,17 @@ mod tests {
     #[test]
     fn a_remote_is_silent_if_it_could_have_answered() {
         let mut ping = Ping::new(Tick(0));
-        assert!(!ping.is_overdue(at(0, 0), Tick(0), Tick(900), 100));
+        assert!(!ping.is_overdue(at(0, 0), Tick(0), Tick(900), (100, 0)));
         ping.sent(500);
-        assert!(!ping.is_overdue(at(100, 500), Tick(0), Tick(1_000), 100), "a large message is on its way before it");
-        assert!(ping.is_overdue(at(100, 500), Tick(0), Tick(1_150), 100), "nothing moves");
-        assert!(!ping.is_overdue(at(500, 500), Tick(0), Tick(1_200), 100));
-        assert!(!ping.is_overdue(at(900, 900), Tick(1_220), Tick(1_250), 100), "something came");
-        assert!(ping.is_overdue(at(900, 900), Tick(0), Tick(1_250), 100));
+        assert!(
+            !ping.is_overdue(at(100, 500), Tick(0), Tick(1_000), (100, 0)),
+            "a large message is on its way before it"
+        );
+        assert!(ping.is_overdue(at(100, 500), Tick(0), Tick(1_150), (100, 0)), "nothing moves");
+        assert!(!ping.is_overdue(at(500, 500), Tick(0), Tick(1_200), (100, 0)));
+        assert!(!ping.is_overdue(at(900, 900), Tick(1_220), Tick(1_250), (100, 0)), "something came");
+        assert!(ping.is_overdue(at(900, 900), Tick(0), Tick(1_250), (100, 0)));
+        assert!(!ping.is_overdue(at(900, 900), Tick(0), Tick(1_250), (100, 1)), "the system still holds a message");
         ping.answered();
         assert!(!ping.is_pending());
     }

@@ -61,6 +61,13 @@ impl BridgeTask {
         self.address_index = (self.address_index + 1) % self.config.bridge.address.len();
     }
 
+    /// Switches to the first address. What another one speaks says nothing about it.
+    pub(super) fn return_to_primary(&mut self) {
+        if std::mem::take(&mut self.address_index) != 0 {
+            self.protocol = ProtocolChoice::default();
+        }
+    }
+
     /// Waits before the next attempt. True if there is another command.
     pub(super) async fn back_off(&mut self) -> bool {
         let bridge = &self.config.bridge;

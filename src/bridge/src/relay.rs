@@ -5,7 +5,7 @@ use crate::ack_coalescer::AckCoalescer;
 use crate::connection::{ConnectionError, MqttConnection};
 use crate::notes::{BridgeTopic, ValueNotes};
 use crate::opening::{Opening, RemoteState};
-use crate::progress::{Inflow, Oldest, Ping, Position};
+use crate::progress::{Inflow, Oldest, Ping, Position, time_in_system};
 use crate::relay_end::{RelayEnd, socket_error, splice_error};
 use crate::splice::{Buffers, DeadLetterReason, Splice, SpliceEvent};
 use crate::status::BridgeStatus;
@@ -18,6 +18,7 @@ use nightjar_platform::clock::Clock;
 use nightjar_platform::task;
 use nightjar_telemetry::{LogThrottle, escape};
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -80,6 +81,10 @@ pub(super) struct Relay {
     pub(super) state_topic: Option<BridgeTopic>,
     /// Only one message is in flight at a time, since one is suspected to be a poison message.
     pub(super) one_at_a_time: bool,
+    /// The sequences of messages whose exchanges were open when the bridge was last at this remote.
+    pub(super) unfinished: Vec<Range<u64>>,
+    /// The bridge returns to its first address when the open exchanges are complete, or at this time.
+    pub(super) finish_by: Option<Tick>,
     pub(super) began_at: Tick,
     /// When values of QoS 0 were last looked for.
     pub(super) confirmed_at: Tick,
@@ -146,6 +151,9 @@ impl Relay {
                 std::thread::sleep(rest);
             }
             let now = self.clock.tick();
+            if self.finish_by.is_some_and(|at| self.splice.is_finished() || now >= at) {
+                return RelayEnd::PrimaryBack;
+            }
             let holds_acks = self.ack_coalescer.hold_until().is_some();
             let (rate_limited, is_opening) = (self.splice.paused_until.is_some(), self.opening.is_pending());
             // Both buffers are full, and each side may wait until the other is read. Read the remote up to a higher
@@ -155,7 +163,7 @@ impl Relay {
                 let (local, remote) = (&self.local, &self.remote);
                 tokio::select! {
                     _ = commands.changed() => Wakeup::Command,
-                    () = &mut primary_reachable => Wakeup::PrimaryBack,
+                    () = &mut primary_reachable, if self.finish_by.is_none() => Wakeup::PrimaryBack,
                     () = task::sleep_until(now, self.next_wake(now)) => Wakeup::Timer,
                     ready = remote.socket.readable(), if local.pending_bytes() < HIGH_WATERMARK || (stuck && local.pending_bytes() < MAX_BUFFERED) => Wakeup::Remote(ready),
                     ready = local.socket.readable(), if remote.pending_bytes() < HIGH_WATERMARK && !rate_limited && !is_opening => Wakeup::Local(ready),
@@ -165,7 +173,12 @@ impl Relay {
             };
             let result = match woken {
                 Wakeup::Command => return RelayEnd::Command,
-                Wakeup::PrimaryBack => return RelayEnd::PrimaryBack,
+                Wakeup::PrimaryBack => {
+                    // The first address may be another broker, which knows nothing of them.
+                    self.finish_by = Some(self.clock.tick().plus_millis(millis(self.config.bridge.ack_timeout)));
+                    self.splice.is_finishing = true;
+                    Ok(())
+                }
                 Wakeup::Timer => self.on_timer(),
                 Wakeup::Remote(Ok(())) => self.read_remote(),
                 Wakeup::Local(Ok(())) => self.read_local(),
@@ -233,9 +246,14 @@ impl Relay {
         self.remote.consume(result.map_err(splice_error)?);
         match &self.splice.trial {
             Some(trial) if trial.is_taken => Err(RelayEnd::OthersTaken),
-            _ if self.one_at_a_time && self.splice.has_acknowledged() => Err(RelayEnd::Cleared),
-            _ => Ok(()),
+            _ => self.check_cleared(),
         }
+    }
+
+    /// Ends the connection when the suspect has passed. Not before its PUBREL: if it went with QoS 1, only this connection knows.
+    fn check_cleared(&self) -> Result<(), RelayEnd> {
+        let has_passed = self.one_at_a_time && self.splice.has_acknowledged() && self.splice.is_released();
+        if has_passed { Err(RelayEnd::Cleared) } else { Ok(()) }
     }
 
     fn read_local(&mut self) -> Result<(), RelayEnd> {
@@ -256,7 +274,7 @@ impl Relay {
         (self.splice.now, self.splice.wall) = (self.clock.tick(), self.clock.now());
         let taken = self.splice.handle_local(&self.local.input, &mut self.buffers).map_err(splice_error)?;
         self.local.consume(taken);
-        Ok(())
+        self.check_cleared()
     }
 
     fn flush(&mut self) -> Result<(), RelayEnd> {
@@ -323,7 +341,8 @@ impl Relay {
         self.splice.retained.has_other_ways = self.handle.has_several_bridges();
         let position = self.position();
         if self.keep_alive > 0 {
-            if self.ping.is_overdue(position, self.received_at, now, self.keep_alive) {
+            let behind = time_in_system(self.splice.oldest_size());
+            if self.ping.is_overdue(position, self.received_at, now, (self.keep_alive, behind)) {
                 return Err(RelayEnd::Silent("the remote does not answer any more".to_owned()));
             }
             let silent = now.since(self.received_at) >= self.keep_alive;
@@ -343,7 +362,7 @@ impl Relay {
         self.check_replay(now);
         self.check_acknowledgements(now)?;
         let empty = queue.messages == 0 && self.splice.in_flight() == 0;
-        if self.config.bridge.mode == Mode::Draining && empty {
+        if self.config.bridge.mode == Mode::Draining && empty && self.has_all_of_remote(now) {
             return Err(RelayEnd::Drained);
         }
         let idle = millis(self.config.bridge.idle_timeout);
@@ -352,6 +371,13 @@ impl Relay {
             return Err(RelayEnd::Idle);
         }
         Ok(())
+    }
+
+    /// Whether nothing waits at the remote any more, so that its session can be ended.
+    fn has_all_of_remote(&self, now: Tick) -> bool {
+        let backlog = &self.splice.replay.backlog;
+        let is_quiet = self.remote.input.is_empty() && now.since(self.last_traffic_at) >= CHECK_INTERVAL_MS;
+        is_quiet && (backlog.is_through() || !backlog.is_watched())
     }
 
     /// How much was written to the remote, and how much there is.
@@ -366,7 +392,7 @@ impl Relay {
             return Err(RelayEnd::Lost(format!("this broker temporarily refuses a message: {reason:?}")));
         }
         let (oldest, timeout) = (self.splice.oldest_unacknowledged(), millis(self.config.bridge.ack_timeout));
-        if !self.oldest.is_overdue(oldest, self.position(), now, timeout) {
+        if !self.oldest.is_overdue(oldest, self.position(), now, timeout + time_in_system(self.splice.oldest_size())) {
             return Ok(());
         }
         if !self.inflow.was_busy(now, timeout) || self.oldest.is_passed_by(&self.ping) {
@@ -444,6 +470,7 @@ impl Relay {
                     self.splice.retained.record_refused(message.topic(), message.payload());
                 }
                 self.dead_letter(why, message).await?;
+                self.status.update(|status| status.suspect = None);
                 Splice::ack_dropped(packet_id, qos, &mut self.buffers);
             }
         }

@@ -13,6 +13,8 @@ use nightjar_mqtt::{QoS, ReasonCode};
 const FORGET_AFTER_MS: u64 = 3_600_000;
 /// Connections in a row that fail at the beginning before something is left out. One may have been lost by chance.
 const CHANCES: u32 = 2;
+/// After so many the remote is taken for one without QoS 2.
+const MAX_CLOSES_AT_PUBREL: u32 = 5;
 
 /// A packet that a bridge sends for itself at the beginning of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -50,6 +52,10 @@ pub(super) struct RemoteTraits {
     pub(super) max_qos: Option<QoS>,
     /// Whether the remote closes the connection at a retained message.
     pub(super) without_retain: bool,
+    /// A message has passed in a simpler form before.
+    has_simplified: bool,
+    /// Connections in a row that it has closed without an answer to PUBREL.
+    closes_at_pubrel: u32,
     /// What it has taken.
     pub(super) proven: Proven,
     /// Whether only subscriptions of the rules are sent.
@@ -102,6 +108,21 @@ impl RemoteTraits {
     /// Whether the remote takes retain flags, as far as it has not closed the connection at one.
     pub(super) fn takes_retain(&self) -> bool {
         !self.without_retain && self.form != ConnectForm::WillNotRetained
+    }
+
+    /// A message has passed in a simpler form. Whether that was the reason: the first time the remote may just have recovered.
+    pub(super) fn confirms_simplifications(&mut self) -> bool {
+        std::mem::replace(&mut self.has_simplified, true)
+    }
+
+    /// A connection has ended: `at_pubrel`, or not. A remote without QoS 2 gets that if a message went with QoS 1 just before a
+    /// restart.
+    pub(super) fn record_close(&mut self, at_pubrel: bool, now: Tick) {
+        self.closes_at_pubrel = if at_pubrel { self.closes_at_pubrel + 1 } else { 0 };
+        if self.closes_at_pubrel >= MAX_CLOSES_AT_PUBREL {
+            self.max_qos = Some(QoS::AtLeastOnce);
+            self.learned(now);
+        }
     }
 
     /// Messages are sent in full again.

@@ -4,7 +4,7 @@
 //! a message may have been older than the answer, it is asked once more when its backlog is through. What the answer does not show
 //! the remote lacks: then it gets that again.
 
-use crate::backlog::Backlog;
+use crate::backlog::{Backlog, MAY_BE_FULL};
 use crate::connect_local;
 use crate::opening::Filters;
 use crate::relay::Relay;
@@ -89,6 +89,8 @@ pub(crate) struct Replay {
     began_at: Tick,
     /// When the last message of a replay came.
     pub(crate) last_at: Tick,
+    /// How many messages have come since the remote was last asked.
+    pub(crate) answers: usize,
     /// It has got what the queue has dropped since the replay.
     pub(crate) has_filled_again: bool,
     /// Messages may have waited at the remote.
@@ -154,10 +156,13 @@ impl Splice {
 
     /// What is still expected at the end of the connection.
     pub(crate) fn take_unfinished(&mut self) -> Unmarked {
-        if !(self.replay.backlog.is_watched() && self.replay.expects_unmarked()) {
-            return Unmarked::default();
+        let mut unfinished = Unmarked::default();
+        if self.replay.backlog.is_watched() && self.replay.expects_unmarked() {
+            let sent = self.retained.take_sent();
+            unfinished = Unmarked { is_carried_over: true, sent, ..std::mem::take(&mut self.replay.unmarked) };
         }
-        Unmarked { is_carried_over: true, sent: self.retained.take_sent(), ..std::mem::take(&mut self.replay.unmarked) }
+        unfinished.sent.extend(self.retained.take_incomplete());
+        unfinished
     }
 
     /// What is due. `queue`: that of this broker, or `None` while its own retained messages are not all in it.
@@ -184,16 +189,20 @@ impl Splice {
                 self.gaps.has_lost |= due.has_gone_back;
                 if !due.asks {
                     replay.step = Step::Done(at);
+                    // A replay passes the remote's queue, which drops what does not fit, and says nothing. Sending those values
+                    // again would replace newer ones.
+                    let is_short = replay.backlog.length() + replay.answers < MAY_BE_FULL;
+                    let is_whole = !is_nightjar && is_short && replay.backlog.is_through();
                     replay.backlog.stop();
                     self.handover.clear();
-                    let lacks = retained.values.end_replay(self.gaps.has_lost, !is_nightjar);
+                    let lacks = retained.values.end_replay(self.gaps.has_lost, is_whole);
                     due.fills = lacks || self.gaps.has_lost || self.gaps.has_dropped;
                 }
             }
             _ => {}
         }
         if due.asks {
-            replay.step = Step::Asked(now);
+            (replay.step, replay.answers) = (Step::Asked(now), 0);
             replay.backlog.moved(now);
             retained.begin_replay();
         }

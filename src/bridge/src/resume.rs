@@ -21,8 +21,13 @@ use nightjar_broker::{BridgeSessionState, bridge_state_topic};
 use nightjar_config::{Mode, Remote, Start};
 use nightjar_mqtt::{Disconnect, MAX_PACKET_SIZE, Packet, QoS, ReasonCode, Version};
 use nightjar_policy::Direction;
+use std::ops::Range;
 use std::sync::Arc;
 
+/// Messages of QoS 2 that mosquitto holds by default. Before MQTT 5 it cannot say so: it acknowledges further ones, and drops them.
+const QOS2_WINDOW_BEFORE_5: u16 = 20;
+/// That of `max_inflight`. Who sets another value knows the remote.
+const DEFAULT_WINDOW: u16 = 1_000;
 /// Half of all packet identifiers: the largest distance from those of messages in flight.
 pub(super) const PACKET_ID_OFFSET: u64 = 32_767;
 
@@ -57,8 +62,8 @@ impl BridgeTask {
     }
 
     /// Makes both sessions consistent. Returns the packet identifiers of incoming QoS 2 messages that belong to no exchange
-    /// with the remote any more.
-    async fn reconcile(&mut self, remote: &RemoteInfo) -> Vec<u16> {
+    /// with the remote any more, and the sequences of outgoing ones whose exchanges the remote may still have open.
+    async fn reconcile(&mut self, remote: &RemoteInfo) -> (Vec<u16>, Vec<Range<u64>>) {
         // At every connection, since an operator may have deleted the session.
         let queue = self.ensure_session().await;
         let (bridge, present) = (&self.config.bridge, remote.connack.session_present);
@@ -71,11 +76,12 @@ impl BridgeTask {
         };
         let several = bridge.address.len() > 1;
         let continues = self.memory.connected(session, present, several, queue);
-        if continues.has_changed {
+        let unfinished = Some(self.memory.take_unfinished()).filter(|_| present).unwrap_or_default();
+        if continues.has_changed || !unfinished.is_empty() {
             // Before anything is sent that this is about.
             self.note_session().await;
         }
-        if continues.releases_inbound { self.handle.bridge_inbound(&self.client_id) } else { Vec::new() }
+        (if continues.releases_inbound { self.handle.bridge_inbound(&self.client_id) } else { Vec::new() }, unfinished)
     }
 
     /// Connects to this broker and joins both connections in a [`Relay`].
@@ -95,13 +101,17 @@ impl BridgeTask {
         if let Some(clock) = &remote.clock {
             self.handle.observe_clock(clock);
         }
-        let inbound = self.reconcile(remote).await;
+        let (inbound, unfinished) = self.reconcile(remote).await;
         let is_queue_empty = self.handle.bridge_queue(&self.client_id).messages == 0;
         let queued_since = if is_queue_empty { self.clock.now() } else { Wall(0) };
         let step = self.poison.next();
         let one_at_a_time = matches!(step, Step::Alone | Step::Treat(_, Treatment::Simplify));
-        let window = properties.receive_maximum.unwrap_or(u16::MAX).min(self.config.bridge.max_inflight);
-        let window = if one_at_a_time { 1 } else { window };
+        let window = match step {
+            _ if one_at_a_time => 1,
+            // Only one of them is sent, but it may be far behind.
+            Step::Others(_) => u16::MAX,
+            _ => self.window(remote),
+        };
         // A remote with a new session has not received this broker's retained messages either.
         let is_draining = self.config.bridge.mode == Mode::Draining;
         let replay = if present || is_draining { Vec::new() } else { self.filters_to_replay() };
@@ -132,11 +142,12 @@ impl BridgeTask {
         splice.way = self.own_way(remote);
         match step {
             Step::Treat(suspect, treatment) => splice.suspect(suspect, treatment),
-            Step::Others(suspect) => splice.trial = Some(Trial::new(suspect)),
+            Step::Others(suspect) => splice.trial = Some(Trial::new(suspect, self.poison.failed_topics())),
             Step::All | Step::Alone => {}
         }
         let mut buffers = Buffers::default();
         splice.release_inbound(&inbound, &mut buffers);
+        unfinished.iter().for_each(|sequences| splice.release_unfinished(sequences.clone(), &mut buffers));
         let keep_alive = properties.server_keep_alive.unwrap_or(self.config.bridge.keep_alive);
         let has_identifiers = version == Version::V5 && properties.identifiers_available != Some(false);
         let now = self.clock.tick();
@@ -174,6 +185,8 @@ impl BridgeTask {
             awaits_replay: replays,
             state_topic: self.config.bridge.notifications.then(|| self.state_topic()),
             one_at_a_time,
+            unfinished,
+            finish_by: None,
             began_at: now,
             confirmed_at: now,
             round_trip_ms: remote.round_trip_ms,
@@ -189,6 +202,17 @@ impl BridgeTask {
         };
         self.open(&mut relay, remote).await;
         Ok(relay)
+    }
+
+    /// How many messages may be in flight to the remote.
+    fn window(&self, remote: &RemoteInfo) -> u16 {
+        let (setting, mut rules) = (self.config.bridge.max_inflight, self.config.rules.rules().iter());
+        let has_qos2 = self.max_qos(remote) == QoS::ExactlyOnce
+            && rules.any(|rule| rule.carries(Direction::Out) && rule.qos() == QoS::ExactlyOnce);
+        if has_qos2 && remote.protocol.version != Version::V5 && setting == DEFAULT_WINDOW {
+            return QOS2_WINDOW_BEFORE_5;
+        }
+        remote.connack.properties.receive_maximum.unwrap_or(u16::MAX).min(setting)
     }
 
     /// The address of the present connection, or of the next attempt.
@@ -221,12 +245,8 @@ impl BridgeTask {
 
     /// The highest QoS that the remote accepts, and the settings allow.
     fn max_qos(&self, remote: &RemoteInfo) -> QoS {
-        self.announced_qos(remote).min(self.traits.max_qos.unwrap_or(QoS::ExactlyOnce))
-    }
-
-    /// The same without what the remote refused in spite of its CONNACK.
-    fn announced_qos(&self, remote: &RemoteInfo) -> QoS {
-        self.config.max_qos().min(remote.connack.properties.maximum_qos.unwrap_or(QoS::ExactlyOnce))
+        let limits = [remote.connack.properties.maximum_qos, self.traits.max_qos];
+        limits.into_iter().flatten().fold(self.config.max_qos(), QoS::min)
     }
 
     /// What the remote accepts, according to its CONNACK and to the settings.
@@ -255,7 +275,7 @@ impl BridgeTask {
             version: protocol.version,
             max_packet: setting.min(announced.unwrap_or(MAX_PACKET_SIZE)),
             max_qos,
-            takes_pubrel: self.announced_qos(remote) == QoS::ExactlyOnce,
+            takes_pubrel: max_qos == QoS::ExactlyOnce,
             retain: self.sends_retain(remote),
             knows_order: remote.nightjar.is_some(),
             // The CONNACK of a Nightjar says all that it lacks.

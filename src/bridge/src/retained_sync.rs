@@ -56,6 +56,17 @@ struct Unconfirmed {
     at: Wall,
 }
 
+/// A value that this broker has not answered yet.
+#[derive(Clone, Debug)]
+struct Unanswered {
+    /// Its topic here.
+    topic: String,
+    /// Hashes of the topic and of the value.
+    entry: (u64, u32),
+    /// It was published here, and another bridge has taken it to the remote.
+    is_own: bool,
+}
+
 /// What messages that wait at the remote may be older than.
 #[derive(Debug, Default)]
 struct Newer {
@@ -77,8 +88,10 @@ pub(super) struct RetainedHere {
     of_remote: HashMap<u64, u32>,
     /// By the hash of the topic.
     pending: HashMap<u64, Pending>,
-    /// Retained messages of the remote that this broker has not answered yet: packet identifier, hashes of topic and value.
-    unanswered: HashMap<u16, (u64, u32)>,
+    /// Retained messages of the remote that this broker has not answered yet, by packet identifier.
+    unanswered: HashMap<u16, Unanswered>,
+    /// Hashes of the topics of our values of QoS 2 without PUBCOMP, by packet identifier: the remote may retain them only then.
+    incomplete: HashMap<u16, u64>,
     /// By the topic here.
     unconfirmed: HashMap<String, Unconfirmed>,
     /// Values of ours that the remote has refused: hashes of topic and payload.
@@ -109,6 +122,7 @@ impl RetainedHere {
             of_remote: HashMap::new(),
             pending: HashMap::new(),
             unanswered: HashMap::new(),
+            incomplete: HashMap::new(),
             unconfirmed: HashMap::new(),
             refused: HashSet::new(),
             sent_again: HashSet::new(),
@@ -130,6 +144,23 @@ impl RetainedHere {
     /// Those topics, at the end of a connection.
     pub(super) fn take_sent(&mut self) -> HashSet<u64> {
         self.newer.take().map(|newer| newer.sent).unwrap_or_default()
+    }
+
+    /// A value of `topic` is sent with QoS 2.
+    pub(super) fn record_incomplete(&mut self, packet_id: u16, topic: &str) {
+        self.incomplete.insert(packet_id, hash(topic));
+    }
+
+    #[inline]
+    pub(super) fn record_complete(&mut self, packet_id: u16) {
+        if !self.incomplete.is_empty() {
+            self.incomplete.remove(&packet_id);
+        }
+    }
+
+    /// The topics of those that are not complete at the end of a connection: the next one completes them.
+    pub(super) fn take_incomplete(&mut self) -> impl Iterator<Item = u64> {
+        self.incomplete.drain().map(|(_, topic)| topic)
     }
 
     /// Whether a value that has crossed another one is passed on without the retain flag. Where it may come by another way too, it
@@ -171,15 +202,14 @@ impl RetainedHere {
         at: (Tick, Wall),
     ) {
         let (topic, value) = (hash_topic((there, here)), hash_value(payload));
+        let unconfirmed = Unconfirmed { entry: (topic, value), before: self.values.get_entry(topic), at: at.1 };
         if let Some(packet_id) = packet_id {
-            self.unanswered.insert(packet_id, (topic, value));
-        } else {
-            let unconfirmed = Unconfirmed { entry: (topic, value), before: self.values.get_entry(topic), at: at.1 };
-            if let Some(known) = self.unconfirmed.get_mut(here) {
-                *known = unconfirmed;
-            } else if self.unconfirmed.len() < MAX_PENDING {
-                self.unconfirmed.insert(here.to_owned(), unconfirmed);
-            }
+            self.unanswered
+                .insert(packet_id, Unanswered { topic: here.to_owned(), entry: (topic, value), is_own: false });
+        } else if let Some(known) = self.unconfirmed.get_mut(here) {
+            *known = unconfirmed;
+        } else if self.unconfirmed.len() < MAX_PENDING {
+            self.unconfirmed.insert(here.to_owned(), unconfirmed);
         }
         if self.pending.len() >= MAX_PENDING {
             self.pending.clear();
@@ -191,14 +221,33 @@ impl RetainedHere {
         }
     }
 
+    /// The message that was just recorded has been published here: if the remote loses it, it gets it again.
+    pub(super) fn record_own(&mut self, packet_id: u16) {
+        self.unanswered.entry(packet_id).and_modify(|unanswered| unanswered.is_own = true);
+    }
+
+    /// The connection has ended: looks which values this broker has taken without saying so. Otherwise they would count as ours,
+    /// and go back over newer ones.
+    pub(super) fn end_connection(&mut self) {
+        self.confirm_values();
+        for (_, Unanswered { topic, entry, is_own }) in self.unanswered.drain() {
+            if !is_own && (self.lookup)(&topic).is_some_and(|ours| hash_value(ours.message.payload()) == entry.1) {
+                self.values.record_theirs(entry);
+            }
+        }
+    }
+
     /// Looks which of the values of QoS 0 this broker has taken: it has them, or later ones.
     pub(super) fn confirm_values(&mut self) {
         for (here, Unconfirmed { entry: (topic, value), before, at }) in self.unconfirmed.drain() {
-            let is_taken = match (self.lookup)(&here) {
-                Some(ours) => ours.at > at || hash_value(ours.message.payload()) == value,
-                None => value == hash_value(b""),
+            let is_unchanged = self.values.get_entry(topic) == before;
+            let is_known = match (self.lookup)(&here) {
+                // An older one may have been answered since.
+                Some(ours) if hash_value(ours.message.payload()) == value => true,
+                Some(ours) => ours.at > at && is_unchanged,
+                None => value == hash_value(b"") && is_unchanged,
             };
-            if is_taken && self.values.get_entry(topic) == before {
+            if is_known {
                 self.values.record_theirs((topic, value));
             }
         }
@@ -207,9 +256,10 @@ impl RetainedHere {
     /// This broker has answered a message of the remote. What it has refused was never here, so that it is missing here later
     /// says nothing.
     pub(super) fn record_answer(&mut self, packet_id: u16, is_taken: bool) {
-        match self.unanswered.remove(&packet_id) {
-            Some(entry) if is_taken => self.values.record_theirs(entry),
-            Some((topic, _)) => self.values.forget(topic),
+        match self.unanswered.remove(&packet_id).map(|unanswered| (unanswered.entry, unanswered.is_own)) {
+            Some((entry, true)) if is_taken => self.values.record_entry(entry),
+            Some((entry, false)) if is_taken => self.values.record_theirs(entry),
+            Some(((topic, _), _)) => self.values.forget(topic),
             None => {}
         }
     }
@@ -229,6 +279,18 @@ impl RetainedHere {
     pub(super) fn record_sent(&mut self, topic: &str) {
         if let Some(newer) = &mut self.newer {
             remember(&mut newer.sent, hash(topic));
+        }
+    }
+
+    /// Looks whether a value without a time is one that the remote had before ours. If a client there had published it once more,
+    /// and it `would_have_waited` for the bridge, it would have come before the replay: so the remote has older data.
+    pub(super) fn recognize_older(&mut self, (there, here): (&str, &str), payload: &[u8], would_have_waited: bool) {
+        let (entry, here) = ((hash_topic((there, here)), hash_value(payload)), hash(here));
+        let is_untouched =
+            self.newer.as_ref().is_some_and(|newer| !newer.sent.contains(&here)) && !self.of_remote.contains_key(&here);
+        if (would_have_waited || self.has_gone_back) && is_untouched && self.values.was_replaced(entry) {
+            self.values.record_theirs(entry);
+            self.has_gone_back = true;
         }
     }
 
@@ -277,8 +339,10 @@ impl RetainedHere {
                 // The deletion has crossed it. What was published after that arrives by itself.
                 return Replayed::Overtaken;
             }
-            // It was deleted here, or has expired. A data folder that was restored knows of neither.
-            let is_old = before == Some(value) || (is_own && before.is_some());
+            // It was deleted here, or what has replaced it has expired. A data folder that was restored knows of neither. But
+            // if it has expired itself, the remote still has it only because somebody has renewed it.
+            let is_renewed = self.values.expires(hash_topic((there, here)));
+            let is_old = (before == Some(value) && !is_renewed) || (is_own && before.is_some());
             self.has_gone_back |= is_old && has_changed;
             return if is_old { self.outdated(here, b"") } else { Replayed::News };
         };
@@ -313,8 +377,8 @@ impl RetainedHere {
         }
         let Some(ours) = (self.lookup)(here).filter(|ours| ours.published > Some(published)) else { return false };
         // What has replaced a message of a client here follows it in the queue, unless the remote has it already.
-        let value = Some(hash_value(ours.message.payload()));
-        !self.is_own(&stamp) || self.values.get((there, here)) == value || last.map(|last| last.value) == value
+        let value = hash_value(ours.message.payload());
+        !self.is_own(&stamp) || self.values.has((there, here), value) || last.is_some_and(|last| last.value == value)
     }
 
     /// Whether the remote was last known to have this value, and another one is here.
@@ -330,7 +394,7 @@ impl RetainedHere {
     }
 
     fn is_unanswered(&self, value: u32) -> bool {
-        self.unanswered.values().any(|(_, of)| *of == value)
+        self.unanswered.values().any(|unanswered| unanswered.entry.1 == value)
     }
 
     fn outdated(&mut self, topic: &str, ours: &[u8]) -> Replayed {

@@ -10,7 +10,7 @@ use crate::poison_message::PoisonMessage;
 use crate::reconnect::ProtocolChoice;
 use crate::relay::Relay;
 use crate::relay_end::RelayEnd;
-use crate::remote_traits::RemoteTraits;
+use crate::remote_traits::{ConnectForm, RemoteTraits};
 use crate::replay::Unmarked;
 use crate::splice::{Handover, Leaving, RefusalTracker};
 use crate::status::{BridgeState, BridgeStatus};
@@ -66,6 +66,8 @@ pub(super) struct BridgeTask {
     pub(super) ways: Arc<Ways>,
     /// Set while the bridge leaves the session of an old client identifier.
     pub(super) leaving: Option<OldSession>,
+    /// How often it has begun that without reaching the session.
+    pub(super) attempts_to_leave: u32,
     /// What that session has brought last.
     pub(super) handover: Handover,
     /// Replays that the remote has been asked for on an earlier connection, and that may wait there.
@@ -85,7 +87,7 @@ pub(super) struct BridgeTask {
     /// Index of an address where a connection that only checked the protocol has created a new session. The next
     /// CONNACK there reports a present session, which must be treated as new.
     pub(super) new_session_address: Option<usize>,
-    /// All subscriptions at the remote were removed.
+    /// All subscriptions at the remote were removed, and all has arrived that had waited there.
     pub(super) has_unsubscribed: bool,
     /// A connection was established, and lost later.
     pub(super) was_lost: bool,
@@ -120,6 +122,7 @@ impl BridgeTask {
             memory: RemoteMemory::default(),
             ways: Arc::default(),
             leaving: None,
+            attempts_to_leave: 0,
             handover: Handover::new(),
             unmarked: Unmarked::default(),
             predecessor,
@@ -144,8 +147,8 @@ impl BridgeTask {
         if let Some(predecessor) = self.predecessor.take() {
             predecessor.closed().await;
         }
-        self.ensure_session().await;
-        self.restore_memory();
+        let queue = self.ensure_session().await;
+        self.restore_memory(&queue);
         self.startup_guard = None;
         self.publish_offline().await;
         loop {
@@ -303,6 +306,13 @@ impl BridgeTask {
             }
             Err(error) => {
                 self.next_protocol(&error, variants.len());
+                if matches!(error, ConnectError::Refused(..)) {
+                    // It may have meant the password, and not the will.
+                    self.protocol.is_guess |= self.traits.form != ConnectForm::Complete;
+                } else {
+                    // Whether it is the line or the old name shows under the new one.
+                    self.leaving = None;
+                }
                 self.connection_lost(&format!("{address}: {error}"));
                 self.next_address();
                 self.back_off().await
@@ -340,8 +350,10 @@ impl BridgeTask {
         match task::timeout(self.config.bridge.connect_timeout, self.begin_to_leave(&mut connection, &remote)).await {
             Ok(Ok(false)) => {}
             Ok(Ok(true)) => return false,
-            // The next connection begins again.
-            _ => self.leaving = None,
+            _ => {
+                self.connection_lost(&format!("{address}: no answer to SUBSCRIBE under the new client identifier"));
+                return self.back_off().await;
+            }
         }
         self.status.counts().connects.add(1);
         let protocol = remote.protocol;
@@ -387,7 +399,7 @@ impl BridgeTask {
         match end {
             RelayEnd::Command => true,
             RelayEnd::PrimaryBack => {
-                self.address_index = 0;
+                self.return_to_primary();
                 self.primary_returns += 1;
                 false
             }
@@ -409,7 +421,7 @@ impl BridgeTask {
                     self.next_address();
                 } else {
                     // Always try the first address first, whichever connection was lost.
-                    self.address_index = 0;
+                    self.return_to_primary();
                 }
                 if self.config.bridge.start == Start::Once { false } else { self.back_off().await }
             }
@@ -422,6 +434,7 @@ impl BridgeTask {
         let end = relay.run(&mut commands, primary_reachable).await;
         self.keep_memory(relay).await;
         self.judge_end(relay, &end);
+        self.has_unsubscribed = matches!(end, RelayEnd::Drained);
         // Also if the connection was lost: what this broker has not taken of it comes again on the next one.
         self.handover.extend(relay.splice.leaving.take().map(Leaving::into_handover).unwrap_or_default());
         if matches!(end, RelayEnd::TakenOver(_)) {
@@ -433,7 +446,7 @@ impl BridgeTask {
             RelayEnd::Lost(_) | RelayEnd::Refused { .. } | RelayEnd::Silent(_) | RelayEnd::Closed { .. }
         ) {
             let is_removed = matches!(*self.commands.borrow(), BridgeCommand::Remove);
-            let is_final = is_removed || self.config.bridge.mode == Mode::Draining || matches!(end, RelayEnd::Left);
+            let is_final = is_removed || matches!(end, RelayEnd::Drained | RelayEnd::Left);
             let _ = task::timeout(DISCONNECT_TIMEOUT, self.disconnect(relay, is_final)).await;
             if is_removed && relay.splice.version() != Version::V5 {
                 let _ = task::timeout(DISCONNECT_TIMEOUT, self.end_remote_session()).await;

@@ -4,6 +4,7 @@ use crate::poison_message::{Failure, Step};
 use crate::relay::Relay;
 use crate::relay_end::RelayEnd;
 use crate::remote_traits::OwnPacket;
+use crate::splice::{Treatment, Trial};
 use crate::status::Suspect;
 use crate::task::BridgeTask;
 use nightjar_mqtt::QoS;
@@ -15,9 +16,16 @@ impl BridgeTask {
         self.ways.disconnected(&self.config.bridge.name);
         self.refusals = std::mem::take(&mut relay.splice.refusals);
         self.memory.identifiers = std::mem::take(&mut relay.splice.identifiers);
+        self.memory.identifiers.connection_ended();
+        if relay.splice.is_releasing()
+            && !relay.splice.has_acknowledged()
+            && let Some(session) = self.memory.session.clone()
+        {
+            relay.unfinished.drain(..).for_each(|sequences| self.memory.keep_unfinished(session.clone(), sequences));
+        }
         self.handover = std::mem::take(&mut relay.splice.handover);
         self.unmarked = relay.splice.take_unfinished();
-        relay.splice.retained.confirm_values();
+        relay.splice.retained.end_connection();
         self.memory.values = std::mem::take(&mut relay.splice.retained.values);
         self.note_values();
         // Filters that the remote has refused have changed the identifiers of the others.
@@ -45,6 +53,8 @@ impl BridgeTask {
         }
         self.synced_at = relay.synced_until().filter(|_| !relay.opening.has_refused);
         self.traits.proven = relay.splice.proven();
+        let is_closed = matches!(end, RelayEnd::Closed { .. }) && unanswered.is_none();
+        self.traits.record_close(is_closed && relay.splice.may_lack_pubrel(), self.clock.tick());
         if relay.without_qos2 {
             self.traits.max_qos = Some(QoS::AtLeastOnce);
             self.traits.learned(self.clock.tick());
@@ -55,6 +65,10 @@ impl BridgeTask {
         }
         let step = self.poison.next();
         let oldest = relay.splice.oldest_unacknowledged();
+        if let Some(topic) = relay.splice.trial.as_ref().filter(|trial| !trial.is_taken).and_then(Trial::offered_topic)
+        {
+            self.poison.record_failed_topic(topic);
+        }
         match end {
             _ if unanswered.is_some() => {}
             RelayEnd::Closed { explained, .. } => {
@@ -65,13 +79,20 @@ impl BridgeTask {
                 self.poison
                     .record_failure(oldest, Failure::Silent { is_overtaken: relay.splice.has_overtaken_oldest() });
             }
-            RelayEnd::Cleared => self.poison.clear(),
+            RelayEnd::Cleared => {
+                self.poison.clear();
+                if matches!(step, Step::Treat(_, Treatment::Simplify)) && !self.traits.confirms_simplifications() {
+                    // The remote gets the value again, with its retain flag.
+                    self.memory.gaps.has_dropped |= self.traits.without_retain;
+                    self.traits.forget_simplifications();
+                }
+            }
             RelayEnd::OthersTaken => self.poison.record_others_taken(),
             RelayEnd::NoOthers => self.poison.record_no_others(),
             _ => {}
         }
-        if matches!(step, Step::Treat(_, crate::splice::Treatment::GiveUp(_))) && !relay.splice.waits_for_suspect() {
-            self.poison.clear();
+        if matches!(step, Step::Treat(_, Treatment::GiveUp(_))) && !relay.splice.waits_for_suspect() {
+            self.poison.record_given_up();
         }
         if matches!(self.poison.next(), Step::Others(_)) {
             // If a simpler form did not help either, it was not the reason.

@@ -1,5 +1,5 @@
-//! Several bridges of this broker to one remote. Where one carries a topic at QoS 0 and another one better, the copy at QoS 0 is
-//! left out: it could only repeat what the other brings in any case.
+//! Several bridges of this broker to one remote. Where one carries a topic at QoS 0 and another one better, and no worse
+//! in the retain flag, the copy at QoS 0 is left out: it could only repeat what the other brings in any case.
 
 use nightjar_mqtt::QoS;
 use nightjar_policy::{Direction, TopicRules};
@@ -13,6 +13,8 @@ struct Way {
     bridge: String,
     remote: String,
     rules: Arc<TopicRules>,
+    /// Whether it sends retain flags.
+    sends_retain: bool,
 }
 
 /// The connected bridges of this broker.
@@ -24,10 +26,10 @@ pub(super) struct Ways {
 }
 
 impl Ways {
-    pub(super) fn connected(&self, bridge: &str, remote: &str, rules: &Arc<TopicRules>) {
+    pub(super) fn connected(&self, bridge: &str, remote: &str, rules: &Arc<TopicRules>, sends_retain: bool) {
         let mut all = self.all.lock();
         all.retain(|way| way.bridge != bridge);
-        all.push(Way { bridge: bridge.to_owned(), remote: remote.to_owned(), rules: Arc::clone(rules) });
+        all.push(Way { bridge: bridge.to_owned(), remote: remote.to_owned(), rules: Arc::clone(rules), sends_retain });
         self.count.store(all.len(), Ordering::Relaxed);
     }
 
@@ -48,20 +50,36 @@ pub(super) struct OwnWay {
 
 impl OwnWay {
     /// Whether a message from topic `from` to topic `to`, which the `rules` of this bridge carry at QoS 0, is carried better by
-    /// another bridge.
+    /// another bridge. `retain`: this one carries it with the retain flag.
     #[inline]
-    pub(super) fn has_better(&self, rules: &TopicRules, direction: Direction, (from, to): (&str, &str)) -> bool {
-        self.ways.count.load(Ordering::Relaxed) > 1 && self.look_for_better(rules, direction, (from, to))
+    pub(super) fn has_better(
+        &self,
+        rules: &TopicRules,
+        direction: Direction,
+        topics: (&str, &str),
+        retain: bool,
+    ) -> bool {
+        self.ways.count.load(Ordering::Relaxed) > 1 && self.look_for_better(rules, direction, topics, retain)
     }
 
-    fn look_for_better(&self, rules: &TopicRules, direction: Direction, (from, to): (&str, &str)) -> bool {
+    fn look_for_better(
+        &self,
+        rules: &TopicRules,
+        direction: Direction,
+        (from, to): (&str, &str),
+        retain: bool,
+    ) -> bool {
         let carries = |rules: &TopicRules| {
             let matching = rules.rules().iter().filter(|rule| rule.map(direction, from).as_deref() == Some(to));
             matching.map(|rule| rule.qos()).max().unwrap_or_default() > QoS::AtMostOnce
         };
+        let retains = |way: &Way| {
+            let keeps = way.rules.map(direction, from).is_some_and(|(rule, _)| !way.rules.rules()[rule].drops_retain());
+            keeps && (direction == Direction::In || way.sends_retain)
+        };
         let all = self.ways.all.lock();
         let mut others = all.iter().filter(|way| way.remote == self.remote && way.bridge != self.bridge).peekable();
-        others.peek().is_some() && !carries(rules) && others.any(|way| carries(&way.rules))
+        others.peek().is_some() && !carries(rules) && others.any(|way| carries(&way.rules) && (!retain || retains(way)))
     }
 }
 
@@ -77,15 +95,23 @@ mod tests {
         let ways = Arc::new(Ways::default());
         let way =
             |bridge: &str| OwnWay { ways: Arc::clone(&ways), bridge: bridge.to_owned(), remote: "hub".to_owned() };
-        let of_all = |topic| way("all").has_better(&all, Direction::In, (topic, topic));
-        ways.connected("all", "hub", &all);
+        let of_all = |topic| way("all").has_better(&all, Direction::In, (topic, topic), true);
+        ways.connected("all", "hub", &all, true);
         assert!(!of_all("alarm/1"), "there is no other");
-        ways.connected("alarms", "hub", &alarms);
+        ways.connected("alarms", "hub", &alarms, true);
         assert!(of_all("alarm/1") && !of_all("other"));
-        assert!(!way("alarms").has_better(&alarms, Direction::In, ("alarm/1", "alarm/1")));
-        assert!(!way("all").has_better(&all, Direction::In, ("alarm/1", "renamed")));
-        assert!(!way("all").has_better(&all, Direction::Out, ("alarm/1", "alarm/1")));
-        ways.connected("alarms", "elsewhere", &alarms);
+        assert!(!way("alarms").has_better(&alarms, Direction::In, ("alarm/1", "alarm/1"), true));
+        assert!(!way("all").has_better(&all, Direction::In, ("alarm/1", "renamed"), true));
+        assert!(!way("all").has_better(&all, Direction::Out, ("alarm/1", "alarm/1"), true));
+        for (line, sends_retain, direction) in
+            [("alarm/# in 1 retain=drop", true, Direction::In), ("alarm/# out 1", false, Direction::Out)]
+        {
+            ways.connected("alarms", "hub", &rules(line), sends_retain);
+            let has_better =
+                |retain| way("all").has_better(&rules("# both 0"), direction, ("alarm/1", "alarm/1"), retain);
+            assert!(has_better(false) && !has_better(true), "{line}");
+        }
+        ways.connected("alarms", "elsewhere", &alarms, true);
         assert!(!of_all("alarm/1"));
         ways.disconnected("alarms");
         assert!(!of_all("alarm/1"));

@@ -7,6 +7,7 @@
 
 use nightjar_flow::packet_id;
 use std::collections::HashSet;
+use std::ops::Range;
 
 /// How many packet identifiers there are.
 const ALL: usize = 65_535;
@@ -18,22 +19,37 @@ pub(crate) struct Identifiers {
     since: Option<u64>,
     /// Those that were used since.
     used: HashSet<u16>,
+    /// The remote has answered a release.
+    is_confirmed: bool,
 }
 
 impl Identifiers {
-    /// The same as [`Self::doubt`], when messages before `head` were sent since.
-    pub(crate) fn unsure_since(since: u64, head: u64) -> Self {
-        let mut identifiers = Self::default();
-        if head.saturating_sub(since) < ALL as u64 {
-            identifiers.doubt(since);
-            identifiers.used.extend((since..head).map(packet_id));
+    /// The same as [`Self::doubt`], when the messages before `in_flight` have been acknowledged since. If there are such, those
+    /// in flight have been released too, and would arrive twice if that were done again.
+    pub(crate) fn unsure_since(since: u64, in_flight: Range<u64>) -> Self {
+        let (mut identifiers, is_confirmed) = (Self::default(), in_flight.start > since);
+        let end = if is_confirmed { in_flight.end.max(in_flight.start) } else { since };
+        if end - since < ALL as u64 {
+            identifiers = Self { since: Some(since), used: (since..end).map(packet_id).collect(), is_confirmed };
         }
         identifiers
     }
 
     /// From now on any identifier may be held. Messages from the sequence `since` on are new to the remote.
     pub(crate) fn doubt(&mut self, since: u64) {
-        *self = Self { since: Some(since), used: HashSet::new() };
+        *self = Self { since: Some(since), ..Self::default() };
+    }
+
+    /// The remote has answered a release.
+    pub(crate) fn confirm(&mut self) {
+        self.is_confirmed = true;
+    }
+
+    /// A connection has ended. If the remote has answered no release so far, it may have got none.
+    pub(crate) fn connection_ended(&mut self) {
+        if !self.is_confirmed {
+            self.used.clear();
+        }
     }
 
     /// The remote holds none.
@@ -72,7 +88,22 @@ mod tests {
         assert!((1..=u16::MAX).all(|id| identifiers.needs_release(id)));
         assert_eq!(identifiers.since(), None, "all were used");
         assert!((1..=u16::MAX).all(|id| !identifiers.needs_release(id)));
-        assert_eq!(Identifiers::unsure_since(5, 65_540).since(), None);
-        assert_eq!(Identifiers::unsure_since(5, 65_539).since(), Some(5));
+        assert_eq!(Identifiers::unsure_since(5, 65_540..65_540).since(), None);
+        assert_eq!(Identifiers::unsure_since(5, 65_539..65_539).since(), Some(5));
+    }
+
+    #[test]
+    fn what_is_in_flight_is_released_again_only_if_the_remote_may_have_got_nothing() {
+        assert!(Identifiers::unsure_since(5, 5..8).needs_release(7));
+        assert!(!Identifiers::unsure_since(5, 6..8).needs_release(7));
+        let mut identifiers = Identifiers::default();
+        identifiers.doubt(1);
+        for _ in 0..2 {
+            identifiers.connection_ended();
+            assert!(identifiers.needs_release(1));
+        }
+        identifiers.confirm();
+        identifiers.connection_ended();
+        assert!(!identifiers.needs_release(1));
     }
 }

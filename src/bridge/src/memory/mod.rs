@@ -19,10 +19,13 @@ pub(crate) use values::{OUT_ONLY, RemoteValues, VALUE_PARTS, hash_topic, hash_va
 use nightjar_broker::BridgeSessionState;
 use serde_json::{Value, json};
 use std::collections::VecDeque;
+use std::ops::Range;
 
 /// Lists of overlapping filters that are remembered. Messages wait at the remote from the times of several only if the rules
 /// change again and again while the bridge is away.
 const MAX_LISTS: usize = 8;
+/// Sessions at other brokers whose open exchanges are remembered.
+const MAX_UNFINISHED: usize = 8;
 
 /// Overlapping filters, in the order in which the remote was subscribed to them, with their subscription identifiers.
 pub(crate) type FilterList = Vec<(String, u32)>;
@@ -47,12 +50,25 @@ impl RemoteSession {
         }
     }
 
-    /// A broker that was restored, or has become a cluster, has its sessions still, and the first half of its id.
-    fn is_same(&self, other: &Self) -> bool {
+    /// The same, or the broker was restored or has become a cluster: it has its sessions still, and the first half of its id.
+    fn goes_on_as(&self, other: &Self) -> bool {
         let lasting =
             |session: &Self| Some(u64::from_str_radix(session.node.as_deref()?, 16).ok()? & nightjar_broker::LASTING);
-        let goes_on = lasting(self).is_some() && lasting(self) == lasting(other);
-        (goes_on || self.is_at_same_broker(other)) && self.client_id == other.client_id && self.user == other.user
+        (lasting(self).is_some() && lasting(self) == lasting(other)) || self.is_at_same_broker(other)
+    }
+
+    fn is_same(&self, other: &Self) -> bool {
+        self.goes_on_as(other) && self.client_id == other.client_id && self.user == other.user
+    }
+
+    fn to_json(&self) -> Value {
+        let Self { address, node, client_id, user } = self;
+        json!({ "address": address, "node": node, "client_id": client_id, "user": user })
+    }
+
+    fn from_json(session: &Value) -> Option<Self> {
+        let word = |key: &str| session[key].as_str().map(str::to_owned);
+        Some(Self { address: word("address")?, node: word("node"), client_id: word("client_id")?, user: word("user") })
     }
 }
 
@@ -88,6 +104,8 @@ pub(crate) struct RemoteMemory {
     /// The next session is known to hold no packet identifiers: it has only subscribed so far.
     pub(crate) is_next_unused: bool,
     pub(crate) gaps: Gaps,
+    /// Sessions at other brokers, with the sequences of the messages that were in flight when the bridge went on elsewhere.
+    unfinished: VecDeque<(RemoteSession, Range<u64>)>,
 }
 
 /// What a new connection means for the session at this broker.
@@ -112,8 +130,14 @@ impl RemoteMemory {
         let is_new_here = std::mem::take(&mut self.is_queue_new) || (self.session.is_none() && queue.first_unsent <= 1);
         // Of an older version nothing is noted. There, one address is as much as one session.
         let is_same = self.session.as_ref().map_or(!several, |last| last.is_same(&session));
-        if self.session.as_ref().is_some_and(|last| !last.is_at_same_broker(&session)) {
-            self.values.clear();
+        match self.session.clone() {
+            Some(last) if !last.goes_on_as(&session) => {
+                self.values.clear();
+                self.keep_unfinished(last, queue.head..queue.first_unsent);
+            }
+            // It may have been restored.
+            Some(last) if !last.is_at_same_broker(&session) => self.gaps.has_lost = true,
+            _ => {}
         }
         let has_changed = self.session.as_ref() != Some(&session) || (!is_present && !self.lists.is_empty());
         self.session = Some(session);
@@ -138,6 +162,24 @@ impl RemoteMemory {
         Continuation { releases_inbound: false, has_changed }
     }
 
+    /// `session` may hold the identifiers of the messages with these sequences.
+    pub(crate) fn keep_unfinished(&mut self, session: RemoteSession, sequences: Range<u64>) {
+        if !sequences.is_empty() && !session.client_id.is_empty() {
+            let end = sequences.end.min(sequences.start + u64::from(u16::MAX));
+            self.unfinished.push_front((session, sequences.start..end));
+            self.unfinished.truncate(MAX_UNFINISHED);
+        }
+    }
+
+    /// Those of the present session.
+    pub(crate) fn take_unfinished(&mut self) -> Vec<Range<u64>> {
+        let is_present =
+            |(of, _): &(RemoteSession, _)| self.session.as_ref().is_some_and(|session| of.is_same(session));
+        let (found, others): (VecDeque<_>, _) = std::mem::take(&mut self.unfinished).into_iter().partition(is_present);
+        self.unfinished = others;
+        found.into_iter().rev().map(|(_, sequences)| sequences).collect()
+    }
+
     /// The session of an old client identifier was left. `is_next_unused`: that of the new one has only subscribed so far.
     pub(crate) fn left(&mut self, is_next_unused: bool) {
         // The packet identifiers of both directions belonged to that session, so it is not forgotten: the next one is another.
@@ -160,12 +202,10 @@ impl RemoteMemory {
 
     /// All but the values, as text.
     pub(crate) fn to_text(&self) -> String {
-        let session = self.session.as_ref().map(|session| {
-            let RemoteSession { address, node, client_id, user } = session;
-            json!({ "address": address, "node": node, "client_id": client_id, "user": user })
-        });
+        let unfinished = self.unfinished.iter().map(|(session, open)| json!([session.to_json(), open.start, open.end]));
         json!({
-            "session": session,
+            "session": self.session.as_ref().map(RemoteSession::to_json),
+            "unfinished": unfinished.collect::<Vec<_>>(),
             "unsure_since": self.identifiers.since(),
             "lists": self.lists,
             "has_lost": self.gaps.has_lost,
@@ -174,19 +214,14 @@ impl RemoteMemory {
         .to_string()
     }
 
-    /// Restores what [`Self::to_text`] has written. `head`: the sequence of the oldest message in the queue here.
-    pub(crate) fn read(&mut self, text: &[u8], head: u64) {
+    /// Restores what [`Self::to_text`] has written.
+    pub(crate) fn read(&mut self, text: &[u8], queue: &BridgeSessionState) {
         let Ok(noted) = serde_json::from_slice::<Value>(text) else { return };
-        let session = &noted["session"];
-        let word = |key: &str| session[key].as_str().map(str::to_owned);
-        self.session = word("address").zip(word("client_id")).map(|(address, client_id)| RemoteSession {
-            address,
-            node: word("node"),
-            client_id,
-            user: word("user"),
-        });
+        self.session = RemoteSession::from_json(&noted["session"]);
+        let unfinished = |of: &Value| Some((RemoteSession::from_json(&of[0])?, of[1].as_u64()?..of[2].as_u64()?));
+        self.unfinished = noted["unfinished"].as_array().into_iter().flatten().filter_map(unfinished).collect();
         if let Some(since) = noted["unsure_since"].as_u64() {
-            self.identifiers = Identifiers::unsure_since(since, head);
+            self.identifiers = Identifiers::unsure_since(since, queue.head..queue.first_unsent);
         }
         (self.gaps.has_lost, self.gaps.has_dropped) = (noted["has_lost"] == true, noted["has_dropped"] == true);
         self.lists = serde_json::from_value(noted["lists"].clone()).unwrap_or_default();
@@ -234,7 +269,10 @@ mod tests {
         let mut memory = RemoteMemory::default();
         memory.connected(node("a:1", "700000001"), true, true, QUEUE);
         assert!(!memory.connected(node("b:1", "700000001"), true, true, QUEUE).releases_inbound);
+        memory.values.record(("t", "t"), 7);
+        assert!(!memory.gaps.has_lost);
         assert!(!memory.connected(node("b:1", "700000002"), true, true, QUEUE).releases_inbound, "it was restored");
+        assert!(memory.gaps.has_lost && !memory.values.is_empty(), "it may have older values");
         assert!(memory.connected(node("b:1", "800000002"), true, true, QUEUE).releases_inbound);
     }
 
@@ -245,10 +283,13 @@ mod tests {
         memory.connected(session("b:1", "x"), true, false, QUEUE);
         assert!(memory.note_list(vec![("a/#".to_owned(), 5)]) && !memory.note_list(vec![("a/#".to_owned(), 5)]));
         let mut restored = RemoteMemory::default();
-        restored.read(memory.to_text().as_bytes(), 13);
+        restored.read(memory.to_text().as_bytes(), &BridgeSessionState { head: 12, first_unsent: 13 });
         assert_eq!((&restored.session, &restored.lists), (&memory.session, &memory.lists));
         assert_eq!(released(&mut restored), [1, 2, 3, 4, 5, 6, 7, 8, 9, 13, 14, 15, 16, 17, 18, 19, 20]);
-        restored.read(b"no JSON", 1);
+        restored.read(b"no JSON", &QUEUE);
         assert_eq!(restored.session, memory.session);
+        assert_eq!(restored.take_unfinished(), []);
+        restored.connected(session("a:1", "x"), true, false, BridgeSessionState { head: 20, first_unsent: 20 });
+        assert_eq!(restored.take_unfinished().pop(), Some(10..12), "they were in flight there");
     }
 }

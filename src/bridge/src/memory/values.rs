@@ -14,17 +14,30 @@ const MAX_TOPICS: usize = 16_384;
 const DELETED: u32 = 0;
 /// The bit beside the hash of a value that has come from the remote, and of a deletion that a replay has followed.
 const THEIRS: u32 = 1 << 31;
+/// The bit beside the hash of a value that expires.
+const EXPIRES: u32 = 1 << 30;
+const HASH: u32 = !(THEIRS | EXPIRES);
 /// The bit in the hash of a topic that no rule brings in, so that no replay shows it.
 pub(crate) const OUT_ONLY: u64 = 1 << 63;
-/// Bytes of a topic's hash, and of a value's.
+/// Bytes of a topic's hash, and with those of two values.
 const TOPIC_BYTES: usize = 8;
-const ENTRY_BYTES: usize = TOPIC_BYTES + 4;
+const ENTRY_BYTES: usize = TOPIC_BYTES + 8;
+
+/// What is known of a topic.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Entry {
+    value: u32,
+    /// The last value of the remote's own, if one from here has replaced it.
+    replaced: u32,
+}
 
 /// The value that the remote last had on each topic, by the topic's names there and here: after a change of rules nothing is
 /// known.
 #[derive(Debug, Default)]
 pub(crate) struct RemoteValues {
-    parts: [HashMap<u64, u32>; VALUE_PARTS],
+    parts: [HashMap<u64, Entry>; VALUE_PARTS],
+    /// Values with an expiry that are on their way, by the hash of the topic.
+    expiring: HashMap<u64, u32>,
     /// Parts that have changed, one bit for each.
     changed: u16,
     /// The topics that the remote has been seen to have on this connection, until its replay is over.
@@ -37,7 +50,7 @@ pub(crate) fn hash_value(payload: &[u8]) -> u32 {
         return DELETED;
     }
     let hash = fnv1a(payload);
-    ((hash >> 32 ^ hash) as u32 & !THEIRS).max(DELETED + 1)
+    ((hash >> 32 ^ hash) as u32 & HASH).max(DELETED + 1)
 }
 
 /// The hash of a topic by its names there and here.
@@ -57,7 +70,36 @@ impl RemoteValues {
 
     /// The same for the hash of a topic.
     pub(crate) fn get_entry(&self, topic: u64) -> Option<u32> {
-        self.parts[Self::part_of(topic)].get(&topic).map(|value| value & !THEIRS)
+        self.parts[Self::part_of(topic)].get(&topic).map(|entry| entry.value & HASH)
+    }
+
+    /// Whether the remote has this value, also on a topic that no rule brings in.
+    pub(crate) fn has(&self, topic: (&str, &str), value: u32) -> bool {
+        let topic = hash_topic(topic);
+        [topic, topic | OUT_ONLY].into_iter().any(|topic| self.get_entry(topic) == Some(value))
+    }
+
+    /// Whether the value that the remote last had expires, so that it may be missing here for no other reason.
+    pub(crate) fn expires(&self, topic: u64) -> bool {
+        self.entry(topic).value & EXPIRES != 0
+    }
+
+    /// Whether this is the last value of the remote's own, and one from here has replaced it.
+    pub(crate) fn was_replaced(&self, (topic, value): (u64, u32)) -> bool {
+        let entry = self.entry(topic);
+        value != DELETED && entry.replaced == value && entry.value & HASH != value
+    }
+
+    fn entry(&self, topic: u64) -> Entry {
+        self.parts[Self::part_of(topic)].get(&topic).copied().unwrap_or_default()
+    }
+
+    /// A value with an expiry is on its way, in either direction.
+    pub(crate) fn expect_expiring(&mut self, (topic, value): (u64, u32)) {
+        if self.expiring.len() >= VALUE_PARTS * MAX_TOPICS {
+            self.expiring.clear();
+        }
+        self.expiring.insert(topic, value);
     }
 
     /// The remote has this value from now on.
@@ -68,19 +110,30 @@ impl RemoteValues {
 
     /// The remote has sent this value, by the hash of the topic. If it has got it from here, it stays ours.
     pub(crate) fn record_theirs(&mut self, (topic, value): (u64, u32)) {
-        match self.get_entry(topic) == Some(value) {
-            true => self.record_shown(topic),
-            false if value == DELETED => self.record_entry((topic, value)),
-            false => self.record_entry((topic, value | THEIRS)),
-        }
+        let entry = match self.get_entry(topic) == Some(value) {
+            true => self.entry(topic),
+            false if value == DELETED => Entry::default(),
+            false => Entry { value: value | THEIRS, replaced: DELETED },
+        };
+        self.set(topic, entry);
     }
 
-    /// The remote has this value from now on, by the hash of the topic.
+    /// The remote has this value of ours from now on, by the hash of the topic.
     pub(crate) fn record_entry(&mut self, (topic, value): (u64, u32)) {
+        let before = self.entry(topic);
+        let was_theirs = before.value & THEIRS != 0 && before.value & HASH != DELETED;
+        self.set(topic, Entry { value, replaced: if was_theirs { before.value & HASH } else { before.replaced } });
+    }
+
+    fn set(&mut self, topic: u64, mut entry: Entry) {
+        if self.expiring.get(&topic) == Some(&(entry.value & HASH)) {
+            self.expiring.remove(&topic);
+            entry.value |= EXPIRES;
+        }
         self.record_shown(topic);
         let number = Self::part_of(topic);
         let part = &mut self.parts[number];
-        if (part.len() < MAX_TOPICS || part.contains_key(&topic)) && part.insert(topic, value) != Some(value) {
+        if (part.len() < MAX_TOPICS || part.contains_key(&topic)) && part.insert(topic, entry) != Some(entry) {
             self.changed |= 1 << number;
         }
     }
@@ -105,13 +158,13 @@ impl RemoteValues {
         for (number, part) in self.parts.iter_mut().enumerate() {
             let before = part.len();
             // A deletion may have come late, and deleted a newer value.
-            let is_new_deletion = |topic: u64, value: u32| value == DELETED && is_gone(topic, value);
-            for (_, value) in part.iter_mut().filter(|(topic, value)| is_new_deletion(**topic, **value)) {
-                *value |= THEIRS;
+            let is_new_deletion = |topic: u64, value: u32| value & !EXPIRES == DELETED && is_gone(topic, value);
+            for (_, entry) in part.iter_mut().filter(|(topic, entry)| is_new_deletion(**topic, entry.value)) {
+                entry.value |= THEIRS;
                 changed |= 1 << number;
             }
-            part.retain(|topic, value| {
-                *value & !THEIRS == DELETED || shown.contains(topic) || !is_gone(*topic, *value)
+            part.retain(|topic, entry| {
+                entry.value & HASH == DELETED || shown.contains(topic) || !is_gone(*topic, entry.value)
             });
             changed |= u16::from(part.len() < before) << number;
         }
@@ -143,8 +196,10 @@ impl RemoteValues {
     pub(crate) fn take_changed(&mut self) -> Vec<(usize, Vec<u8>)> {
         let changed = std::mem::take(&mut self.changed);
         let parts = self.parts.iter().enumerate().filter(|(number, _)| changed & 1 << number != 0);
-        let bytes = |part: &HashMap<u64, u32>| {
-            let entry = |(topic, value): (&u64, &u32)| [&topic.to_be_bytes()[..], &value.to_be_bytes()].concat();
+        let bytes = |part: &HashMap<u64, Entry>| {
+            let entry = |(topic, entry): (&u64, &Entry)| {
+                [&topic.to_be_bytes()[..], &entry.value.to_be_bytes(), &entry.replaced.to_be_bytes()].concat()
+            };
             part.iter().flat_map(entry).collect()
         };
         parts.map(|(number, part)| (number, bytes(part))).collect()
@@ -156,7 +211,7 @@ impl RemoteValues {
         for entry in bytes.chunks_exact(ENTRY_BYTES) {
             let (topic, value) = entry.split_at(TOPIC_BYTES);
             let number = |bytes: &[u8]| bytes.iter().fold(0, |number: u64, byte| number << 8 | u64::from(*byte));
-            part.insert(number(topic), number(value) as u32);
+            part.insert(number(topic), Entry { value: (number(value) >> 32) as u32, replaced: number(value) as u32 });
         }
     }
 }
@@ -192,13 +247,18 @@ mod tests {
         for number in 0..1_000 {
             values.record((&format!("t/{number}"), ""), hash_value(&[number as u8]));
         }
+        let (gone, short) = (hash_topic(("gone", "")), 1);
+        values.record_theirs((gone, 7));
         values.record(("gone", ""), hash_value(b""));
+        values.expect_expiring((short, 7));
+        values.record_theirs((short, 7));
         let parts = values.take_changed();
         assert_eq!(parts.len(), VALUE_PARTS);
         let mut restored = RemoteValues::default();
         parts.iter().for_each(|(number, bytes)| restored.read(*number, bytes));
         assert!((0..1_000).all(|n| restored.get((&format!("t/{n}"), "")) == Some(hash_value(&[n as u8]))));
         assert_eq!((restored.get(("gone", "")), restored.get(("gone", "renamed"))), (Some(DELETED), None));
+        assert!(restored.was_replaced((gone, 7)) && restored.expires(short) && !restored.expires(gone));
         restored.record(("gone", ""), DELETED);
         assert!(restored.take_changed().is_empty(), "the same value");
         restored.record(("gone", ""), hash_value(b"x"));

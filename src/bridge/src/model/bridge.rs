@@ -135,7 +135,7 @@ impl Bridge {
         brokers[self.ends[0]].disconnect(&self.own);
         brokers[self.ends[1]].disconnect(&name);
         self.unmarked = splice.take_unfinished();
-        splice.retained.confirm_values();
+        splice.retained.end_connection();
         self.handover = splice.handover;
         self.handover.extend(splice.leaving.map(Leaving::into_handover).unwrap_or_default());
         let memory = &mut self.memory;
@@ -336,7 +336,10 @@ impl Bridge {
         for event in std::mem::take(&mut connection.splice.events) {
             match event {
                 SpliceEvent::Pong => connection.ping.answered(),
-                SpliceEvent::Outdated { topic, stamp } => here.send_again(&self.own, topic, stamp, time),
+                SpliceEvent::Outdated { topic, stamp } => {
+                    time.tell(format_args!("bridge {} sends its value on {topic} again", self.name));
+                    here.send_again(&self.own, topic, stamp, time);
+                }
                 SpliceEvent::Subscribed(_) => {
                     if let Some(filter) = connection.unanswered.pop_front().flatten() {
                         connection.splice.overlaps.on_answer(&filter, true);

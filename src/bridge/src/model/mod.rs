@@ -338,6 +338,9 @@ impl World {
         let dropped = self.brokers.iter().flat_map(|broker| &broker.dropped);
         for (message, _) in dropped.filter(|(message, is_ours)| message.retain && !is_ours) {
             newest.retain(|topic, value| *topic != message.topic || value.is_some());
+            // Before MQTT 5 a change of rules may take the older value back there, if the newest one has not fit into its queue.
+            let may_go_back = kind.is_before_5 && kind.changes_rules;
+            newest.retain(|_, value| !may_go_back || value.is_none() || *value != message.number());
         }
         // Nor if it has lost the deletion with its power.
         let since = &self.published[self.lost_with_power..];

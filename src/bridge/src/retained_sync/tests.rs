@@ -153,8 +153,11 @@ fn an_older_value_keeps_its_retain_flag_if_the_newer_one_follows_it() {
     let mut site = here(Some(b"newer"), 0);
     assert!(!site.has_newer(T, Some(stamp(OURS, 10)), NOW));
     assert!(site.has_newer(T, Some(stamp(THEIRS, 10)), NOW), "it may have come late");
-    site.values.record(T, hash_value(b"newer"));
-    assert!(site.has_newer(T, Some(stamp(OURS, 10)), NOW), "the remote has the newer one");
+    for kind in [0, crate::memory::OUT_ONLY] {
+        site.values.clear();
+        site.values.record_entry((hash_topic(T) | kind, hash_value(b"newer")));
+        assert!(site.has_newer(T, Some(stamp(OURS, 10)), NOW), "the remote has the newer one");
+    }
 }
 
 #[test]

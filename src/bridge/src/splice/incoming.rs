@@ -1,6 +1,7 @@
 //! From the remote to this broker.
 
-use crate::memory::hash_topic;
+use crate::backlog::MAY_BE_FULL;
+use crate::memory::{hash_topic, hash_value};
 use crate::retained_sync::Replayed;
 use crate::splice::refusals::Answer;
 use crate::splice::{Buffers, Splice, SpliceError, SpliceEvent};
@@ -42,7 +43,8 @@ impl Splice {
             self.ack_remote(publish.packet_id, publish.qos, out);
             return Ok(());
         };
-        if self.way.has_better(&self.rules, Direction::In, (name, &renamed)) {
+        let retain = publish.retain && self.local.retain && !self.rules.rules()[number].drops_retain();
+        if self.way.has_better(&self.rules, Direction::In, (name, &renamed), retain) {
             self.ack_remote(publish.packet_id, publish.qos, out);
             return Ok(());
         }
@@ -52,7 +54,6 @@ impl Splice {
             self.ack_remote(publish.packet_id, publish.qos, out);
             return Ok(());
         }
-        let retain = publish.retain && self.local.retain && !self.rules.rules()[number].drops_retain();
         let Some(Passing { retain, loses_stamp }) = self.passing(&publish, (name, &renamed), retain) else {
             self.ack_remote(publish.packet_id, publish.qos, out);
             return Ok(());
@@ -104,7 +105,8 @@ impl Splice {
             return None;
         }
         if !retain {
-            return (!is_marked).then_some(Passing { retain, loses_stamp: false });
+            let is_replay = is_marked || (is_value && self.repeats_unretained(publish, names.0));
+            return (!is_replay).then_some(Passing { retain, loses_stamp: false });
         }
         let stamp = publish.properties.user(STAMP_PROPERTY).and_then(|stamp| stamp.parse::<Stamp>().ok());
         let (is_timed, times) = (stamp.is_some_and(|stamp| stamp.is_timed), (self.now, self.wall));
@@ -112,6 +114,13 @@ impl Splice {
         let is_replay = is_marked
             || (is_value && self.replay.may_be_unmarked(names.0, publish.dup, self.now))
             || (is_value && self.replay.expects_unmarked() && self.retained.is_old(names, publish.payload));
+        if is_value && publish.properties.message_expiry.is_some() {
+            self.retained.values.expect_expiring((hash_topic(names), hash_value(publish.payload)));
+        }
+        if is_marked && !is_timed && self.replay.is_asked() {
+            let would_have_waited = packet_id.is_some() && self.replay.backlog.length() < MAY_BE_FULL;
+            self.retained.recognize_older(names, publish.payload, would_have_waited);
+        }
         if is_replay {
             let judged = self.retained.judge(names, publish.payload, stamp.as_ref(), times);
             self.record_replayed(names, publish, is_marked, judged);
@@ -138,7 +147,23 @@ impl Splice {
         }
         let loses_stamp = is_replay && !stamp.is_some_and(|stamp| stamp.is_timed && !self.retained.is_own(&stamp));
         self.retained.record(names, publish.payload, (packet_id, is_timed && !loses_stamp), times);
+        if let Some(packet_id) = packet_id.filter(|_| is_timed && stamp.is_some_and(|of| self.retained.is_own(&of))) {
+            self.retained.record_own(packet_id);
+        }
         Some(Passing { retain, loses_stamp })
+    }
+
+    /// Whether a value that is not retained here has come before, and now again in a replay that nothing marks.
+    fn repeats_unretained(&mut self, publish: &PublishRef<'_>, there: &str) -> bool {
+        // Without a name here: it must not look like a value that was deleted here.
+        let entry = (hash_topic((there, "")), hash_value(publish.payload));
+        let is_known = self.retained.values.get_entry(entry.0) == Some(entry.1);
+        self.retained.values.record_theirs(entry);
+        let is_replay = is_known && !publish.dup && self.replay.may_be_unmarked(there, false, self.now);
+        if is_replay {
+            self.replay.record_unmarked(there, false);
+        }
+        is_replay
     }
 
     /// Records a message that belongs to a replay: for certain if it `is_marked`.
@@ -150,7 +175,7 @@ impl Splice {
         judged: Replayed,
     ) {
         let is_known = matches!(judged, Replayed::Known | Replayed::Outdated);
-        self.replay.last_at = self.now;
+        (self.replay.last_at, self.replay.answers) = (self.now, self.replay.answers + 1);
         if !is_marked && !publish.dup {
             self.replay.record_unmarked(there, !is_known);
         }

@@ -50,7 +50,7 @@ pub(super) struct RemoteLimits {
     /// The largest packet, in bytes.
     pub(super) max_packet: usize,
     pub(super) max_qos: QoS,
-    /// Whether it accepts PUBREL: always, unless its CONNACK excludes QoS 2.
+    /// Whether it accepts PUBREL: always, unless it has no QoS 2.
     pub(super) takes_pubrel: bool,
     /// Whether retain flags are sent: the remote supports retained messages, and no setting forbids it.
     pub(super) retain: bool,
@@ -149,6 +149,8 @@ struct Sent {
     qos: QoS,
     /// Hashes of topic and value, if it is retained there.
     value: Option<(u64, u32)>,
+    /// Its bytes.
+    size: usize,
 }
 
 /// What to do with a message at which the remote closes the connection.
@@ -211,6 +213,12 @@ pub(super) struct Splice {
     pub(super) identifiers: Identifiers,
     /// Those that it was told to release: its PUBCOMP for them is not passed on.
     released_ids: HashSet<u16>,
+    /// How many PUBRELs of this broker are still to come.
+    unreleased: usize,
+    /// How many were passed on and have no PUBCOMP.
+    uncompleted: usize,
+    /// The connection is about to end: messages that it would have to acknowledge wait for the next one.
+    pub(super) is_finishing: bool,
     /// QoS 2 messages of this broker that were sent with QoS 1, because the remote supports no more.
     downgraded_ids: HashSet<u16>,
     /// Limits what is sent to the remote.
@@ -276,6 +284,9 @@ impl Splice {
             way: OwnWay::default(),
             identifiers: Identifiers::default(),
             released_ids: HashSet::new(),
+            unreleased: 0,
+            uncompleted: 0,
+            is_finishing: false,
             downgraded_ids: HashSet::new(),
             rate_limit: SendRateLimit::default(),
             paused_until: None,
@@ -325,6 +336,36 @@ impl Splice {
     /// The oldest message that the remote has not acknowledged.
     pub(super) fn oldest_unacknowledged(&self) -> Option<u16> {
         self.unacknowledged.front().map(|sent| sent.packet_id)
+    }
+
+    /// Its size in bytes; 0 if there is none.
+    pub(super) fn oldest_size(&self) -> usize {
+        self.unacknowledged.front().map_or(0, |sent| sent.size)
+    }
+
+    /// Whether the remote has acknowledged all messages, and those of QoS 2 are released.
+    pub(super) fn is_finished(&self) -> bool {
+        self.unacknowledged.is_empty() && self.is_released()
+    }
+
+    /// Whether this broker has sent PUBREL for each PUBREC.
+    pub(super) fn is_released(&self) -> bool {
+        self.unreleased == 0
+    }
+
+    /// Whether a remote that is not known to have QoS 2 has not answered a PUBREL.
+    pub(super) fn may_lack_pubrel(&self) -> bool {
+        self.uncompleted > 0 && !self.remote.proven.qos2
+    }
+
+    /// Whether the remote has not answered all that it was told to release.
+    pub(super) fn is_releasing(&self) -> bool {
+        !self.released_ids.is_empty()
+    }
+
+    /// Whether retain flags are sent.
+    pub(super) fn sends_retain(&self) -> bool {
+        self.remote.retain
     }
 
     /// Whether the remote has acknowledged others that were sent after it.
@@ -420,6 +461,7 @@ impl Splice {
                     continue;
                 }
                 if self.leaving.as_mut().is_some_and(|leaving| leaving.holds_back(bytes[0]))
+                    || (self.is_finishing && bytes[0] & 0b110 != 0)
                     || self.holds_back(&frame, bytes)?
                 {
                     continue;
@@ -472,8 +514,10 @@ impl Splice {
             match decode(&frame, self.remote.version).map_err(SpliceError::Remote)? {
                 Packet::PubAck(ack) => self.handle_remote_ack(PacketType::PubAck, ack.packet_id, ack.reason, out)?,
                 Packet::PubRec(ack) => self.handle_remote_ack(PacketType::PubRec, ack.packet_id, ack.reason, out)?,
-                Packet::PubComp(ack) if self.released_ids.remove(&ack.packet_id) => {}
+                Packet::PubComp(ack) if self.released_ids.remove(&ack.packet_id) => self.identifiers.confirm(),
                 Packet::PubComp(ack) => {
+                    self.retained.record_complete(ack.packet_id);
+                    (self.uncompleted, self.remote.proven.qos2) = (self.uncompleted.saturating_sub(1), true);
                     if let Some(leaving) = &mut self.leaving {
                         leaving.incomplete.remove(&ack.packet_id);
                         self.replay.backlog.moved(self.now);

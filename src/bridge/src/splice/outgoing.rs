@@ -12,6 +12,7 @@ use nightjar_mqtt::{
 use nightjar_policy::{Direction, Stamp, TopicRule};
 use std::borrow::Cow;
 use std::collections::HashSet;
+use std::ops::Range;
 
 /// How many values are remembered that overlapping rules bring more than once.
 const MAX_OVERLAPPING: usize = 1_000_000;
@@ -49,7 +50,7 @@ impl Splice {
             (true, _) => retain && !had_it,
             // If it has not any more, it may have a newer one: its replay will tell.
             (false, true) => !had_it,
-            (false, false) => !(had_it && overlaps) || self.gaps.has_lost,
+            (false, false) => !had_it || self.gaps.has_lost,
         };
         is_needed
             && (value.0 & OUT_ONLY != 0 || !self.retained.is_replaced(names.1, publish.payload))
@@ -69,7 +70,7 @@ impl Splice {
         let retain = publish.retain && self.remote.retain && !self.rules.rules()[number].drops_retain();
         let is_replayed = publish.properties.identifiers > 0;
         if (is_replayed && !self.needs_replayed(&publish, (&renamed, &name), retain))
-            || self.way.has_better(&self.rules, Direction::Out, (&name, &renamed))
+            || self.way.has_better(&self.rules, Direction::Out, (&name, &renamed), retain)
         {
             self.leave_out(&publish, out);
             return Ok(());
@@ -118,7 +119,7 @@ impl Splice {
             && counted_topic(&renamed).len() <= remote.max_topic_length
             && topic::levels(counted_topic(&renamed)).count() <= remote.max_topic_levels;
         if fits {
-            if qos > QoS::AtMostOnce && remote.takes_pubrel && self.identifiers.needs_release(publish.packet_id) {
+            if qos > QoS::AtMostOnce && self.identifiers.needs_release(publish.packet_id) && self.uses_qos2() {
                 release(remote.version, publish.packet_id, &mut self.released_ids, out);
             }
             encode_publish(remote.version, &parts, &delivery, &mut out.remote);
@@ -137,8 +138,15 @@ impl Splice {
         }
         if retain {
             self.retained.record_sent(&name);
+            // With MQTT 5 no replay comes before the exchange is complete.
+            if qos == QoS::ExactlyOnce && self.remote.version != Version::V5 {
+                self.retained.record_incomplete(publish.packet_id, &name);
+            }
         }
         let value = retain.then(|| self.value((&renamed, &name), publish.payload));
+        if let Some(value) = value.filter(|_| expiry.is_some()) {
+            self.retained.values.expect_expiring(value);
+        }
         if qos == QoS::AtMostOnce {
             // The remote does not acknowledge QoS 0.
             value.into_iter().for_each(|value| self.retained.values.record_entry(value));
@@ -148,15 +156,34 @@ impl Splice {
         if qos < publish.qos {
             self.downgraded_ids.insert(publish.packet_id);
         }
-        self.unacknowledged.push_back(Sent { packet_id: publish.packet_id, qos, value });
+        self.unacknowledged.push_back(Sent { packet_id: publish.packet_id, qos, value, size: frame.size });
         self.timed_message.get_or_insert((publish.packet_id, self.now));
         Ok(())
     }
 
+    /// Whether the remote gets messages of QoS 2 from this bridge. If not, it holds no identifiers, and may not know PUBREL.
+    fn uses_qos2(&self) -> bool {
+        let has_qos2 = |rule: &TopicRule| rule.carries(Direction::Out) && rule.qos() == QoS::ExactlyOnce;
+        self.remote.takes_pubrel && self.rules.rules().iter().any(has_qos2)
+    }
+
+    /// Completes the exchanges that were open when this session was left for that at another broker: some pass a message of
+    /// QoS 2 on only at PUBREL.
+    pub(crate) fn release_unfinished(&mut self, sequences: Range<u64>, out: &mut Buffers) {
+        if self.uses_qos2() {
+            for packet_id in sequences.map(nightjar_flow::packet_id) {
+                self.identifiers.needs_release(packet_id);
+                release(self.remote.version, packet_id, &mut self.released_ids, out);
+            }
+        }
+    }
+
     /// Handles a PUBREL of this broker.
     pub(super) fn forward_pubrel(&mut self, packet_id: u16, out: &mut Buffers) {
+        self.unreleased = self.unreleased.saturating_sub(1);
         if self.remote.takes_pubrel {
             self.expect_pubcomp(packet_id);
+            self.uncompleted += 1;
             encode_ack(PacketType::PubRel, self.remote.version, packet_id, ReasonCode::Success, &mut out.remote);
         } else {
             // The remote received the message with QoS 1 and has acknowledged it.
@@ -226,6 +253,7 @@ impl Splice {
         if let Some(trial) = &mut self.trial {
             trial.acknowledged(packet_id);
         }
+        self.unreleased += usize::from(kind == PacketType::PubRec);
         encode_ack(kind, Version::V5, packet_id, ReasonCode::Success, &mut out.local);
     }
 

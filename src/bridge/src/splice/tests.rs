@@ -170,13 +170,13 @@ fn a_suspect_is_held_back_with_its_topic_while_another_message_is_offered() {
     let message = |topic, packet_id| publish(V5, topic, QoS::AtLeastOnce, packet_id, b"");
     let taken = ack(PacketType::PubAck, 5, ReasonCode::Success);
     let mut splice = splice(&["# out 2"], remote(V5));
-    splice.trial = Some(Trial::new(3));
+    splice.trial = Some(Trial::new(3, HashSet::new()));
     let bytes = [message("a", 3), message("a", 4), message("b", 5), message("c", 6)].concat();
     assert_eq!(pass(&mut splice, true, &bytes).1, ["PUBLISH 5 q1 b"]);
     pass(&mut splice, false, &taken);
     assert!(splice.trial.as_ref().is_some_and(|trial| trial.is_taken));
     // If there is no other topic, a later message of the same one has to do.
-    splice.trial = Some(Trial::new(3));
+    splice.trial = Some(Trial::new(3, HashSet::new()));
     assert_eq!(pass(&mut splice, true, &[message("a", 3), message("a", 5)].concat()).1, [""; 0]);
     let mut out = Buffers::default();
     splice.offer_spare(&mut out).expect("spliced");
