@@ -29,6 +29,9 @@ const MAX_GROWTH: u64 = 1 << 20;
 /// Space that the journal needs besides twice the changes, of which a part may fill a segment only half: other records are
 /// written meanwhile.
 const JOURNAL_ROOM: u64 = 1 << 20;
+/// The space that a change takes until its checkpoint has ended: twice its size in the journal, and up to three times in sled,
+/// which writes a row again when its page is split.
+const SPACE_PER_CHANGE: u64 = 5;
 /// Minimum pause between two rounds.
 const MIN_PAUSE: Duration = Duration::from_millis(5);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -68,6 +71,7 @@ impl Checkpointer {
     fn serve(&mut self) {
         // Reserves what a start needs while there is space.
         self.is_disk_nearly_full();
+        self.end_plan();
         while self.wait_for_request() {
             if self.checkpoint_all().is_err() {
                 return;
@@ -106,12 +110,26 @@ impl Checkpointer {
             }
         }
         self.trim_journal()?;
+        self.end_plan();
         if held {
             // Publishers may wait for it, so it looks again soon.
             std::thread::sleep(MIN_RETRY_DELAY);
             self.core.request_checkpoint();
         }
         Ok(())
+    }
+
+    /// Lets publishers add as much as the checkpoint that begins has space for, beyond its `changes`. It takes along what comes
+    /// until it freezes, and fast publishers would make it twice as large as it was measured.
+    fn plan(&self, changes: u64, space: u64) {
+        // They are in the journal once.
+        let more = space.saturating_sub((SPACE_PER_CHANGE - 1) * changes) / SPACE_PER_CHANGE;
+        let written = self.core.counters.bytes.load(Ordering::Relaxed);
+        self.core.planned_journal_bytes.store(written + more.max(JOURNAL_ROOM), Ordering::Relaxed);
+    }
+
+    fn end_plan(&self) {
+        self.core.planned_journal_bytes.store(u64::MAX, Ordering::Relaxed);
     }
 
     /// Whether there is too little disk space for what a checkpoint writes. The journal must notice a full disk first, since
@@ -139,6 +157,7 @@ impl Checkpointer {
             let all = free + journal.allocated + tables;
             // Half of it may be what the journal has finished, which checkpoints free.
             let (now, soon) = (free + reserved, free + reserved + journal.finished);
+            self.plan(changes, now.saturating_sub(floor.min(all / 6)));
             let has_floor = now >= 3 * changes + floor.min(all / 6) && soon >= 3 * changes + floor.min(all / 3);
             if has_floor {
                 self.stored = stored;
@@ -221,6 +240,9 @@ impl Checkpointer {
         let base = self.checkpointed(usize::from(shard.0));
         for payload in encode_parts(base, changes.iter().chain(ends.iter().map(Change::as_row)), MAX_PART_BYTES) {
             self.go_on()?;
+            // The plan is about what others write.
+            let with_part = |planned: u64| planned.checked_add(payload.len() as u64);
+            let _ = self.core.planned_journal_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, with_part);
             let (done, written) = mpsc::sync_channel(1);
             {
                 let mut queue = self.core.queue.lock();

@@ -285,6 +285,8 @@ pub(crate) struct Core {
     /// What the journal holds, and the part of it that checkpoints can free.
     pub(crate) journal_bytes: AtomicU64,
     pub(crate) finished_journal_bytes: AtomicU64,
+    /// Where space is scarce, during a checkpoint: the bytes ever written to the journal beyond which publishers wait for its end.
+    pub(crate) planned_journal_bytes: AtomicU64,
     pub(crate) checkpoint_signal: Mutex<CheckpointSignal>,
     pub(crate) checkpoint_wakeup: Condvar,
     /// The store stops: nothing may wait for the disk any more.
@@ -387,6 +389,13 @@ impl Core {
     /// Whether publishers must be slowed down until segments are freed.
     pub(crate) fn is_journal_too_large(&self) -> bool {
         self.finished_journal_bytes.load(Ordering::Relaxed) > self.journal_budget()
+    }
+
+    /// Whether more has come during a checkpoint than it has space for.
+    pub(crate) fn is_ahead_of_checkpoint(&self) -> bool {
+        let planned = self.planned_journal_bytes.load(Ordering::Relaxed);
+        planned != u64::MAX
+            && self.counters.bytes.load(Ordering::Relaxed) + self.pending_bytes.load(Ordering::Relaxed) as u64 > planned
     }
 
     /// Whether the overlays are twice as large as the size that starts a checkpoint: then the tables cannot keep up,

@@ -295,6 +295,7 @@ impl Store {
         self.core.pending_bytes.load(Ordering::Relaxed) > self.core.config.pending_bytes
             || self.core.is_journal_too_large()
             || self.core.is_overlay_too_large()
+            || self.core.is_ahead_of_checkpoint()
             || !self.core.health.is_writable()
     }
 

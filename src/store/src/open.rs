@@ -401,6 +401,7 @@ fn new_core(
         pending_bytes: AtomicUsize::new(0),
         journal_bytes: AtomicU64::new(0),
         finished_journal_bytes: AtomicU64::new(0),
+        planned_journal_bytes: AtomicU64::new(u64::MAX),
         checkpoint_signal: Mutex::new(CheckpointSignal::default()),
         checkpoint_wakeup: Condvar::new(),
         stopping: AtomicBool::new(false),
