@@ -4,6 +4,7 @@
 //! Exit codes: 0 a clean end, 1 anything else that went wrong, 2 a mistake in the configuration or the command line,
 //! 3 the store is damaged, 4 another process uses the data folder; of `ctl` also 5 not found, 6 refused, 7 not reached.
 
+mod allocator;
 mod cert;
 mod ctl;
 mod exit_code;

@@ -1,6 +1,6 @@
 //! `nightjar serve`.
 
-use super::Failure;
+use super::{Failure, allocator};
 use crate::node;
 use nightjar_config::{Anonymous, Config, Durability, Sources};
 use nightjar_platform::clock::Clock;
@@ -8,6 +8,7 @@ use tracing::{error, info, warn};
 
 /// Runs the broker until it is stopped.
 pub(super) fn serve(sources: &Sources) -> Result<(), Failure> {
+    allocator::set_up();
     run(sources).inspect_err(|failure| node::notify_failed(&failure.to_string()))
 }
 

@@ -470,7 +470,7 @@ fn unix_mode(config: &Config, listener: &str) -> u32 {
 fn store_config(config: &Config) -> StoreConfig {
     let store = &config.store;
     // A checkpoint has its changes in memory twice, sled's cache lies beside them, and a start reads a whole segment: together a
-    // small part of what there is.
+    // small part of what there is. Changes may grow to twice the size that begins a checkpoint, and by what is pending.
     let most = memory::available_bytes() / 16;
     StoreConfig {
         durability: match store.durability {
@@ -481,10 +481,10 @@ fn store_config(config: &Config) -> StoreConfig {
         shards: store.shards,
         segment_bytes: store.segment_size.min(most),
         journal_budget: store.journal_budget,
-        checkpoint_overlay_bytes: usize::try_from(store.checkpoint_size.min(most)).unwrap_or(usize::MAX),
+        checkpoint_overlay_bytes: usize::try_from(store.checkpoint_size.min(most / 2)).unwrap_or(usize::MAX),
         checkpoint_interval: store.checkpoint_interval,
         sled_cache_bytes: store.sled_cache.min(most),
-        pending_bytes: usize::try_from(store.pending_size).unwrap_or(usize::MAX),
+        pending_bytes: usize::try_from(store.pending_size.min(most / 2)).unwrap_or(usize::MAX),
         free_space_floor: store.free_space_floor,
         reserve_bytes: store.reserve,
         ..StoreConfig::new(&config.node.data)

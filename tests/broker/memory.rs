@@ -143,7 +143,7 @@ fn slow_readers_share_properties_and_smaller_messages_too() {
     let broker = Broker::with(&[MARK, "session.max_inflight=10000"]);
     let mut slow: Vec<Client> = (0..60).map(|number| stalled(&broker, &format!("slow-{number}"), "t")).collect();
     let before = peak_mib(&broker);
-    let properties: Vec<_> = (0..100).map(|number| prop::user(&format!("key-{number}"), &"v".repeat(60_000))).collect();
+    let properties: Vec<_> = (0..60).map(|number| prop::user(&format!("key-{number}"), &"v".repeat(60_000))).collect();
     let mut publisher = broker.v5("p");
     publisher.publish_as(Publish { props: properties.clone(), ..Publish::new("t", "wide").qos(1) });
     publish_all(&mut publisher, (0..200).map(|number| Publish::new("t", format!("{number:7000}"))));

@@ -5,7 +5,7 @@ use crate::support::service::{MemoryLimit, peak_mib};
 use crate::support::{Client, Connect, Publish, secs, wait_until};
 
 const LIMIT_MIB: u64 = 160;
-const SETTINGS: &[&str] = &["store.shards=1", "store.segment_size=64MiB", "store.journal_budget=48MiB"];
+const SETTINGS: &[&str] = &["store.shards=1", "store.segment_size=64MiB"];
 
 #[test]
 fn a_queue_that_is_larger_than_the_memory_is_opened_again() {
@@ -36,7 +36,7 @@ fn retained_topics_up_to_the_limit_are_opened_again_and_can_be_deleted() {
         (0..500_000).step_by(500).find(is_refused).expect("memory is limited") + 500
     };
     let count = fill(&mut broker.v5("p"));
-    assert!(count > 20_000, "only {count} topics");
+    assert!(count > 10_000, "only {count} topics");
     broker.crash();
     println!("{count} retained topics: {} MiB to start", peak_mib(&broker));
 

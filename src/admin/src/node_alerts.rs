@@ -149,7 +149,7 @@ fn disk(facts: &Facts, found: &mut Vec<Alert>) {
 fn memory(facts: &Facts, found: &mut Vec<Alert>) {
     let Memory { resident_bytes, mark_bytes, .. } = facts.memory;
     // Where the first refusals begin.
-    if resident_bytes > mark_bytes - mark_bytes / 8 {
+    if resident_bytes > mark_bytes - mark_bytes / 4 {
         let text = "Memory is near or above its mark: new retained topics are refused first, then subscriptions and connections.";
         let next = "Raise limits.memory_high_watermark, or find out who takes so much: slow clients, most often.";
         let alert = alert("memory_high", text, next).command("nightjar ctl clients list");

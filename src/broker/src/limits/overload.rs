@@ -28,11 +28,11 @@ pub(crate) enum Lasting {
 }
 
 impl Lasting {
-    /// The used memory above which it is refused.
+    /// The used memory above which it is refused. What was stored last takes more once a checkpoint writes it.
     fn mark(self, mark: u64) -> u64 {
         match self {
-            Self::RetainedTopic => mark - mark / 8,
-            Self::Subscription => mark - mark / 16,
+            Self::RetainedTopic => mark - mark / 4,
+            Self::Subscription => mark - mark / 8,
             Self::Connection => mark,
         }
     }
