@@ -70,22 +70,26 @@ fn power_cut_test_detects_missing_syncs() {
         Err(reason) => missing(&reason),
     };
     broker.start_again();
-    let mut p = broker.v311("p");
-    for n in 0..200 {
-        assert_eq!(p.retain(&format!("r/{n}"), "kept", 1), 0);
-    }
-    disk.cut();
-    broker.kill();
-    disk.power_on();
-    broker.start_again();
-    let mut r = broker.v311("r");
-    r.subscribe("r/#", 0);
-    let mut kept = 0;
-    while let Read::Packet(Packet::Publish(_)) = r.read_packet(secs(1)) {
-        kept += 1;
-    }
-    println!("{test}: acknowledged 200, of them kept {kept}");
-    assert!(kept < 200, "{test}: the power was not cut, so the other tests prove nothing");
+    let loses_some = |round: u32| {
+        let mut p = broker.v311("p");
+        for n in 0..200 {
+            assert_eq!(p.retain(&format!("r/{round}/{n}"), "kept", 1), 0);
+        }
+        disk.cut();
+        broker.kill();
+        disk.power_on();
+        broker.start_again();
+        let mut r = broker.v311("r");
+        r.subscribe(&format!("r/{round}/#"), 0);
+        let mut kept = 0;
+        while let Read::Packet(Packet::Publish(_)) = r.read_packet(secs(1)) {
+            kept += 1;
+        }
+        println!("{test}: acknowledged 200, of them kept {kept}");
+        kept < 200
+    };
+    // The system writes by itself when other programs sync or write much, and may do so just before a cut.
+    assert!((0..10).any(loses_some), "{test}: the power was not cut, so the other tests prove nothing");
 }
 
 /// The configured number of power cuts is divided among the three runs.
