@@ -464,7 +464,8 @@ mod tests {
         assert!(auth.authenticate(&open(Some("eve"), None)).await.is_err());
         for password in [None, Some(""), Some("pw")] {
             assert_eq!(auth.authenticate(&open(Some(""), password)).await.unwrap().user, None, "an empty name is none");
-            assert_eq!(auth.authenticate(&attempt(Some(""), password)).await.err(), Some(Denied::BadCredentials));
+            let closed = case.auth(None).authenticate(&attempt(Some(""), password)).await;
+            assert_eq!(closed.err(), Some(Denied::BadCredentials), "where a name is needed, it is a wrong one");
         }
         let nobody = Auth::new(&nightjar_config::Auth::default(), false, case.clock.clone(), None).unwrap();
         let claimed = nobody.authenticate(&open(Some("eve"), Some("x"))).await.unwrap();
