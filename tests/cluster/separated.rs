@@ -104,3 +104,18 @@ fn a_publisher_that_moves_does_not_overtake_its_own_messages() {
     });
     assert_eq!(payloads(&mut reader, 2), ["old", "new"]);
 }
+
+/// Only two of the five miss the leader, which is no majority. The third one still hears it.
+#[test]
+fn a_leader_that_reaches_no_majority_is_replaced() {
+    let mut cluster = Cluster::with_links_and(5, &["store.shards=1"]);
+    let leader = cluster.leader(0).expect("a leader");
+    let others = cluster.others(leader);
+    cluster.kill(others[0]);
+    for node in &others[1..3] {
+        cluster.set_link(leader, *node, LinkMode::Closed);
+    }
+    wait_until("another node leads", secs(30), || cluster.leader(others[3]).is_some_and(|of| of != leader));
+    let mut client = cluster.connect_client(others[3], &Connect::v5("kept").persistent());
+    assert_eq!((client.subscribe("t", 1), client.publish("t", "served", 1)), (1, 0));
+}

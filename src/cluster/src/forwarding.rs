@@ -8,12 +8,13 @@ use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{ConnectionClass, RemoteError};
 use crate::safeguard::Safeguard;
 use bytes::Bytes;
-use nightjar_base::{IncarnationId, NodeId};
+use nightjar_base::{IncarnationId, NodeId, millis};
 use nightjar_broker::{BoxFuture, ClusterHandle as _};
 use nightjar_platform::task;
 use nightjar_proposals::{ForwardDedup, ForwardQueue};
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
@@ -27,6 +28,8 @@ pub(super) struct ForwardPeer {
     pub(super) wake: Notify,
     /// The number of messages that the process has confirmed.
     received: watch::Sender<u64>,
+    /// Whether a batch has not got through for [`FORWARD_TIMEOUT`]. One of the two nodes has lost its lease by then.
+    is_stuck: AtomicBool,
 }
 
 impl Member {
@@ -46,6 +49,7 @@ impl Member {
                     queue: Mutex::default(),
                     wake: Notify::new(),
                     received: watch::Sender::new(0),
+                    is_stuck: AtomicBool::new(false),
                 });
                 let sender_task = task::spawn_owned(run_forward_peer(Arc::clone(self), Arc::clone(&peer), incarnation));
                 (peer, sender_task)
@@ -79,11 +83,13 @@ impl Member {
         Ok(Bytes::new())
     }
 
-    /// Returns when the other processes have all that waits for them now, or are over. `None` if nothing waits.
+    /// Returns when the other processes have all that waits for them now, or are over. `None` if nothing waits, but
+    /// for those that are cut off.
     pub(super) fn wait_until_forwarded(&self) -> Option<BoxFuture<()>> {
         let waiting = |(peer, _): &(Arc<ForwardPeer>, _)| {
             let pushed = peer.queue.lock().pushed();
-            (*peer.received.borrow() < pushed).then(|| (peer.received.subscribe(), pushed))
+            let waits = *peer.received.borrow() < pushed && !peer.is_stuck.load(Ordering::Relaxed);
+            waits.then(|| (peer.received.subscribe(), pushed))
         };
         let waiting: Vec<_> = self.forward_peers.lock().values().filter_map(waiting).collect();
         if waiting.is_empty() {
@@ -105,6 +111,7 @@ impl Member {
 
 /// Sends the queue of one process, one batch at a time, until the task is dropped.
 async fn run_forward_peer(member: Arc<Member>, peer: Arc<ForwardPeer>, incarnation: IncarnationId) {
+    let mut failing_since = None;
     loop {
         let batch = peer.queue.lock().next_batch(member.incarnation(), incarnation);
         let (Some(batch), Some(running)) = (batch, member.running.get()) else {
@@ -117,13 +124,20 @@ async fn run_forward_peer(member: Arc<Member>, peer: Arc<ForwardPeer>, incarnati
             continue;
         }
         let request = ClusterRequest::Forward.to_node(batch);
+        let sent = member.clock.tick();
         match running.network.call(peer.node, ConnectionClass::Bulk, request, FORWARD_TIMEOUT).await {
             Ok(_) => {
                 let mut queue = peer.queue.lock();
                 queue.acknowledge();
                 peer.received.send_replace(queue.sent());
+                failing_since = None;
             }
-            Err(_) => task::sleep(RETRY_INTERVAL).await,
+            Err(_) => {
+                failing_since.get_or_insert(sent);
+                task::sleep(RETRY_INTERVAL).await;
+            }
         }
+        let is_stuck = failing_since.is_some_and(|since| member.clock.tick().since(since) >= millis(FORWARD_TIMEOUT));
+        peer.is_stuck.store(is_stuck, Ordering::Relaxed);
     }
 }

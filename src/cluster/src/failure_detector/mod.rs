@@ -263,6 +263,8 @@ fn may_campaign(member: &Member, running: &RunningCluster, group: &Group) -> Opt
         Some(leader) if peer_health.majority_suspects(leader, &voters, now) => Some(0),
         // A node that has only begun to lead does not report it yet.
         Some(leader) if leader == own || peer_health.disclaims_leadership(leader, id, now) => Some(timeout),
+        // A node that has stood still misses all others for a moment.
+        Some(leader) if peer_health.lacks_majority(leader, &voters, now) => Some(timeout),
         Some(_) => None,
         // The schedule decides how long to wait for a running election.
         None => Some(0),

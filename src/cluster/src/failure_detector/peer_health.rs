@@ -190,6 +190,14 @@ impl PeerHealth {
         voters.iter().filter(suspects).count() * 2 > voters.len()
     }
 
+    /// Whether `node` responds and reports that it reaches no majority of `voters`, while this node does. As their leader it
+    /// commits nothing, and its heartbeats keep those that hear it from electing another.
+    pub(crate) fn lacks_majority(&self, node: NodeId, voters: &BTreeSet<NodeId>, now: Tick) -> bool {
+        let reaches_most = |lost: &BTreeSet<NodeId>| voters.difference(lost).count() * 2 > voters.len();
+        let peer = self.peers.get(&node).filter(|peer| !self.is_suspected(peer, now));
+        peer.is_some_and(|peer| !reaches_most(&peer.report.unreachable)) && reaches_most(&self.suspected(now))
+    }
+
     /// Whether `node` responds and reaches every node that this one reaches, and more.
     pub(crate) fn reaches_more(&self, node: NodeId, now: Tick) -> bool {
         let lost = self.suspected(now);

@@ -14,6 +14,7 @@ use crate::raft::timing::DiskPace;
 use crate::requests::{RaftRpc, error_code};
 use crate::rpc::RemoteError;
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use nightjar_base::{NodeId, ShardId, millis};
 use nightjar_platform::task;
 use nightjar_store::{EntryId, GroupLog};
@@ -435,10 +436,20 @@ impl Group {
     /// The error that has ended this group. It handles nothing any more.
     #[must_use]
     pub fn fatal_error(&self) -> Option<String> {
-        match &self.raft.metrics().borrow_watched().running_state {
+        let mut metrics = self.raft.metrics();
+        // A task that panics says nothing, and drops its end of the channel. The first answer may be a change.
+        let is_closed = (0..2).any(|_| matches!(metrics.changed().now_or_never(), Some(Err(_))));
+        match &metrics.borrow_watched().running_state {
+            Ok(()) if is_closed => Some(format!("group {} has ended by a panic", self.id)),
             Ok(()) | Err(Fatal::Stopped) => None,
             Err(fatal) => Some(format!("group {} has ended: {fatal}", self.id)),
         }
+    }
+
+    /// Has the task of the group panic.
+    #[cfg(test)]
+    pub(crate) async fn panic(&self) {
+        let _: Result<(), _> = self.raft.with_raft_state(|_| panic!("as the test wants it")).await;
     }
 
     /// Stops the group on this node.

@@ -316,6 +316,18 @@ fn barriers_wait_for_a_node_only_while_it_has_a_lease() {
 }
 
 #[test]
+fn a_group_that_panics_is_known_to_have_ended() {
+    run(async {
+        let (network, folders) = (SimNetwork::new(6), folders(1));
+        let node = Node::start(&network, folders[0].path(), 1).await;
+        let group = node.groups.control();
+        assert_eq!(group.fatal_error(), None);
+        group.panic().await;
+        until("it has ended", || group.fatal_error().is_some()).await;
+    });
+}
+
+#[test]
 fn a_batch_that_comes_again_is_not_proposed_twice() {
     run(async {
         let (network, folders) = (SimNetwork::new(5), folders(1));
