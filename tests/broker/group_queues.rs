@@ -357,3 +357,33 @@ fn members_that_are_busy_cost_the_others_nothing() {
         assert!(many < 2 * few + ms(50), "expiry {expiry}: {few:?} beside few, {many:?} beside many");
     }
 }
+
+#[test]
+fn qos_0_for_a_group_waits_only_behind_older_qos_0() {
+    let broker = Broker::with(&["session.queue_qos0=true"]);
+    let connect = member(&broker, "worker").receive_maximum(1).manual();
+    let (mut worker, mut publisher) = (connect.open(&broker), broker.v5("p"));
+    pour(&mut publisher, "t/job", 0..2);
+    worker.expect_payload("0");
+    publisher.publish("t/stop", "stop", 0);
+    worker.expect_payload("stop");
+    worker.disconnect();
+    publisher.publish("t/stop", "older", 0);
+    publisher.retain("synced", "yes", 1);
+    let mut worker = connect.open(&broker);
+    let job = worker.expect_payload("0");
+    worker.auto_ack = true;
+    // They come before, while and after the queue is emptied.
+    for n in 0..2_000 {
+        publisher.publish("t/stop", format!("newer {n}"), 0);
+        if n == 100 {
+            worker.ack(PUBACK, job.id);
+        }
+        if n % 10 == 0 {
+            publisher.ping();
+        }
+    }
+    worker.expect_payload("1");
+    worker.expect_payload("older");
+    (0..2_000).for_each(|n| drop(worker.expect_payload(format!("newer {n}"))));
+}

@@ -189,6 +189,12 @@ impl Shard {
         self.reservations.queues.get(&QueueKey::Session(session)).map_or(0, |reserved| reserved.messages)
     }
 
+    /// Whether any message is on its way to a queue.
+    #[must_use]
+    pub fn is_reserved(&self, queue: &QueueKey) -> bool {
+        self.reservations.queues.get(queue).is_some_and(|reserved| reserved.messages > 0)
+    }
+
     /// Notes that `message` is on its way to be its topic's retained one. By how much the retained ones grow is in the result.
     pub fn reserve_retained(&mut self, message: &Message) -> RetainedReservation {
         let bytes = if message.payload().is_empty() { 0 } else { message.size() as u64 };

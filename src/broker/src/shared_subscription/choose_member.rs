@@ -13,11 +13,12 @@ use crate::publish::message_view::MessageView;
 use crate::publish::queued::QueuedDeliveries;
 use crate::publish::remove_unauthorized;
 use crate::session::subscriber::Subscriber;
+use crate::shared_subscription::local_group::Waiting;
 use nightjar_base::{IncarnationId, SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS, topic};
 use nightjar_proposals::Publication;
 use nightjar_router::{Recipient, SharedRecipients};
-use nightjar_shard::{Entry, GroupTarget, Holder, Op, Overflow, QueueKey, QueueLimits, QueueOwner};
+use nightjar_shard::{Entry, GroupTarget, Holder, Op, Overflow, QueueKey, QueueLimits, QueueOwner, Session};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -89,7 +90,8 @@ impl Broker {
         self.speaks(SINCE)
     }
 
-    /// Whether all nodes of a cluster know [`HANDED_OVER`](crate::cluster::forward::HANDED_OVER).
+    /// Whether all nodes of a cluster know [`HANDED_OVER`](crate::cluster::forward::HANDED_OVER), and keep the queue of a group
+    /// without persistent members until it is empty.
     pub(super) fn knows_handing_over(&self) -> bool {
         const SINCE: u16 = 3;
         self.speaks(SINCE)
@@ -237,7 +239,7 @@ impl Broker {
         let members = &group.members;
         let keeps_qos0 = source.qos == QoS::AtMostOnce && queued.queue_qos0 && persistent_members(group) > 0;
         if keeps_qos0
-            && self.groups.get(&group.share).is_some_and(|group| group.has_waiting())
+            && self.has_older_qos0(&group.share)
             && let Some(limits) = self.group_queue(&group.share)
         {
             return self.queue_qos0_for_group(source, group, limits, queued);
@@ -289,6 +291,21 @@ impl Broker {
             .any(|member| self.deliver_to(source, member, Some(&group.share), by_reference, queued))
     }
 
+    /// Whether messages of QoS 0 are in a group's queue, on their way to it, or on their way from it to a member. A new one
+    /// must not overtake them [MQTT-4.6.0-5]; it does overtake what waits for a window.
+    fn has_older_qos0(&self, share: &Arc<str>) -> bool {
+        let Some(group) = self.groups.get(share) else { return false };
+        let mut round = group.round.lock();
+        let shard = self.store.lock(group.shard);
+        round.expects_qos0 &= shard.is_reserved(&QueueKey::Group(Arc::clone(share)));
+        let waits = |queue: &Session| {
+            // What is on its way back still seems to be held.
+            let returning = queue.held().next().filter(|_| group.has(Waiting::Transit)).map(|(sequence, _)| sequence);
+            returning.into_iter().chain(queue.oldest_waiting()).any(|oldest| queue.may_have_qos0_from(oldest))
+        };
+        round.expects_qos0 || (round.takes_qos0 && round.unknown > 0) || shard.group(share).is_some_and(waits)
+    }
+
     /// Puts a message of QoS 0 into the queue of a group, if there is room.
     fn queue_qos0_for_group(
         &self,
@@ -303,6 +320,7 @@ impl Broker {
         let has_room =
             queued.reservation_token == 0 || self.reserve_one(source, shard, &place, QueueOwner::Group(limits), 0);
         if has_room {
+            self.groups.get(&share).iter().for_each(|group| group.round.lock().expects_qos0 = true);
             queued.add_group(shard, GroupTarget { share, qos: source.qos, limits, holder: None, incarnation: 0 });
         }
         has_room
@@ -408,7 +426,7 @@ impl Broker {
     /// message leaves one queue and enters the other in one submission. Such messages exist only if the groups had no
     /// queues when they were published. `ends`: the session is no longer a member.
     pub(crate) async fn redistribute_queue(&self, shard: ShardId, session: SessionId, ends: bool) {
-        if !self.store.lock(shard).session(session).is_some_and(nightjar_shard::Session::may_have_shared) {
+        if !self.store.lock(shard).session(session).is_some_and(Session::may_have_shared) {
             return;
         }
         let subscriber = self.subscriber(shard, session);
@@ -420,7 +438,7 @@ impl Broker {
             let mut page: Vec<Entry> = Vec::new();
             let read = self.store.read(shard, |store, tables| {
                 page.clear();
-                let next = store.session(session).map_or(0, nightjar_shard::Session::next_sequence);
+                let next = store.session(session).map_or(0, Session::next_sequence);
                 Ok((store.read_queue(tables, session, from, PAGE_ENTRIES, PAGE_BYTES, &mut page)?, next))
             });
             let Ok((end, next)) = read else { return };

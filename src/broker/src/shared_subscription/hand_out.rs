@@ -189,7 +189,7 @@ impl Broker {
         let mut ops = Vec::new();
         let search = self.find_messages(group, members, &mut ready, may_read_disk, &mut ops);
         let mut round = group.round.lock();
-        round.unknown = 0;
+        (round.unknown, round.takes_qos0) = (0, false);
         let mut unasked = None;
         if let Search::Done { queue, .. } = search {
             // The search has not seen what was given back meanwhile, which may be older messages of the same session.
@@ -203,6 +203,7 @@ impl Broker {
             }
             if let Some(first) = reserved.first() {
                 ops.push((group.shard, group.take(first, reserved.iter())));
+                round.takes_qos0 |= reserved.iter().any(|message| message.entry.qos == QoS::AtMostOnce);
                 round.wanted.entry(client.id).or_default().extend(reserved);
                 round.unknown += 1;
             }

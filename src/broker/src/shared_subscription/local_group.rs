@@ -66,6 +66,10 @@ pub(super) struct Round {
     pub(super) is_outdated: bool,
     /// Members of this round whose result is not known yet.
     pub(super) unknown: usize,
+    /// They have asked for a message of QoS 0.
+    pub(super) takes_qos0: bool,
+    /// A message of QoS 0 may be on its way to the queue in the store.
+    pub(super) expects_qos0: bool,
     /// By connection: the messages that it asked for, mostly in the order in which it will get them.
     pub(super) wanted: HashMap<u64, VecDeque<HeldMessage>>,
     pub(super) roster: Roster,
