@@ -141,7 +141,8 @@ impl Broker {
 
     /// Gives the group a queue in the store, from which the members of all nodes take, if those of this node have stopped.
     pub(super) fn move_if_stalled(&self, group: &Arc<LocalGroup>) {
-        if self.cluster.is_none() || !self.has_group_queues() || self.pressure.disk() {
+        // An older leader ends a queue without persistent members, with the messages that members hold.
+        if self.cluster.is_none() || !self.knows_handing_over() || self.pressure.disk() {
             return;
         }
         let Some(oldest) = group.oldest_in_memory() else { return };
