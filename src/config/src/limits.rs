@@ -39,7 +39,8 @@ section! {
         /// after the timeout.
         min_transfer_rate: u64 = 1 << 10, Size(1..=1 << 30);
         /// Unsent bytes from which a client is behind. QoS 1 and 2 messages then wait in its queue. QoS 0 messages are
-        /// dropped if it stays behind for 5 s, or if memory is short. The largest message that waits does not count.
+        /// dropped if it stays behind for 5 s, if three quarters of `outbox_max` wait for it, or if memory is short. The
+        /// largest message that waits does not count.
         outbox_high: usize = 1 << 20, Size(1 << 10..=1 << 40);
         /// Unsent bytes at which a connection is closed. The largest message that waits does not count.
         outbox_max: usize = 64 << 20, Size(1 << 10..=1 << 40);
