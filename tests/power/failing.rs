@@ -24,13 +24,14 @@ fn failing_disk_and_then_a_power_cut() {
     let test = "failing disk";
     let mut random = random(test);
     let mut broker = Broker::prepare(SETTINGS);
-    let disk = match Disk::ext4(&broker.data(), broker.scratch().join("image"), 512, "data=ordered") {
+    let rounds = from_env("NIGHTJAR_CRASH_FAILING_DISKS").unwrap_or(4);
+    // The file of the tables grows with the rounds, by some 3 MiB each.
+    let disk = match Disk::ext4(&broker.data(), broker.scratch().join("image"), 512 + 8 * rounds, "data=ordered") {
         Ok(disk) => disk,
         Err(reason) => missing(&reason),
     };
     broker.start_again();
     let mut load = Load::start(broker.port(), &mut random);
-    let rounds = from_env("NIGHTJAR_CRASH_FAILING_DISKS").unwrap_or(4);
     let (mut round, mut failed, mut failed_starts, mut kills) = (0, 0, 0, 0);
     // The disk may be whole again before anybody has met the error; in a short run that must not be always so.
     while round < rounds || (failed == 0 && round < 20) {
@@ -73,6 +74,21 @@ fn failing_disk_and_then_a_power_cut() {
     println!("{test}: the disk ended {failed} brokers and {failed_starts} starts; {kills} kills, {round} power cuts");
     load.finish(test);
     assert!(failed > rounds / 10, "{test}: the disk failed too seldom, so this proves nothing");
+}
+
+/// What a start has not synced, the system writes later, when the disk may fail.
+#[test]
+fn a_first_start_leaves_nothing_of_the_tables_to_be_written() {
+    let mut broker = Broker::prepare(SETTINGS);
+    let disk = Disk::ext4(&broker.data(), broker.scratch().join("image"), 128, "data=ordered");
+    let disk = disk.unwrap_or_else(|reason| missing(&reason));
+    broker.start_again();
+    let path = broker.data().join("sled/conf");
+    let settings = std::fs::read(&path).unwrap();
+    disk.cut();
+    broker.kill();
+    disk.power_on();
+    assert_eq!(std::fs::read(&path).unwrap(), settings);
 }
 
 /// sled takes a failed read for the end of its log, and would overwrite what follows.

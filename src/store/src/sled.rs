@@ -207,6 +207,8 @@ fn open(folder: &Path, cache_bytes: u64) -> Result<Open, OpenError> {
     };
     let file = std::fs::OpenOptions::new().read(true).write(true).open(folder.join("db"))?;
     file.sync_all()?;
+    // sled never syncs this one, and opens nothing if its write has failed later.
+    std::fs::File::open(folder.join("conf"))?.sync_all()?;
     // It has made files.
     keep_private(folder)?;
     sync_folder(folder)?;
