@@ -65,11 +65,18 @@ impl Disk {
     /// Mounts the disk again after a power cut. No process may have a file open on it.
     pub fn power_on(&self) {
         run("umount", &[&text(&self.at)]).expect("unmount after the cut");
+        // Whoever has made a mount namespace meanwhile still has the dead file system, and mounting its image would return that.
+        let image = text(self.image.as_ref().expect("a tmpfs has no power"));
+        if !output("losetup", &["-j", &image]).expect("the loop devices").is_empty() {
+            let copy = format!("{image}.copy");
+            run("cp", &["--sparse=always", &image, &copy]).expect("copy the image");
+            fs::rename(copy, image).expect("replace the image");
+        }
         self.mount().expect("mount after the cut");
     }
 
-    /// From now on the disk cannot write what lies behind this byte of a file, nor what follows it on the disk. Reads go on,
-    /// and programs learn of it when they sync. Returns false if the file has no place for the byte yet.
+    /// From now on the disk cannot read or write what lies behind this byte of a file, nor what follows it on the disk.
+    /// Writers learn of it when they sync. Returns false if the file has no place for the byte yet.
     pub fn fail_behind(&self, file: &Path, offset: u64) -> bool {
         let extents = output("filefrag", &["-e", "-b1", &text(file)]).expect("where the file lies");
         let place = extents.lines().filter(|line| line.contains("..")).find_map(|line| {
