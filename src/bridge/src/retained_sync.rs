@@ -65,6 +65,8 @@ struct Unanswered {
     entry: (u64, u32),
     /// It was published here, and another bridge has taken it to the remote.
     is_own: bool,
+    /// This broker may have had it before, and a later one since.
+    is_repeated: bool,
 }
 
 /// What messages that wait at the remote may be older than.
@@ -204,8 +206,10 @@ impl RetainedHere {
         let (topic, value) = (hash_topic((there, here)), hash_value(payload));
         let unconfirmed = Unconfirmed { entry: (topic, value), before: self.values.get_entry(topic), at: at.1 };
         if let Some(packet_id) = packet_id {
-            self.unanswered
-                .insert(packet_id, Unanswered { topic: here.to_owned(), entry: (topic, value), is_own: false });
+            self.unanswered.insert(
+                packet_id,
+                Unanswered { topic: here.to_owned(), entry: (topic, value), is_own: false, is_repeated: false },
+            );
         } else if let Some(known) = self.unconfirmed.get_mut(here) {
             *known = unconfirmed;
         } else if self.unconfirmed.len() < MAX_PENDING {
@@ -221,16 +225,18 @@ impl RetainedHere {
         }
     }
 
-    /// The message that was just recorded has been published here: if the remote loses it, it gets it again.
-    pub(super) fn record_own(&mut self, packet_id: u16) {
-        self.unanswered.entry(packet_id).and_modify(|unanswered| unanswered.is_own = true);
+    /// More about the message that was just recorded: whether it has been published here, and whether it has the DUP flag.
+    pub(super) fn record_origin(&mut self, packet_id: u16, is_own: bool, is_repeated: bool) {
+        if let Some(unanswered) = self.unanswered.get_mut(&packet_id) {
+            (unanswered.is_own, unanswered.is_repeated) = (is_own, is_repeated);
+        }
     }
 
     /// The connection has ended: looks which values this broker has taken without saying so. Otherwise they would count as ours,
     /// and go back over newer ones.
     pub(super) fn end_connection(&mut self) {
         self.confirm_values();
-        for (_, Unanswered { topic, entry, is_own }) in self.unanswered.drain() {
+        for (_, Unanswered { topic, entry, is_own, .. }) in self.unanswered.drain() {
             if !is_own && (self.lookup)(&topic).is_some_and(|ours| hash_value(ours.message.payload()) == entry.1) {
                 self.values.record_theirs(entry);
             }
@@ -256,11 +262,17 @@ impl RetainedHere {
     /// This broker has answered a message of the remote. What it has refused was never here, so that it is missing here later
     /// says nothing.
     pub(super) fn record_answer(&mut self, packet_id: u16, is_taken: bool) {
-        match self.unanswered.remove(&packet_id).map(|unanswered| (unanswered.entry, unanswered.is_own)) {
-            Some((entry, true)) if is_taken => self.values.record_entry(entry),
-            Some((entry, false)) if is_taken => self.values.record_theirs(entry),
-            Some(((topic, _), _)) => self.values.forget(topic),
-            None => {}
+        let Some(Unanswered { topic, entry, is_own, is_repeated }) = self.unanswered.remove(&packet_id) else { return };
+        // This broker answers the repetition of a message of QoS 2 without taking it again.
+        let is_unchanged = || {
+            (self.lookup)(&topic)
+                .is_some_and(|ours| Some(hash_value(ours.message.payload())) == self.values.get_entry(entry.0))
+        };
+        match (is_taken, is_own) {
+            (false, _) => self.values.forget(entry.0),
+            _ if is_repeated && is_unchanged() => {}
+            (true, true) => self.values.record_entry(entry),
+            (true, false) => self.values.record_theirs(entry),
         }
     }
 

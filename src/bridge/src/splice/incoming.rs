@@ -147,8 +147,9 @@ impl Splice {
         }
         let loses_stamp = is_replay && !stamp.is_some_and(|stamp| stamp.is_timed && !self.retained.is_own(&stamp));
         self.retained.record(names, publish.payload, (packet_id, is_timed && !loses_stamp), times);
-        if let Some(packet_id) = packet_id.filter(|_| is_timed && stamp.is_some_and(|of| self.retained.is_own(&of))) {
-            self.retained.record_own(packet_id);
+        let is_own = is_timed && stamp.is_some_and(|stamp| self.retained.is_own(&stamp));
+        if let Some(packet_id) = packet_id.filter(|_| is_own || publish.dup) {
+            self.retained.record_origin(packet_id, is_own, publish.dup);
         }
         Some(Passing { retain, loses_stamp })
     }
