@@ -391,7 +391,11 @@ fn retained_alarms_reach_a_client_that_was_away_though_a_way_at_qos_0_is_faster(
         here.expect_payload(number.to_string());
     }
     slow.up();
-    assert_eq!(payloads(&mut away.open(&broker), 5), ["0", "1", "2", "3", "4"]);
+    // The retained message, or a copy of QoS 0, may come too.
+    let mut client = away.open(&broker);
+    let queued =
+        std::iter::repeat_with(|| client.expect_publish()).filter(|message| message.qos == 1 && !message.retain);
+    assert_eq!(queued.take(5).map(|message| message.text()).collect::<Vec<_>>(), ["0", "1", "2", "3", "4"]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use super::lying::{packet, start_fake_remote};
 use super::support::broker::free_port;
-use super::support::{ABSENCE_TIME, Broker, Connect, Mosquitto, secs, wait_until};
+use super::support::{ABSENCE_TIME, Broker, Connect, Mosquitto, Publish, secs, wait_until};
 use super::{WAIT_TIMEOUT, bridged, config, hub, publish, queued, subscriber, wait_state};
 use std::io::Write as _;
 use std::process::Command;
@@ -395,7 +395,11 @@ fn a_message_that_is_refused_for_the_present_again_and_again_is_named_and_given_
     wait_until("it is named", WAIT_TIMEOUT, || shown(&broker, "suspect") == "a/x");
     (0..8).for_each(|_| assert_eq!(arrived.recv_timeout(WAIT_TIMEOUT), Ok((1, "bad".to_owned()))));
     assert_eq!(shown(&broker, "set_aside.refused"), "0", "the remote has taken no other");
-    (0..3).for_each(|number| publish(broker.port(), "a/y", &number.to_string(), 1));
+    // At once: a comparison that finds no other message begins anew.
+    let mut client = broker.v5("others");
+    for number in 0..3 {
+        client.send_publish(Publish::new("a/y", number.to_string()).qos(1));
+    }
     assert_eq!(dead.expect_payload("bad").topic, "dead/a/x");
     wait_until("nothing is left", WAIT_TIMEOUT, || queued(&broker) == 0);
     assert_eq!(shown(&broker, "set_aside.refused"), "1");
