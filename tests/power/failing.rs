@@ -25,8 +25,8 @@ fn failing_disk_and_then_a_power_cut() {
     let mut random = random(test);
     let mut broker = Broker::prepare(SETTINGS);
     let rounds = from_env("NIGHTJAR_CRASH_FAILING_DISKS").unwrap_or(4);
-    // The file of the tables grows with the rounds, by some 3 MiB each.
-    let disk = match Disk::ext4(&broker.data(), broker.scratch().join("image"), 512 + 8 * rounds, "data=ordered") {
+    // Absent clients fetch less than comes, so their queues grow with the rounds.
+    let disk = match Disk::ext4(&broker.data(), broker.scratch().join("image"), 512 + 16 * rounds, "data=ordered") {
         Ok(disk) => disk,
         Err(reason) => missing(&reason),
     };

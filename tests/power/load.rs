@@ -243,6 +243,8 @@ fn publishers() -> Vec<Publisher> {
 /// Subscribers of everything, with the maximum time in milliseconds that each is offline.
 fn subscribers() -> Vec<(u64, Subscriber)> {
     let of = |name: &str, connect: Connect, qos: u8| Subscriber::new(connect.persistent(), name, &["p/#"], qos);
+    // In a long run it may find the broker down each time for minutes, and its session must not expire.
+    let absent = Connect::v5("absent-2").persistent().expiry(86_400);
     let mut slow = of("slow-2", Connect::v5("slow-2").receive_maximum(5), 2);
     slow.pace = ms(1);
     vec![
@@ -251,7 +253,7 @@ fn subscribers() -> Vec<(u64, Subscriber)> {
         (2000, of("away-1", Connect::v5("away-1"), 1)),
         (2000, of("away-2", Connect::v31("away-2"), 2)),
         (30_000, of("absent-1", Connect::v311("absent-1"), 1)),
-        (30_000, of("absent-2", Connect::v5("absent-2"), 2)),
+        (30_000, Subscriber::new(absent, "absent-2", &["p/#"], 2)),
         (200, slow),
     ]
 }
