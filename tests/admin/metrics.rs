@@ -21,7 +21,7 @@ fn exactly_the_documented_metrics_are_served() {
     let mut client = Connect::v5("secret-client").clean(false).expiry(300).open(&admin.broker);
     client.subscribe("secret/topic", 1);
     client.publish("secret/topic", "x", 1);
-    let answer = admin.ask("GET", "/metrics", &["Accept: application/openmetrics-text".to_owned()], None);
+    let answer = admin.ask("GET", "/metrics", &[], None);
     assert!(answer.header("content-type").unwrap().starts_with("application/openmetrics-text"));
     let text = answer.text();
     assert!(text.ends_with("# EOF\n"));
@@ -101,16 +101,12 @@ fn f66_the_metrics_count_clients_only() {
 
 /// Netdata and others read Prometheus' older format alone, which has no `info`.
 #[test]
-fn the_older_text_format_is_served_unless_openmetrics_is_preferred() {
+fn the_older_text_format_is_served_to_those_who_prefer_it() {
     let admin = AdminClient::open(&[]);
     let ask = |accept: &str| admin.ask("GET", "/metrics", &[format!("Accept: {accept}")], None);
-    for accept in [
-        "text/plain;version=0.0.4;q=1,*/*;q=0.1",
-        "text/plain",
-        "*/*",
-        "",
-        "application/openmetrics-text;q=0.5,text/plain",
-    ] {
+    for accept in
+        ["text/plain;version=0.0.4;q=1,*/*;q=0.1", "text/plain", "application/openmetrics-text;q=0.5,text/plain"]
+    {
         let answer = ask(accept);
         assert!(answer.header("content-type").unwrap().starts_with("text/plain"), "{accept}");
         let text = answer.text();
@@ -123,6 +119,7 @@ fn the_older_text_format_is_served_unless_openmetrics_is_preferred() {
             );
         }
     }
-    let answer = ask("application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5");
-    assert!(answer.header("content-type").unwrap().starts_with("application/openmetrics-text"));
+    for accept in ["application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5", "*/*"] {
+        assert!(ask(accept).header("content-type").unwrap().starts_with("application/openmetrics-text"), "{accept}");
+    }
 }

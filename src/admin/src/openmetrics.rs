@@ -1,4 +1,4 @@
-//! `/metrics`: all metrics as text for Prometheus: OpenMetrics 1.0 for those who ask for it, else its older format.
+//! `/metrics`: all metrics as text for Prometheus: OpenMetrics 1.0, or its older format for those who ask for that.
 
 use crate::health::readiness;
 use crate::metrics::{METRICS, Metric, MetricKind, MetricSources, Values};
@@ -54,15 +54,15 @@ pub(super) async fn metrics(State(state): State<Arc<AdminState>>, headers: Heade
     Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response())
 }
 
-/// Whether an `Accept` field leaves the older format, which everybody reads: it does not name OpenMetrics, or likes it less.
+/// Whether an `Accept` field asks for the older format rather than for OpenMetrics.
 fn prefers_plain(accept: &str) -> bool {
     let weight = |kind: &str| {
         let mut found = accept.split(',').map(|one| one.split(';').map(str::trim));
         let mut parameters = found.find_map(|mut one| one.next()?.eq_ignore_ascii_case(kind).then_some(one))?;
         Some(parameters.find_map(|of| of.strip_prefix("q=")?.parse::<f32>().ok()).unwrap_or(1.0))
     };
-    let open_metrics = weight("application/openmetrics-text").unwrap_or(0.0);
-    open_metrics <= 0.0 || weight("text/plain").unwrap_or(0.0) > open_metrics
+    let plain = weight("text/plain").unwrap_or(0.0);
+    plain > weight("application/openmetrics-text").unwrap_or(0.0)
 }
 
 /// OpenMetrics text in Prometheus' older format, 0.0.4: names have their suffixes in the comments too, there are no units,

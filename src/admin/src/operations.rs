@@ -82,7 +82,7 @@ operations! {
     "/metrics" in health {
         /// All metrics of this node, for Prometheus. They need a token only with `admin.open_metrics = false`.
         get metrics = openmetrics::metrics {
-            200: MetricsText => "The metrics in Prometheus's text format 0.0.4, or as OpenMetrics 1.0 if `Accept` prefers that.",
+            200: MetricsText => "The metrics as OpenMetrics 1.0, or in Prometheus's text format 0.0.4 if `Accept` prefers that.",
         }
     }
 
