@@ -192,7 +192,13 @@ fn trouble_alert(all: &[Troubled]) -> Option<Alert> {
         Trouble::Connect => (
             "client_refused",
             format!("was not let in {count} times, last"),
-            "Look at its credentials and at what is configured for it.",
+            // These are the words of rustls for an alert that the other side has sent.
+            match reason.contains("received fatal alert") {
+                true => {
+                    "It is the client that refuses: look at the listener's certificate, and at whom the client trusts."
+                }
+                false => "Look at its credentials and at what is configured for it.",
+            },
         ),
         Trouble::ThrownOut => {
             ("client_refused", format!("was thrown out {count} times, last"), "Mend the client, or change the setting.")
@@ -265,9 +271,17 @@ impl<'a> Subject<'a> {
         Some(Other { name: name.to_owned(), link: format!("{screen}{}", percent_encode(name)) })
     }
 
+    /// The same beside others, which may have its address too.
+    fn among_others(self) -> Option<Other> {
+        match self {
+            Self::From(_, Some(user)) => Self::From(user, None).other(),
+            _ => self.other(),
+        }
+    }
+
     /// Makes it the subject of an alert, and adds who else has the same trouble.
     fn tell(self, mut alert: Alert, others: Vec<Self>) -> Alert {
-        alert.others = others.iter().filter_map(|other| other.other()).take(LISTED).collect();
+        alert.others = others.iter().filter_map(|other| other.among_others()).take(LISTED).collect();
         let mut names: Vec<String> = alert.others.iter().take(NAMED).map(|other| named(&other.name)).collect();
         match others.len() - names.len() {
             0 => {}

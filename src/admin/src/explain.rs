@@ -236,7 +236,8 @@ async fn explain_about(state: &Arc<AdminState>, about: String, kinds: &[&'static
         }
     }
     if answers.is_empty() {
-        let what = "client, user, address or topic is known: nothing of that name is connected, has a session or was heard of lately";
+        let what = "client, user, address or topic is known: nothing of that name is connected, has a session or was heard of lately. A device that fails in the TLS handshake has told no name: \
+                    ask for its address";
         return Err(ApiError::not_found(what).without(missing));
     }
     Ok(Answers { about, answers, missing })

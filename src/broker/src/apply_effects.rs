@@ -8,7 +8,7 @@ use crate::outbound::send_state::OfferResult;
 use crate::session::subscriber::Subscriber;
 use crate::shared_subscription::local_group::LocalGroup;
 use crate::{Broker, stats};
-use nightjar_base::{ClientId, Position, SessionId, ShardId, Wall};
+use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall};
 use nightjar_mqtt::topic::is_shared;
 use nightjar_mqtt::{PacketType, ReasonCode, SubscriptionOptions};
 use nightjar_shard::{DropReason, Effect, Entry, Holder, Op, PublicationId};
@@ -216,6 +216,10 @@ impl EffectHandler for EffectApplier {
                     self.broker.detached(shard, session, incarnation);
                     if self.broker.cluster.is_some() && self.broker.store.lock(shard).is_fenced(incarnation) {
                         self.broker.recent_publications.note_loss();
+                        // A node that catches up cannot tell when it was.
+                        if !self.broker.has_lost_quorum() {
+                            self.broker.incidents.lost_with_node(&client_id, IncarnationId(incarnation), now);
+                        }
                     }
                 }
                 Effect::Subscribed { session, filter, options } => self.subscribed(shard, session, &filter, options),

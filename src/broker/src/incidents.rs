@@ -12,7 +12,7 @@ use crate::outbound::client::ClientHandle;
 use crate::outbound::drops::{DropRun, Drops, Reason};
 use crate::outbound::send_state::AckReason;
 use nightjar_auth::shown_user;
-use nightjar_base::Wall;
+use nightjar_base::{IncarnationId, Wall};
 use nightjar_mqtt::ReasonCode;
 use nightjar_transport::{AcceptError, ClientAddress};
 use parking_lot::Mutex;
@@ -51,6 +51,8 @@ pub(crate) enum Cause {
     DroppedFromStore(Reason),
     /// A queue was full, so a publisher was refused.
     QueueRefused,
+    /// The process that had the connection was fenced. Each node of a cluster knows it.
+    NodeLost(IncarnationId),
     Text(Box<str>),
 }
 
@@ -233,6 +235,12 @@ impl Incidents {
         }
     }
 
+    /// The connection of a persistent session is over, because its node is.
+    pub(crate) fn lost_with_node(&self, client_id: &str, incarnation: IncarnationId, now: Wall) {
+        let incident = Incident::new(Kind::Disconnected, Cause::NodeLost(incarnation), "", Streak::new(1, now));
+        self.ends.lock().note(client_id, &incident, None);
+    }
+
     /// A connection was not let in.
     pub(crate) fn stranger(&self, address: &ClientAddress, refusal: &ConnectRefused, now: Wall) {
         let reason = refusal.reason();
@@ -385,6 +393,7 @@ impl Run {
         let reason = match &self.cause {
             Cause::Refused(reason) => return describe_refusal(self.kind, *reason),
             Cause::Text(text) => return nightjar_telemetry::plain(text),
+            Cause::NodeLost(_) => return "its node was lost".to_owned(),
             Cause::Dropped(reason) | Cause::DroppedFromStore(reason) => *reason,
             Cause::QueueRefused => Reason::QueueFull,
         };

@@ -141,6 +141,11 @@ impl ClusterHandle for Member {
         self.wait_until_forwarded()
     }
 
+    fn former_node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>> {
+        let control = self.control.lock();
+        control.nodes().find(|node| node.past_incarnations().contains(&incarnation)).map(|node| Arc::clone(node.name()))
+    }
+
     fn node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>> {
         self.control.lock().node_of(incarnation).map(|node| Arc::clone(node.name()))
     }

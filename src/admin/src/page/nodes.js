@@ -99,7 +99,7 @@ export function nodeDetails(of) {
   const parameters = of ? { node: of } : {};
   const rates = recent();
   const drops = reasonTable('Dropped messages by reason', 'This node has dropped nothing since its start.');
-  const refusals = reasonTable('Refusals by reason', 'This node has refused nothing since its start.');
+  const refusals = reasonTable('Refusals by reason', 'This node has refused no CONNECT, PUBLISH or SUBSCRIBE since its start.');
   const checks = table('Readiness', [
     { title: 'Check', value: (row) => words(row.name) },
     { title: 'State', value: checked },

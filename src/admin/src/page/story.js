@@ -79,7 +79,7 @@ export function explain(root, _rest, parameters) {
     // A space at the end may be a part of the name, or have been copied with it.
     if (!found.answers.length && wanted.trim() && wanted.trim() !== wanted) found = await known({ about: wanted.trim() });
     say(note, lacking(found));
-    if (!found.answers.length) result.show('nothing of that name is connected, has a session or was heard of lately', true);
+    if (!found.answers.length) result.show('nothing of that name is connected, has a session or was heard of lately. A device that fails in the TLS handshake has told no name: ask for its address', true);
     answers.replaceChildren(...found.answers.map((answer) => {
       const list = sentences(`What is known of ${answer.name}`);
       list.update(answer.sentences, answer.kind === 'client' ? answer.name : null);

@@ -71,6 +71,11 @@ pub trait ClusterHandle: Send + Sync {
     /// The name of the node that runs this process; `None` if the process has ended.
     fn node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>>;
 
+    /// The name of the node that ran this process, which has ended.
+    fn former_node_name(&self, _incarnation: IncarnationId) -> Option<Arc<str>> {
+        None
+    }
+
     /// How large the cluster is.
     fn counts(&self) -> ClusterCounts;
 

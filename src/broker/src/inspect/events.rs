@@ -29,7 +29,7 @@ impl Handle {
             let count = told.entry(about(run.kind)).or_default();
             *count += 1;
             if *count <= TOLD {
-                let is_replicated = matches!(run.cause, Cause::DroppedFromStore(_));
+                let is_replicated = matches!(run.cause, Cause::DroppedFromStore(_) | Cause::NodeLost(_));
                 let all = if is_replicated { &mut story.replicated } else { &mut story.events };
                 all.push(self.event_sentence(name, run));
             }
@@ -46,6 +46,11 @@ impl Handle {
         let user = run.user.as_deref().map_or_else(String::new, |user| format!(" as {}", named(user)));
         let rule = self.deciding_rule(name, run).unwrap_or_default();
         let were = if count == 1 { "was" } else { "were" };
+        let lost_node = match (&run.cause, &self.broker.cluster) {
+            (Cause::NodeLost(incarnation), Some(cluster)) => cluster.former_node_name(*incarnation),
+            _ => None,
+        };
+        let cause = lost_node.as_ref().map_or(cause, |node| format!("its node {} was lost", named(node)));
         let text = match run.kind {
             Kind::PublishRefused => format!("{who} was refused{times} to publish{}: {cause}{rule}.", on("on")),
             Kind::SubscribeRefused => format!("{who} was refused{times} to subscribe{}: {cause}{rule}.", on("to")),
@@ -57,7 +62,8 @@ impl Handle {
             Kind::Disconnected => format!("The connection of {who}{from}{user} ended{times}: {cause}."),
         };
         // One end may be anything; again and again is a reason to look.
-        let is_usual = run.kind == Kind::Disconnected && (count < 3 || cause == "client disconnected");
+        let is_usual =
+            run.kind == Kind::Disconnected && lost_node.is_none() && (count < 3 || cause == "client disconnected");
         let sentence = Sentence::new(about(run.kind), (!is_usual).then_some(false), text).at(run.streak.last.0);
         if name.is_empty() || topic::is_shared(name) { sentence } else { sentence.of(name) }
     }

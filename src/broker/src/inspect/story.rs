@@ -105,7 +105,7 @@ pub struct Story {
     pub state: Vec<Sentence>,
     /// What happened here.
     pub events: Vec<Sentence>,
-    /// What happened to a queue in the store, and so at each node.
+    /// What happened to a session or a queue in the store, and so at each node.
     pub replicated: Vec<Sentence>,
     /// The filters of the subscriptions that are named, of a client.
     pub filters: Vec<String>,
@@ -375,7 +375,7 @@ fn connection_sentence(client: &ClientHandle) -> Sentence {
         info.identity.user.as_deref().map_or_else(String::new, |user| format!(" as {}", named(shown_user(user))));
     let version = super::clients::version(client.version);
     let text = format!(
-        "Connected since {}{user}, from {} by the listener {}, with MQTT {version}. It has published {}.",
+        "Connected since {}{user}, from {} by the listener {}, with MQTT {version}. It has sent {} to the broker.",
         Time(info.since),
         info.ingress.client_address,
         info.ingress.listener.name,
