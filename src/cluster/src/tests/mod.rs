@@ -188,7 +188,8 @@ async fn register(nodes: &[Node]) {
             Err(GroupError::NotLeader { .. } | GroupError::Unknown { .. }) => {
                 task::sleep(Duration::from_millis(10)).await
             }
-            proposed => return drop(proposed.unwrap()),
+            Err(error) => panic!("{error}"),
+            Ok(_) => return,
         }
     }
 }
