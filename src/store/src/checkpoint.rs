@@ -320,6 +320,8 @@ impl Checkpointer {
             let name = segment::file_name(old.first_record);
             let retired = match self.core.segment_pool.retire(&name, old.length) {
                 Ok(retired) => retired,
+                // Otherwise it would stand before all later ones for ever.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
                 Err(error) => {
                     // Recovery skips it. It only takes up space until the next start.
                     tracing::warn!(%error, segment = %name, "cannot remove a segment of the journal");

@@ -231,7 +231,8 @@ impl Journal {
             self.sync().map_err(|error| match error {
                 AppendError::Full(error) | AppendError::Broken(error) => error,
             })?;
-            (self.replicated, self.current) = (true, None);
+            self.replicated = true;
+            self.current.iter_mut().for_each(|current| current.is_closed = true);
             self.indexes.push(0);
         }
         Ok(())
@@ -354,6 +355,21 @@ impl Journal {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    /// Otherwise the empty one would be obsolete at once, and its file, which is the new one's, would be removed.
+    #[test]
+    fn the_first_segment_of_a_cluster_node_replaces_an_empty_one() {
+        let folder = tempfile::tempdir().unwrap();
+        let files: Arc<dyn Files> = Arc::new(crate::files::DiskFiles::new(folder.path()).unwrap());
+        let pool = SegmentPool::open(Arc::clone(&files), 64 << 10, 0, 0, 0).unwrap();
+        let (list, end) =
+            (Arc::new(SegmentList::default()), JournalEnd { next_record: 1, last: None, is_older: false });
+        let mut journal = Journal::new(files, pool, Arc::clone(&list), (1, false), vec![0], &end).unwrap();
+        assert!(journal.begin_segment(0, false).is_ok());
+        journal.switch_to_replicated().unwrap();
+        assert!(journal.begins_segment(0) && journal.begin_segment(0, false).is_ok());
+        assert_eq!(list.segments.lock().len(), 1);
+    }
 
     #[test]
     fn newest_indexes_outside_recent_segments() {
