@@ -4,7 +4,7 @@
 #   deploy/package.sh [ARCH...]     amd64, arm64; this machine's if none is named
 #
 # To try the packaging, PROFILE=release packs a build that takes less time, and PROGRAM=FILE one that is there. Another
-# architecture needs its cross compiler and Rust's standard library for it (docs/releasing.md).
+# architecture needs its cross compiler and Rust's standard library for it (docs/dev/releasing.md).
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -24,7 +24,7 @@ toolchain() {
             return
         fi
     done
-    echo "no Rust here can build for $1: rustup target add $1, or see docs/releasing.md" >&2
+    echo "no Rust here can build for $1: rustup target add $1, or see docs/dev/releasing.md" >&2
     return 1
 }
 

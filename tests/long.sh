@@ -5,7 +5,7 @@
 #   tests/long.sh PART...     these
 #   tests/long.sh today       one, another each day
 #
-# docs/reliability.md has the numbers of the longest runs, and how to repeat a failure.
+# docs/dev/reliability.md has the numbers of the longest runs, and how to repeat a failure.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH="$PATH:/usr/sbin"

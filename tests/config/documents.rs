@@ -18,7 +18,7 @@ fn manifests() -> Vec<PathBuf> {
 
 #[test]
 fn every_dependency_is_documented() {
-    let reasons = fs::read_to_string(root().join("docs/dependencies.md")).unwrap();
+    let reasons = fs::read_to_string(root().join("docs/dev/dependencies.md")).unwrap();
     let mut seen = 0;
     for manifest in manifests() {
         let text = fs::read_to_string(&manifest).unwrap();
@@ -32,7 +32,7 @@ fn every_dependency_is_documented() {
                 let name = name.trim().trim_end_matches(".workspace");
                 seen += 1;
                 let accounted = name.starts_with("nightjar-") || reasons.contains(&format!("`{name}`"));
-                assert!(accounted, "{name} of {} has no line in docs/dependencies.md", manifest.display());
+                assert!(accounted, "{name} of {} has no line in docs/dev/dependencies.md", manifest.display());
             }
         }
     }
@@ -53,7 +53,8 @@ fn anchor(heading: &str) -> String {
 
 #[test]
 fn links_in_the_manual_are_valid() {
-    let docs = fs::read_dir(root().join("docs")).unwrap().map(|entry| entry.unwrap().path());
+    let folders = ["docs", "docs/dev"].into_iter().flat_map(|folder| fs::read_dir(root().join(folder)).unwrap());
+    let docs = folders.map(|entry| entry.unwrap().path());
     let top = ["README.md", "CONTRIBUTING.md", "CHANGELOG.md"].map(|name| root().join(name));
     let mut seen = 0;
     for page in docs.filter(|path| path.extension().is_some_and(|of| of == "md")).chain(top) {

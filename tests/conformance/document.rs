@@ -1,9 +1,9 @@
-//! `docs/conformance.md` is complete, and names tests that there are.
+//! `docs/dev/conformance.md` is complete, and names tests that there are.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
 
-const DOCUMENT: &str = "docs/conformance.md";
+const DOCUMENT: &str = "docs/dev/conformance.md";
 
 /// The statements of a version: section, first number, last number.
 type Sections = &'static [(&'static str, u32, u32)];

@@ -89,7 +89,7 @@ pub const LASTING: u64 = 0xffff_ffff_0000_0000;
 /// What all connections of a node share: the store, the router, the registry of clients, limits and access rules.
 ///
 /// Every event-loop thread holds an `Arc` of it. Nothing here is locked for longer than one step; the order of locks is in
-/// `docs/architecture.md`.
+/// `docs/dev/architecture.md`.
 pub struct Broker {
     pub(crate) store: Store,
     pub(crate) clock: Clock,
