@@ -25,6 +25,12 @@ impl BridgeHost for NodeBridgeHost {
         let member = self.0.upgrade().and_then(|shared| shared.member.clone());
         member.map_or(Some(true), |member| member.runs_bridge(bridge))
     }
+
+    fn place(&self) -> Option<u32> {
+        let shared = self.0.upgrade().filter(|shared| shared.member.is_none())?;
+        let data = shared.state.lock().started.node.data.clone();
+        nightjar_platform::place::of(&data)
+    }
 }
 
 /// Access to the node for its bridges.

@@ -3,7 +3,8 @@
 use super::lying::{packet, start_fake_remote};
 use super::refusing::{Reaction, has, start_remote};
 use super::streams::{Guarantee, Streams, check};
-use super::support::{Broker, Mosquitto, Proxy, ms, wait_until};
+use super::support::folder::copy_folder;
+use super::support::{Broker, Connect, Mosquitto, Proxy, ms, wait_until};
 use super::{WAIT_TIMEOUT, bridged, config, hub, payloads, publish, queued, subscriber, wait_state};
 use std::collections::HashSet;
 use std::io::Write as _;
@@ -88,6 +89,27 @@ fn the_old_session_is_left_also_after_a_lost_connection_and_a_busy_remote() {
     broker.configure(&named("second"));
     broker.reload();
     assert_eq!([0; 2].map(|_| names.recv_timeout(WAIT_TIMEOUT)), [Ok(false), Ok(true)]);
+}
+
+#[test]
+fn a_copy_of_the_data_folder_with_a_name_of_its_own_leaves_the_session_of_the_original_alone() {
+    let remote = Mosquitto::start();
+    let named = |name: &str| config(&hub(remote.port(), r#"["t in 1"]"#, &format!("client_id = \"{name}\"")));
+    let mut original = Broker::configured(&named("first"), &[]);
+    wait_state(&original, "1");
+    let away = Connect::v5("away").persistent();
+    away.open(&original).subscribe("t", 1);
+    original.terminate();
+    publish(remote.port(), "t", "waits for the original", 1);
+    let mut copy = Broker::prepare_with_config(&named("second"), &[]);
+    copy_folder(&original.data(), &copy.data());
+    copy.start_again();
+    copy.wait_log(&["is a copy", "first"]);
+    wait_state(&copy, "1");
+    // The original itself takes its session along to a new name, also through a restart.
+    original.configure(&named("third"));
+    original.start_again();
+    away.open(&original).expect_payload("waits for the original");
 }
 
 #[test]

@@ -281,10 +281,16 @@ impl Streams {
     fn check_kept(kept: &[Stream], ports: &[u16]) {
         for (stream, port) in kept.iter().flat_map(|stream| ports.iter().map(move |port| (stream, *port))) {
             let last = (*stream.acknowledged.lock().unwrap() - 1).to_string();
+            let mut seen = None;
             wait_until(&format!("{last} is retained on {} at {port}", stream.topic), 4 * WAIT_TIMEOUT, || {
                 let mut client = Connect::v5("").try_open(port, WAIT_TIMEOUT).expect("let in");
                 client.subscribe(&stream.topic, 0);
-                matches!(client.read_packet(ms(500)), Read::Packet(Packet::Publish(message)) if message.text() == last)
+                let Read::Packet(Packet::Publish(message)) = client.read_packet(ms(500)) else { return false };
+                let value = message.text().to_owned();
+                if value != last && seen.as_ref() != Some(&value) {
+                    println!("{} at {port}, of {ports:?}, has {value} in place of {last}", stream.topic);
+                }
+                *seen.insert(value) == last
             });
         }
     }

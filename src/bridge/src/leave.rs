@@ -42,6 +42,12 @@ impl BridgeTask {
         (is_abandoned && bridge.mode == Mode::Running).then(|| last.client_id.clone())
     }
 
+    /// Whether the data folder was copied since the last connection: the original may still use that session.
+    fn is_copy(&self) -> bool {
+        let last = self.memory.session.as_ref().and_then(|session| session.place);
+        last.zip(self.host.place()).is_some_and(|(last, now)| last != now)
+    }
+
     /// Begins to leave the session of another name, if there is one: subscribes on `connection`, which has the new name, and
     /// ends it. True if the next connection is to have the old name.
     pub(super) async fn begin_to_leave(
@@ -53,6 +59,11 @@ impl BridgeTask {
             self.attempts_to_leave = 0;
             return Ok(false);
         };
+        if self.is_copy() {
+            let (bridge, client_id) = (&self.config.bridge.name, escape(&old));
+            tracing::warn!(bridge, %client_id, "this data folder is a copy: the session of the original stays as it is");
+            return Ok(false);
+        }
         if self.attempts_to_leave >= MAX_ATTEMPTS {
             self.end_leaving(None).await;
             return Ok(false);

@@ -128,4 +128,7 @@ pub trait BridgeHost: Send + Sync {
     /// Whether this node runs `bridge`, and no other node of its cluster. `None` while the node has no quorum and
     /// cannot know.
     fn runs_bridge(&self, bridge: &str) -> Option<bool>;
+
+    /// What tells the data folder from its copies. `None` in a cluster, whose bridges move between its folders.
+    fn place(&self) -> Option<u32>;
 }

@@ -73,6 +73,7 @@ impl BridgeTask {
             client_id: self.remote_id(),
             // Noted on a topic that clients may read, and with some services it is the access token.
             user: bridge.username.as_deref().map(|user| format!("{:x}", fnv1a(user.as_bytes()))),
+            place: self.host.place(),
         };
         let several = bridge.address.len() > 1;
         let continues = self.memory.connected(session, present, several, queue);

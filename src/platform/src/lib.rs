@@ -10,5 +10,6 @@ pub mod entropy;
 pub mod memory;
 pub mod net;
 pub mod open_files;
+pub mod place;
 pub mod signal;
 pub mod task;

@@ -39,6 +39,8 @@ pub(crate) struct RemoteSession {
     pub(crate) node: Option<String>,
     pub(crate) client_id: String,
     pub(crate) user: Option<String>,
+    /// Where the data folder was that has used it: [`BridgeHost::place`](crate::BridgeHost::place).
+    pub(crate) place: Option<u32>,
 }
 
 impl RemoteSession {
@@ -62,13 +64,19 @@ impl RemoteSession {
     }
 
     fn to_json(&self) -> Value {
-        let Self { address, node, client_id, user } = self;
-        json!({ "address": address, "node": node, "client_id": client_id, "user": user })
+        let Self { address, node, client_id, user, place } = self;
+        json!({ "address": address, "node": node, "client_id": client_id, "user": user, "place": place })
     }
 
     fn from_json(session: &Value) -> Option<Self> {
         let word = |key: &str| session[key].as_str().map(str::to_owned);
-        Some(Self { address: word("address")?, node: word("node"), client_id: word("client_id")?, user: word("user") })
+        Some(Self {
+            address: word("address")?,
+            node: word("node"),
+            client_id: word("client_id")?,
+            user: word("user"),
+            place: session["place"].as_u64().and_then(|place| place.try_into().ok()),
+        })
     }
 }
 
@@ -234,7 +242,7 @@ mod tests {
 
     fn session(address: &str, client_id: &str) -> RemoteSession {
         let (address, client_id) = (address.to_owned(), client_id.to_owned());
-        RemoteSession { address, node: None, client_id, user: Some("plant7".to_owned()) }
+        RemoteSession { address, node: None, client_id, user: Some("plant7".to_owned()), place: Some(7) }
     }
 
     const QUEUE: BridgeSessionState = BridgeSessionState { head: 10, first_unsent: 12 };

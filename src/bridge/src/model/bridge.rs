@@ -185,7 +185,8 @@ impl Bridge {
         time.tell(format_args!("bridge {name} connects {} to {}, present: {is_present}", here.id, there.id));
         here.connect(&self.own, Version::V5, time);
         let (queue, first_unsent) = (here.session(&self.own).queue(), here.session(&self.own).first_unsent());
-        let session = RemoteSession { address: String::new(), node: None, client_id: name.clone(), user: None };
+        let session =
+            RemoteSession { address: String::new(), node: None, client_id: name.clone(), user: None, place: None };
         let state = BridgeSessionState { head: queue.head, first_unsent };
         let continues = self.memory.connected(session, is_present, false, state);
         let mut splice = self.splice(here, there.id != 0);
