@@ -152,7 +152,7 @@ fn load_cluster_authority(dir: &Path) -> Result<Option<(String, String)>, Failur
     }
     let read = |extension| {
         let path = path(extension);
-        nightjar_config::access::read_text(&path)
+        nightjar_platform::access::read_text(&path)
             .map_err(|why| Failure::Other(format!("{}: {why}", path.display()).into()))
     };
     Ok(Some((read("pem")?, read("key")?)))
@@ -186,7 +186,7 @@ fn write_files(dir: &Path, files: &[OutputFile], force: bool) -> Result<(), Fail
 }
 
 fn show_certificates(file: &Path) -> Result<(), Failure> {
-    let text = nightjar_config::access::read_text(file)
+    let text = nightjar_platform::access::read_text(file)
         .map_err(|why| Failure::Other(format!("{}: {why}", file.display()).into()))?;
     let now = Clock::machine().now();
     let mut shown = String::new();

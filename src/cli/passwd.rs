@@ -4,7 +4,7 @@ use super::Failure;
 use clap::{Args, Subcommand};
 use nightjar_auth::file::{PasswordFile, parse_line};
 use nightjar_auth::hash::Hash;
-use nightjar_config::access;
+use nightjar_platform::access;
 use std::fs;
 use std::io::{BufRead as _, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};

@@ -5,7 +5,7 @@ use super::pool::Pool;
 use super::{Credentials, Denied, FileError, Identity, MethodResult, Proof, fingerprint};
 use crate::cache::VerdictCache;
 use nightjar_base::{Tick, Wall};
-use nightjar_config::access;
+use nightjar_platform::access;
 use nightjar_policy::Grants;
 use serde_json::{Value, json};
 use std::net::IpAddr;

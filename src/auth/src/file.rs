@@ -5,7 +5,7 @@
 
 use super::hash::{Hash, ScramKeys, hmac_sha256};
 use super::{FileError, fingerprint};
-use nightjar_config::access;
+use nightjar_platform::access;
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
 use std::num::NonZeroU32;

@@ -15,3 +15,7 @@ pub use hash::fnv1a;
 pub use ids::{ClientId, IncarnationId, NodeId, Position, SessionId, ShardId};
 pub use tables::{Change, RowVisitor, Tables, TablesError, hex};
 pub use time::{Tick, Wall, millis};
+
+/// The largest packet that a cluster node may accept, in bytes. It is sent to the other nodes in one message, and
+/// everything else of its shard waits meanwhile. The size limit for messages between nodes is derived from this.
+pub const LARGEST_CLUSTER_PACKET: u32 = 16 << 20;

@@ -93,7 +93,7 @@ impl BrokerArgs {
     pub(super) fn connect(self, environment: Vec<(OsString, OsString)>) -> Result<Client, Failure> {
         let token = match &self.token_file {
             Some(path) => Some(
-                nightjar_config::access::read_text(path)
+                nightjar_platform::access::read_text(path)
                     .map_err(|why| Failure::Other(format!("{}: {why}", path.display()).into()))?
                     .trim()
                     .to_owned(),

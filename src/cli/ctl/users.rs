@@ -5,7 +5,7 @@ use crate::cli::Failure;
 use crate::cli::passwd::PasswordSource;
 use clap::{Args, Subcommand, ValueEnum};
 use hyper::Method;
-use nightjar_config::access;
+use nightjar_platform::access;
 use nightjar_telemetry::{escape_whole, percent_encode};
 use serde_json::{Map, Value, json};
 use std::convert::Infallible;

@@ -204,7 +204,7 @@ fn publish(import: &Import, address: &Remote, selection: &Selection) -> Result<(
     };
     let password = match &import.password_file {
         Some(path) => {
-            let text = nightjar_config::access::read_text(path);
+            let text = nightjar_platform::access::read_text(path);
             let text = text.map_err(|why| Failure::Input(format!("{}: {why}", path.display()).into()))?;
             Some(text.trim_end_matches(['\r', '\n']).as_bytes().to_vec())
         }

@@ -5,6 +5,7 @@ use super::sections::{Described, Durability, Section, section};
 use super::{Config, ListenAddress};
 use crate::value::network::{IpAddress, Texts};
 use crate::value::{Count, FilePath, Flag, Or, RawValue, Span, ValueType, quote, show_size};
+use nightjar_base::LARGEST_CLUSTER_PACKET;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -14,9 +15,6 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 /// The maximum number of nodes, since node slots are limited.
 const MAX_NODES: usize = 64;
-/// The largest packet that a cluster node may accept, in bytes. It is sent to the other nodes in one message, and
-/// everything else of its shard waits meanwhile. The size limit for messages between nodes is derived from this.
-pub const LARGEST_CLUSTER_PACKET: u32 = 16 << 20;
 
 section! {
     /// Several nodes as one broker. Without `listen` the node is standalone, and no other setting may be here. With

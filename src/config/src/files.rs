@@ -1,12 +1,12 @@
 //! Reads config files with includes, variables, and secrets in separate files.
 
-use super::access;
 use super::effective::{SECRETS, is_secret};
 use super::names::released_key;
 use super::reader::{Origin, RawConfig};
 use crate::error::ConfigError;
 use crate::value::RawValue;
 use config::{File, FileFormat, Map, Source, Value, ValueKind};
+use nightjar_platform::access;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 

@@ -12,7 +12,6 @@
 //! nothing is silently ignored: an unknown key, a wrong type, an impossible value or a file that cannot be read is a
 //! mistake, and a mistake anywhere means that nothing starts.
 
-pub mod access;
 mod access_sections;
 mod bridge;
 mod cluster;
@@ -34,11 +33,15 @@ pub use crate::access_sections::{Access, Admin, Auth, DeniedPublish, ForeignSess
 pub use crate::error::{ConfigError, ConfigErrors};
 pub use crate::value::network::{ListenAddress, Secret, shown_address};
 pub use bridge::{Bridge, Mode, QueueOverflow, Start, Version};
-pub use cluster::{Cluster, LARGEST_CLUSTER_PACKET, is_host};
+pub use cluster::{Cluster, is_host};
 pub use effective::Changes;
 pub use layers::Sources;
 pub use limits::{Limits, RatePolicy};
 pub use listener::{Anonymous, Identity, Listener};
+#[doc(hidden)]
+pub use nightjar_base::LARGEST_CLUSTER_PACKET;
+#[doc(hidden)]
+pub use nightjar_platform::access;
 pub use overlay::{BridgeOverrides, OverridesFile, parse_argument};
 pub use preset::Preset;
 pub use reader::Origin;

@@ -3,7 +3,6 @@
 //!
 //! Variables like `${NAME}` are not substituted.
 
-use super::access;
 use super::bridge::{Bridge, KEYS};
 use super::files;
 use super::names::released;
@@ -12,6 +11,7 @@ use super::sections::Node;
 use crate::error::{ConfigError, ConfigErrors};
 use crate::value::network::Texts;
 use crate::value::{RawValue, quote};
+use nightjar_platform::access;
 use nightjar_platform::atomic_file;
 use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,6 +4,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "the bans point to these functions")]
 
+pub mod access;
 pub mod atomic_file;
 pub mod clock;
 pub mod entropy;

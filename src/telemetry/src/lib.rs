@@ -43,7 +43,7 @@ pub enum Error {
     #[error("cannot start the log's thread: {0}")]
     Thread(#[from] std::io::Error),
     /// The file of the log cannot be opened.
-    #[error("log.file: {}: {}", path.display(), nightjar_config::access::explain(path, "write", source))]
+    #[error("log.file: {}: {}", path.display(), nightjar_platform::access::explain(path, "write", source))]
     File {
         /// Its path.
         path: PathBuf,

@@ -4,7 +4,7 @@ use super::certificate;
 use super::client_verifier::ClientVerifier;
 use arc_swap::ArcSwap;
 use nightjar_base::Wall;
-use nightjar_config::access;
+use nightjar_platform::access;
 use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
 use rustls::server::{ClientHello, ResolvesServerCert};

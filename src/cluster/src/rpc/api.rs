@@ -2,8 +2,7 @@
 
 use crate::rpc::tls::Security;
 use bytes::Bytes;
-use nightjar_base::{IncarnationId, NodeId};
-use nightjar_config::LARGEST_CLUSTER_PACKET;
+use nightjar_base::{IncarnationId, LARGEST_CLUSTER_PACKET, NodeId};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
