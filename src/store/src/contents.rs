@@ -109,7 +109,7 @@ impl Contents {
         };
         let mut shards: Vec<Shard> = (0..).zip(&*core.shards).map(take).collect();
         let mut damage = Vec::new();
-        // In a cluster, what is behind the last checkpoint is in the logs. The end may not have been agreed on.
+        // In a cluster, what is behind the last checkpoint is in the logs. The end may not be committed.
         for (shard, log) in shards.iter_mut().zip(opened.logs.iter().flatten()) {
             if let Err(error) = apply_log(&*core.files, shard, log) {
                 damage.push(Damage { file: core.files.folder().to_owned(), offset: 0, what: error.to_string() });

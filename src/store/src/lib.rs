@@ -14,6 +14,7 @@
 //! | `record`, `segment`, `journal`, `segment_pool` | the journal: its format, its files, and files that are allocated ahead |
 //! | `writer` | group commit |
 //! | `checkpoint`, `table_engine`, `sled` | the tables, and how changes get there |
+//! | `state_machine` | what the store needs of a shard or of the control group |
 //! | `unlocked_reads` | reads the tables while no shard is locked |
 //! | `recovery` | reads the journal at a start |
 //! | `backup`, `restore` | copies the state while it changes; puts a copy into a new folder |
@@ -47,6 +48,7 @@ pub mod simulated_disk;
 mod sled;
 mod snapshot;
 mod snapshot_copy;
+mod state_machine;
 mod stats;
 mod table_engine;
 #[cfg(test)]
@@ -71,7 +73,7 @@ pub use stats::{Health, Stats};
 pub use table_engine::AppliedState;
 
 use self::core::{Core, Submission};
-pub use self::core::{LoadedState, Loader, StateMachine};
+pub use self::state_machine::{LoadedState, Loader, StateMachine};
 use nightjar_base::{Position, ShardId, fnv1a};
 use nightjar_shard::{Effect, Op, Shard, Tables, TablesError};
 use parking_lot::{Mutex, MutexGuard};

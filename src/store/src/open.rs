@@ -2,7 +2,7 @@
 
 use super::checkpoint::Checkpointer;
 use super::config::{Durability, StoreConfig};
-use super::core::{CheckpointSignal, Core, Queue, Replicated, StateMachine};
+use super::core::{CheckpointSignal, Core, Queue, Replicated};
 use super::export::finish_setting_aside;
 use super::files::{DiskFiles, Files, FolderLock, is_full};
 use super::journal::{AppendError, Journal, SegmentList};
@@ -11,6 +11,7 @@ use super::record::{EntryKind, RecordBuilder};
 use super::recovery::{Recovered, recover, tables_error};
 use super::restore::{delay_sessions, finish_restoring, note_started};
 use super::sled::{OpenError, SledEngine};
+use super::state_machine::StateMachine;
 use super::stats::{Counters, HealthCell};
 use super::writer::{STANDALONE_TERM, Writer};
 use super::{EffectHandler, Store, StoreError};

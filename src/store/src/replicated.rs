@@ -1,16 +1,19 @@
-//! The store as the groups of a cluster use it: their logs in the journal, and their states, to which only what they have
-//! agreed on is applied.
+//! The store as the groups of a cluster use it: their logs in the journal, and their states, to which only committed
+//! entries are applied.
 //!
 //! ```text
-//! submit ─► Proposals ─► (the groups) ─► GroupLog::append ─► journal, synced ─► (agreed) ─► Applier ─► state, Sink
-//!                                                                                            └─► Proposals::complete
+//! submit ─► SubmissionQueue ─► (the groups) ─► GroupLog::append ─► journal, synced ─► (committed) ─► Applier
+//!
+//! Applier ─┬─► state, EffectHandler
+//!          └─► SubmissionQueue::complete
 //! ```
 
-use crate::core::{Core, DurableCallback, Loader, LogJob, LogWrite, StateMachine, Submission};
+use crate::core::{Core, DurableCallback, LogJob, LogWrite, Submission};
 use crate::group_log::{EntryId, FoundEntry, LogEntry, LogState, read_payloads};
 use crate::snapshot;
 use crate::snapshot::SnapshotFile;
 use crate::snapshot_copy::{SnapshotCopy, SnapshotReader};
+use crate::state_machine::{Loader, StateMachine};
 use crate::stats::Counters;
 use crate::table_engine::{AppliedState, MemoryEngine};
 use crate::{EffectHandler, Store, Waiter};

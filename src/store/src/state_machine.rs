@@ -1,0 +1,144 @@
+//! What checkpoints and snapshots need of the state of a group, be it a shard or the control group.
+
+use crate::backup::ShardTotals;
+use crate::table_engine::MemoryEngine;
+use nightjar_base::FrozenRows;
+use nightjar_control::Control;
+use nightjar_shard::{Shard, Stored, Tables, TablesError};
+use std::any::Any;
+
+/// A deterministic state machine whose state consists of rows: a shard, or the state of the control group.
+pub trait StateMachine: Send {
+    /// The index of the last applied entry.
+    fn applied(&self) -> u64;
+    /// Counts the entry at `index` as applied although it changes nothing.
+    fn note_index(&mut self, index: u64);
+    /// Makes a later freeze cheaper, by about `work` rows. Returns whether it may begin.
+    fn prepare_freeze(&mut self, _work: usize) -> bool {
+        true
+    }
+    /// Begins a freeze: the net changes up to now, whatever is applied later.
+    fn begin_freeze(&mut self);
+    /// Goes on with it by about `work` rows. Returns the changes when all are there.
+    ///
+    /// # Errors
+    /// When the tables cannot be read. It goes on with the next call.
+    fn continue_freeze(&mut self, tables: &dyn Tables, work: usize) -> Result<Option<FrozenRows>, TablesError>;
+    /// Called when the frozen changes are in the tables.
+    fn thaw(&mut self);
+    /// Approximate memory of the changes since the last freeze.
+    fn overlay_bytes(&self) -> usize;
+    /// The messages that it holds, if it holds any.
+    fn stored(&self) -> Stored {
+        Stored::default()
+    }
+    /// The same with its sessions, and without what is on its way there.
+    fn totals(&self) -> ShardTotals {
+        ShardTotals::default()
+    }
+    /// What reads another state of this group from the tables, which may take long: without this one being locked.
+    fn loader(&self) -> Loader;
+    /// Exchanges the state with one that the loader has read.
+    fn swap(&mut self, loaded: &mut LoadedState);
+    /// Resets to the initial state.
+    fn clear(&mut self) {
+        // Tables without rows can be read.
+        let _ = self.reload(&MemoryEngine::default());
+    }
+    /// Replaces the state with what the tables contain.
+    ///
+    /// # Errors
+    /// When they cannot be read or are damaged; then nothing has changed.
+    fn reload(&mut self, tables: &dyn Tables) -> Result<(), TablesError> {
+        let mut loaded = self.loader()(tables)?;
+        self.swap(&mut loaded);
+        Ok(())
+    }
+}
+
+/// Reads the state that the tables contain.
+pub type Loader = Box<dyn Fn(&dyn Tables) -> Result<LoadedState, TablesError> + Send>;
+/// A state of the type that the group has.
+pub type LoadedState = Box<dyn Any + Send>;
+
+impl StateMachine for Shard {
+    fn applied(&self) -> u64 {
+        Self::applied(self)
+    }
+
+    fn note_index(&mut self, index: u64) {
+        Self::note_index(self, index);
+    }
+
+    fn prepare_freeze(&mut self, work: usize) -> bool {
+        Self::prepare_freeze(self, work)
+    }
+
+    fn begin_freeze(&mut self) {
+        Self::begin_freeze(self);
+    }
+
+    fn continue_freeze(&mut self, tables: &dyn Tables, work: usize) -> Result<Option<FrozenRows>, TablesError> {
+        Self::continue_freeze(self, tables, work)
+    }
+
+    fn thaw(&mut self) {
+        Self::thaw(self);
+    }
+
+    fn overlay_bytes(&self) -> usize {
+        Self::overlay_bytes(self)
+    }
+
+    fn stored(&self) -> Stored {
+        Self::stored(self)
+    }
+
+    fn totals(&self) -> ShardTotals {
+        ShardTotals::of(self)
+    }
+
+    fn loader(&self) -> Loader {
+        let group = self.id();
+        Box::new(move |tables| Ok(Box::new(Self::load(group, tables)?)))
+    }
+
+    fn swap(&mut self, loaded: &mut LoadedState) {
+        Self::swap(self, loaded.downcast_mut().expect("a loader reads states of its own type"));
+    }
+}
+
+impl StateMachine for Control {
+    fn applied(&self) -> u64 {
+        Self::applied(self)
+    }
+
+    fn note_index(&mut self, index: u64) {
+        Self::note_index(self, index);
+    }
+
+    fn begin_freeze(&mut self) {
+        self.freeze();
+    }
+
+    fn continue_freeze(&mut self, _: &dyn Tables, _: usize) -> Result<Option<FrozenRows>, TablesError> {
+        Ok(Some(self.frozen().iter().cloned().collect()))
+    }
+
+    fn thaw(&mut self) {
+        Self::thaw(self);
+    }
+
+    fn overlay_bytes(&self) -> usize {
+        Self::overlay_bytes(self)
+    }
+
+    fn loader(&self) -> Loader {
+        let group = self.group();
+        Box::new(move |tables| Ok(Box::new(Self::load(group, tables)?)))
+    }
+
+    fn swap(&mut self, loaded: &mut LoadedState) {
+        std::mem::swap(self, loaded.downcast_mut().expect("a loader reads states of its own type"));
+    }
+}
