@@ -132,10 +132,10 @@ fn leave_empty_folder(folder: &Path, before: &Metadata, aside: &Path) -> io::Res
 /// The term and index of the log of each group, by which nodes are compared.
 fn format_log_positions(opened: &RecoveredStore) -> String {
     let groups = opened.reach();
-    let mut text = format!("{:<9} {:>6} {:>12} {:>15}\n", "GROUP", "TERM", "LAST INDEX", "SURELY AGREED");
-    for (number, (last, agreed)) in groups.iter().enumerate() {
+    let mut text = format!("{:<9} {:>6} {:>12} {:>15}\n", "GROUP", "TERM", "LAST INDEX", "COMMITTED");
+    for (number, (last, committed)) in groups.iter().enumerate() {
         let name = if number + 1 == groups.len() { "control".to_owned() } else { format!("shard {number}") };
-        text += &format!("{name:<9} {:>6} {:>12} {:>15}\n", last.term, last.index, agreed.index);
+        text += &format!("{name:<9} {:>6} {:>12} {:>15}\n", last.term, last.index, committed.index);
     }
     text
 }
