@@ -85,7 +85,7 @@ fn measure(name: &str, filter: impl Fn(usize) -> String, topic: impl Fn(usize) -
     let rows: BTreeMap<_, _> = changes.iter().map(|row| (row.key.clone(), row.value.clone().unwrap())).collect();
     nanoseconds("load", COUNT, || Control::load(16, &rows).unwrap());
     let down = ControlOp::NodeDown { id: NodeId(1), incarnation: IncarnationId(1), now: Wall(0) };
-    nanoseconds("a home's end", COUNT, || control.apply(u64::MAX, down, &mut Vec::new()));
+    nanoseconds("an incarnation's end", COUNT, || control.apply(u64::MAX, down, &mut Vec::new()));
 }
 
 fn main() {

@@ -437,7 +437,7 @@ mod tests {
         let batches = queue.next_batches(ShardId(0), Tick(1));
         assert_eq!(batches.len(), 1, "all together now");
         let ops = ops_of(&batches[0]);
-        assert_eq!((ops.len(), &ops[0]), (1 + 2 * 5, &fence_op()), "nothing of the old home comes behind this");
+        assert_eq!((ops.len(), &ops[0]), (1 + 2 * 5, &fence_op()), "nothing of the old incarnation comes behind this");
         assert!(ops[1..].chunks(2).all(|ops| ops[0] == no_op() && ops[1] == done()));
         // Outcomes of the former incarnation are ignored.
         queue.applied(ShardId(0), Batch { incarnation: 7, sequence: 3 }, BatchOutcome::Gone, Tick(1));

@@ -161,7 +161,7 @@ pub(super) fn describe_state(node: &SimulatedNode) -> String {
     for shard in (0..store.shard_count()).map(ShardId) {
         let point = store.applied_state(shard).point;
         let state = store.lock(shard);
-        writeln!(out, "shard {shard} at {point:?}, {} homes", state.proposer_count()).unwrap();
+        writeln!(out, "shard {shard} at {point:?}, {} incarnations", state.proposer_count()).unwrap();
         for session in state.sessions() {
             let (attached, incarnation, epoch) = (session.attached(), session.incarnation(), session.epoch());
             let (next, head, inbound) = (session.next_sequence(), session.first_unfinished(), session.inbound());

@@ -208,8 +208,8 @@ fn submit_everywhere(nodes: &mut [Node], numbers: std::ops::Range<u64>) {
 fn check_sequence(found: &[(u64, u64)], incarnation: u64, min_count: u64) {
     let numbers: Vec<u64> = found.iter().filter(|(of, _)| *of == incarnation).map(|(_, number)| *number).collect();
     let expected: Vec<u64> = (0..numbers.len() as u64).collect();
-    assert_eq!(numbers, expected, "of home {incarnation}");
-    assert!(numbers.len() as u64 >= min_count, "of home {incarnation}: {} of {min_count}", numbers.len());
+    assert_eq!(numbers, expected, "of incarnation {incarnation}");
+    assert!(numbers.len() as u64 >= min_count, "of incarnation {incarnation}: {} of {min_count}", numbers.len());
 }
 
 pub(super) fn folders(count: usize) -> Vec<tempfile::TempDir> {
