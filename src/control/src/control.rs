@@ -112,6 +112,11 @@ impl Control {
         self.nodes.values().filter(|node| node.stage != Stage::Gone)
     }
 
+    /// The members that are marked as down: no process of theirs is known to run.
+    pub fn down_members(&self) -> impl Iterator<Item = &Node> {
+        self.members().filter(|node| node.incarnation.is_none())
+    }
+
     /// The node with this id.
     #[must_use]
     pub fn node(&self, id: NodeId) -> Option<&Node> {

@@ -174,8 +174,7 @@ fn watched_nodes(member: &Member) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
     let control = member.control.lock();
     // After a start the log is ahead of the state until a leader says what is committed, and it may take these voters to elect one.
     let only_in_log = voters.into_iter().flatten().map(NodeId).filter(|voter| control.node(*voter).is_none());
-    let marked_down = control.members().filter(|node| node.incarnation().is_none());
-    (control.members().map(Node::id).chain(only_in_log).collect(), marked_down.map(Node::id).collect())
+    (control.members().map(Node::id).chain(only_in_log).collect(), control.down_members().map(Node::id).collect())
 }
 
 async fn send_heartbeat(member: Arc<Member>, node: NodeId) {

@@ -58,7 +58,7 @@ pub(crate) async fn run(member: Arc<Member>) {
         update_peers(&member);
         mark_self_up(&member).await;
         member.publish_bridge_state().await;
-        let down = member.control.lock().members().filter(|node| node.incarnation().is_none()).map(Node::id).collect();
+        let down = member.control.lock().down_members().map(Node::id).collect();
         let mut away = absent_nodes.observe(&down, member.clock.tick());
         away.retain(|_| Safeguard::MoveVotes.is_on());
         if running.groups.control().leads() {

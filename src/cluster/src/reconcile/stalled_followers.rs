@@ -21,10 +21,11 @@ impl StalledFollowers {
     /// Checks the followers of all groups that this node leads. Appends an empty entry where one is stalled.
     pub(crate) fn wake_stalled(&mut self, groups: &Groups, control: &Mutex<Control>) {
         let mut now = BTreeMap::new();
-        let down_nodes = down_nodes(&control.lock());
+        let down_or_gone = down_or_gone(&control.lock());
         for group in groups.all().filter(|group| group.leads()) {
             let mut is_stalled = false;
-            for (node, index) in group.lagging_followers().into_iter().filter(|(node, _)| !down_nodes.contains(node)) {
+            for (node, index) in group.lagging_followers().into_iter().filter(|(node, _)| !down_or_gone.contains(node))
+            {
                 let previous = self.0.get(&(group.id(), node)).filter(|(of, _)| *of == index);
                 let checks = previous.map_or(1, |(_, checks)| checks + 1);
                 is_stalled |= checks.is_multiple_of(CHECKS_UNTIL_STALLED);
@@ -45,8 +46,8 @@ async fn propose(group: Arc<Group>, entry: Bytes) {
     let _ = group.propose(entry).await;
 }
 
-/// The nodes that are down, and so cannot make progress.
-fn down_nodes(control: &Control) -> BTreeSet<NodeId> {
+/// The nodes that need no waking: those that are down, and those that have left but are still followers.
+fn down_or_gone(control: &Control) -> BTreeSet<NodeId> {
     control.nodes().filter(|node| node.incarnation().is_none()).map(Node::id).collect()
 }
 
