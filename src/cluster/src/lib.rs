@@ -13,16 +13,21 @@
 //! | `reconcile` | corrects membership, leaders, bridge owners, and the sessions of dead processes |
 //! | `operator` | commands of operators, and the status that they see |
 //! | [`rpc`] | gRPC between the nodes, and a simulated network for tests |
-//! | `member`, `broker_api` | the node's shared state; what its broker asks of it |
-//! | `forwarding` | live messages for the clients of other nodes |
+//! | `member`, `settings`, `broker_api` | the node's shared state; what it is told at its start; what its broker asks of it |
+//! | `control_group` | commits control operations, and acts on their effects |
+//! | `local_routes`, `forwarding` | which live messages this node wants; live messages for the clients of other nodes |
+//! | `eviction` | closes a client's connection at another node |
 //! | `requests`, `request_handler` | the requests between nodes, and the `match` that answers them |
 //! | `simulation`, `safeguard` | whole nodes under random faults, in tests; the rules that it switches off to prove its checks |
 
 mod bootstrap;
 mod broker_api;
 mod cluster_time;
+mod control_group;
+mod eviction;
 mod failure_detector;
 mod forwarding;
+mod local_routes;
 mod member;
 mod operator;
 pub mod raft;
@@ -32,6 +37,7 @@ mod request_handler;
 mod requests;
 pub mod rpc;
 mod safeguard;
+mod settings;
 #[cfg(test)]
 mod simulation;
 #[cfg(test)]
@@ -45,5 +51,6 @@ pub use crate::operator::reload::{NodeReload, ReloadHandler};
 pub use crate::operator::status::{NodeStatus, Status};
 pub use crate::reconcile::bridge_assignment::BridgeAssignment;
 pub use crate::rpc::{PROTOCOL, Security, Tls, TlsFiles};
-pub use member::{ClusterSettings, InitialMembers, MAX_CACHED_LOG_BYTES, Member};
+pub use member::Member;
 pub use raft::RaftTiming;
+pub use settings::{ClusterSettings, InitialMembers, MAX_CACHED_LOG_BYTES};

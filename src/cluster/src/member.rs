@@ -7,7 +7,7 @@
 //!       evictions               └─ RequestHandler: requests of other nodes
 //! ```
 
-use super::raft::{Groups, RaftTiming};
+use super::raft::Groups;
 use crate::bootstrap::identity::ClusterIdentity;
 use crate::bootstrap::moved_nodes::MovedNodes;
 use crate::cluster_time::ClusterTime;
@@ -19,14 +19,13 @@ use crate::operator::reload::Reloader;
 use crate::reconcile::bridge_assignment::Bridges;
 use crate::reconcile::node_down::DownRequests;
 use crate::replication::barrier::Barriers;
-use crate::replication::replicator::{ControlListener, Replicator, ReplicatorState};
-use crate::requests::ClusterRequest;
-use crate::rpc::{ConnectionClass, Network, Peer, Security, registered_version};
+use crate::replication::replicator::{Replicator, ReplicatorState};
+use crate::rpc::{Network, Peer, registered_version};
+use crate::settings::ClusterSettings;
 use crate::{bootstrap, reconcile};
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use nightjar_base::{ClientId, IncarnationId, NodeId, ShardId};
+use nightjar_base::{IncarnationId, NodeId, ShardId};
 use nightjar_broker::{Broker, ClusterHandle as _};
-use nightjar_control::{Control, ControlEffect, ControlOp, Node, NodeRegistration};
+use nightjar_control::{Control, NodeRegistration};
 use nightjar_platform::clock::Clock;
 use nightjar_platform::{entropy, task};
 use nightjar_proposals::{ForwardDedup, LocalRoutes};
@@ -34,15 +33,10 @@ use nightjar_shard::Op;
 use nightjar_store::{RecoveredStore, Store, StoreError};
 use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
-
-/// The bytes of log entries that all groups together hold in memory. Older entries are read from the journal.
-pub const MAX_CACHED_LOG_BYTES: usize = 64 << 20;
 
 /// The time for an answer of another node.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,55 +46,6 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// The time without a lease after which a node counts as cut off, in milliseconds. Until then it only holds its
 /// acknowledgements back.
 const QUORUM_PATIENCE_MS: u64 = 1_500;
-/// The time after which a node that was to close a client's connection may be dead.
-const EVICTION_PATIENCE: Duration = Duration::from_millis(50);
-/// The longest wait for another node to close a client's connection, in milliseconds: two slow commits.
-const EVICTION_TIMEOUT_MS: u64 = 20_000;
-/// The longest time to commit a control operation, in milliseconds.
-const COMMIT_TIMEOUT_MS: u64 = 10_000;
-
-/// The configuration of this node and its cluster.
-#[derive(Clone, Debug)]
-pub struct ClusterSettings {
-    /// The address to listen on for other nodes.
-    pub listen: SocketAddr,
-    /// The address (`host:port`) by which the other nodes reach this one.
-    pub address: Arc<str>,
-    /// The name of this node.
-    pub name: Arc<str>,
-    /// The address (`host:port`) that clients are given to reach this node.
-    pub client_address: Option<Arc<str>>,
-    /// The nodes that form the cluster.
-    pub initial_members: InitialMembers,
-    /// The number of voters of each shard.
-    pub replicas: u8,
-    /// The security of the connections between nodes.
-    pub security: Security,
-    /// The timing of heartbeats and elections.
-    pub timing: RaftTiming,
-    /// The bytes of log entries that are held in memory: [`MAX_CACHED_LOG_BYTES`], except in tests.
-    pub max_cached_log_bytes: usize,
-    /// The data folder.
-    pub folder: PathBuf,
-    /// The protocol version of this program: [`PROTOCOL`](super::PROTOCOL), except in tests.
-    pub protocol: u16,
-}
-
-/// The first members of a cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum InitialMembers {
-    /// The nodes with these addresses (`host:port`), this one among them.
-    Listed(Vec<String>),
-    /// The nodes that a DNS name lists.
-    Dns {
-        /// The name with a port: `host:port`.
-        name: String,
-        /// The number of nodes.
-        count: usize,
-    },
-    /// An operator says which cluster to join, or to form one.
-    ByOperator,
-}
 
 /// The parts that exist once the node knows its cluster.
 pub(super) struct RunningCluster {
@@ -288,43 +233,6 @@ impl Member {
         Peer { node, incarnation, name, address, version: self.settings.protocol }
     }
 
-    /// Commits `op` in the control group, and waits until it is applied on this node. False if that takes too long.
-    pub(super) async fn commit_control_op(&self, op: &ControlOp) -> bool {
-        let (Some(running), Ok(bytes)) = (self.running.get(), op.encode()) else { return false };
-        let (bytes, begin) = (Bytes::from(bytes), self.clock.tick());
-        let control = running.groups.control();
-        while self.clock.tick().since(begin) < COMMIT_TIMEOUT_MS {
-            let leadership = control.leadership();
-            if let Some(index) = self.propose(running, &bytes).await {
-                self.wait_applied(running, index).await;
-                return true;
-            }
-            // A new leader is asked at once.
-            let _ = task::timeout(RETRY_INTERVAL, control.leadership_changed(leadership)).await;
-        }
-        false
-    }
-
-    async fn propose(&self, running: &RunningCluster, bytes: &Bytes) -> Option<u64> {
-        let control = running.groups.control();
-        let leader = control.leader()?;
-        if leader == self.node {
-            return control.propose(bytes.clone()).await.ok().map(|point| point.index);
-        }
-        let request = ClusterRequest::ProposeControl.to_group(control.id(), bytes.clone());
-        let answer = running.network.call(leader, ConnectionClass::Bulk, request, REQUEST_TIMEOUT).await.ok()?;
-        answer.clone().try_get_u64_le().ok()
-    }
-
-    pub(super) async fn wait_applied(&self, running: &RunningCluster, index: u64) {
-        let mut applied = running.replicator_state.applied_signal();
-        while self.store.visible_index(running.groups.control().id()) < index {
-            if applied.changed().await.is_err() {
-                return std::future::pending().await;
-            }
-        }
-    }
-
     /// Fences `incarnation`, which is dead, in these shards: its sessions are detached, and its late batches are
     /// ignored.
     pub(super) fn fence(
@@ -335,150 +243,6 @@ impl Member {
         let now = self.clock.now();
         let mut ops = shards.map(|shard| (shard, Op::DetachIncarnation { incarnation: incarnation.0, now })).collect();
         self.store.submit(&mut ops, None)
-    }
-
-    /// Publishes the filters of this node's transient subscribers, until the task is dropped.
-    pub(super) async fn publish_local_routes(self: Arc<Self>) {
-        loop {
-            let incarnation = self.incarnation();
-            let (op, now) = {
-                let local = self.local_routes.lock();
-                (local.next_op(incarnation), local.version())
-            };
-            let Some((op, version)) = op else {
-                self.published_version.send_replace(now);
-                self.local_routes_changed.notified().await;
-                continue;
-            };
-            // The control group refuses the routes of a process that it does not know. A fenced process registers its
-            // new incarnation first.
-            if self.control.lock().node_of(incarnation).is_none() {
-                task::sleep(RETRY_INTERVAL).await;
-                continue;
-            }
-            let was_taken = self.commit_control_op(&op).await && self.control.lock().node_of(incarnation).is_some();
-            if was_taken && self.incarnation() == incarnation {
-                self.local_routes.lock().committed(&op);
-                if let Some(version) = version {
-                    self.published_version.send_replace(version);
-                }
-            }
-        }
-    }
-
-    /// Has the process `incarnation` close a client's connection. Returns when nothing of the connection can arrive any
-    /// more; false if that takes too long.
-    pub(super) async fn evict_from(
-        self: Arc<Self>,
-        incarnation: IncarnationId,
-        client_id: ClientId,
-        epoch: u64,
-    ) -> bool {
-        let Some(running) = self.running.get() else { return false };
-        let begin = self.clock.tick();
-        let mut payload = BytesMut::new();
-        payload.put_u64_le(incarnation.0);
-        payload.put_u64_le(epoch);
-        payload.extend_from_slice(client_id.as_bytes());
-        let payload = payload.freeze();
-        while self.clock.tick().since(begin) < EVICTION_TIMEOUT_MS {
-            if !self.can_tell_whether_down(running, incarnation).await {
-                continue;
-            }
-            let Some(node) = self.control.lock().node_of(incarnation).map(Node::id) else {
-                let shards = (0..self.store.shard_count()).map(ShardId);
-                let fenced = self.fence(incarnation, shards);
-                return task::timeout(SLOW_COMMIT_TIMEOUT, self.store.wait(fenced)).await.is_ok();
-            };
-            let request = ClusterRequest::Evict.to_node(payload.clone());
-            let mut answer = running.network.call(node, ConnectionClass::Bulk, request, REQUEST_TIMEOUT);
-            // A node that lives closes a connection in less time.
-            let early = task::timeout(EVICTION_PATIENCE, &mut answer).await;
-            if let Ok(Ok(_)) = early {
-                return running.barriers.read_barrier(self.store.shard_of(&client_id)).await;
-            }
-            let is_closed = async {
-                if early.is_ok() || answer.await.is_err() {
-                    std::future::pending::<()>().await;
-                }
-            };
-            tokio::select! {
-                () = is_closed => return running.barriers.read_barrier(self.store.shard_of(&client_id)).await,
-                () = self.wait_until_detached(running, &client_id, epoch) => return true,
-                () = self.wait_until_down(incarnation) => {}
-                () = task::sleep(REQUEST_TIMEOUT) => {}
-            }
-        }
-        false
-    }
-
-    /// Returns when this node has applied the end of a client's connection `epoch`. On slow disks that takes longer than anybody
-    /// waits for an answer.
-    async fn wait_until_detached(&self, running: &RunningCluster, client_id: &ClientId, epoch: u64) {
-        let (mut applied, shard) = (running.replicator_state.applied_signal(), self.store.shard_of(client_id));
-        let is_attached = || {
-            let store = self.store.lock(shard);
-            store.session_by_client(client_id).is_some_and(|session| session.attached() && session.epoch() == epoch)
-        };
-        while is_attached() {
-            if applied.changed().await.is_err() {
-                return std::future::pending().await;
-            }
-        }
-    }
-}
-
-/// Weak, because the listener is a part of the member.
-impl ControlListener for Weak<Member> {
-    fn on_control_effects(&self, effects: &mut Vec<ControlEffect>) {
-        if let Some(member) = self.upgrade() {
-            effects.drain(..).for_each(|effect| member.on_control_effect(effect));
-        }
-    }
-
-    fn on_fenced(&self, _: IncarnationId) {
-        let Some(member) = self.upgrade() else { return };
-        member.local_routes.lock().reset_published();
-        member.local_routes_changed.notify_one();
-        member.nodes_changed.notify_one();
-        if let Some(broker) = member.broker() {
-            broker.close_unacknowledged(true);
-        }
-        // What waits was published by connections that are over: their clients publish it again, at another node.
-        member.forward_peers.lock().clear();
-    }
-
-    fn client_count(&self) -> u32 {
-        self.upgrade().and_then(|member| Some(member.broker()?.client_count())).unwrap_or(0)
-    }
-}
-
-impl Member {
-    fn on_control_effect(&self, effect: ControlEffect) {
-        match effect {
-            ControlEffect::RoutesChanged => {
-                if let Some(broker) = self.broker() {
-                    broker.routes_changed();
-                }
-            }
-            ControlEffect::IncarnationDown { incarnation, node } => {
-                tracing::info!(%node, home = %incarnation, %incarnation, "node process ended");
-                self.forward_dedup.lock().forget(incarnation);
-                // A process that stops has ended its incarnation itself.
-                if let Some(running) = self.running.get().filter(|_| !*self.stopping.borrow()) {
-                    running.replicator_state.replace_incarnation(incarnation);
-                }
-                self.nodes_changed.notify_one();
-            }
-            ControlEffect::NodesChanged => {
-                reconcile::drain::follow_stage(self);
-                self.nodes_changed.notify_one();
-            }
-            ControlEffect::PlacementChanged => self.nodes_changed.notify_one(),
-            ControlEffect::Refused(refusal) => tracing::debug!(%refusal, "the control group refused something"),
-            ControlEffect::BridgesChanged { .. } | ControlEffect::OverlayChanged => self.apply_bridge_assignment(),
-            ControlEffect::SettingsChanged => {}
-        }
     }
 }
 

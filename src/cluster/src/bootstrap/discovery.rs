@@ -6,9 +6,10 @@
 use super::{PROBE_TIMEOUT, RETRY_INTERVAL};
 use crate::bootstrap::identity::ClusterIdentity;
 use crate::bootstrap::rejoin;
-use crate::member::{InitialMembers, Member};
+use crate::member::Member;
 use crate::requests::error_code;
 use crate::rpc::{CallError, Network, RemoteError, registered_version, version_for_older};
+use crate::settings::InitialMembers;
 use bincode::Options;
 use bytes::Bytes;
 use futures_util::future::join_all;

@@ -8,8 +8,9 @@
 //! ```
 
 use crate::bootstrap::rejoin;
-use crate::member::{InitialMembers, Member, RunningCluster};
+use crate::member::{Member, RunningCluster};
 use crate::operator::status::{GroupView, Status, is_drained, stage};
+use crate::settings::InitialMembers;
 use nightjar_base::{NodeId, Tick};
 use nightjar_control::{Control, ControlOp, Node, Stage};
 use nightjar_platform::task;

@@ -5,10 +5,11 @@ use super::client::{SHARED_SUBSCRIBERS, client_id};
 use super::history::text;
 use super::injected_faults::{FaultyClusterHandle, FaultyNetwork, FaultyRequestHandler, InjectedFault, LostRequests};
 use crate::bootstrap;
-use crate::member::{ClusterSettings, InitialMembers, Member};
+use crate::member::Member;
 use crate::raft::{Groups, RaftTiming};
 use crate::request_handler::RequestHandler;
 use crate::rpc::{PROTOCOL, Security, SimNetwork};
+use crate::settings::{ClusterSettings, InitialMembers};
 use nightjar_auth::Auth;
 use nightjar_base::{IncarnationId, NodeId, ShardId};
 use nightjar_broker::{

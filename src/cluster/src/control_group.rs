@@ -1,0 +1,106 @@
+//! This node and the control group: it commits operations there, and acts on those that are committed.
+
+use crate::member::{Member, REQUEST_TIMEOUT, RETRY_INTERVAL, RunningCluster};
+use crate::reconcile;
+use crate::replication::replicator::ControlListener;
+use crate::requests::ClusterRequest;
+use crate::rpc::ConnectionClass;
+use bytes::{Buf as _, Bytes};
+use nightjar_base::IncarnationId;
+use nightjar_control::{ControlEffect, ControlOp};
+use nightjar_platform::task;
+use std::sync::Weak;
+
+/// The longest time to commit a control operation, in milliseconds.
+const COMMIT_TIMEOUT_MS: u64 = 10_000;
+
+impl Member {
+    /// Commits `op` in the control group, and waits until it is applied on this node. False if that takes too long.
+    pub(super) async fn commit_control_op(&self, op: &ControlOp) -> bool {
+        let (Some(running), Ok(bytes)) = (self.running.get(), op.encode()) else { return false };
+        let (bytes, begin) = (Bytes::from(bytes), self.clock.tick());
+        let control = running.groups.control();
+        while self.clock.tick().since(begin) < COMMIT_TIMEOUT_MS {
+            let leadership = control.leadership();
+            if let Some(index) = self.propose(running, &bytes).await {
+                self.wait_applied(running, index).await;
+                return true;
+            }
+            // A new leader is asked at once.
+            let _ = task::timeout(RETRY_INTERVAL, control.leadership_changed(leadership)).await;
+        }
+        false
+    }
+
+    async fn propose(&self, running: &RunningCluster, bytes: &Bytes) -> Option<u64> {
+        let control = running.groups.control();
+        let leader = control.leader()?;
+        if leader == self.node {
+            return control.propose(bytes.clone()).await.ok().map(|point| point.index);
+        }
+        let request = ClusterRequest::ProposeControl.to_group(control.id(), bytes.clone());
+        let answer = running.network.call(leader, ConnectionClass::Bulk, request, REQUEST_TIMEOUT).await.ok()?;
+        answer.clone().try_get_u64_le().ok()
+    }
+
+    pub(super) async fn wait_applied(&self, running: &RunningCluster, index: u64) {
+        let mut applied = running.replicator_state.applied_signal();
+        while self.store.visible_index(running.groups.control().id()) < index {
+            if applied.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    fn on_control_effect(&self, effect: ControlEffect) {
+        match effect {
+            ControlEffect::RoutesChanged => {
+                if let Some(broker) = self.broker() {
+                    broker.routes_changed();
+                }
+            }
+            ControlEffect::IncarnationDown { incarnation, node } => {
+                tracing::info!(%node, home = %incarnation, %incarnation, "node process ended");
+                self.forward_dedup.lock().forget(incarnation);
+                // A process that stops has ended its incarnation itself.
+                if let Some(running) = self.running.get().filter(|_| !*self.stopping.borrow()) {
+                    running.replicator_state.replace_incarnation(incarnation);
+                }
+                self.nodes_changed.notify_one();
+            }
+            ControlEffect::NodesChanged => {
+                reconcile::drain::follow_stage(self);
+                self.nodes_changed.notify_one();
+            }
+            ControlEffect::PlacementChanged => self.nodes_changed.notify_one(),
+            ControlEffect::Refused(refusal) => tracing::debug!(%refusal, "the control group refused something"),
+            ControlEffect::BridgesChanged { .. } | ControlEffect::OverlayChanged => self.apply_bridge_assignment(),
+            ControlEffect::SettingsChanged => {}
+        }
+    }
+}
+
+/// Weak, because the listener is a part of the member.
+impl ControlListener for Weak<Member> {
+    fn on_control_effects(&self, effects: &mut Vec<ControlEffect>) {
+        if let Some(member) = self.upgrade() {
+            effects.drain(..).for_each(|effect| member.on_control_effect(effect));
+        }
+    }
+
+    fn on_fenced(&self, _: IncarnationId) {
+        let Some(member) = self.upgrade() else { return };
+        member.local_routes.lock().reset_published();
+        member.local_routes_changed.notify_one();
+        member.nodes_changed.notify_one();
+        if let Some(broker) = member.broker() {
+            broker.close_unacknowledged(true);
+        }
+        // What waits was published by connections that are over: their clients publish it again, at another node.
+        member.forward_peers.lock().clear();
+    }
+
+    fn client_count(&self) -> u32 {
+        self.upgrade().and_then(|member| Some(member.broker()?.client_count())).unwrap_or(0)
+    }
+}

@@ -1,0 +1,79 @@
+//! Closes the connection that a client has at another node, when it connects to this one.
+
+use crate::member::{Member, REQUEST_TIMEOUT, RunningCluster, SLOW_COMMIT_TIMEOUT};
+use crate::requests::ClusterRequest;
+use crate::rpc::ConnectionClass;
+use bytes::{BufMut as _, BytesMut};
+use nightjar_base::{ClientId, IncarnationId, ShardId};
+use nightjar_control::Node;
+use nightjar_platform::task;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The time after which a node that was to close a client's connection may be dead.
+const EVICTION_PATIENCE: Duration = Duration::from_millis(50);
+/// The longest wait for another node to close a client's connection, in milliseconds: two slow commits.
+const EVICTION_TIMEOUT_MS: u64 = 20_000;
+
+impl Member {
+    /// Has the process `incarnation` close a client's connection. Returns when nothing of the connection can arrive any
+    /// more; false if that takes too long.
+    pub(super) async fn evict_from(
+        self: Arc<Self>,
+        incarnation: IncarnationId,
+        client_id: ClientId,
+        epoch: u64,
+    ) -> bool {
+        let Some(running) = self.running.get() else { return false };
+        let begin = self.clock.tick();
+        let mut payload = BytesMut::new();
+        payload.put_u64_le(incarnation.0);
+        payload.put_u64_le(epoch);
+        payload.extend_from_slice(client_id.as_bytes());
+        let payload = payload.freeze();
+        while self.clock.tick().since(begin) < EVICTION_TIMEOUT_MS {
+            if !self.can_tell_whether_down(running, incarnation).await {
+                continue;
+            }
+            let Some(node) = self.control.lock().node_of(incarnation).map(Node::id) else {
+                let shards = (0..self.store.shard_count()).map(ShardId);
+                let fenced = self.fence(incarnation, shards);
+                return task::timeout(SLOW_COMMIT_TIMEOUT, self.store.wait(fenced)).await.is_ok();
+            };
+            let request = ClusterRequest::Evict.to_node(payload.clone());
+            let mut answer = running.network.call(node, ConnectionClass::Bulk, request, REQUEST_TIMEOUT);
+            // A node that lives closes a connection in less time.
+            let early = task::timeout(EVICTION_PATIENCE, &mut answer).await;
+            if let Ok(Ok(_)) = early {
+                return running.barriers.read_barrier(self.store.shard_of(&client_id)).await;
+            }
+            let is_closed = async {
+                if early.is_ok() || answer.await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            };
+            tokio::select! {
+                () = is_closed => return running.barriers.read_barrier(self.store.shard_of(&client_id)).await,
+                () = self.wait_until_detached(running, &client_id, epoch) => return true,
+                () = self.wait_until_down(incarnation) => {}
+                () = task::sleep(REQUEST_TIMEOUT) => {}
+            }
+        }
+        false
+    }
+
+    /// Returns when this node has applied the end of a client's connection `epoch`. On slow disks that takes longer than anybody
+    /// waits for an answer.
+    async fn wait_until_detached(&self, running: &RunningCluster, client_id: &ClientId, epoch: u64) {
+        let (mut applied, shard) = (running.replicator_state.applied_signal(), self.store.shard_of(client_id));
+        let is_attached = || {
+            let store = self.store.lock(shard);
+            store.session_by_client(client_id).is_some_and(|session| session.attached() && session.epoch() == epoch)
+        };
+        while is_attached() {
+            if applied.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! What a node is told about itself and its cluster.
+
+use crate::raft::RaftTiming;
+use crate::rpc::Security;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// The bytes of log entries that all groups together hold in memory. Older entries are read from the journal.
+pub const MAX_CACHED_LOG_BYTES: usize = 64 << 20;
+
+/// The configuration of this node and its cluster.
+#[derive(Clone, Debug)]
+pub struct ClusterSettings {
+    /// The address to listen on for other nodes.
+    pub listen: SocketAddr,
+    /// The address (`host:port`) by which the other nodes reach this one.
+    pub address: Arc<str>,
+    /// The name of this node.
+    pub name: Arc<str>,
+    /// The address (`host:port`) that clients are given to reach this node.
+    pub client_address: Option<Arc<str>>,
+    /// The nodes that form the cluster.
+    pub initial_members: InitialMembers,
+    /// The number of voters of each shard.
+    pub replicas: u8,
+    /// The security of the connections between nodes.
+    pub security: Security,
+    /// The timing of heartbeats and elections.
+    pub timing: RaftTiming,
+    /// The bytes of log entries that are held in memory: [`MAX_CACHED_LOG_BYTES`], except in tests.
+    pub max_cached_log_bytes: usize,
+    /// The data folder.
+    pub folder: PathBuf,
+    /// The protocol version of this program: [`PROTOCOL`](super::PROTOCOL), except in tests.
+    pub protocol: u16,
+}
+
+/// The first members of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum InitialMembers {
+    /// The nodes with these addresses (`host:port`), this one among them.
+    Listed(Vec<String>),
+    /// The nodes that a DNS name lists.
+    Dns {
+        /// The name with a port: `host:port`.
+        name: String,
+        /// The number of nodes.
+        count: usize,
+    },
+    /// An operator says which cluster to join, or to form one.
+    ByOperator,
+}
