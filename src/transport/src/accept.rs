@@ -165,11 +165,24 @@ impl AcceptError {
     }
 }
 
+/// [`accept_within`] without a limit on memory, for programs that embed the broker.
+///
+/// # Errors
+/// When a handshake fails.
+#[doc(hidden)]
+pub async fn accept(new_socket: NewSocket, options: &Options) -> Result<Accepted, AcceptError> {
+    accept_within(new_socket, options, &|_| true).await
+}
+
 /// Runs all handshakes until MQTT begins. The caller limits the time, and by `may_hold` the memory.
 ///
 /// # Errors
 /// When a handshake fails. The client was told why if its protocol allows that.
-pub async fn accept(new_socket: NewSocket, options: &Options, may_hold: MayHold<'_>) -> Result<Accepted, AcceptError> {
+pub async fn accept_within(
+    new_socket: NewSocket,
+    options: &Options,
+    may_hold: MayHold<'_>,
+) -> Result<Accepted, AcceptError> {
     let mut remote = new_socket.remote();
     let raw = match new_socket {
         NewSocket::Tcp(stream, _) => Raw::Tcp(stream),

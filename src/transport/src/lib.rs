@@ -37,7 +37,7 @@ mod tests;
 mod tls;
 mod wrapping;
 
-pub use crate::accept::{AcceptError, Accepted, Options, WebSocket, accept};
+pub use crate::accept::{AcceptError, Accepted, Options, WebSocket, accept, accept_within};
 pub use crate::client_address::{ClientAddress, TransportKind};
 pub use acceptor::{Acceptor, Bound, NewSocket};
 pub use dial::{DialError, Target, dial};

@@ -39,7 +39,7 @@ async fn accept_from<T: Send + 'static>(
     })
     .unwrap();
     let fresh = bound.start().unwrap().accept().await.unwrap();
-    (accept(fresh, options, &|_| true).await, thread)
+    (accept(fresh, options).await, thread)
 }
 
 /// Reads until there are `count` bytes.

@@ -233,7 +233,8 @@ async fn enter(
     let counted = if by_balancer { None } else { broker.count_address(&direct)? };
     let half_sent = ArrivingShare::new(broker);
     let opening = async {
-        let arrived = nightjar_transport::accept(fresh, &settings.transport, &|bytes| half_sent.may_hold(bytes)).await;
+        let arrived =
+            nightjar_transport::accept_within(fresh, &settings.transport, &|bytes| half_sent.may_hold(bytes)).await;
         let arrived = arrived.map_err(|refused| match &refused {
             // As with a wrong password, it is the name that the client claims.
             AcceptError::Certificate { name, .. } => {
