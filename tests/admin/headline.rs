@@ -1,9 +1,9 @@
 //! Green means that there is nothing: whatever is lost or refused again and again is in the headline.
 
 use crate::http::AdminClient;
-use crate::operating::{explain, sentences};
 use crate::support::secrets::{Authority, password_line};
 use crate::support::{Broker, Client, Connect, Stream, prop, secs, wait_until};
+use crate::troubleshooting::{explain, sentences};
 use serde_json::{Value, json};
 use std::io::{Read as _, Write as _};
 

@@ -6,11 +6,11 @@ mod access;
 mod bridges;
 mod ctl;
 mod document;
-mod explained;
+mod explain;
 mod headline;
 mod http;
 mod lists;
 mod metrics;
-mod operating;
 #[path = "../support/mod.rs"]
 mod support;
+mod troubleshooting;

@@ -14,14 +14,14 @@ mod links;
 #[path = "../cluster/namespaces.rs"]
 mod namespaces;
 
-mod exchanges;
+mod export_import;
 mod files;
 mod folders;
-mod lines;
+mod import_to_server;
+mod in_flight;
 mod load;
+mod manual;
 mod measure;
-mod page;
-mod publish;
 mod rescue;
 mod schedule;
 

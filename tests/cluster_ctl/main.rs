@@ -2,8 +2,8 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
+mod cluster_wide_status;
 mod nodes;
-mod one_look;
 #[path = "../support/mod.rs"]
 mod support;
 

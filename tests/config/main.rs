@@ -1,16 +1,16 @@
 //! The configuration as an operator meets it: files, variables, flags, the messages, the exit codes, the manual.
 #![allow(clippy::unwrap_used)]
 
-mod access;
 mod cert;
 mod cluster;
 mod command;
 mod documents;
 mod examples;
+mod file_permissions;
 mod import;
-mod layers;
 mod mistakes;
 mod overlay;
+mod precedence;
 
 use nightjar::config::{Config, ConfigErrors, Loaded, Sources};
 use std::ffi::OsString;

@@ -214,7 +214,7 @@ fn every_statement_has_its_row() {
 fn every_test_of_this_suite_is_named() {
     let text = read(DOCUMENT);
     let named: BTreeSet<&str> = rows(&text).iter().flat_map(|row| tests(row.shown)).map(|(_, f)| f).collect();
-    for file in ["behaviour", "connect", "flow", "format", "leave", "publish", "subscribe"] {
+    for file in ["connect", "flow", "format", "ping_disconnect_auth", "publish", "sessions_and_topics", "subscribe"] {
         for function in test_functions(&read(&format!("tests/conformance/{file}.rs"))) {
             assert!(named.contains(function.as_str()), "{file}.rs: {function} shows nothing");
         }

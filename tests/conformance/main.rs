@@ -8,12 +8,12 @@
 #[path = "../support/mod.rs"]
 mod support;
 
-mod behaviour;
 mod connect;
 mod document;
 mod flow;
 mod format;
-mod leave;
+mod ping_disconnect_auth;
 mod publish;
 mod raw;
+mod sessions_and_topics;
 mod subscribe;

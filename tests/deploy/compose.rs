@@ -6,10 +6,10 @@
 
 use crate::engine::{Engine, run, success};
 use crate::pods::pods_form_a_cluster;
+use crate::prometheus::{prometheus_reports_a_missing_node, prometheus_scrapes_all_targets};
 use crate::read;
 use crate::support::{secs, wait_until};
 use crate::up::{NIGHTJAR, NODES, Up};
-use crate::watched::{prometheus_reports_a_missing_node, prometheus_scrapes_all_targets};
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

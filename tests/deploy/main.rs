@@ -7,10 +7,10 @@ mod engine;
 mod files;
 mod metrics;
 mod pods;
+mod prometheus;
 #[path = "../support/mod.rs"]
 mod support;
 mod up;
-mod watched;
 
 use std::fs;
 use std::path::PathBuf;

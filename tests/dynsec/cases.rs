@@ -1,6 +1,6 @@
 //! The cases of rights, changes and sessions, each with the answer that mosquitto gives.
 
-use crate::bench::{Admin, Bench, cases, connect, told};
+use crate::fixture::{Admin, Bench, cases, connect, told};
 use crate::support::{Client, Publish, Will};
 use serde_json::{Value, json};
 use std::collections::HashMap;

@@ -1,15 +1,15 @@
 //! Users, groups and roles that change while the broker runs, over real sockets and with mosquitto's own tool.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-mod bench;
+mod access;
 mod cases;
-mod guards;
+mod ctl;
+mod fixture;
 mod measure;
-mod operators;
+mod mosquitto_ctrl;
 mod requests;
+mod revoked_rights;
 mod sessions;
-mod tools;
-mod withdrawn;
 
 #[path = "../support/mod.rs"]
 mod support;

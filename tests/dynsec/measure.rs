@@ -1,7 +1,7 @@
 //! What 100,000 users and 1,000 roles cost:
 //! `cargo test --release --test dynsec measure -- --ignored --nocapture`.
 
-use crate::bench::{Admin, Bench};
+use crate::fixture::{Admin, Bench};
 use crate::support::{Broker, Connect, Read, processor_time, secs};
 use serde_json::{Value, json};
 use std::process::Command;
@@ -34,7 +34,7 @@ fn imported() -> Broker {
     let shards = format!("store.shards={}", nightjar::config::Config::default().store.shards);
     let mut broker = Broker::prepare(&[&shards]);
     let folder = broker.scratch().to_owned();
-    broker.write("dynamic-security.json", &file(&crate::bench::cases("about")[0]["start_file"]).to_string());
+    broker.write("dynamic-security.json", &file(&crate::fixture::cases("about")[0]["start_file"]).to_string());
     let plugin = "plugin /usr/lib/mosquitto_dynamic_security.so\nplugin_opt_config_file";
     let conf = format!("listener {} 127.0.0.1\n{plugin} {}/dynamic-security.json\n", broker.port(), folder.display());
     broker.write("mosquitto.conf", &conf);
@@ -106,7 +106,7 @@ fn many_new_users(bench: &mut Bench) {
     };
     println!("first logins: middle and longest {:?}", first_logins(&bench.broker, 0..50));
     let begin = Instant::now();
-    bench.admin.0.publish(crate::bench::REQUEST, json!({"commands": commands}).to_string(), 1);
+    bench.admin.0.publish(crate::fixture::REQUEST, json!({"commands": commands}).to_string(), 1);
     println!("the same while {NEW_USERS} users are made: {:?}", first_logins(&bench.broker, 50..100));
     assert!(matches!(bench.admin.0.read_packet(secs(300)), Read::Packet(_)));
     println!("{NEW_USERS} users with passwords in one request: {:?}", begin.elapsed());

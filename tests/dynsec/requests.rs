@@ -1,6 +1,6 @@
 //! One request is one entry of the log, has its lines in the audit, and takes little memory however many users there are.
 
-use crate::bench::{Admin, Bench, REQUEST, cases, ctl, http, login, role, send_http, told, user};
+use crate::fixture::{Admin, Bench, REQUEST, cases, ctl, http, login, role, send_http, told, user};
 use crate::support::{Broker, Publish, secs, wait_until};
 use serde_json::{Value, json};
 

@@ -1,6 +1,6 @@
 //! What becomes of sessions, queues and wills when their owners change.
 
-use crate::bench::{Admin, Bench, REQUEST, login, role, told, user};
+use crate::fixture::{Admin, Bench, REQUEST, login, role, told, user};
 use crate::support::secrets::{in_seconds, token};
 use crate::support::{Broker, Client, Connect, Publish, Will, secs, wait_until};
 use nightjar_base::Wall;

@@ -24,11 +24,11 @@ mod support;
 mod cut;
 mod damage;
 mod failing;
-mod full;
+mod full_disk;
 mod load;
 mod memory;
 mod neighbours;
-mod small;
+mod small_disk;
 mod startup;
 
 use std::time::SystemTime;

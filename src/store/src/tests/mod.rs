@@ -5,7 +5,7 @@
 mod backup;
 mod crash;
 mod damage;
-mod real;
+mod real_disk;
 mod replica;
 mod unlocked_reads;
 

@@ -1,6 +1,6 @@
 //! Rights that somebody has had, and ways around those that there are.
 
-use crate::bench::{Bench, REQUEST, RESPONSE, http, login, told, user};
+use crate::fixture::{Bench, REQUEST, RESPONSE, http, login, told, user};
 use crate::support::secrets::{in_seconds, password_line, token};
 use crate::support::{Broker, Connect, Will, secs, wait_until};
 use serde_json::{Value, json};

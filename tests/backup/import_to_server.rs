@@ -1,6 +1,6 @@
 //! `import --to`: what another server has taken, and what it has not.
 
-use crate::lines::{retained, stopped};
+use crate::export_import::{retained, stopped};
 use crate::support::{Broker, Connect, Mosquitto, secs};
 use crate::{done, failed, run, write_lines};
 use serde_json::json;

@@ -1,6 +1,6 @@
 //! Mosquitto's own tool, as Debian has it.
 
-use crate::bench::{Bench, REQUEST, RESPONSE, told};
+use crate::fixture::{Bench, REQUEST, RESPONSE, told};
 use crate::support::{Broker, Connect, need, secs, wait_until};
 use serde_json::{Value, json};
 use std::process::{Command, Output};

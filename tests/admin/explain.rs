@@ -2,8 +2,8 @@
 
 use crate::headline::leave_subscribed;
 use crate::http::AdminClient;
-use crate::operating::{explain, sentences};
 use crate::support::{Connect, Publish, Will, prop, secs, wait_until};
+use crate::troubleshooting::{explain, sentences};
 
 fn with_rules(text: &str) -> (AdminClient, tempfile::TempDir) {
     let folder = tempfile::tempdir().unwrap();

@@ -1,6 +1,6 @@
 //! Who may not, and what is kept.
 
-use crate::bench::{Admin, Bench, REQUEST, RESPONSE, ctl, told};
+use crate::fixture::{Admin, Bench, REQUEST, RESPONSE, ctl, told};
 use crate::support::{Broker, Connect, VERSIONS};
 use serde_json::json;
 

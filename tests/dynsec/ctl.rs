@@ -1,6 +1,6 @@
 //! What operators do by `nightjar ctl`, and what they are told.
 
-use crate::bench::{Bench, ctl, told};
+use crate::fixture::{Bench, ctl, told};
 use crate::support::{Broker, Connect, secs, wait_until};
 use serde_json::{Value, json};
 use std::process::Command;
@@ -114,7 +114,7 @@ fn an_import_of_mosquitto_takes_the_users_along() {
     let shards = format!("store.shards={}", nightjar::config::Config::default().store.shards);
     let mut broker = Broker::prepare(&[&shards]);
     let folder = broker.scratch().to_owned();
-    broker.write("dynamic-security.json", &crate::bench::cases("about")[0]["start_file"].to_string());
+    broker.write("dynamic-security.json", &crate::fixture::cases("about")[0]["start_file"].to_string());
     let plugin = "plugin /usr/lib/mosquitto_dynamic_security.so\nplugin_opt_config_file";
     let conf = format!("listener {} 127.0.0.1\n{plugin} {}/dynamic-security.json\n", broker.port(), folder.display());
     broker.write("mosquitto.conf", &conf);
@@ -126,7 +126,7 @@ fn an_import_of_mosquitto_takes_the_users_along() {
     std::fs::rename(folder.join("new/data"), broker.data()).unwrap();
     broker.start_with_existing_config();
     let mut admin = Connect::v5("c").user("admin", Some(b"admin")).open(&broker);
-    assert!(admin.subscribe(crate::bench::RESPONSE, 0) < 0x80);
+    assert!(admin.subscribe(crate::fixture::RESPONSE, 0) < 0x80);
     assert_ne!(Connect::v5("c").open_any(&broker).1, 0, "nobody comes in without a name");
 }
 
