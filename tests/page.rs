@@ -1,9 +1,7 @@
 //! The dashboard in a real browser: on a stand-in for the admin API, and on a broker.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-#[path = "support/mod.rs"]
-mod support;
-
+use nightjar_test_support as support;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use support::broker::free_port;

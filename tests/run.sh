@@ -13,7 +13,7 @@ cd "$(dirname "$0")/.."
 # Where Debian puts the mosquitto broker.
 export PATH="$PATH:/usr/sbin"
 # shellcheck disable=SC2086 # CARGOFLAGS is a list of flags.
-built=$(${CARGO:-cargo} test --workspace --lib --bins --tests --no-run --message-format=json-render-diagnostics ${CARGOFLAGS:-}) || exit 1
+built=$(${CARGO:-cargo} test --workspace --exclude nightjar-test-support --lib --bins --tests --no-run --message-format=json-render-diagnostics ${CARGOFLAGS:-}) || exit 1
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

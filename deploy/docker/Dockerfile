@@ -53,6 +53,8 @@ FROM ${BUILD_IMAGE} AS build
 WORKDIR /build
 COPY Cargo.toml Cargo.lock ./
 COPY src src
+# Not built, but cargo reads every member of the workspace.
+COPY tests/support tests/support
 RUN cargo build --profile dist --features post-quantum --locked --bin nightjar
 
 FROM base AS nightjar

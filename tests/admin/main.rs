@@ -11,6 +11,6 @@ mod headline;
 mod http;
 mod lists;
 mod metrics;
-#[path = "../support/mod.rs"]
-mod support;
 mod troubleshooting;
+
+use nightjar_test_support as support;

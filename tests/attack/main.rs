@@ -8,12 +8,11 @@
 //! `NIGHTJAR_ATTACK_SECONDS=n` sets the duration of every attack; the default is a few seconds.
 #![allow(unreachable_pub, clippy::unwrap_used, clippy::disallowed_methods)]
 
-#[path = "../support/mod.rs"]
-mod support;
-
 mod flood;
 mod honest_clients;
 mod login;
 mod packets;
 mod target;
 mod websocket;
+
+use nightjar_test_support as support;

@@ -1,9 +1,6 @@
 //! Copies of real brokers: made while they run, and restored into new ones.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-#[path = "../support/mod.rs"]
-mod support;
-
 #[allow(dead_code)]
 #[path = "../cluster/cluster.rs"]
 mod cluster;
@@ -25,6 +22,7 @@ mod measure;
 mod rescue;
 mod schedule;
 
+use nightjar_test_support as support;
 use serde_json::Value;
 use std::ffi::OsStr;
 use std::io::Write as _;

@@ -1,9 +1,6 @@
 //! Bridges: real processes on both sides, and a link between them that can be cut.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-#[path = "../support/mod.rs"]
-mod support;
-
 mod crash;
 mod field;
 mod loops;
@@ -22,6 +19,7 @@ mod settings;
 mod streams;
 mod upgrade;
 
+use nightjar_test_support as support;
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use support::{Broker, Client, Connect, WAIT_TIMEOUT, wait_until};

@@ -4,9 +4,6 @@
 //! broker must do, room by room. One binary, since linking is the slow part.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-#[path = "../support/mod.rs"]
-mod support;
-
 mod access;
 mod bad_input;
 mod field;
@@ -37,3 +34,5 @@ mod systemd;
 mod v5_properties;
 mod will;
 mod windows;
+
+use nightjar_test_support as support;

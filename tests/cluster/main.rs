@@ -1,9 +1,6 @@
 //! Several nodes as one broker: real processes, killed, stopped, paused and cut off from each other.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-#[path = "../support/mod.rs"]
-mod support;
-
 #[path = "../crash/checker.rs"]
 mod checker;
 
@@ -39,6 +36,7 @@ mod voters;
 mod wills;
 
 use cluster::Cluster;
+use nightjar_test_support as support;
 use retrying_publisher::RetryingPublisher;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -4,9 +4,8 @@
 
 mod cluster_wide_status;
 mod nodes;
-#[path = "../support/mod.rs"]
-mod support;
 
+use nightjar_test_support as support;
 use nodes::{CLUSTER_TIMEOUT, Node, node, text, three, three_present, three_with};
 use support::broker::free_port;
 use support::wire::{Packet, Prop};

@@ -5,9 +5,6 @@
 // Tests read the clock directly.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-#[path = "../support/mod.rs"]
-mod support;
-
 mod connect;
 mod document;
 mod flow;
@@ -17,3 +14,5 @@ mod publish;
 mod raw;
 mod sessions_and_topics;
 mod subscribe;
+
+use nightjar_test_support as support;

@@ -5,12 +5,10 @@
 //! is the long one; `NIGHTJAR_CRASH_SEED=n` repeats a run's random choices.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-#[path = "../support/mod.rs"]
-mod support;
-
 mod checker;
 
 use checker::{Delivery, History, Reader, RetainedRead, Stream, Verdict};
+use nightjar_test_support as support;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;

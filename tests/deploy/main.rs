@@ -8,10 +8,9 @@ mod files;
 mod metrics;
 mod pods;
 mod prometheus;
-#[path = "../support/mod.rs"]
-mod support;
 mod up;
 
+use nightjar_test_support as support;
 use std::fs;
 use std::path::PathBuf;
 use yaml_rust2::{Yaml, YamlLoader};

@@ -11,5 +11,4 @@ mod requests;
 mod revoked_rights;
 mod sessions;
 
-#[path = "../support/mod.rs"]
-mod support;
+use nightjar_test_support as support;

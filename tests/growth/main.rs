@@ -7,11 +7,9 @@
 //! `NIGHTJAR_GROWTH=retained` picks the rows with this word.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-#[path = "../support/mod.rs"]
-mod support;
-
 mod rows;
 
+use nightjar_test_support as support;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::time::Duration;
 use support::service::{peak_kib, thread_time};

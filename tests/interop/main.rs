@@ -2,9 +2,6 @@
 //! curl at the admin API.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-#[path = "../support/mod.rs"]
-mod support;
-
 mod api;
 mod import;
 mod readme;
@@ -12,6 +9,7 @@ mod same_meaning;
 mod service;
 mod transports;
 
+use nightjar_test_support as support;
 use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use support::{Broker, need, secs, wait_until};

@@ -18,8 +18,6 @@
 
 #[path = "../crash/checker.rs"]
 mod checker;
-#[path = "../support/mod.rs"]
-mod support;
 
 mod cut;
 mod damage;
@@ -31,6 +29,7 @@ mod neighbours;
 mod small_disk;
 mod startup;
 
+use nightjar_test_support as support;
 use std::time::SystemTime;
 use support::Random;
 

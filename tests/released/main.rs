@@ -3,9 +3,7 @@
 //! For each release there is a data folder that `kill -9` left, and a list of names, both called by the commit.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-#[path = "../support/mod.rs"]
-mod support;
-
+use nightjar_test_support as support;
 use std::collections::{BTreeSet, HashMap};
 use std::process::Command;
 use support::{Broker, Connect, Packet, Read, secs, wait_until};

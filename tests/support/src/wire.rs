@@ -1,6 +1,8 @@
 //! MQTT packets as bytes: an encoder and a decoder that know only what the tests need, written apart from the
 //! broker's own.
 
+#![allow(missing_docs, reason = "packets, fields and properties have the names of the specification")]
+
 use std::ops::Range;
 
 /// MQTT 3.1 (`MQIsdp`).

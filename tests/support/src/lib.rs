@@ -3,8 +3,7 @@
 //! Nothing here uses Nightjar's own codec: the peer reads and writes bytes by itself, so that an error in the codec
 //! cannot hide on both sides at once.
 
-// Each suite includes this folder as a module of its own and uses a part of it.
-#![allow(dead_code, unused_imports, unreachable_pub, clippy::unwrap_used)]
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "tests panic, read clocks and start threads")]
 
 pub mod broker;
 pub mod burst;
@@ -76,6 +75,7 @@ pub struct Random(pub u64);
 
 impl Random {
     /// The next value.
+    #[expect(clippy::should_implement_trait, reason = "there is always a next one")]
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;

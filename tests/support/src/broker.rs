@@ -21,7 +21,18 @@ const LOG_FOLDER_VARIABLE: &str = "NIGHTJAR_TEST_LOGS";
 
 /// The program that is tested.
 pub fn program() -> String {
-    std::env::var(PROGRAM_VARIABLE).unwrap_or_else(|_| env!("CARGO_BIN_EXE_nightjar").to_owned())
+    std::env::var(PROGRAM_VARIABLE).unwrap_or_else(|_| built_program())
+}
+
+/// The program that was built with the tests. Cargo names it to a test that it starts, but not to a library that it compiles.
+fn built_program() -> String {
+    std::env::var("CARGO_BIN_EXE_nightjar").unwrap_or_else(|_| {
+        // Without cargo, as by `tests/run.sh`: the test is `PROFILE/deps/NAME`, the program `PROFILE/nightjar`.
+        let test = std::env::current_exe().expect("the path of the test program");
+        let program = test.ancestors().nth(2).expect("a test program lies in `deps`").join("nightjar");
+        assert!(program.exists(), "{} is not there: name the program by {PROGRAM_VARIABLE}", program.display());
+        program.to_string_lossy().into_owned()
+    })
 }
 
 /// A running broker (or one between two runs). Killed when dropped; its log is printed if the test failed.

@@ -79,13 +79,16 @@ pub struct Authority(CertifiedIssuer<'static, KeyPair>);
 
 /// A certificate and its key, in PEM.
 pub struct Signed {
+    /// The certificate.
     pub certificate: String,
+    /// Its private key.
     pub key: String,
     serial: SerialNumber,
 }
 
 impl Authority {
     /// A new one.
+    #[expect(clippy::new_without_default, reason = "each one has another key")]
     pub fn new() -> Self {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, "test authority");
