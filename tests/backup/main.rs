@@ -1,9 +1,6 @@
 //! Copies of real brokers: made while they run, and restored into new ones.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-#[path = "../support/mod.rs"]
-mod support;
-
 #[allow(dead_code)]
 #[path = "../cluster/cluster.rs"]
 mod cluster;
@@ -14,17 +11,18 @@ mod links;
 #[path = "../cluster/namespaces.rs"]
 mod namespaces;
 
-mod exchanges;
+mod export_import;
 mod files;
 mod folders;
-mod lines;
+mod import_to_server;
+mod in_flight;
 mod load;
+mod manual;
 mod measure;
-mod page;
-mod publish;
 mod rescue;
 mod schedule;
 
+use nightjar_test_support as support;
 use serde_json::Value;
 use std::ffi::OsStr;
 use std::io::Write as _;

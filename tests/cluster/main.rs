@@ -1,12 +1,10 @@
 //! Several nodes as one broker: real processes, killed, stopped, paused and cut off from each other.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-#[path = "../support/mod.rs"]
-mod support;
-
 #[path = "../crash/checker.rs"]
 mod checker;
 
+mod access;
 mod bridges;
 mod clocks;
 mod cluster;
@@ -14,23 +12,22 @@ mod crash;
 mod damage;
 mod failover;
 mod formation;
-mod guards;
 mod journal;
-mod large;
+mod large_messages;
 mod links;
 mod load;
-mod loss;
 mod machines;
 mod measure;
 mod minority;
 mod namespaces;
+mod node_loss;
+mod partial_partitions;
 mod qos2;
 mod restarts;
 mod retained;
 mod retrying_publisher;
 mod routing;
-mod separated;
-mod shared;
+mod shared_subscriptions;
 mod single_node;
 mod takeover;
 mod upgrade;
@@ -39,6 +36,7 @@ mod voters;
 mod wills;
 
 use cluster::Cluster;
+use nightjar_test_support as support;
 use retrying_publisher::RetryingPublisher;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -5,15 +5,14 @@
 // Tests read the clock directly.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-#[path = "../support/mod.rs"]
-mod support;
-
-mod behaviour;
 mod connect;
 mod document;
 mod flow;
 mod format;
-mod leave;
+mod ping_disconnect_auth;
 mod publish;
 mod raw;
+mod sessions_and_topics;
 mod subscribe;
+
+use nightjar_test_support as support;
