@@ -46,6 +46,9 @@ fn a_refused_publisher_is_found_from_all_sides() {
         );
         assert!(told.contains("rules:1: deny everyone"), "{about}: {told}");
     }
+    let first = ["The last message for it has reached nobody: press-1 was refused."];
+    assert_eq!(sentences(&explain(&admin, "hall/press/temp"), "published"), first);
+    assert_eq!(sentences(&explain(&admin, "hall/lamp"), "published"), ["No message on it is known."]);
     let pair = admin.get("/api/v1/explain?client=panel&topic=hall%2Fpress%2Ftemp").json();
     assert!(pair["summary"].as_str().unwrap().contains("press-1 was refused"), "{pair}");
     wait_until("it is an alert", secs(10), || kinds(&admin) == ["client_refused"]);
@@ -65,6 +68,18 @@ fn a_refused_publisher_is_found_from_all_sides() {
     wait_until("its end is known", secs(10), || !sentences(&explain(&admin, "press-1"), "disconnected").is_empty());
     assert_eq!(sentences(&explain(&admin, "hall/lamp"), "published"), ["press-1 published last."]);
     assert_eq!(admin.get("/api/v1/explain?about=nobody").status, 404);
+}
+
+#[test]
+fn a_bridge_that_is_down_is_found_by_its_name_and_from_a_client() {
+    let address = format!("bridges.hub.address=mqtt://127.0.0.1:{}", crate::support::broker::free_port());
+    let admin = AdminClient::open(&[&address, r#"bridges.hub.topics=["up/# out 1"]"#]);
+    let _meter = admin.broker.v5("meter");
+    wait_until("it is an alert", secs(30), || kinds(&admin) == ["bridge_down"]);
+    let alert = admin.get("/api/v1/alerts").json()["alerts"][0]["text"].as_str().unwrap().to_owned();
+    assert_eq!(sentences(&explain(&admin, "hub"), "connection"), [&*alert]);
+    let note = format!("If its messages come or go by a bridge: {alert}");
+    assert_eq!(sentences(&explain(&admin, "meter"), "receivers"), [note]);
 }
 
 #[test]

@@ -132,7 +132,9 @@ fn queue_alert(all: &[&FullQueue]) -> Option<Alert> {
     let subject = Subject::Named(&first.name);
     let text =
         format!("The queue of {} is full with {}: {}.", subject.phrase(), messages(first.messages), first.consequence);
-    let settings = queue_settings(&first.name, first.is_stored);
+    let settings: BTreeSet<String> =
+        all.iter().take(1 + NAMED).map(|queue| queue_settings(&queue.name, queue.is_stored)).collect();
+    let settings = Vec::from_iter(settings).join("; ");
     let next = format!("Whoever takes them is away, or too slow: look at that, or raise the limit ({settings}).");
     Some(
         subject.tell(alert("queue_full", text, next), others.iter().map(|queue| Subject::Named(&queue.name)).collect()),
@@ -185,7 +187,7 @@ fn trouble_alert(all: &[Troubled]) -> Option<Alert> {
     let (subject, count, last) = (Subject::of(first), streak.count, streak.last);
     let on = topic.as_deref().map_or_else(String::new, |topic| format!(" on {}", named(topic)));
     let who = subject.phrase();
-    let mend = "Let it, by the access rules or the limit, or mend the client.";
+    let mend = "Allow it in the access rules, raise the limit, or mend the client.";
     let (kind, what, next) = match trouble {
         Trouble::Publish => ("client_refused", format!("was refused {count} times to publish, last{on}"), mend),
         Trouble::Subscribe => ("client_refused", format!("was refused {count} times to subscribe, last{on}"), mend),
@@ -193,11 +195,12 @@ fn trouble_alert(all: &[Troubled]) -> Option<Alert> {
             "client_refused",
             format!("was not let in {count} times, last"),
             // These are the words of rustls for an alert that the other side has sent.
-            match reason.contains("received fatal alert") {
-                true => {
-                    "It is the client that refuses: look at the listener's certificate, and at whom the client trusts."
-                }
-                false => "Look at its credentials and at what is configured for it.",
+            if reason.contains("received fatal alert") {
+                "It is the client that refuses: look at the listener's certificate, and at whom the client trusts."
+            } else if reason.contains("certificate expired") {
+                "Its certificate has ended: give it a new one."
+            } else {
+                "Look at its credentials and at what is configured for it."
             },
         ),
         Trouble::ThrownOut => {
@@ -356,7 +359,9 @@ mod tests {
             alert.text,
             "The queue of the bridge cloud is full with 9 messages: c. The same for archiver, $share/g/a."
         );
-        assert!(alert.next.contains("bridges.cloud.queue_messages"), "{}", alert.next);
+        for setting in ["bridges.cloud.queue_messages", "session.queue_messages"] {
+            assert!(alert.next.contains(setting), "{}", alert.next);
+        }
         let links: Vec<&str> =
             alert.link.iter().chain(alert.others.iter().map(|of| &of.link)).map(String::as_str).collect();
         assert_eq!(links, ["#/bridges/cloud", "#/clients/archiver", "#/explain?about=%24share%2Fg%2Fa"]);

@@ -118,11 +118,19 @@ fn join(kind: &'static str, name: &str, stories: Vec<(Option<String>, Story)>) -
         unnamed.hindered += story.unnamed.hindered;
         unnamed.unexamined += story.unnamed.unexamined;
     }
+    if here.is_some() && kind == "client" {
+        for lost in replicated.iter_mut().filter(|sentence| sentence.about == "disconnected") {
+            (lost.ok, lost.text) = (None, format!("{} It has connected again since.", lost.text));
+        }
+    }
     sentences.extend(replicated);
     // Each node knows who published last there.
     let last =
         sentences.iter().filter(|sentence| sentence.about == "published").map(|sentence| sentence.at.clone()).max();
     sentences.retain(|sentence| sentence.about != "published" || Some(&sentence.at) == last.as_ref());
+    if kind == "topic" {
+        sentences.extend(why_nothing_arrives(&sentences, last.flatten().as_deref()));
+    }
     if kind == "topic" && !sentences.iter().any(|sentence| sentence.about == "receivers") {
         sentences.push(Sentence::new("receivers", false, "Nobody has subscribed to it."));
     }
@@ -137,11 +145,25 @@ fn join(kind: &'static str, name: &str, stories: Vec<(Option<String>, Story)>) -
     Some(Answer { kind, name: name.to_owned(), node, connected, sentences })
 }
 
-/// Puts sentences into the order in which things happen. Among the receivers those come first that have a problem.
+/// What the subscribers of a topic wait for in vain, whatever is said of them. `published`: the time of its last message.
+fn why_nothing_arrives(sentences: &[Sentence], published: Option<&str>) -> Option<Sentence> {
+    let refused = sentences.iter().filter(|of| of.about == "refused_publish").max_by_key(|of| &of.at);
+    match refused.filter(|refused| refused.at.as_deref() > published) {
+        Some(refused) => {
+            let who = refused.client_id.as_deref().map_or_else(|| "its publisher".to_owned(), named);
+            let text = format!("The last message for it has reached nobody: {who} was refused.");
+            Some(Sentence { client_id: refused.client_id.clone(), ..Sentence::new("published", false, text) })
+        }
+        None => published.is_none().then(|| Sentence::new("published", None, "No message on it is known.")),
+    }
+}
+
+/// Puts sentences into the order in which things happen. Among publishers and receivers those come first that have a problem.
 fn sort(sentences: &mut [Sentence]) {
     sentences.sort_by_cached_key(|sentence| {
         let place = Sentence::ORDER.iter().position(|about| *about == sentence.about);
-        (place, sentence.about == "receivers" && sentence.ok != Some(false), std::cmp::Reverse(sentence.at.clone()))
+        let is_behind = ["published", "receivers"].contains(&&*sentence.about) && sentence.ok != Some(false);
+        (place, is_behind, std::cmp::Reverse(sentence.at.clone()))
     });
 }
 
@@ -159,7 +181,7 @@ async fn ask(state: &Arc<AdminState>, kind: &'static str, name: &str) -> (Option
     let filters = told.map(|(_, story)| story.filters.clone()).unwrap_or_default();
     let Some(mut answer) = join(kind, name, stories) else { return (None, missing) };
     answer.sentences.extend(last_matched(state, &filters, &missing).await);
-    add_bridge_alerts(state, &mut answer.sentences).await;
+    add_bridge_alerts(state, &mut answer).await;
     sort(&mut answer.sentences);
     (Some(answer), missing)
 }
@@ -180,21 +202,27 @@ async fn last_matched(state: &Arc<AdminState>, filters: &[String], missing: &[Mi
 }
 
 /// A bridge takes a message whether its remote will or not: adds what is wrong with it.
-async fn add_bridge_alerts(state: &Arc<AdminState>, sentences: &mut [Sentence]) {
-    let bridge = |sentence: &Sentence| {
+async fn add_bridge_alerts(state: &Arc<AdminState>, answer: &mut Answer) {
+    let receiver = |sentence: &Sentence| {
         let name = sentence.client_id.as_deref().filter(|_| sentence.about == "receivers")?.strip_prefix(BRIDGE_PREFIX);
         name.map(str::to_owned)
     };
-    if !sentences.iter().any(|sentence| bridge(sentence).is_some()) {
+    let itself = answer.name.strip_prefix(BRIDGE_PREFIX).filter(|_| answer.kind == "client");
+    // On which topics a client publishes is not known, so any bridge may be on the way of its messages.
+    let may_use_one = answer.kind == "client" && answer.connected == Some(true) && !state.node.bridges().is_empty();
+    if !may_use_one && itself.is_none() && !answer.sentences.iter().any(|sentence| receiver(sentence).is_some()) {
         return;
     }
-    let alerts = state.attention(PATIENT).await.alerts;
-    for sentence in sentences {
-        let Some(name) = bridge(sentence) else { continue };
-        for alert in
-            alerts.iter().filter(|alert| alert.kind.starts_with("bridge_") && alert.subject.as_ref() == Some(&name))
-        {
+    for alert in state.attention(PATIENT).await.alerts.iter().filter(|alert| alert.kind.starts_with("bridge_")) {
+        let Some(name) = alert.subject.as_deref() else { continue };
+        for sentence in answer.sentences.iter_mut().filter(|sentence| receiver(sentence).as_deref() == Some(name)) {
             (sentence.ok, sentence.text) = (Some(false), format!("{} {}", sentence.text, alert.text));
+        }
+        if itself == Some(name) {
+            answer.sentences.push(Sentence::new("connection", false, alert.text.clone()));
+        } else if may_use_one && itself.is_none() {
+            let text = format!("If its messages come or go by a bridge: {}", alert.text);
+            answer.sentences.push(Sentence::new("receivers", None, text));
         }
     }
 }
@@ -229,7 +257,11 @@ pub(super) async fn explain(
 async fn explain_about(state: &Arc<AdminState>, about: String, kinds: &[&'static str]) -> Result<Answers, ApiError> {
     let mut answers = Vec::new();
     let mut missing = Vec::new();
-    for (answer, silent) in join_all(kinds.iter().map(|kind| ask(state, kind, &about))).await {
+    let mut subjects: Vec<(&'static str, String)> = kinds.iter().map(|kind| (*kind, about.clone())).collect();
+    if kinds.len() > 1 && state.node.bridges().iter().any(|bridge| bridge.name == about) {
+        subjects.insert(0, ("client", format!("{BRIDGE_PREFIX}{about}")));
+    }
+    for (answer, silent) in join_all(subjects.iter().map(|(kind, name)| ask(state, kind, name))).await {
         answers.extend(answer);
         if !silent.is_empty() {
             missing = silent;
@@ -306,8 +338,8 @@ async fn ask_node(state: &Arc<AdminState>, node: &str, client: &str, name: &str)
 
 /// Adds who published on the topic and who was refused: a client that gets nothing may miss what was never accepted.
 fn add_publishers(pair: &mut Pair, sentences: &[Sentence]) {
-    let find = |about: &str| sentences.iter().find(|sentence| sentence.about == about);
-    let (ok, detail) = match (find("refused_publish"), find("published")) {
+    let published = sentences.iter().find(|sentence| sentence.about == "published" && sentence.at.is_some());
+    let (ok, detail) = match (sentences.iter().find(|sentence| sentence.about == "refused_publish"), published) {
         (Some(refused), last) if last.is_none_or(|last| refused.at > last.at) => (None, refused.text.clone()),
         (_, Some(last)) => (Some(true), format!("{} (at {})", last.text, last.at.as_deref().unwrap_or_default())),
         (_, None) => return,
@@ -338,6 +370,10 @@ mod tests {
         let stories = vec![story("n1", false, "away", "a"), story("n2", true, "here", "b")];
         let mut answer = join("client", "lamp", stories).expect("it is known");
         assert_eq!(texts(&mut answer), ["here", "n1", "a", "b"]);
+        let replicated = vec![Sentence::new("disconnected", false, "Lost.")];
+        let back = Story { is_here: true, is_known: true, replicated, ..Story::default() };
+        let told = join("client", "lamp", vec![(None, back)]).expect("it is known").sentences;
+        assert_eq!(told, [Sentence::new("disconnected", None, "Lost. It has connected again since.")]);
         assert_eq!((answer.node.as_deref(), answer.connected), (Some("n2"), Some(true)));
         assert!(join("client", "x", vec![(None, Story::default())]).is_none());
     }

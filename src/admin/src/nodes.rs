@@ -23,7 +23,7 @@ pub(super) struct NodeFigures {
     ready: bool,
     /// Clients that are connected to it.
     clients: usize,
-    /// Persistent sessions. Each node has all of them.
+    /// Sessions, in a cluster also those that end with their connection. Each node has all of them.
     sessions: usize,
     /// Subscriptions of persistent sessions, and of its own clients.
     subscriptions: usize,

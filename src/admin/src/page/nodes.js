@@ -43,7 +43,7 @@ export function nodes(root, _rest, parameters) {
   const all = async () => (await api('nodes')).map((node) => ({ ...node, ...node.figures }));
   return list(root, {
     title: 'Nodes', parameters, columns: COLUMNS, key, empty: 'No node like that.', ask: inBrowser(all, key),
-    note: 'Each node has all sessions and retained messages, and the connections of its own clients.',
+    note: 'Each node has all sessions and retained messages, and the connections of its own clients. Sessions that end with their connection are counted here, and are not in the list of sessions.',
     filters: [{ name: 'match', label: 'Name', placeholder: 'any part of it' }],
   });
 }

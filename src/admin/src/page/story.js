@@ -122,7 +122,9 @@ export function storyPanel(kind, subject) {
       if (now - asked < 8000 && state === seen) return;
       [asked, seen] = [now, state];
       const found = await known({ [kind]: subject });
-      const answer = found.answers.find((one) => one.kind === kind);
+      // A device that fails in the TLS handshake is known only by the name in its certificate, as a user.
+      const answer = found.answers.find((one) => one.kind === kind)
+        || (kind === 'client' && (await known({ about: subject })).answers.find((one) => one.kind === 'user'));
       none.hidden = Boolean(answer);
       say(note, lacking(found));
       list.update(answer ? answer.sentences : [], kind === 'client' ? subject : null);
