@@ -1,15 +1,14 @@
 //! Authentication and access rules. A reload replaces them as a whole.
 
-use super::Broker;
+use crate::Broker;
 use crate::connect::listener::{Ingress, Listener};
 use crate::outbound::client::{ClientHandle, CloseReason};
-use crate::session::bridge::is_bridge;
 use crate::session::subscriber::Subscriber;
 use nightjar_auth::{AllowedMethods, Auth, Denied, Identity};
 use nightjar_base::ClientId;
 use nightjar_dynsec::{Directory, KeptOut};
 use nightjar_mqtt::{Message, QoS};
-use nightjar_policy::{Policy, Rights, Subject};
+use nightjar_policy::{Policy, Rights, Subject, is_bridge};
 use std::sync::Arc;
 
 /// What happens when a client before MQTT 5 publishes without the right to: there is no reason code for it.

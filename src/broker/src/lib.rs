@@ -54,14 +54,16 @@ pub use crate::outbound::backlog::run_once as read_backlog_once;
 pub use crate::outbound::flush::flush as flush_outboxes;
 pub use crate::publish::loops::{CLOCK_PROPERTY, LoopDrops, OtherWay, STAMP_PROPERTY};
 pub use crate::session::bridge::{
-    BRIDGE_PREFIX, BRIDGE_PROPERTY, BridgeQueue, BridgeSession, BridgeSessionState, ORIGINAL_EXPIRY_PROPERTY,
-    OVERLAPPING_IDENTIFIER, REPLAYED_IDENTIFIER, RETAINED_WITHIN_PROPERTY, RetainedValue, bridge_of,
-    bridge_session_topic, bridge_state_topic, bridge_subscriptions_topic, bridge_values_topic,
+    BRIDGE_PROPERTY, BridgeQueue, BridgeSession, BridgeSessionState, ORIGINAL_EXPIRY_PROPERTY, OVERLAPPING_IDENTIFIER,
+    REPLAYED_IDENTIFIER, RETAINED_WITHIN_PROPERTY, RetainedValue,
 };
 pub use access::{Access, DeniedPublish, ForeignSession};
 pub use dynsec::requests::Origin;
 pub use handle::Handle;
 pub use limits::Limits;
+pub use nightjar_policy::{
+    BRIDGE_PREFIX, bridge_of, bridge_session_topic, bridge_state_topic, bridge_subscriptions_topic, bridge_values_topic,
+};
 pub use nightjar_proposals::{Forwarded, Publication};
 pub use stats::Totals;
 pub use trace::{Event, TraceFilter, TraceStream, subscribe};

@@ -10,12 +10,14 @@
 //! | `roles` | its roles, if users, groups and roles are on, before all others |
 //! | `withheld` | which messages of a subscription the rights keep back |
 //! | `bridge` | topic rules of a bridge |
+//! | `bridge_names` | its client identifier, and its topics under `$SYS` |
 //! | `stamps` | where and when a message was published |
 //! | `loops` | messages that go around between bridged brokers |
 //! | `bucket` | token buckets |
 
 mod acl;
 mod bridge;
+mod bridge_names;
 mod bucket;
 mod filter_sets;
 mod grants;
@@ -32,6 +34,10 @@ mod withheld;
 pub use crate::filter_sets::{common_topic, covers, overlaps};
 pub use acl::Acl;
 pub use bridge::{Direction, RuleDirection, TopicRule, TopicRules};
+pub use bridge_names::{
+    BRIDGE_PREFIX, bridge_of, bridge_session_topic, bridge_state_topic, bridge_subscriptions_topic,
+    bridge_values_topic, is_bridge,
+};
 pub use bucket::Bucket;
 pub use grants::Grants;
 pub use loops::{LoopGuard, PublisherKind, Quality, Way};

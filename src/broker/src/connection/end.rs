@@ -3,12 +3,12 @@
 use crate::connection::{Connection, SessionBinding};
 use crate::limits::reached::LimitReached;
 use crate::outbound::client::CloseReason;
-use crate::session::bridge::is_bridge;
 use crate::session::subscriber::{Filters, Subscriber};
 use crate::session::will::DueWill;
 use crate::{Broker, stats};
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::{DecodeError, ReasonCode};
+use nightjar_policy::is_bridge;
 use nightjar_shard::{FIRST_UNSENT_IS_EXACT, Op, Will};
 use std::io;
 use std::sync::Arc;

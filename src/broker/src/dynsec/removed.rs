@@ -3,12 +3,12 @@
 //! They are in other shards than the users. So the log keeps the name, and keeps everybody of that name out, until the leader of
 //! its shard has ended them all. After a crash the next leader goes on.
 
-use super::SHARD;
 use crate::Broker;
-use crate::session::bridge::is_bridge;
+use crate::dynsec::SHARD;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_dynsec::{Command, Id};
 use nightjar_platform::task;
+use nightjar_policy::is_bridge;
 use nightjar_shard::Op;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,12 +1,13 @@
 //! Queues and limits that are full now: what an operator should know without asking.
 
-use super::Trouble;
-use super::names::short;
+use crate::Handle;
+use crate::inspect::Trouble;
+use crate::inspect::names::short;
 use crate::limits::reached::LimitReached;
 use crate::session::subscriber::Subscriber;
-use crate::{BRIDGE_PREFIX, Handle};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::topic::is_shared;
+use nightjar_policy::BRIDGE_PREFIX;
 use nightjar_shard::{Overflow, QueueLimits, Session};
 use serde::{Deserialize, Serialize};
 

@@ -2,16 +2,16 @@
 //!
 //! Each node tells of the clients that are connected to it. All know those that are away, so one is asked to tell of them.
 
-use super::names::{is_cut, named};
-use super::story::{NAMED, by_rule};
-use super::{Sentence, Story};
+use crate::Handle;
 use crate::incidents::Kind;
+use crate::inspect::names::{is_cut, named};
+use crate::inspect::story::{NAMED, by_rule};
+use crate::inspect::{Sentence, Story};
 use crate::session::subscriber::Subscriber;
 use crate::topics::{BY_API, BY_WILL};
-use crate::{BRIDGE_PREFIX, Handle};
 use nightjar_base::Wall;
 use nightjar_mqtt::topic;
-use nightjar_policy::Action;
+use nightjar_policy::{Action, BRIDGE_PREFIX};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 

@@ -3,18 +3,17 @@
 //! What holds now is told by one node: the one that the client is connected to, or else the one that was asked. What
 //! happened is told by each node that it happened at.
 
-use super::names::{is_cut, messages, named, short};
-use super::queues::{Queue, queue_settings};
-use super::{ClientFilter, SubscriptionOfClient, Time, Unnamed};
 use crate::Handle;
 use crate::incidents::{Kind, Run};
+use crate::inspect::names::{is_cut, messages, named, short};
+use crate::inspect::queues::{Queue, queue_settings};
+use crate::inspect::{ClientFilter, SubscriptionOfClient, Time, Unnamed};
 use crate::outbound::client::ClientHandle;
-use crate::session::bridge::is_bridge;
 use crate::session::subscriber::Subscriber;
 use nightjar_auth::shown_user;
 use nightjar_base::Wall;
 use nightjar_mqtt::{QoS, topic};
-use nightjar_policy::{Action, Verdict};
+use nightjar_policy::{Action, Verdict, is_bridge};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use std::sync::Arc;

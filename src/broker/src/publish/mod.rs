@@ -12,19 +12,19 @@ pub(crate) mod route;
 
 pub(crate) use route::{Route, RouteCache};
 
-use super::Broker;
-use super::access::{self, MayPublish};
+use crate::access::MayPublish;
 use crate::limits::reached::LimitReached;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::send_state::{AckReason, DeliveryOptions};
 use crate::publish::admission::Admitted;
 use crate::publish::message_view::MessageView;
 use crate::publish::queued::QueuedDeliveries;
-use crate::session::bridge::{BridgeQueuePolicy, bridge_of};
+use crate::session::bridge::BridgeQueuePolicy;
 use crate::session::subscriber::Subscriber;
+use crate::{Broker, access};
 use nightjar_base::{Position, SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS, ReasonCode};
-use nightjar_policy::Policy;
+use nightjar_policy::{Policy, bridge_of};
 use nightjar_proposals::Publication;
 use nightjar_router::{Recipient, Recipients};
 use nightjar_shard::{Op, QueueKey, QueueOwner};

@@ -11,14 +11,11 @@ use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_flow::sequence_of;
 use nightjar_mqtt::property::append_user;
 use nightjar_mqtt::{Connect, Message, QoS, RetainHandling, SubscriptionOptions, topic};
-use nightjar_policy::{Published, Stamp, overlaps};
+use nightjar_policy::{Published, Stamp, is_bridge, overlaps};
 use nightjar_shard::{NEVER, Op, QueueLimits, RetainedMessage, Session, Subscription, Target};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-
-/// The prefix of bridges' client identifiers. Other clients may not use it.
-pub const BRIDGE_PREFIX: &str = "$bridge/";
 
 /// The user property by which Nightjars know each other's bridges: CONNECT and CONNACK carry the node's id.
 pub const BRIDGE_PROPERTY: &str = "nightjar-bridge";
@@ -30,47 +27,6 @@ pub(crate) fn is_nightjar(connect: &Connect) -> bool {
 
 /// The user property of a SUBSCRIBE by which a bridge asks for retained messages of the last given seconds only.
 pub const RETAINED_WITHIN_PROPERTY: &str = "nightjar-retained-within";
-
-/// The beginning and the end of the topic of a bridge's state.
-const STATE_BEFORE: &str = "$SYS/broker/connection/";
-const STATE_BEHIND: &str = "/state";
-
-/// The topic on which the bridge called `name` tells its state, as mosquitto's bridges do; the filter for all of them, if
-/// the name is `+`.
-#[must_use]
-pub fn bridge_state_topic(name: &str) -> String {
-    format!("{STATE_BEFORE}{name}{STATE_BEHIND}")
-}
-
-/// The topic where the bridge called `name` stores what it knows of its session at the remote.
-#[must_use]
-pub fn bridge_session_topic(name: &str) -> String {
-    format!("{STATE_BEFORE}{name}/session")
-}
-
-/// The topic where the bridge called `name` stores a part of what the remote last had for each topic.
-#[must_use]
-pub fn bridge_values_topic(name: &str, part: usize) -> String {
-    format!("{STATE_BEFORE}{name}/values/{part}")
-}
-
-/// The topic where the bridge called `name` stores the filters that it has subscribed to at the remote.
-#[must_use]
-pub fn bridge_subscriptions_topic(name: &str) -> String {
-    format!("{STATE_BEFORE}{name}/subscriptions")
-}
-
-/// The bridge that tells its state on `topic`, if it is such a topic.
-#[must_use]
-pub fn bridge_of(topic: &str) -> Option<&str> {
-    let name = topic.strip_prefix(STATE_BEFORE)?.strip_suffix(STATE_BEHIND)?;
-    Some(name).filter(|name| !name.is_empty() && !name.contains('/'))
-}
-
-/// Whether `client_id` is a bridge's.
-pub(crate) fn is_bridge(client_id: &str) -> bool {
-    client_id.starts_with(BRIDGE_PREFIX)
-}
 
 /// How the queue of a bridge differs from others.
 #[derive(Debug, Default)]

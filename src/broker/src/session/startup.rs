@@ -1,8 +1,8 @@
 //! Recovery before the first client is let in: repairs what a crash, a stop or an older version left behind.
 
 use crate::Broker;
-use crate::session::bridge::is_bridge;
 use nightjar_base::{SessionId, ShardId};
+use nightjar_policy::is_bridge;
 use nightjar_shard::{Op, STANDALONE, Session};
 
 /// Sessions whose limits one operation changes.

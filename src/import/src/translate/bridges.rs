@@ -4,8 +4,7 @@ use super::{Writer, table_name};
 use crate::conf::{Group, parse_number};
 use crate::report::OptionOutcome;
 use crate::toml::{Toml, quote};
-use nightjar_broker::bridge_state_topic;
-use nightjar_policy::{Direction, TopicRule, TopicRules, common_topic};
+use nightjar_policy::{Direction, TopicRule, TopicRules, bridge_state_topic, common_topic};
 use nightjar_telemetry::escape;
 
 const PSK: &str = "TLS with pre-shared keys is not spoken";
