@@ -137,11 +137,7 @@ impl Shard {
             return self.end(id, effects);
         }
         session.expires = (session.expiry != NEVER).then(|| now.plus_seconds(session.expiry.into()));
-        // Published after its delay or when the session ends, whichever is first [MQTT-3.1.2-8].
-        session.will_due = session.will.as_ref().map(|will| {
-            let delayed = now.plus_seconds(will.delay.into());
-            session.expires.map_or(delayed, |end| end.min(delayed))
-        });
+        session.will_due = session.will.as_ref().map(|will| now.plus_seconds(will.due_after(session.expiry).into()));
         if let Some(at) = session.will_due {
             self.deadlines.set(at, Deadline::Will(id));
         }

@@ -441,6 +441,15 @@ pub struct Will {
     pub delay: u32,
 }
 
+impl Will {
+    /// For how many seconds after the end of its connection it waits, in a session that ends after `expiry` seconds: for
+    /// its delay or the end of the session, whichever is first [MQTT-3.1.2-8], [MQTT-3.1.3-9].
+    #[must_use]
+    pub fn due_after(&self, expiry: u32) -> u32 {
+        self.delay.min(expiry)
+    }
+}
+
 /// One subscription, as a client asked for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscription {

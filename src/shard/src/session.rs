@@ -370,7 +370,9 @@ impl Session {
     /// may have set its time. At the latest a will is due with the session's end [MQTT-3.1.3-9].
     #[must_use]
     pub fn owes_will(&self, resumes: bool, now: Wall) -> bool {
-        let is_due = |will: &Will| !resumes || will.delay == 0 || self.will_due.is_some_and(|due| due <= now);
+        // A session that is resumed does not end, and any other ends now.
+        let expiry = if resumes { crate::NEVER } else { 0 };
+        let is_due = |will: &Will| will.due_after(expiry) == 0 || self.will_due.is_some_and(|due| due <= now);
         self.will.as_deref().is_some_and(is_due)
     }
 

@@ -190,8 +190,7 @@ impl Connection {
         match end {
             // The subscribers are disconnected too, so they get it after the restart.
             DisconnectCause::Told(CloseReason::ShuttingDown) => false,
-            // [MQTT-3.1.3-9]: at the end of the delay or of the session, whichever is first.
-            _ => will.delay == 0 || self.expiry == 0,
+            _ => will.due_after(self.expiry) == 0,
         }
     }
 }
