@@ -5,6 +5,7 @@
 
 use super::reader::Reader;
 use crate::value::{Count, FilePath, Flag, KeepAlive, Or, OrUnlimited, Size, Span, TopicPrefix, Word};
+use nightjar_base::Overflow;
 use nightjar_platform::task;
 use std::fmt;
 use std::path::PathBuf;
@@ -106,17 +107,6 @@ impl fmt::Display for Durability {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(DURABILITY.word(self))
     }
-}
-
-/// What happens to a new message if a session's queue is full.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Overflow {
-    /// The oldest message in the queue is dropped.
-    DropOldest,
-    /// The new message is not queued for this session.
-    DropNewest,
-    /// The publisher gets reason code 0x97 in MQTT 5. Before that its connection is closed without an acknowledgement.
-    Refuse,
 }
 
 /// How much is logged.

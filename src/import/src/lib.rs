@@ -28,7 +28,7 @@ use db::Database;
 use nightjar_base::Wall;
 use nightjar_config::{Config, Sources, access};
 use nightjar_policy::BRIDGE_PREFIX;
-use nightjar_shard::{NEVER, Overflow, QueueLimits};
+use nightjar_shard::{NEVER, QueueLimits};
 use nightjar_store::StoreConfig;
 use std::fs;
 use std::io::{BufReader, ErrorKind, Read as _, Seek as _, Write as _};
@@ -464,13 +464,5 @@ fn set_subscription_limit(translation: &mut Translation, counts: Counts) {
 
 fn queue_limits(config: &Config) -> QueueLimits {
     let session = &config.session;
-    QueueLimits {
-        messages: session.queue_messages,
-        bytes: session.queue_bytes,
-        policy: match session.queue_overflow {
-            nightjar_config::Overflow::DropOldest => Overflow::DropOldest,
-            nightjar_config::Overflow::DropNewest => Overflow::DropNewest,
-            nightjar_config::Overflow::Refuse => Overflow::Refuse,
-        },
-    }
+    QueueLimits { messages: session.queue_messages, bytes: session.queue_bytes, policy: session.queue_overflow }
 }

@@ -37,14 +37,14 @@ mod shard;
 mod users;
 mod weight;
 
-pub use nightjar_base::{Change, RowVisitor, Tables, TablesError};
+pub use nightjar_base::{Change, Overflow, RowVisitor, Tables, TablesError};
 
 pub use crate::batch_dedup::BatchOutcome;
 pub use assignments::Holder;
 pub use effect::{DropReason, Due, Effect, Entry, GroupEntry, TakeResult};
 pub use op::{
-    FIRST_UNSENT_IS_EXACT, GroupTarget, NEVER, Op, Overflow, PublicationId, PublishDetails, QueueLimits,
-    RetainedDelivery, STANDALONE, Subscription, Target, Will,
+    FIRST_UNSENT_IS_EXACT, GroupTarget, NEVER, Op, PublicationId, PublishDetails, QueueLimits, RetainedDelivery,
+    STANDALONE, Subscription, Target, Will,
 };
 pub use reserve::{Quantity, QueueKey, QueueOwner, RetainedReservation, Stored, bytes_in_queue};
 pub use session::{RetainedCursor, Session, SubscriptionState};

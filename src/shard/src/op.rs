@@ -4,7 +4,7 @@
 //! a variant never change.
 
 use crate::assignments::Holder;
-use nightjar_base::{SessionId, ShardId, Wall};
+use nightjar_base::{Overflow, SessionId, ShardId, Wall};
 use nightjar_dynsec::Command;
 use nightjar_mqtt::{Message, QoS, SubscriptionOptions};
 use serde::{Deserialize, Serialize};
@@ -501,19 +501,4 @@ pub struct QueueLimits {
 impl QueueLimits {
     /// No bounds.
     pub const UNLIMITED: Self = Self { messages: u64::MAX, bytes: u64::MAX, policy: Overflow::DropNewest };
-}
-
-/// What a full queue does with a new message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Overflow {
-    /// Drops the oldest waiting entry.
-    DropOldest,
-    /// Drops the new message.
-    DropNewest,
-    /// Refuses the message, and tells the publisher. That is decided before the operation is made, so an operation that
-    /// arrives here is accepted beyond the limit.
-    Refuse,
-    /// Drops the oldest waiting entry for the new one. If more waits than the limits allow, because they have become
-    /// smaller or messages were returned, the new message is dropped: what was accepted stays.
-    ReplaceOldest,
 }

@@ -4,10 +4,10 @@
 //! limits are exact however many messages arrive at once. Reservations are neither durable nor replicated: a place is
 //! released when the operation that carries this process's token is applied.
 
-use crate::op::{GroupTarget, Overflow, QueueLimits, Target};
+use crate::op::{GroupTarget, QueueLimits, Target};
 use crate::session::Session;
 use crate::shard::Shard;
-use nightjar_base::SessionId;
+use nightjar_base::{Overflow, SessionId};
 use nightjar_mqtt::Message;
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -119,10 +119,7 @@ impl Limits {
         let queue = QueueLimits {
             messages: bridge.queue_messages.unwrap_or(node.queue.messages),
             bytes: bridge.queue_bytes.unwrap_or(node.queue.bytes),
-            policy: match bridge.queue_overflow {
-                nightjar_config::QueueOverflow::DropOldest => Overflow::DropOldest,
-                nightjar_config::QueueOverflow::DropNewest => Overflow::DropNewest,
-            },
+            policy: bridge.queue_overflow,
         };
         Self {
             queue,
@@ -213,11 +210,7 @@ impl Limits {
 
     fn of_node(config: &Config) -> Self {
         let (mqtt, session, limits) = (&config.mqtt, &config.session, &config.limits);
-        let overflow = match session.queue_overflow {
-            nightjar_config::Overflow::DropOldest => Overflow::DropOldest,
-            nightjar_config::Overflow::DropNewest => Overflow::DropNewest,
-            nightjar_config::Overflow::Refuse => Overflow::Refuse,
-        };
+        let overflow = session.queue_overflow;
         Self {
             connect_timeout: limits.connect_timeout,
             transfer: TransferLimits {
