@@ -7,6 +7,7 @@ use super::{BRIDGE_STATES, BridgeRule, BridgeStatus, Carried, ListenerStatus};
 use crate::alerts::{Alert, KINDS};
 use crate::users::Summary;
 use nightjar_backup::BackupStatus;
+use nightjar_broker::DropReason;
 use nightjar_broker::inspect::Snapshot;
 use nightjar_cluster::Status;
 use nightjar_store::{Health, Latency};
@@ -296,6 +297,10 @@ pub fn manual() -> String {
         let labels: Vec<String> = label.split(", ").filter(|l| !l.is_empty()).map(|l| format!("`{l}`")).collect();
         let _ = writeln!(text, "| `{name}` | {} | {unit} | {} | {help} |", kind.name(), labels.join(", "));
     }
+    text.push_str("\n## Reasons for dropped messages\n\nThe label `reason` of `nightjar_messages_dropped_total` is one of these.\n\n");
+    for reason in DropReason::ALL {
+        let _ = writeln!(text, "- `{}`: {}", reason.name(), reason.meaning());
+    }
     text
 }
 
@@ -317,6 +322,14 @@ mod tests {
             let grows = metric.label.split(", ").any(|label| ["client", "topic", "user", "address"].contains(&label));
             assert!(!grows, "{} grows", metric.name);
         }
+    }
+
+    #[test]
+    fn the_dashboard_has_a_text_for_each_reason_to_drop_a_message() {
+        let texts = include_str!("page/nodes.js").split("  dropped: {").nth(1).and_then(|rest| rest.split('}').next());
+        let parts: Vec<&str> = texts.expect("the page has a table of reasons").split(": '").collect();
+        let names: Vec<&str> = parts[..parts.len() - 1].iter().filter_map(|part| part.rsplit(' ').next()).collect();
+        assert_eq!(names, DropReason::ALL.iter().map(|reason| reason.name()).collect::<Vec<_>>());
     }
 
     /// Every counter of the broker must have a metric.

@@ -1,8 +1,8 @@
 //! Brings the effects of durable operations to connected clients.
 
 use crate::cluster::takeover::AttachedSession;
+use crate::drop_reason::DropReason;
 use crate::outbound::client::ClientHandle;
-use crate::outbound::drops::Reason;
 use crate::outbound::flush;
 use crate::outbound::send_state::OfferResult;
 use crate::session::subscriber::Subscriber;
@@ -11,7 +11,7 @@ use crate::{Broker, stats};
 use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall};
 use nightjar_mqtt::topic::is_shared;
 use nightjar_mqtt::{PacketType, ReasonCode, SubscriptionOptions};
-use nightjar_shard::{DropReason, Effect, Entry, Holder, Op, PublicationId};
+use nightjar_shard::{DropReason as StoreDrop, Effect, Entry, Holder, Op, PublicationId};
 use nightjar_store::EffectHandler;
 use nightjar_telemetry::escape;
 use std::collections::{HashMap, HashSet};
@@ -27,7 +27,7 @@ pub(crate) struct EffectApplier {
     waiting: Vec<Arc<LocalGroup>>,
     overflowed: HashSet<(ShardId, SessionId)>,
     /// How many messages were dropped from each queue, and why: noted once a batch, since others may hold that lock.
-    lost: HashMap<(ShardId, SessionId, Reason), u64>,
+    lost: HashMap<(ShardId, SessionId, DropReason), u64>,
     entered: bool,
 }
 
@@ -101,11 +101,11 @@ impl EffectApplier {
         if let Some(policy) = subscriber.as_ref().and_then(|subscriber| subscriber.bridge_queue_policy()) {
             policy.note_overflow();
         }
-        *self.lost.entry((shard, session, Reason::QueueFull)).or_default() += 1;
+        *self.lost.entry((shard, session, DropReason::QueueFull)).or_default() += 1;
         let client = subscriber.and_then(|subscriber| subscriber.client().clone());
         match client {
-            Some(client) => client.lock().drops.note(Reason::QueueFull, b""),
-            None => stats::add(|s| &s.dropped_queue_full, 1),
+            Some(client) => client.lock().drops.note(DropReason::QueueFull, b""),
+            None => stats::dropped(DropReason::QueueFull),
         }
     }
 
@@ -132,7 +132,7 @@ impl EffectApplier {
         Some(self.broker.store.lock(shard).session(session)?.client_id().trim_start_matches('\0').to_owned())
     }
 
-    fn overflowed(&mut self, shard: ShardId, session: SessionId, reason: DropReason) {
+    fn overflowed(&mut self, shard: ShardId, session: SessionId, reason: StoreDrop) {
         self.note_overflow(shard, session);
         if self.overflowed.len() >= REMEMBERED_OVERFLOWS {
             self.overflowed.clear();
@@ -142,7 +142,7 @@ impl EffectApplier {
         }
         let Some(name) = self.queue_name(shard, session) else { return };
         let client = escape(&name);
-        if reason == DropReason::TooLarge {
+        if reason == StoreDrop::TooLarge {
             tracing::warn!(%client, "a message is larger than the whole queue may be (session.queue_bytes): dropped");
         } else {
             tracing::warn!(%client, "queue full: messages are dropped as its policy says");
@@ -177,9 +177,9 @@ impl EffectHandler for EffectApplier {
                 Effect::Queued { session, entry } => self.queued(shard, session, &entry, now),
                 Effect::PubrecReceived { holder: Some(holder), .. } => self.received_by_member(&holder),
                 Effect::PubrecReceived { session, sequence, .. } => self.received(shard, session, sequence),
-                Effect::Dropped { session, reason: DropReason::Expired, .. } => {
-                    stats::add(|s| &s.dropped_expired, 1);
-                    *self.lost.entry((shard, session, Reason::Expired)).or_default() += 1;
+                Effect::Dropped { session, reason: StoreDrop::Expired, .. } => {
+                    stats::dropped(DropReason::Expired);
+                    *self.lost.entry((shard, session, DropReason::Expired)).or_default() += 1;
                 }
                 Effect::Dropped { session, reason, .. } => self.overflowed(shard, session, reason),
                 Effect::QueuedForGroup(queued) => {

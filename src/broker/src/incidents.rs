@@ -6,10 +6,11 @@
 
 use crate::connect::handshake::ConnectRefused;
 use crate::connection::end::TAKEN_OVER;
-use crate::inspect::names::short;
+use crate::drop_reason::DropReason;
+use crate::inspect::names::{named, short};
 use crate::inspect::{Streak, Trouble};
 use crate::outbound::client::ClientHandle;
-use crate::outbound::drops::{DropRun, Drops, Reason};
+use crate::outbound::drops::{DropRun, Drops};
 use crate::outbound::send_state::AckReason;
 use nightjar_auth::shown_user;
 use nightjar_base::{IncarnationId, Wall};
@@ -46,9 +47,9 @@ pub(crate) enum Kind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Cause {
     Refused(AckReason),
-    Dropped(Reason),
+    Dropped(DropReason),
     /// Dropped from a queue in the store. Each node of a cluster has the same queue, and knows it.
-    DroppedFromStore(Reason),
+    DroppedFromStore(DropReason),
     /// A queue was full, so a publisher was refused.
     QueueRefused,
     /// The process that had the connection was fenced. Each node of a cluster knows it.
@@ -139,12 +140,12 @@ fn text(why: &str) -> Cause {
     Cause::Text(short(why).into())
 }
 
-/// What has expired, or is denied, is dropped because somebody wants it so.
-fn trouble(reason: Reason) -> Option<Trouble> {
+/// What has expired, is denied, or has come before, is dropped because somebody wants it so.
+fn trouble(reason: DropReason) -> Option<Trouble> {
     match reason {
-        Reason::QueueFull => Some(Trouble::QueueFull),
-        Reason::Slow | Reason::TooLarge => Some(Trouble::Dropped),
-        Reason::Expired | Reason::Denied => None,
+        DropReason::QueueFull => Some(Trouble::QueueFull),
+        DropReason::Slow | DropReason::TooLarge => Some(Trouble::Dropped),
+        DropReason::Expired | DropReason::Denied | DropReason::Loop => None,
     }
 }
 
@@ -163,7 +164,7 @@ impl Incidents {
     }
 
     /// So many messages were dropped from a queue in the store.
-    pub(crate) fn dropped_from_store(&self, name: &str, reason: Reason, count: u64, now: Wall) {
+    pub(crate) fn dropped_from_store(&self, name: &str, reason: DropReason, count: u64, now: Wall) {
         self.stored_drops.fetch_add(count, Ordering::Relaxed);
         let incident = Incident::new(Kind::Dropped, Cause::DroppedFromStore(reason), "", Streak::new(count, now));
         self.refusals.lock().note(name, &incident, trouble(reason));
@@ -190,7 +191,7 @@ impl Incidents {
     }
 
     /// A message for a shared subscription is dropped.
-    pub(crate) fn dropped_for_share(&self, share: &str, reason: Reason, topic: &[u8]) {
+    pub(crate) fn dropped_for_share(&self, share: &str, reason: DropReason, topic: &[u8]) {
         let mut drops = Drops::default();
         drops.note(reason, topic);
         self.collect_of_share(share, drops);
@@ -390,22 +391,20 @@ impl Table {
 impl Run {
     /// Why, as an operator reads it.
     pub(crate) fn why(&self) -> String {
-        let reason = match &self.cause {
-            Cause::Refused(reason) => return describe_refusal(self.kind, *reason),
-            Cause::Text(text) => return nightjar_telemetry::plain(text),
-            Cause::NodeLost(_) => return "its node was lost".to_owned(),
-            Cause::Dropped(reason) | Cause::DroppedFromStore(reason) => *reason,
-            Cause::QueueRefused => Reason::QueueFull,
-        };
-        let why = match reason {
-            Reason::QueueFull => "its queue was full",
-            Reason::Slow => "it read too slowly",
-            Reason::TooLarge => "larger than it takes (its Maximum Packet Size)",
-            Reason::Expired => "expired before it could be sent",
-            Reason::Denied => "it may not receive that",
-        };
-        why.to_owned()
+        match &self.cause {
+            Cause::Refused(reason) => describe_refusal(self.kind, *reason),
+            Cause::Text(text) => nightjar_telemetry::plain(text),
+            Cause::NodeLost(_) => node_lost(None),
+            Cause::Dropped(reason) | Cause::DroppedFromStore(reason) => reason.why().to_owned(),
+            Cause::QueueRefused => DropReason::QueueFull.why().to_owned(),
+        }
     }
+}
+
+/// Why a connection is over whose node was lost, with the name of that node if it is known.
+pub(crate) fn node_lost(node: Option<&str>) -> String {
+    let name = node.map_or_else(String::new, |node| format!(" {}", named(node)));
+    format!("its node{name} was lost")
 }
 
 fn describe_refusal(kind: Kind, reason: AckReason) -> String {

@@ -29,6 +29,7 @@ mod clock_steps;
 mod cluster;
 mod connect;
 mod connection;
+mod drop_reason;
 mod dynsec;
 mod handle;
 mod incidents;
@@ -58,6 +59,7 @@ pub use crate::session::bridge::{
     REPLAYED_IDENTIFIER, RETAINED_WITHIN_PROPERTY, RetainedValue,
 };
 pub use access::{Access, DeniedPublish, ForeignSession};
+pub use drop_reason::DropReason;
 pub use dynsec::requests::Origin;
 pub use handle::Handle;
 pub use limits::Limits;

@@ -3,35 +3,60 @@
 //! A counter is written by one thread only (load, add, store: no locked instruction), so counting costs the hot path
 //! about a nanosecond. `$SYS` and the logs read the sums.
 
+use crate::drop_reason::DropReason;
 use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 macro_rules! counters {
-    ($($(#[$doc:meta])* $name:ident,)*) => {
+    (
+        { $($(#[$doc:meta])* $name:ident,)* }
+        $($variant:ident, $dropped:ident, $label:literal, $meaning:literal, $why:literal;)*
+    ) => {
         /// One thread's counters; also the shape of their sums (see [`Totals`]).
         #[derive(Debug, Default)]
-        pub(crate) struct Stats { $($(#[$doc])* pub(crate) $name: AtomicU64,)* }
+        pub(crate) struct Stats {
+            $($(#[$doc])* pub(crate) $name: AtomicU64,)*
+            // Private: only `dropped` counts in these.
+            $($dropped: AtomicU64,)*
+        }
+
+        impl Stats {
+            #[inline]
+            fn dropped(&self, reason: DropReason) -> &AtomicU64 {
+                match reason { $(DropReason::$variant => &self.$dropped,)* }
+            }
+        }
 
         /// The sums of all threads' counters at one time.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-        pub struct Totals { $($(#[$doc])* pub $name: u64,)* }
+        pub struct Totals {
+            $($(#[$doc])* pub $name: u64,)*
+            $(#[doc = concat!("Messages dropped. ", $meaning)] pub $dropped: u64,)*
+        }
 
         impl Totals {
             /// Every counter by its name.
             #[must_use]
             pub fn each(&self) -> Vec<(&'static str, u64)> {
-                vec![$((stringify!($name), self.$name),)*]
+                vec![$((stringify!($name), self.$name),)* $((stringify!($dropped), self.$dropped),)*]
+            }
+
+            /// Messages that were dropped, by reason.
+            pub fn dropped(&self) -> impl Iterator<Item = (&'static str, u64)> {
+                [$(($label, self.$dropped),)*].into_iter()
             }
 
             fn add(&mut self, stats: &Stats) {
                 $(self.$name = self.$name.wrapping_add(stats.$name.load(Ordering::Relaxed));)*
+                $(self.$dropped = self.$dropped.wrapping_add(stats.$dropped.load(Ordering::Relaxed));)*
             }
         }
     };
 }
 
-counters! {
+// These, and one for each reason to drop a message.
+crate::drop_reason::drop_reasons!(counters, {
     /// Bytes read from clients.
     bytes_received,
     /// Bytes written to clients.
@@ -48,18 +73,6 @@ counters! {
     publish_bytes_received,
     /// Payload bytes of the PUBLISH packets sent.
     publish_bytes_sent,
-    /// Messages dropped: the receiver's outbox was over its mark (QoS 0).
-    dropped_slow,
-    /// Messages dropped: a queue was at its limit.
-    dropped_queue_full,
-    /// Messages dropped: larger than the receiver's Maximum Packet Size.
-    dropped_too_large,
-    /// Messages dropped: expired before they could be sent.
-    dropped_expired,
-    /// Messages dropped: the receiver may not have them.
-    dropped_denied,
-    /// It had come here on another way already.
-    dropped_loop,
     /// Messages without subscribers.
     unmatched,
     /// PUBLISH packets that their publishers had no right to.
@@ -96,16 +109,11 @@ counters! {
     sessions_expired,
     /// Commands to change users, groups or roles that were not carried out.
     user_changes_failed,
-}
+});
 
 impl Totals {
     fn beginning(&self, with: &'static str) -> impl Iterator<Item = (&'static str, u64)> {
         self.each().into_iter().filter_map(move |(name, count)| Some((name.strip_prefix(with)?, count)))
-    }
-
-    /// Messages that were dropped, by reason.
-    pub fn dropped(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        self.beginning("dropped_")
     }
 
     /// Refused connections and requests, by reason.
@@ -137,6 +145,12 @@ pub(crate) fn add(counter: impl Fn(&Stats) -> &AtomicU64, amount: u64) {
             counter.store(counter.load(Ordering::Relaxed).wrapping_add(amount), Ordering::Relaxed);
         }
     });
+}
+
+/// Counts a message that a receiver does not get.
+#[inline]
+pub(crate) fn dropped(reason: DropReason) {
+    add(|stats| stats.dropped(reason), 1);
 }
 
 /// The counters of all threads.

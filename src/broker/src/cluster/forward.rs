@@ -3,15 +3,15 @@
 //! Queued messages reach the clients of other nodes through the store there. A live message is forwarded once to each
 //! process that has subscribers for it, and that process delivers it as if it had been published there.
 
-use crate::Broker;
 use crate::cluster::api::ClusterRoutes;
-use crate::outbound::drops::Reason;
+use crate::drop_reason::DropReason;
 use crate::presence::is_presence;
 use crate::publish::message_view::MessageView;
 use crate::publish::queued::QueuedDeliveries;
 use crate::publish::{Route, is_reserved_topic};
 use crate::session::subscriber::Subscriber;
 use crate::shared_subscription::choose_member::{GroupOffer, Origin, forwarded_to};
+use crate::{Broker, stats};
 use nightjar_base::{IncarnationId, ShardId, Wall};
 use nightjar_mqtt::QoS;
 use nightjar_proposals::Forwarded;
@@ -58,7 +58,7 @@ impl ClusterRoutes {
 
 /// Counts a message that was dropped because another node is too slow.
 pub fn count_dropped() {
-    crate::stats::add(|s| &s.dropped_slow, 1);
+    stats::dropped(DropReason::Slow);
 }
 
 impl Broker {
@@ -203,7 +203,7 @@ impl Broker {
                 Some(incarnation) => queued.forward_targets.add(incarnation, Some(share)),
                 // The last member has left.
                 None if remote_members.is_empty() && self.members_of(share).is_none() => {}
-                None => self.incidents.dropped_for_share(share, Reason::Denied, source.parts().topic),
+                None => self.incidents.dropped_for_share(share, DropReason::Denied, source.parts().topic),
             },
         }
         self.forward(source, std::mem::take(&mut queued.forward_targets), hops.saturating_add(1));

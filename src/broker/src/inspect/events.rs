@@ -1,10 +1,10 @@
 //! What has happened at this node, in sentences.
 
-use super::names::{messages, named};
-use super::story::by_rule;
-use super::{Sentence, Story};
 use crate::Handle;
-use crate::incidents::{Cause, Kind, Run, host};
+use crate::incidents::{Cause, Kind, Run, host, node_lost};
+use crate::inspect::names::{messages, named};
+use crate::inspect::story::by_rule;
+use crate::inspect::{Sentence, Story};
 use nightjar_mqtt::{QoS, ReasonCode, topic};
 use nightjar_policy::Action;
 use std::collections::BTreeMap;
@@ -50,7 +50,7 @@ impl Handle {
             (Cause::NodeLost(incarnation), Some(cluster)) => cluster.former_node_name(*incarnation),
             _ => None,
         };
-        let cause = lost_node.as_ref().map_or(cause, |node| format!("its node {} was lost", named(node)));
+        let cause = lost_node.as_ref().map_or(cause, |node| node_lost(Some(node)));
         let text = match run.kind {
             Kind::PublishRefused => format!("{who} was refused{times} to publish{}: {cause}{rule}.", on("on")),
             Kind::SubscribeRefused => format!("{who} was refused{times} to subscribe{}: {cause}{rule}.", on("to")),

@@ -1,5 +1,6 @@
 //! Which limit has refused a message or a subscription, by the setting that an operator would change.
 
+use crate::drop_reason::DropReason;
 use crate::stats;
 use nightjar_shard::Quantity;
 use nightjar_store::Full;
@@ -61,7 +62,7 @@ impl LimitReached {
     /// Counts a message that was refused.
     pub(crate) fn count_message(self) {
         if self.is_of_one_queue() {
-            stats::add(|s| &s.dropped_queue_full, 1);
+            stats::dropped(DropReason::QueueFull);
         } else {
             stats::add(|s| &s.refused_quota, 1);
         }

@@ -1,5 +1,6 @@
 //! The last messages that were dropped for one client, and why, so that an operator can find out.
 
+use crate::drop_reason::DropReason;
 use crate::inspect::Streak;
 use crate::stats;
 use nightjar_base::Wall;
@@ -9,44 +10,6 @@ use std::collections::VecDeque;
 /// Runs of drops that are remembered of one connection.
 const REMEMBERED: usize = 8;
 
-/// Why a message was dropped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Reason {
-    /// The outbox was over its mark (QoS 0).
-    Slow,
-    /// The queue was at its limit.
-    QueueFull,
-    /// It is larger than the client's Maximum Packet Size.
-    TooLarge,
-    /// It expired before it could be sent.
-    Expired,
-    /// The client may not have it.
-    Denied,
-}
-
-impl Reason {
-    /// Its name in the API and as a label of the metrics.
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Slow => "slow",
-            Self::QueueFull => "queue_full",
-            Self::TooLarge => "too_large",
-            Self::Expired => "expired",
-            Self::Denied => "denied",
-        }
-    }
-
-    fn count(self) {
-        match self {
-            Self::Slow => stats::add(|s| &s.dropped_slow, 1),
-            Self::QueueFull => stats::add(|s| &s.dropped_queue_full, 1),
-            Self::TooLarge => stats::add(|s| &s.dropped_too_large, 1),
-            Self::Expired => stats::add(|s| &s.dropped_expired, 1),
-            Self::Denied => stats::add(|s| &s.dropped_denied, 1),
-        }
-    }
-}
-
 /// Drops in a row on one topic for one reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DropRun {
@@ -54,7 +17,7 @@ pub(crate) struct DropRun {
     pub(crate) since: Wall,
     /// Empty where it is not known any more.
     pub(crate) topic: String,
-    pub(crate) reason: Reason,
+    pub(crate) reason: DropReason,
     pub(crate) count: u64,
     /// Those of them that are not among the [incidents](crate::incidents) yet.
     pub(crate) new: Option<Streak>,
@@ -83,8 +46,8 @@ impl DropRun {
 impl Drops {
     /// Counts and remembers one. A client that is slow loses many in a row: they cost a comparison each, and no lock that
     /// others need.
-    pub(crate) fn note(&mut self, reason: Reason, topic: &[u8]) {
-        reason.count();
+    pub(crate) fn note(&mut self, reason: DropReason, topic: &[u8]) {
+        stats::dropped(reason);
         let (runs, now) = (self.0.get_or_insert_default(), clock::wall());
         if !runs.last.back().is_some_and(|last| last.reason == reason && last.topic.as_bytes() == topic) {
             let mut text = runs.make_room();
@@ -148,13 +111,13 @@ mod tests {
         assert!(drops.runs().is_empty());
         for number in 0..20 {
             let topic = format!("t/{}", number / 2);
-            drops.note(Reason::Slow, topic.as_bytes());
+            drops.note(DropReason::Slow, topic.as_bytes());
         }
-        drops.note(Reason::Expired, b"t/9");
+        drops.note(DropReason::Expired, b"t/9");
         let runs = drops.runs();
         assert_eq!(runs.len(), REMEMBERED);
         assert_eq!((runs[0].topic.as_str(), runs[0].count), ("t/3", 2));
-        assert_eq!((runs[7].reason, runs[7].topic.as_str(), runs[7].count), (Reason::Expired, "t/9", 1));
+        assert_eq!((runs[7].reason, runs[7].topic.as_str(), runs[7].count), (DropReason::Expired, "t/9", 1));
         let new =
             |drops: &mut Drops| drops.take_new().iter().filter_map(|run| run.new).map(|new| new.count).sum::<u64>();
         assert_eq!((new(&mut drops), new(&mut drops)), (21, 0), "each is taken once, also of runs that are forgotten");

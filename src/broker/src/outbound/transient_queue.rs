@@ -1,8 +1,9 @@
 //! A queue in memory, for messages beyond the window of a transient session, or of a group without persistent members.
 //! It ends with them, and has limits like the queues on disk.
 
+use crate::drop_reason::DropReason;
 use crate::limits::waiting::share_of;
-use crate::outbound::drops::{Drops, Reason};
+use crate::outbound::drops::Drops;
 use crate::outbound::send_state::DeliveryOptions;
 use nightjar_base::Wall;
 use nightjar_mqtt::{Message, QoS};
@@ -62,7 +63,7 @@ impl TransientQueue {
             let makes_room = limits.policy == Overflow::DropOldest && !hopeless;
             let oldest = if makes_room { self.pop() } else { None };
             let dropped = oldest.as_ref().map_or(message, |oldest| &oldest.message);
-            drops.note(Reason::QueueFull, dropped.topic_bytes());
+            drops.note(DropReason::QueueFull, dropped.topic_bytes());
             if oldest.is_none() {
                 return limits.policy != Overflow::Refuse;
             }
@@ -123,7 +124,7 @@ impl TransientQueue {
         for (number, waiting) in std::mem::take(&mut self.messages) {
             if waiting.message.is_expired(now) {
                 self.bytes -= waiting.message.size() as u64;
-                drops.note(Reason::Expired, waiting.message.topic_bytes());
+                drops.note(DropReason::Expired, waiting.message.topic_bytes());
             } else {
                 self.messages.push_back((number, waiting));
             }
@@ -179,7 +180,7 @@ impl TransientQueue {
                 continue;
             }
             self.bytes -= waiting.message.size() as u64;
-            drops.note(Reason::QueueFull, waiting.message.topic_bytes());
+            drops.note(DropReason::QueueFull, waiting.message.topic_bytes());
         }
         for message in kept.into_iter().rev() {
             if is_newest_first { self.messages.push_back(message) } else { self.messages.push_front(message) }

@@ -3,6 +3,7 @@
 //! So a refused message has changed nothing. An accepted one holds its places from then on, however many messages
 //! arrive at once ([`nightjar_shard::Shard::reserve`]).
 
+use crate::drop_reason::DropReason;
 use crate::limits::overload::Lasting;
 use crate::limits::reached::LimitReached;
 use crate::outbound::client::ClientHandle;
@@ -170,7 +171,7 @@ impl Broker {
         let bytes = size_in_queue(source, identifiers);
         let taken = self.store.reserve(shard, place, receiver, bytes, &self.limits.load().total()).is_ok();
         if !taken {
-            stats::add(|s| &s.dropped_queue_full, 1);
+            stats::dropped(DropReason::QueueFull);
         }
         taken
     }

@@ -10,6 +10,7 @@ mod reverse_bridges;
 pub use reverse_bridges::OtherWay;
 
 use crate::connection::Connection;
+use crate::drop_reason::DropReason;
 use crate::publish::loops::reverse_bridges::ReverseBridges;
 use crate::publish::{Route, is_reserved_topic};
 use crate::session::bridge::is_nightjar;
@@ -245,7 +246,7 @@ impl Connection {
         };
         let counts = self.is_bridge_connection || route.has_bridge_receiver;
         if known || (counts && loops.is_known(content, (by, stamp.as_ref()), (quality, publish.dup), now)) {
-            stats::add(|s| &s.dropped_loop, 1);
+            stats::dropped(DropReason::Loop);
             loops.count_drop(&self.subscriber.client_id, topic, now);
             return LoopVerdict::Known;
         }

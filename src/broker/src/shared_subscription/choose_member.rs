@@ -6,8 +6,8 @@
 //! memory in the same way.
 
 use crate::Broker;
+use crate::drop_reason::DropReason;
 use crate::outbound::client::ClientHandle;
-use crate::outbound::drops::Reason;
 use crate::outbound::send_state::{DeliveryOptions, Readiness, SendState, SharedInFlight};
 use crate::publish::message_view::MessageView;
 use crate::publish::queued::QueuedDeliveries;
@@ -374,7 +374,7 @@ impl Broker {
     ) -> bool {
         let SharedInFlight { message, qos, share } = of_group;
         if message.is_expired(self.now_for(message.expires, now)) {
-            self.incidents.dropped_for_share(share, Reason::Expired, message.topic_bytes());
+            self.incidents.dropped_for_share(share, DropReason::Expired, message.topic_bytes());
             return true;
         }
         let mut plan = self.router.read().plan(message.topic(), 0);

@@ -3,11 +3,10 @@
 //! That happens in rounds: the next begins when it is known who holds the messages of the last. Messages on disk are
 //! read by the backlog reader, so that no event loop waits for them.
 
-use crate::outbound::backlog;
+use crate::drop_reason::DropReason;
 use crate::outbound::client::ClientHandle;
-use crate::outbound::drops::Reason;
-use crate::outbound::flush;
 use crate::outbound::send_state::{DeliveryOptions, HeldMessage, Readiness, SendState};
+use crate::outbound::{backlog, flush};
 use crate::publish::message_view::MessageView;
 use crate::shared_subscription::choose_member::{GroupMembers, MAX_MEMBERS_TRIED, fits};
 use crate::shared_subscription::local_group::{LocalGroup, Member, Round, Waiting};
@@ -144,7 +143,7 @@ impl Broker {
                 is_served = true;
                 let now = self.now_for(waiting.message.expires, self.clock.now());
                 if waiting.message.is_expired(now) {
-                    state.drops.note(Reason::Expired, waiting.message.topic_bytes());
+                    state.drops.note(DropReason::Expired, waiting.message.topic_bytes());
                     continue;
                 }
                 let copy = DeliveryOptions {
@@ -168,7 +167,7 @@ impl Broker {
         while is_large.get()
             && let Some(waiting) = kept.take_from(&mut 0, |message| self.is_too_large_for_all(members, message))
         {
-            self.incidents.dropped_for_share(&group.share, Reason::TooLarge, waiting.message.topic_bytes());
+            self.incidents.dropped_for_share(&group.share, DropReason::TooLarge, waiting.message.topic_bytes());
         }
         if kept.is_empty() {
             group.note_none(Waiting::Memory);
@@ -325,7 +324,11 @@ impl Broker {
                 } else {
                     passed += 1;
                     if is_too_large && self.is_too_large_for_all(members, &entry.message) {
-                        self.incidents.dropped_for_share(&group.share, Reason::TooLarge, entry.message.topic_bytes());
+                        self.incidents.dropped_for_share(
+                            &group.share,
+                            DropReason::TooLarge,
+                            entry.message.topic_bytes(),
+                        );
                         ops.push((group.shard, Op::RemoveEntries { session: queue, sequences: vec![entry.sequence] }));
                     }
                 }

@@ -3,8 +3,8 @@
 
 use crate::Broker;
 use crate::cluster::forward::{ForwardTargets, HANDED_OVER};
+use crate::drop_reason::DropReason;
 use crate::outbound::backlog;
-use crate::outbound::drops::Reason;
 use crate::outbound::send_state::SharedInFlight;
 use crate::outbound::transient_queue::{TransientMessage, TransientQueue};
 use crate::publish::message_view::MessageView;
@@ -64,7 +64,7 @@ impl Broker {
         let is_alive = |TransientMessage { message, .. }: &TransientMessage| {
             let is_expired = message.is_expired(self.now_for(message.expires, now));
             if is_expired {
-                self.incidents.dropped_for_share(&group.share, Reason::Expired, message.topic_bytes());
+                self.incidents.dropped_for_share(&group.share, DropReason::Expired, message.topic_bytes());
             }
             !is_expired
         };

@@ -1,6 +1,6 @@
 //! Messages of shared subscriptions that this client holds: see [`crate::shared_subscription::local_group`].
 
-use crate::outbound::drops::Reason;
+use crate::drop_reason::DropReason;
 use crate::outbound::send_state::shared_in_flight::InFlightMessages;
 use crate::outbound::send_state::{DeliveryOptions, SendState};
 use crate::publish::message_view::MessageView;
@@ -159,7 +159,7 @@ impl SendState {
         if !begun && !entry.pubrec_received {
             let expired = entry.message.is_expired(now);
             if expired {
-                self.dropped(Reason::Expired, entry.message.topic_bytes());
+                self.dropped(DropReason::Expired, entry.message.topic_bytes());
                 self.out.cancel_shared(packet_id);
                 return HeldOutcome::Done;
             }

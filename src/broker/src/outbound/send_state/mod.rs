@@ -10,11 +10,6 @@ mod shared_in_flight;
 mod slow_reader;
 mod types;
 
-use crate::outbound::send_state::held::Membership;
-use crate::outbound::send_state::live_retained::LiveRetained;
-use crate::outbound::send_state::queue_entries::Blocked;
-use crate::outbound::send_state::slow_reader::Lag;
-
 pub(crate) use crate::outbound::send_state::acks::before_barrier;
 pub(crate) use crate::outbound::send_state::held::{HeldMessage, HeldOutcome, LeftMessage};
 pub(crate) use crate::outbound::send_state::send_stats::SendStats;
@@ -22,12 +17,17 @@ pub(crate) use crate::outbound::send_state::types::{
     AckReason, DeliveryOptions, OfferResult, PendingAck, Readiness, SendLimits, SharedInFlight,
 };
 pub(crate) use receivable::MutedFilters;
-use receivable::Receivable;
 
+use crate::drop_reason::DropReason;
 use crate::outbound::client::{ClientHandle, CloseReason};
-use crate::outbound::drops::{Drops, Reason};
+use crate::outbound::drops::Drops;
 use crate::outbound::outbox::{MIN_REFERENCED, MIN_REFERENCED_WHILE_BLOCKED, Outbox};
 use crate::outbound::replays::Replays;
+use crate::outbound::send_state::held::Membership;
+use crate::outbound::send_state::live_retained::LiveRetained;
+use crate::outbound::send_state::queue_entries::Blocked;
+use crate::outbound::send_state::receivable::Receivable;
+use crate::outbound::send_state::slow_reader::Lag;
 use crate::outbound::transient_queue::{TransientMessage, TransientQueue};
 use crate::publish::message_view::MessageView;
 use crate::{Broker, stats, trace};
@@ -159,7 +159,7 @@ impl SendState {
     }
 
     /// Counts and remembers a message that the client is not sent.
-    fn dropped(&mut self, reason: Reason, topic: &[u8]) {
+    fn dropped(&mut self, reason: DropReason, topic: &[u8]) {
         self.drops.note(reason, topic);
         if trace::is_enabled()
             && let Some(client) = self.client.upgrade()
@@ -172,7 +172,7 @@ impl SendState {
     pub(crate) fn may_receive(&mut self, topic: &str) -> bool {
         let may = self.rights.as_ref().is_none_or(|of| of.rights.receive(topic));
         if !may {
-            self.dropped(Reason::Denied, topic.as_bytes());
+            self.dropped(DropReason::Denied, topic.as_bytes());
         }
         may
     }
@@ -297,7 +297,7 @@ impl SendState {
         }
         if copy.qos == QoS::AtMostOnce {
             if self.has_fallen_behind(source.parts().payload.len()) {
-                self.dropped(Reason::Slow, source.parts().topic);
+                self.dropped(DropReason::Slow, source.parts().topic);
                 return false;
             }
             return self.send(source, copy, 0, false, by_reference);
@@ -341,7 +341,7 @@ impl SendState {
             let Some(waiting) = self.next_waiting() else { break };
             let now = broker.now_for(waiting.message.expires, wall);
             if waiting.message.is_expired(now) {
-                self.dropped(Reason::Expired, waiting.message.topic_bytes());
+                self.dropped(DropReason::Expired, waiting.message.topic_bytes());
                 continue;
             }
             if !self.may_receive(waiting.message.topic()) {
@@ -394,7 +394,7 @@ impl SendState {
     fn fits(&mut self, parts: &PublishParts<'_>, copy: &DeliveryOptions<'_>) -> bool {
         let fits = self.takes_message(parts, copy);
         if !fits {
-            self.dropped(Reason::TooLarge, parts.topic);
+            self.dropped(DropReason::TooLarge, parts.topic);
         }
         fits
     }

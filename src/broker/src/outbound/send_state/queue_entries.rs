@@ -1,8 +1,8 @@
 //! Entries of a persistent session's queue on their way to the client.
 
 use crate::Broker;
+use crate::drop_reason::DropReason;
 use crate::outbound::client::ClientHandle;
-use crate::outbound::drops::Reason;
 use crate::outbound::send_state::{DeliveryOptions, OfferResult, SendState};
 use crate::publish::message_view::MessageView;
 use nightjar_base::{Position, Wall};
@@ -80,7 +80,7 @@ impl SendState {
         }
         let expired = !begun && entry.message.is_expired(now);
         if expired {
-            self.dropped(Reason::Expired, entry.message.topic_bytes());
+            self.dropped(DropReason::Expired, entry.message.topic_bytes());
         }
         let denied = !expired && self.rights.as_ref().is_some_and(|of| !of.allows(entry));
         if denied {
@@ -88,7 +88,7 @@ impl SendState {
             if self.close.is_some() {
                 return OfferResult::Later;
             }
-            self.dropped(Reason::Denied, entry.message.topic_bytes());
+            self.dropped(DropReason::Denied, entry.message.topic_bytes());
         }
         if expired || denied || !self.fits(&source.parts(), &copy) {
             self.out.skip_to(entry.sequence + 1);

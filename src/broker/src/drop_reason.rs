@@ -1,0 +1,67 @@
+//! Why a receiver does not get a message: the one table of reasons.
+//!
+//! A row gives the counter in [`Totals`](crate::Totals), the label of the metric, the value in the API, the line in the manual,
+//! and the words of `explain`. [`stats::dropped`](crate::stats::dropped) counts one. A test of the dashboard asks for its text.
+
+/// Hands the table to the macro `$with`, behind `$before`. The names are values of a label and of the API: they stay.
+macro_rules! drop_reasons {
+    ($with:ident $(, $before:tt)*) => {
+        $with! {
+            $($before)*
+            // variant, counter, name; what it means; why, as it is said of one client
+            Slow, dropped_slow, "slow",
+                "The receiver reads too slowly (QoS 0), or the node that it is connected to does.",
+                "it read too slowly";
+            QueueFull, dropped_queue_full, "queue_full",
+                "The receiver's queue is at its limit.",
+                "its queue was full";
+            TooLarge, dropped_too_large, "too_large",
+                "The message is larger than the receiver's Maximum Packet Size.",
+                "larger than it takes (its Maximum Packet Size)";
+            Expired, dropped_expired, "expired",
+                "The message has expired before it could be sent.",
+                "expired before it could be sent";
+            Denied, dropped_denied, "denied",
+                "The receiver has no right to the message.",
+                "it may not receive that";
+            Loop, dropped_loop, "loop",
+                "The message has come to this broker by another way already.",
+                "it had come by another way already";
+        }
+    };
+}
+pub(crate) use drop_reasons;
+
+macro_rules! define {
+    ($($variant:ident, $counter:ident, $name:literal, $meaning:literal, $why:literal;)*) => {
+        /// Why a receiver does not get a message.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+        pub enum DropReason {
+            $(#[doc = $meaning] $variant,)*
+        }
+
+        impl DropReason {
+            /// All reasons, in the order of the table.
+            pub const ALL: &[Self] = &[$(Self::$variant,)*];
+
+            /// Its name in the API and as a label of the metrics.
+            #[must_use]
+            pub fn name(self) -> &'static str {
+                match self { $(Self::$variant => $name,)* }
+            }
+
+            /// What it means, for the manual.
+            #[must_use]
+            pub fn meaning(self) -> &'static str {
+                match self { $(Self::$variant => $meaning,)* }
+            }
+
+            /// Why one client did not get a message, as an operator reads it.
+            pub(crate) fn why(self) -> &'static str {
+                match self { $(Self::$variant => $why,)* }
+            }
+        }
+    };
+}
+
+drop_reasons!(define);
