@@ -2,6 +2,7 @@
 
 use crate::connection::read::BUFFER;
 use crate::outbound::client::ClientHandle;
+use crate::outbound::socket_state::SocketState;
 use nightjar_platform::task;
 use std::future::poll_fn;
 use std::io;
@@ -29,8 +30,8 @@ pub(crate) async fn drain(client: Arc<ClientHandle>) {
         client.flush();
         let (over, blocked) = {
             let state = client.lock();
-            let written = state.outbox.is_empty() && !state.writing && !client.stream.holds_back();
-            (state.broken || written, state.blocked)
+            let written = state.outbox.is_empty() && !state.socket.is_writing() && !client.stream.holds_back();
+            (state.socket == SocketState::Broken || written, state.socket.is_full())
         };
         if over {
             return;

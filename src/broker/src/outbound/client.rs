@@ -10,6 +10,7 @@ use crate::outbound::flush;
 use crate::outbound::flush::FlushInbox;
 use crate::outbound::outbox::Outbox;
 use crate::outbound::send_state::SendState;
+use crate::outbound::socket_state::SocketState;
 use crate::session::subscriber::Subscriber;
 use nightjar_auth::Identity;
 use nightjar_base::{ClientId, Position, Wall};
@@ -252,14 +253,17 @@ impl ClientHandle {
                 Poll::Ready(ready) => {
                     self.signals.fetch_and(!BLOCKED, Ordering::AcqRel);
                     let mut state = self.state.lock();
-                    state.blocked = false;
                     if ready.is_err() {
-                        state.broken = true;
+                        state.socket = SocketState::Broken;
                         return Poll::Ready(());
+                    }
+                    // The signal may have come late: then another thread may be writing already.
+                    if state.socket == SocketState::Blocked {
+                        state.socket = SocketState::Ready;
                     }
                     drop(state);
                     self.flush();
-                    if !self.state.lock().blocked {
+                    if !self.state.lock().socket.is_full() {
                         return Poll::Ready(());
                     }
                 }
@@ -272,11 +276,11 @@ impl ClientHandle {
     /// takes a slow reader a while.
     pub(crate) fn write_blocked(&self) -> Option<u32> {
         let mut state = self.state.lock();
-        if !state.blocked || state.writing {
+        if state.socket != SocketState::Blocked {
             return None;
         }
         let mut batch = std::mem::take(&mut state.outbox);
-        state.writing = true;
+        state.socket = SocketState::Retrying;
         drop(state);
         let before = batch.len();
         // An error shows itself at the next write.
@@ -288,7 +292,7 @@ impl ClientHandle {
         crate::stats::add(|s| &s.bytes_sent, written as u64);
         batch.compact();
         let mut state = self.state.lock();
-        state.writing = false;
+        state.socket.set(SocketState::Blocked);
         let later = std::mem::replace(&mut state.outbox, batch);
         state.outbox.append(later);
         // Whatever is still on its way, the broker waits for nothing if all is written.
@@ -300,8 +304,8 @@ impl ClientHandle {
     pub(crate) fn flush(self: &Arc<Self>) {
         let mut state = self.state.lock();
         state.scheduled = false;
-        if state.writing || state.blocked || state.broken {
-            if state.blocked {
+        if state.socket != SocketState::Ready {
+            if state.socket.is_full() {
                 self.backlog_reader.note_waiting(state.outbox.take_new_memory());
             }
             return;
@@ -312,12 +316,12 @@ impl ClientHandle {
                 break;
             }
             let mut batch = std::mem::take(&mut state.outbox);
-            state.writing = true;
+            state.socket.set(SocketState::Writing);
             drop(state);
             let before = batch.len();
             let result = self.write(&mut batch);
             state = self.state.lock();
-            state.writing = false;
+            state.socket.set(SocketState::Ready);
             self.written.fetch_add((before - batch.len()) as u32, Ordering::Relaxed);
             match result {
                 Ok(()) => batch.recycle(),
@@ -332,11 +336,8 @@ impl ClientHandle {
                     } else {
                         BLOCKED
                     };
-                    if error.kind() == io::ErrorKind::WouldBlock {
-                        state.blocked = true;
-                    } else {
-                        state.broken = true;
-                    }
+                    let is_full = error.kind() == io::ErrorKind::WouldBlock;
+                    state.socket.set(if is_full { SocketState::Blocked } else { SocketState::Broken });
                     drop(state);
                     self.signal(signals);
                     return;

@@ -8,4 +8,5 @@ pub(crate) mod outbox;
 pub(crate) mod replays;
 pub(crate) mod retained_replay;
 pub(crate) mod send_state;
+pub(crate) mod socket_state;
 pub(crate) mod transient_queue;

@@ -28,6 +28,7 @@ use crate::outbound::send_state::live_retained::LiveRetained;
 use crate::outbound::send_state::queue_entries::Blocked;
 use crate::outbound::send_state::receivable::Receivable;
 use crate::outbound::send_state::slow_reader::Lag;
+use crate::outbound::socket_state::SocketState;
 use crate::outbound::transient_queue::{TransientMessage, TransientQueue};
 use crate::publish::message_view::MessageView;
 use crate::{Broker, stats, trace};
@@ -45,22 +46,13 @@ use std::sync::{Arc, Weak};
 
 /// Everything about sending to one client, behind the lock of its [`ClientHandle`].
 ///
-/// ```text
-/// idle ─ something is appended ─► scheduled ─ end of the pass ─► writing ─┬─► idle
-///                                                  ▲                      ├─► blocked: the socket is full
-///                                                  └── socket has space ──┘─► broken: the socket failed
-/// ```
+/// Whoever appends to the outbox schedules the client. At the end of the pass it is written, if [`SocketState`] allows it.
 pub(crate) struct SendState {
     pub(crate) version: Version,
     pub(crate) outbox: Outbox,
     /// Scheduled by a thread, which flushes it at the end of its event-loop pass.
     pub(crate) scheduled: bool,
-    /// Some thread is in a system call with the outbox's bytes.
-    pub(crate) writing: bool,
-    /// The socket was full; the connection's task waits for it.
-    pub(crate) blocked: bool,
-    /// The socket failed; nothing more is written.
-    pub(crate) broken: bool,
+    pub(crate) socket: SocketState,
     /// The connection is over: nothing more is appended.
     pub(crate) closed: bool,
     pub(crate) close: Option<CloseReason>,
@@ -121,9 +113,7 @@ impl SendState {
             version,
             outbox: Outbox::default(),
             scheduled: false,
-            writing: false,
-            blocked: false,
-            broken: false,
+            socket: SocketState::Ready,
             closed: false,
             close: None,
             explains_refusals: false,
@@ -249,7 +239,7 @@ impl SendState {
     /// Whether nothing can be sent any more.
     #[inline]
     pub(crate) fn is_over(&self) -> bool {
-        self.closed || self.broken
+        self.closed || self.socket == SocketState::Broken
     }
 
     /// Whether the backlog reader has something to do for this connection.
@@ -285,7 +275,7 @@ impl SendState {
 
     /// Delivers a live message: any at QoS 0, all of a transient session. Returns whether the outbox has grown.
     pub(crate) fn deliver(&mut self, source: &MessageView<'_>, copy: &DeliveryOptions<'_>, by_reference: bool) -> bool {
-        if self.closed || self.broken {
+        if self.is_over() {
             return false;
         }
         // The route of a persistent session may have been drawn while it was away, and its rights were not known.
@@ -429,7 +419,8 @@ impl SendState {
         let delivery =
             Delivery { qos: copy.qos, retain: copy.retain, dup, packet_id, identifiers: copy.identifiers, alias };
         let shared = parts.properties.len() + parts.payload.len();
-        if by_reference && shared >= MIN_REFERENCED_WHILE_BLOCKED && (self.blocked || shared >= MIN_REFERENCED) {
+        if by_reference && shared >= MIN_REFERENCED_WHILE_BLOCKED && (self.socket.is_full() || shared >= MIN_REFERENCED)
+        {
             encode_publish_own(self.version, &parts, &delivery, self.outbox.buffer());
             self.outbox.reference(Arc::clone(source.message()), self.version == Version::V5);
         } else {

@@ -55,7 +55,7 @@ impl SendState {
 
     /// Offers the next entry of the persistent session's queue.
     pub(crate) fn offer_entry(&mut self, entry: &Entry, now: Wall) -> OfferResult {
-        if self.closed || self.broken {
+        if self.is_over() {
             return OfferResult::Later;
         }
         if entry.pubrec_received {

@@ -5,6 +5,7 @@ use crate::limits::waiting::HeldMemory;
 use crate::outbound::client::CloseReason;
 use crate::outbound::outbox::Outbox;
 use crate::outbound::send_state::SendState;
+use crate::outbound::socket_state::SocketState;
 use nightjar_base::Tick;
 use nightjar_platform::clock;
 use nightjar_shard::Overflow;
@@ -90,9 +91,9 @@ impl SendState {
             return false;
         }
         self.close.get_or_insert(CloseReason::MemoryShort);
-        if self.blocked && !self.writing {
+        if self.socket == SocketState::Blocked {
             // It does not read, so DISCONNECT would only keep all this in memory for longer.
-            (self.outbox, self.broken) = (Outbox::default(), true);
+            (self.outbox, self.socket) = (Outbox::default(), SocketState::Broken);
         }
         true
     }
