@@ -4,7 +4,6 @@
 //! which repetitions are counted, and a tally for each kind of trouble, whatever the topic and the reason. So a client that
 //! tries again and again costs no more room than one that tried once, and drives out nobody else's.
 
-use crate::connect::handshake::ConnectRefused;
 use crate::connection::end::TAKEN_OVER;
 use crate::drop_reason::DropReason;
 use crate::inspect::names::{named, short};
@@ -12,6 +11,7 @@ use crate::inspect::{Streak, Trouble};
 use crate::outbound::client::ClientHandle;
 use crate::outbound::drops::{DropRun, Drops};
 use crate::outbound::send_state::AckReason;
+use crate::refusal::ConnectRefused;
 use nightjar_auth::shown_user;
 use nightjar_base::{IncarnationId, Wall};
 use nightjar_mqtt::ReasonCode;

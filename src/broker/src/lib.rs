@@ -38,6 +38,7 @@ mod limits;
 mod outbound;
 mod presence;
 mod publish;
+mod refusal;
 mod session;
 mod shared_subscription;
 mod stats;

@@ -3,10 +3,9 @@
 //!
 //! Our own bridges stay: they move with the node that runs them.
 
-use crate::Broker;
-use crate::connect::handshake::{ConnectRefused, client_maximum, send_connack};
 use crate::outbound::client::{ClientHandle, CloseReason};
-use crate::stats;
+use crate::refusal::{ConnectRefused, client_maximum, send_connack};
+use crate::{Broker, stats};
 use nightjar_mqtt::property::DisconnectProperties;
 use nightjar_mqtt::{ConnAck, Connect, Disconnect, Packet, ReasonCode, Version, encode};
 use nightjar_transport::Socket;

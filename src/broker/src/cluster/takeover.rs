@@ -11,6 +11,7 @@ use crate::Broker;
 use crate::cluster::api::ClusterHandle;
 use crate::connection::SessionBinding;
 use crate::outbound::client::CloseReason;
+use crate::refusal::ConnectError;
 use crate::session::subscriber::Subscriber;
 use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall};
 use nightjar_mqtt::ReasonCode;
@@ -36,9 +37,9 @@ pub(crate) const MAX_TAKEOVER_TRIES: usize = 4;
 const MAX_FENCED: usize = 32;
 
 /// The answer to a client that cannot be let in without a quorum.
-pub(crate) const NO_QUORUM: (ReasonCode, &str) =
-    (ReasonCode::ServerUnavailable, "this node cannot reach the rest of the cluster");
-pub(crate) const IN_USE: (ReasonCode, &str) = (ReasonCode::ServerBusy, "others use the client id");
+pub(crate) const NO_QUORUM: ConnectError =
+    ConnectError::new(ReasonCode::ServerUnavailable, "this node cannot reach the rest of the cluster");
+pub(crate) const IN_USE: ConnectError = ConnectError::new(ReasonCode::ServerBusy, "others use the client id");
 
 /// A connection of this node that is about to have its session.
 pub(crate) struct AttachRequest {
@@ -236,8 +237,8 @@ impl Broker {
     pub(crate) async fn take_over_session(
         &self,
         client_id: &ClientId,
-        may_take: impl Fn(Option<&str>, Option<IncarnationId>) -> Result<(), (ReasonCode, &'static str)>,
-    ) -> Result<(), (ReasonCode, &'static str)> {
+        may_take: impl Fn(Option<&str>, Option<IncarnationId>) -> Result<(), ConnectError>,
+    ) -> Result<(), ConnectError> {
         let Some(cluster) = &self.cluster else { return Ok(()) };
         let shard = self.store.shard_of(client_id);
         for _ in 0..MAX_TAKEOVER_TRIES {

@@ -1,14 +1,13 @@
 //! The doors: listeners, one socket of each on every loop thread.
 
-use crate::connect::handshake::ConnectRefused;
 use crate::connect::listener::{Arrival, Ingress, Listener};
 use crate::connect::places::Places;
-use crate::connection::Connection;
-use crate::connection::timers;
+use crate::connection::{Connection, timers};
 use crate::limits::half_sent::ArrivingShare;
 use crate::limits::quotas::Counted;
 use crate::outbound::flush;
 use crate::outbound::flush::FlushInbox;
+use crate::refusal::ConnectRefused;
 use crate::session::expiry;
 use crate::{Broker, stats, sys, trace};
 use nightjar_platform::net::{TcpStream, UnixStream};

@@ -9,6 +9,7 @@ use crate::limits::Limits;
 use crate::limits::quotas::Counted;
 use crate::outbound::flush::FlushInbox;
 use crate::outbound::retained_replay::RetainedReplay;
+use crate::refusal::ConnectError;
 use crate::session::subscriber::{Filters, Subscriber};
 use crate::{Broker, stats};
 use nightjar_base::{ClientId, IncarnationId};
@@ -23,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The client has closed its connection while it waited for the disk.
-const LEFT: (ReasonCode, &str) = (ReasonCode::ServerUnavailable, "it left while it waited for the disk");
+const LEFT: ConnectError = ConnectError::new(ReasonCode::ServerUnavailable, "it left while it waited for the disk");
 /// The time for a sync, in milliseconds, from which on clients may give up and try again sooner than they are let in.
 const SLOW_SYNC_MS: u64 = 200;
 /// How often the connection of a client that waits for the disk is checked.
@@ -94,7 +95,7 @@ impl Broker {
         newcomer: &AuthenticatedClient,
         client_id: &ClientId,
         will: Option<Will>,
-    ) -> Result<SessionStart, (ReasonCode, &'static str)> {
+    ) -> Result<SessionStart, ConnectError> {
         for _ in 0..MAX_TAKEOVER_TRIES {
             if let Some(taken) = self.try_session(newcomer, client_id, will.clone()).await? {
                 return Ok(taken);
@@ -110,7 +111,7 @@ impl Broker {
         newcomer: &AuthenticatedClient,
         client_id: &ClientId,
         will: Option<Will>,
-    ) -> Result<Option<SessionStart>, (ReasonCode, &'static str)> {
+    ) -> Result<Option<SessionStart>, ConnectError> {
         let (connect, limits) = (&newcomer.connect, &newcomer.limits);
         let expiry = limits.expiry(connect);
         let shard = self.store.shard_of(client_id);
@@ -242,7 +243,7 @@ impl Broker {
 
     /// Refuses a client whose login was withdrawn after it was checked, or before by a node that was behind. A node with a
     /// lease knows every change of users that was answered.
-    pub(crate) fn check_login(&self, newcomer: &AuthenticatedClient) -> Result<(), (ReasonCode, &'static str)> {
+    pub(crate) fn check_login(&self, newcomer: &AuthenticatedClient) -> Result<(), ConnectError> {
         let access = self.access.load();
         if Arc::ptr_eq(&access, &newcomer.access) && !self.dynsec.directory.has_been_on() {
             return Ok(());
@@ -250,23 +251,19 @@ impl Broker {
         let AuthenticatedClient { authenticated, connect, ingress, .. } = newcomer;
         access.check_again(&authenticated.identity, &connect.client_id, ingress).map_err(|denied| {
             stats::add(|s| &s.refused_credentials, 1);
-            (reason_of(&denied, connect.version), "its login was withdrawn a moment ago")
+            ConnectError::new(reason_of(&denied, connect.version), "its login was withdrawn a moment ago")
         })
     }
 
     /// Refuses a client whose client identifier has a session of another user, unless such sessions end
     /// (`auth.foreign_session`).
-    pub(crate) fn check_owner(
-        &self,
-        newcomer: &AuthenticatedClient,
-        owner: Option<&str>,
-    ) -> Result<(), (ReasonCode, &'static str)> {
+    pub(crate) fn check_owner(&self, newcomer: &AuthenticatedClient, owner: Option<&str>) -> Result<(), ConnectError> {
         let is_foreign = belongs_to_another(owner, newcomer.owner().map(|user| &**user));
         if !is_foreign || newcomer.access.other_user == ForeignSession::End {
             return Ok(());
         }
         stats::add(|s| &s.refused_owner, 1);
-        Err((ReasonCode::NotAuthorized, FOREIGN_SESSION))
+        Err(ConnectError::new(ReasonCode::NotAuthorized, FOREIGN_SESSION))
     }
 
     /// Refuses a client that takes over a connection, the one at `connected`, if that happens to its client identifier
@@ -276,7 +273,7 @@ impl Broker {
         newcomer: &AuthenticatedClient,
         client_id: &ClientId,
         connected: &dyn Display,
-    ) -> Result<(), (ReasonCode, &'static str)> {
+    ) -> Result<(), ConnectError> {
         if self.registry.count_takeover(client_id, self.limits.load().takeovers_per_minute, self.clock.tick()) {
             return Ok(());
         }
@@ -285,7 +282,7 @@ impl Broker {
             client = %escape(client_id), address = %newcomer.ingress.client_address, %connected,
             "two clients use one client id: takeovers are refused for a while"
         );
-        Err((ReasonCode::ServerBusy, "taken over too often"))
+        Err(ConnectError::new(ReasonCode::ServerBusy, "taken over too often"))
     }
 
     /// Waits until the disk takes something again.
@@ -300,7 +297,7 @@ impl Broker {
         &self,
         socket: &Socket,
         done: impl Future<Output = T>,
-    ) -> Result<T, (ReasonCode, &'static str)> {
+    ) -> Result<T, ConnectError> {
         let left = async {
             // It does not count against the limit on half-open connections.
             let mut waits = None;

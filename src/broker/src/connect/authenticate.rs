@@ -1,12 +1,12 @@
 //! Authentication of a CONNECT: by password, certificate or token, or by MQTT 5's exchange of AUTH packets.
 
-use crate::Broker;
 use crate::access::Access;
-use crate::connect::handshake::{ConnectRefused, ConnectRequest, client_maximum, read_some, send_connack};
+use crate::connect::handshake::{ConnectRequest, read_some};
 use crate::connect::listener::Ingress;
 use crate::connection::{Connection, DisconnectCause};
 use crate::limits::half_sent::ArrivingShare;
-use crate::stats;
+use crate::refusal::{ConnectRefused, client_maximum, send_connack};
+use crate::{Broker, stats};
 use nightjar_auth::{Credentials, Denied, Exchange, Identity, Step};
 use nightjar_base::{Wall, millis};
 use nightjar_dynsec::KeptOut;

@@ -1,8 +1,8 @@
 //! The answer to CONNECT: keep alive, session expiry, limits for sending, and the CONNACK.
 
-use crate::connect::handshake::client_maximum;
 use crate::limits::Limits;
 use crate::outbound::send_state::{SendLimits, SendState};
+use crate::refusal::client_maximum;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_flow::{Aliases, Outbound};
 use nightjar_mqtt::property::ConnAckProperties;

@@ -4,10 +4,10 @@ use crate::limits::Limits;
 use crate::limits::half_sent::ArrivingShare;
 use crate::limits::overload::Lasting;
 use crate::publish::is_reserved_topic;
+use crate::refusal::{ConnectError, ConnectRefused, send_connack};
 use crate::{Broker, stats};
 use nightjar_mqtt::{
-    ConnAck, Connect, DecodeError, ErrorKind, MAX_PACKET_SIZE, Packet, PacketType, ReasonCode, Version,
-    connect_version, decode_connect, encode, frame,
+    ConnAck, Connect, DecodeError, ErrorKind, PacketType, ReasonCode, Version, connect_version, decode_connect, frame,
 };
 use nightjar_platform::task;
 use nightjar_transport::Socket;
@@ -19,80 +19,6 @@ const CONNECTION_BYTES: usize = 8 << 10;
 const PROPERTY_BYTES: usize = 160;
 /// Bytes read at a time before CONNECT is complete: most are far smaller.
 const READ: usize = 2048;
-
-/// Why a socket never became a connection.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum ConnectRefused {
-    #[error("no CONNECT within the time allowed")]
-    Timeout,
-    #[error("closed before CONNECT")]
-    Closed,
-    #[error("first packet is not CONNECT [MQTT-3.1.0-1]")]
-    NotConnect,
-    #[error("{0}")]
-    Decode(#[from] DecodeError),
-    #[error("socket: {0}")]
-    Io(#[from] io::Error),
-    #[error("{0}")]
-    Transport(#[from] nightjar_transport::AcceptError),
-    #[error("{0}")]
-    TooMany(&'static str),
-    /// Above the mark not even the rest of a CONNECT is read.
-    #[error("a large CONNECT, and too much memory is taken (limits.memory_high_watermark)")]
-    Full,
-    #[error("{0}")]
-    Refused(&'static str),
-    #[error("{reason}, client {client_id:?}")]
-    OfClient { client_id: String, reason: &'static str },
-    #[error("{reason}, client {client_id:?}, user {user:?}")]
-    Denied { client_id: String, user: String, reason: String },
-}
-
-impl ConnectRefused {
-    /// Whether there is nothing to tell an operator: a health check of a balancer, or one of very many refused
-    /// connections.
-    pub(crate) fn is_quiet(&self) -> bool {
-        match self {
-            Self::Transport(refused) => refused.is_quiet(),
-            Self::TooMany(_) | Self::Full => true,
-            _ => false,
-        }
-    }
-
-    /// Whether it tells nothing about a client: a health check, or somebody who looks which ports are open.
-    pub(crate) fn is_of_nobody(&self) -> bool {
-        match self {
-            Self::Transport(refused) => refused.is_quiet(),
-            Self::Closed => true,
-            _ => false,
-        }
-    }
-
-    /// The client identifier that it claimed, if it came so far.
-    pub(crate) fn client_id(&self) -> Option<&str> {
-        match self {
-            Self::Denied { client_id, .. } | Self::OfClient { client_id, .. } => Some(client_id),
-            _ => None,
-        }
-    }
-
-    /// The user that it claimed to be, as it may be shown.
-    pub(crate) fn user(&self) -> Option<&str> {
-        match self {
-            Self::Denied { user, .. } => Some(user).filter(|user| !user.is_empty()).map(String::as_str),
-            _ => None,
-        }
-    }
-
-    /// Why, without who it was.
-    pub(crate) fn reason(&self) -> String {
-        match self {
-            Self::Denied { reason, .. } => reason.clone(),
-            Self::OfClient { reason, .. } => (*reason).to_owned(),
-            other => other.to_string(),
-        }
-    }
-}
 
 /// A CONNECT, and the bytes behind it in the same read.
 pub(crate) struct ConnectRequest {
@@ -159,51 +85,66 @@ impl Broker {
     }
 
     /// Checks a CONNECT against the settings.
-    pub(crate) fn check_connect(&self, connect: &Connect, limits: &Limits) -> Result<(), (ReasonCode, &'static str)> {
+    pub(crate) fn check_connect(&self, connect: &Connect, limits: &Limits) -> Result<(), ConnectError> {
         if connect.version == Version::V31 && !limits.allow_v31 {
-            return Err((ReasonCode::UnsupportedProtocolVersion, "MQTT 3.1 is turned off (mqtt.allow_v31)"));
+            return Err(ConnectError::new(
+                ReasonCode::UnsupportedProtocolVersion,
+                "MQTT 3.1 is turned off (mqtt.allow_v31)",
+            ));
         }
         if connect.client_id.is_empty() {
             // [MQTT-3.1.3-8]: a client before v5 is not told the id, so it could never resume the session.
             if connect.version != Version::V5 && !connect.clean_start {
-                return Err((ReasonCode::ClientIdentifierNotValid, "empty client id without clean session"));
+                return Err(ConnectError::new(
+                    ReasonCode::ClientIdentifierNotValid,
+                    "empty client id without clean session",
+                ));
             }
             if !limits.allow_empty_client_id || connect.version == Version::V31 {
-                return Err((ReasonCode::ClientIdentifierNotValid, "empty client id (mqtt.allow_empty_client_id)"));
+                return Err(ConnectError::new(
+                    ReasonCode::ClientIdentifierNotValid,
+                    "empty client id (mqtt.allow_empty_client_id)",
+                ));
             }
         }
         if connect.client_id.len() > limits.max_client_id {
-            return Err((ReasonCode::ClientIdentifierNotValid, "client id longer than mqtt.max_client_id_length"));
+            return Err(ConnectError::new(
+                ReasonCode::ClientIdentifierNotValid,
+                "client id longer than mqtt.max_client_id_length",
+            ));
         }
         if let Some(will) = &connect.will {
             if will.qos > limits.max_qos {
-                return Err((ReasonCode::QoSNotSupported, "will QoS above mqtt.max_qos"));
+                return Err(ConnectError::new(ReasonCode::QoSNotSupported, "will QoS above mqtt.max_qos"));
             }
             if will.retain && !limits.retain_available {
-                return Err((ReasonCode::RetainNotSupported, "will retain, but mqtt.retain_available is false"));
+                return Err(ConnectError::new(
+                    ReasonCode::RetainNotSupported,
+                    "will retain, but mqtt.retain_available is false",
+                ));
             }
             if will.payload.len() + will.topic.len() > limits.max_will_size {
-                return Err((ReasonCode::PacketTooLarge, "will larger than limits.max_will_size"));
+                return Err(ConnectError::new(ReasonCode::PacketTooLarge, "will larger than limits.max_will_size"));
             }
             if is_reserved_topic(&will.topic) {
-                return Err((ReasonCode::NotAuthorized, "will topic in $SYS"));
+                return Err(ConnectError::new(ReasonCode::NotAuthorized, "will topic in $SYS"));
             }
             if self.dynsec.is_reserved(&will.topic) {
-                return Err((ReasonCode::NotAuthorized, "will topic in $CONTROL"));
+                return Err(ConnectError::new(ReasonCode::NotAuthorized, "will topic in $CONTROL"));
             }
             if !limits.takes_topic(&will.topic) {
-                return Err((
+                return Err(ConnectError::new(
                     ReasonCode::TopicNameInvalid,
                     "will topic above mqtt.max_topic_length or mqtt.max_topic_levels",
                 ));
             }
         }
         if self.is_stopping() {
-            return Err((ReasonCode::ServerUnavailable, "the broker stops"));
+            return Err(ConnectError::new(ReasonCode::ServerUnavailable, "the broker stops"));
         }
         // A bridge has no such limit, since it takes messages away.
         if limits.memory_mark != u64::MAX && !self.has_memory_for(Lasting::Connection, CONNECTION_BYTES) {
-            return Err((ReasonCode::ServerBusy, "memory is above limits.memory_high_watermark"));
+            return Err(ConnectError::new(ReasonCode::ServerBusy, "memory is above limits.memory_high_watermark"));
         }
         Ok(())
     }
@@ -238,25 +179,5 @@ pub(crate) async fn read_some(
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => socket.readable().await?,
             Err(error) => return Err(error.into()),
         }
-    }
-}
-
-/// Sends a CONNACK that refuses; whether it arrives does not matter any more.
-pub(crate) async fn send_connack(stream: &Socket, version: Version, maximum: usize, connack: &ConnAck) {
-    let mut bytes = Vec::new();
-    encode(&Packet::ConnAck(Box::new(connack.clone())), version, &mut bytes);
-    // [MQTT-3.1.2-24]. A new socket has room for these few bytes; if it has not, nothing is lost.
-    if bytes.len() <= maximum && stream.writable().await.is_ok() && stream.try_write(&bytes).is_ok() {
-        let _ = stream.try_flush();
-        stats::add(|s| &s.packets_sent, 1);
-        stats::add(|s| &s.bytes_sent, bytes.len() as u64);
-    }
-}
-
-/// The largest packet that a client takes.
-pub(crate) fn client_maximum(connect: &Connect) -> usize {
-    match connect.properties.maximum_packet_size.map(usize::try_from) {
-        Some(Ok(size)) if size < MAX_PACKET_SIZE => size,
-        _ => usize::MAX,
     }
 }

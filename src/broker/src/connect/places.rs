@@ -3,14 +3,13 @@
 //! Clients are counted, not sockets. A client that comes back while the broker still has its old connection takes over
 //! the place of that one, which is about to end [MQTT-3.1.4-3]. Half-open connections have as many places again.
 
-use crate::Broker;
 use crate::connect::acquire_session::AuthenticatedClient;
-use crate::connect::handshake::ConnectRefused;
 use crate::connect::listener::{Arrival, ConnectionPermit, Ingress};
 use crate::limits::Limits;
 use crate::limits::quotas::{QuotaExceeded, QuotaGuard, QuotaLimits, RateLimit, UserQuota};
 use crate::outbound::client::ClientHandle;
-use crate::stats;
+use crate::refusal::{ConnectError, ConnectRefused};
+use crate::{Broker, stats};
 use nightjar_auth::Identity;
 use nightjar_mqtt::ReasonCode;
 use nightjar_platform::net::network;
@@ -58,27 +57,28 @@ impl Broker {
         (listener, mut address): (Arrival, AddressPlace),
         newcomer: &AuthenticatedClient,
         old: Option<&ClientHandle>,
-    ) -> Result<(Places, UserQuota), (ReasonCode, &'static str)> {
+    ) -> Result<(Places, UserQuota), ConnectError> {
         let AuthenticatedClient { ingress, limits, authenticated, .. } = newcomer;
         let identity = &authenticated.identity;
         if old.is_none() && self.connected().saturating_sub(self.loops.own_connected()) >= limits.max_connections {
-            return Err((ReasonCode::ServerBusy, "too many connections"));
+            return Err(ConnectError::new(ReasonCode::ServerBusy, "too many connections"));
         }
         let old = old.map(|old| &old.info);
         let same_listener = old.is_some_and(|old| Arc::ptr_eq(&old.ingress.listener, &ingress.listener));
-        let listener = listener.connect(same_listener).map_err(|why| (ReasonCode::QuotaExceeded, why))?;
+        let listener =
+            listener.connect(same_listener).map_err(|why| ConnectError::new(ReasonCode::QuotaExceeded, why))?;
         if let Some(address) = &mut address {
             let of = |ingress: &Ingress| ingress.client_address.ip().map(network);
             let same_address = old.is_some_and(|old| of(&old.ingress) == of(ingress));
             address.connect(same_address).map_err(|_| {
                 stats::add(|s| &s.refused_address, 1);
-                (ReasonCode::QuotaExceeded, TOO_MANY_OF_ADDRESS)
+                ConnectError::new(ReasonCode::QuotaExceeded, TOO_MANY_OF_ADDRESS)
             })?;
         }
         let same_user = old.is_some_and(|old| old.identity.owner() == identity.owner());
         let user_quota = self.count_user(identity, limits, limits.connections_per_user, same_user).map_err(|_| {
             stats::add(|s| &s.refused_user, 1);
-            (ReasonCode::QuotaExceeded, "too many connections of this user")
+            ConnectError::new(ReasonCode::QuotaExceeded, "too many connections of this user")
         })?;
         Ok((Places { _listener: listener, _address: address }, user_quota))
     }

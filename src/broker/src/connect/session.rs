@@ -9,7 +9,7 @@ use crate::cluster::takeover::{NO_QUORUM, has_lease_soon};
 use crate::connect::acquire_session::{AuthenticatedClient, FOREIGN_SESSION, SessionStart};
 use crate::connect::authenticate::Reauthentication;
 use crate::connect::connack::generated_id;
-use crate::connect::handshake::{ConnectRefused, ConnectRequest, client_maximum, send_connack};
+use crate::connect::handshake::ConnectRequest;
 use crate::connect::listener::{Arrival, Ingress};
 use crate::connect::places::{AddressPlace, Places};
 use crate::connection::queued_jobs::QueuedJobs;
@@ -22,6 +22,7 @@ use crate::outbound::flush::FlushInbox;
 use crate::outbound::retained_replay::RetainedReplay;
 use crate::publish::RouteCache;
 use crate::publish::loops::{CLOCK_PROPERTY, connects_as_bridge};
+use crate::refusal::{ConnectError, ConnectRefused, client_maximum, send_connack};
 use crate::session::bridge::{BRIDGE_PROPERTY, is_nightjar};
 use crate::session::registry::ClientLock;
 use crate::session::will::interval_as_expiry;
@@ -55,7 +56,10 @@ impl Broker {
         let checked = self.check_connect(&opening.connect, &limits);
         let reserved = is_bridge(&opening.connect.client_id) && !ingress.listener.settings().bridge;
         let checked = match reserved {
-            true => Err((ReasonCode::ClientIdentifierNotValid, "client ids that begin so are those of bridges")),
+            true => Err(ConnectError::new(
+                ReasonCode::ClientIdentifierNotValid,
+                "client ids that begin so are those of bridges",
+            )),
             false => checked,
         };
         let checked = match checked {
@@ -97,7 +101,7 @@ impl Broker {
             && !rights.publish(&will.topic, will.qos, will.retain)
         {
             stats::add(|s| &s.denied_publish, 1);
-            let refused = (ReasonCode::NotAuthorized, "a will that it may not publish");
+            let refused = ConnectError::new(ReasonCode::NotAuthorized, "a will that it may not publish");
             return Err(refuse(&newcomer.socket, connect, refused).await);
         }
         let client_lock = match self.unless_it_leaves(&newcomer.socket, self.registry.lock_client(&client_id)).await {
@@ -116,7 +120,7 @@ impl Broker {
             old.wait_closed().await;
         }
         if self.is_stopping() {
-            let refused = (ReasonCode::ServerUnavailable, "the broker stops");
+            let refused = ConnectError::new(ReasonCode::ServerUnavailable, "the broker stops");
             return Err(refuse(&newcomer.socket, connect, refused).await);
         }
         // Where roles decide, the client is let in all the same, as by mosquitto, and its will is never published.
@@ -131,7 +135,7 @@ impl Broker {
     }
 
     /// Waits until this node knows every change of users that was answered: it does while it has a lease.
-    async fn has_newest_users(&self) -> Result<(), (ReasonCode, &'static str)> {
+    async fn has_newest_users(&self) -> Result<(), ConnectError> {
         match &self.cluster {
             Some(cluster) if self.dynsec.directory.has_been_on() && !has_lease_soon(&**cluster).await => Err(NO_QUORUM),
             _ => Ok(()),
@@ -146,7 +150,7 @@ impl Broker {
         connected: Option<&ClientHandle>,
         client_id: &ClientId,
         newcomer: &AuthenticatedClient,
-    ) -> Result<(), (ReasonCode, &'static str)> {
+    ) -> Result<(), ConnectError> {
         if self.cluster.is_none() {
             let store = self.store.lock(self.store.shard_of(client_id));
             let owner = store.session_by_client(client_id).and_then(|session| session.user().cloned());
@@ -351,7 +355,7 @@ impl Broker {
 }
 
 /// Tells a client why it is not let in, in the words of its version.
-async fn refuse(socket: &Socket, connect: &Connect, (reason, why): (ReasonCode, &'static str)) -> ConnectRefused {
+async fn refuse(socket: &Socket, connect: &Connect, ConnectError { reason, why }: ConnectError) -> ConnectRefused {
     stats::add(|s| &s.refused_connect, 1);
     let mut connack = ConnAck::new(false, reason);
     connack.properties.reason_string = (why == FOREIGN_SESSION).then(|| why.to_owned());

@@ -4,6 +4,7 @@
 use crate::cluster::takeover::AttachRequest;
 use crate::outbound::flush;
 use crate::publish::loops::with_stamp;
+use crate::refusal::ConnectError;
 use crate::session::subscriber::Subscriber;
 use crate::{Broker, Handle};
 use nightjar_auth::Identity;
@@ -125,7 +126,7 @@ impl Handle {
             client.close(crate::outbound::client::CloseReason::TakenOver);
             client.wait_closed().await;
         }
-        if let Err((_, why)) = broker.take_over_session(&client_id, |_, _| Ok(())).await {
+        if let Err(ConnectError { why, .. }) = broker.take_over_session(&client_id, |_, _| Ok(())).await {
             tracing::warn!(client = %client_id, why, "a bridge's session cannot be had");
         }
         let shard = broker.store.shard_of(&client_id);
