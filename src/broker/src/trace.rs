@@ -16,13 +16,13 @@ use tokio::sync::mpsc::{Receiver, Sender, channel};
 /// Events that may wait for a subscriber. Further ones are counted and left out.
 const MAX_WAITING_EVENTS: usize = 4096;
 
-static LOOKERS: AtomicUsize = AtomicUsize::new(0);
+static SUBSCRIBERS: AtomicUsize = AtomicUsize::new(0);
 static HUB: RwLock<Vec<Arc<TraceSubscriber>>> = RwLock::new(Vec::new());
 
 /// Whether there is a subscriber.
 #[inline]
 pub(crate) fn is_enabled() -> bool {
-    LOOKERS.load(Ordering::Relaxed) > 0
+    SUBSCRIBERS.load(Ordering::Relaxed) > 0
 }
 
 /// The events that a subscriber wants: all conditions that are set must match.
@@ -99,7 +99,7 @@ pub fn subscribe(lens: TraceFilter) -> TraceStream {
     let (events, receiver) = channel(MAX_WAITING_EVENTS);
     let subscriber = Arc::new(TraceSubscriber { lens, events, missed: AtomicU64::new(0) });
     HUB.write().push(Arc::clone(&subscriber));
-    LOOKERS.fetch_add(1, Ordering::Relaxed);
+    SUBSCRIBERS.fetch_add(1, Ordering::Relaxed);
     TraceStream { events: receiver, subscriber }
 }
 
@@ -112,7 +112,7 @@ impl TraceStream {
 
 impl Drop for TraceStream {
     fn drop(&mut self) {
-        LOOKERS.fetch_sub(1, Ordering::Relaxed);
+        SUBSCRIBERS.fetch_sub(1, Ordering::Relaxed);
         HUB.write().retain(|subscriber| !Arc::ptr_eq(subscriber, &self.subscriber));
     }
 }

@@ -1,4 +1,4 @@
-//! The doors: listeners, one socket of each on every loop thread.
+//! Accepts sockets, counts them, and runs each from its handshake to its end.
 
 use crate::connect::listener::{Arrival, Ingress, Listener};
 use crate::connect::places::Places;
@@ -69,34 +69,34 @@ pub struct Worker {
 
 impl Worker {
     /// Accepts connections of `listener` on this thread, until it is closed or the broker stops.
-    pub fn accept(&self, socket: Acceptor, listener: Arc<Listener>) {
-        self.accept_until(socket, listener, std::future::pending());
+    pub fn accept(&self, acceptor: Acceptor, listener: Arc<Listener>) {
+        self.accept_until(acceptor, listener, std::future::pending());
     }
 
     /// The same, or until the listener has `moved` to other sockets. Who waits at this one then is still let in.
     pub fn accept_until(
         &self,
-        socket: Acceptor,
+        acceptor: Acceptor,
         listener: Arc<Listener>,
         moved: impl Future<Output = ()> + Send + 'static,
     ) {
         let (broker, inbox) = (Arc::clone(&self.broker), Arc::clone(&self.inbox));
         broker.listeners.opened(&listener);
         task::spawn(async move {
-            let take = |fresh| {
+            let take = |socket| {
                 stats::add(|s| &s.sockets_opened, 1);
-                admit(&broker, &inbox, &listener, fresh);
+                admit(&broker, &inbox, &listener, socket);
             };
             let mut moved = std::pin::pin!(moved);
             while !broker.is_stopping() {
                 let accepted = tokio::select! {
                     biased;
                     () = listener.closed() => return,
-                    () = &mut moved => return socket.close().into_iter().for_each(take),
-                    accepted = socket.accept() => accepted,
+                    () = &mut moved => return acceptor.close().into_iter().for_each(take),
+                    accepted = acceptor.accept() => accepted,
                 };
                 match accepted {
-                    Ok(fresh) => take(fresh),
+                    Ok(socket) => take(socket),
                     Err(error) => {
                         tracing::warn!(%error, listener = %listener.name, "cannot accept");
                         task::sleep(ACCEPT_RETRY_DELAY).await;
@@ -125,21 +125,21 @@ pub enum AdoptedSocket {
 impl Worker {
     /// Takes it in as a connection of `listener` on this thread.
     pub fn adopt(&self, adopted: AdoptedSocket, listener: &Arc<Listener>) {
-        let fresh = match adopted {
+        let socket = match adopted {
             AdoptedSocket::WebSocket { stream, address, rest } => {
                 TcpStream::from_std(stream).map(|stream| NewSocket::WebSocket(stream, address, rest))
             }
             AdoptedSocket::Pair(stream) => UnixStream::from_std(stream).map(NewSocket::Unix),
         };
-        match fresh {
-            Ok(fresh) => admit(&self.broker, &self.inbox, listener, fresh),
+        match socket {
+            Ok(socket) => admit(&self.broker, &self.inbox, listener, socket),
             Err(error) => tracing::warn!(%error, listener = %listener.name, "a connection cannot be taken over"),
         }
     }
 }
 
 /// Lets a socket in, or closes it if there are too many.
-fn admit(broker: &Arc<Broker>, inbox: &Arc<FlushInbox>, listener: &Arc<Listener>, fresh: NewSocket) {
+fn admit(broker: &Arc<Broker>, inbox: &Arc<FlushInbox>, listener: &Arc<Listener>, socket: NewSocket) {
     let (limits, now) = (broker.limits.load(), broker.clock.tick());
     let half_open = broker.half_open.load(Ordering::Relaxed);
     let place = if half_open.saturating_sub(broker.waiting_for_disk.load(Ordering::Relaxed)) >= limits.half_open {
@@ -165,7 +165,7 @@ fn admit(broker: &Arc<Broker>, inbox: &Arc<FlushInbox>, listener: &Arc<Listener>
                 Arc::clone(inbox),
                 Arc::clone(listener),
                 place,
-                fresh,
+                socket,
             ))));
         }
         Err(why) => {
@@ -183,16 +183,16 @@ async fn serve<F: Future<Output = Option<(Box<Connection>, Places)>>>(opening: P
     }
 }
 
-/// From the fresh socket to a connection; `None` if it was refused.
+/// From the new socket to a connection; `None` if it was refused.
 async fn open(
     broker: Arc<Broker>,
     inbox: Arc<FlushInbox>,
     listener: Arc<Listener>,
     place: Arrival,
-    fresh: NewSocket,
+    socket: NewSocket,
 ) -> Option<(Box<Connection>, Places)> {
-    let (mut remote, name) = (fresh.remote(), Arc::clone(&listener.name));
-    let result = enter(&broker, &inbox, listener, place, fresh, &mut remote).await;
+    let (mut remote, name) = (socket.remote(), Arc::clone(&listener.name));
+    let result = enter(&broker, &inbox, listener, place, socket, &mut remote).await;
     if let (Err(refusal), true) = (&result, trace::is_enabled()) {
         trace::refused(broker.clock.now(), &remote, refusal.to_string());
     }
@@ -219,20 +219,20 @@ async fn enter(
     inbox: &Arc<FlushInbox>,
     listener: Arc<Listener>,
     place: Arrival,
-    fresh: NewSocket,
+    socket: NewSocket,
     remote: &mut nightjar_transport::ClientAddress,
 ) -> Result<(Connection, Places), ConnectRefused> {
     let settings = listener.settings().clone();
     let half_open = Counted::new(&broker.half_open);
     let direct = *remote;
     // The listener may have moved since the socket was accepted.
-    let is_by_network = !direct.is_local() && (!settings.address.is_local() || !fresh.has_local_end());
+    let is_by_network = !direct.is_local() && (!settings.address.is_local() || !socket.has_local_end());
     // Counted before anything is waited for. The address of a proxy is not that of its clients.
     let by_balancer = settings.transport.trusts_proxy(&direct);
     let counted = if by_balancer { None } else { broker.count_address(&direct)? };
     let half_sent = ArrivingShare::new(broker);
     let opening = async {
-        let arrived = nightjar_transport::accept(fresh, &settings.transport, &|bytes| half_sent.may_hold(bytes)).await;
+        let arrived = nightjar_transport::accept(socket, &settings.transport, &|bytes| half_sent.may_hold(bytes)).await;
         let arrived = arrived.map_err(|refused| match &refused {
             // As with a wrong password, it is the name that the client claims.
             AcceptError::Certificate { name, .. } => {
@@ -242,12 +242,12 @@ async fn enter(
         })?;
         *remote = arrived.remote;
         let counted = if by_balancer { broker.count_address(remote)? } else { counted };
-        let opening = broker.receive_connect(&arrived.socket, &settings.limits, &half_sent).await?;
-        Ok((arrived, counted, opening))
+        let request = broker.receive_connect(&arrived.socket, &settings.limits, &half_sent).await?;
+        Ok((arrived, counted, request))
     };
     // One deadline for all of it: proxies, handshakes and CONNECT.
     let opened = task::timeout(settings.limits.connect_timeout, opening).await;
-    let (arrived, counted, opening) = opened.unwrap_or(Err(ConnectRefused::Timeout))?;
+    let (arrived, counted, request) = opened.unwrap_or(Err(ConnectRefused::Timeout))?;
     let ingress = Ingress {
         listener,
         strict: settings.strict,
@@ -256,7 +256,7 @@ async fn enter(
         is_local: arrived.is_local,
         is_by_network,
     };
-    let entered = broker.attach(arrived.socket, ingress, arrived.tls, inbox, opening, (place, counted)).await?;
+    let entered = broker.attach(arrived.socket, ingress, arrived.tls, inbox, request, (place, counted)).await?;
     drop((half_open, half_sent));
     Ok(entered)
 }

@@ -92,12 +92,12 @@ impl Broker {
     /// Finds or makes the session, durably where it may outlive the connection.
     pub(crate) async fn acquire_session(
         self: &Arc<Self>,
-        newcomer: &AuthenticatedClient,
+        client: &AuthenticatedClient,
         client_id: &ClientId,
         will: Option<Will>,
     ) -> Result<SessionStart, ConnectError> {
         for _ in 0..MAX_TAKEOVER_TRIES {
-            if let Some(taken) = self.try_session(newcomer, client_id, will.clone()).await? {
+            if let Some(taken) = self.try_session(client, client_id, will.clone()).await? {
                 return Ok(taken);
             }
         }
@@ -108,28 +108,28 @@ impl Broker {
     /// between, or the will of its last connection must be published first.
     async fn try_session(
         self: &Arc<Self>,
-        newcomer: &AuthenticatedClient,
+        client: &AuthenticatedClient,
         client_id: &ClientId,
         will: Option<Will>,
     ) -> Result<Option<SessionStart>, ConnectError> {
-        let (connect, limits) = (&newcomer.connect, &newcomer.limits);
+        let (connect, limits) = (&client.connect, &client.limits);
         let expiry = limits.expiry(connect);
         let shard = self.store.shard_of(client_id);
         let is_kept = expiry > 0 || will.is_some();
         if !self.store.is_writable() && (is_kept || self.store.lock(shard).session_id_by_client(client_id).is_some()) {
             // Submit nothing for it while the disk is full.
-            self.unless_it_leaves(&newcomer.socket, self.disk_has_room()).await?;
+            self.unless_it_leaves(&client.socket, self.disk_has_room()).await?;
         }
         let may_take = |owner: Option<&str>, holder: Option<IncarnationId>| {
-            if self.store.recent_sync_millis() >= SLOW_SYNC_MS && newcomer.has_given_up() {
+            if self.store.recent_sync_millis() >= SLOW_SYNC_MS && client.has_given_up() {
                 // Its next attempts wait behind this one, which would cost them several commits.
                 return Err(LEFT);
             }
-            self.check_login(newcomer)?;
-            self.check_owner(newcomer, owner)?;
+            self.check_login(client)?;
+            self.check_owner(client, owner)?;
             let name = |holder| self.cluster.as_ref().and_then(|cluster| cluster.node_name(holder));
             let holder = holder.map(|holder| name(holder).unwrap_or_else(|| "another node".into()));
-            holder.map_or(Ok(()), |holder| self.check_takeover(newcomer, client_id, &holder))
+            holder.map_or(Ok(()), |holder| self.check_takeover(client, client_id, &holder))
         };
         self.take_over_session(client_id, may_take).await?;
         let (existing, owner) = {
@@ -139,14 +139,14 @@ impl Broker {
             (existing, owner)
         };
         // It may have been made since.
-        self.check_owner(newcomer, owner.as_deref())?;
-        let another = belongs_to_another(owner.as_deref(), newcomer.owner().map(|user| &**user));
+        self.check_owner(client, owner.as_deref())?;
+        let another = belongs_to_another(owner.as_deref(), client.owner().map(|user| &**user));
         // Where another user's session may be taken, nothing of it is.
         let clean_start = connect.clean_start || another;
         let resumes = existing.is_some() && !clean_start;
         let mut ops = Vec::new();
         if let Some(session) = existing {
-            if !self.unless_it_leaves(&newcomer.socket, self.previous_connection_ended(resumes)).await? {
+            if !self.unless_it_leaves(&client.socket, self.previous_connection_ended(resumes)).await? {
                 return Err(NO_QUORUM);
             }
             self.finish_previous_connection(shard, session, resumes, &mut ops).await;
@@ -156,7 +156,7 @@ impl Broker {
             if let Some(session) = existing {
                 ops.push((shard, Op::End { session }));
                 let position = self.store.submit(&mut ops, None);
-                self.unless_it_leaves(&newcomer.socket, self.store.wait(position)).await?;
+                self.unless_it_leaves(&client.socket, self.store.wait(position)).await?;
             }
             return Ok(Some(self.transient(client_id, None)));
         }
@@ -167,15 +167,14 @@ impl Broker {
             session.map_or(0, Session::in_flight_end)
         };
         let epoch = self.new_connection_epoch();
-        let (client, user, queue) = (Arc::clone(client_id), newcomer.owner().cloned(), limits.queue);
         let attach = AttachRequest {
-            client_id: client,
-            user,
+            client_id: Arc::clone(client_id),
+            user: client.owner().cloned(),
             clean_start,
             expiry,
             epoch,
             will,
-            limits: queue,
+            limits: limits.queue,
             takes_foreign: another,
         };
         ops.push((shard, self.attach_op(attach)));
@@ -185,7 +184,7 @@ impl Broker {
         }
         let expected = self.pending_attaches.expect(epoch);
         let position = self.store.submit(&mut ops, None);
-        let attached = self.unless_it_leaves(&newcomer.socket, self.attached_in_time(position)).await;
+        let attached = self.unless_it_leaves(&client.socket, self.attached_in_time(position)).await;
         if attached != Ok(true) {
             self.detach_when_attached(client_id, shard, epoch, position);
             return Err(attached.err().unwrap_or(NO_QUORUM));
@@ -210,7 +209,7 @@ impl Broker {
             return Ok(Some(self.transient(client_id, Some(binding))));
         }
         let subscriptions = || session.subscriptions();
-        let subscriber = self.add_subscriber(shard, id, client_id, newcomer.owner());
+        let subscriber = self.add_subscriber(shard, id, client_id, client.owner());
         // Another node may have sent some of its queue.
         subscriber.record_first_unsent(session.first_unsent());
         let start = SessionStart {
@@ -243,12 +242,12 @@ impl Broker {
 
     /// Refuses a client whose login was withdrawn after it was checked, or before by a node that was behind. A node with a
     /// lease knows every change of users that was answered.
-    pub(crate) fn check_login(&self, newcomer: &AuthenticatedClient) -> Result<(), ConnectError> {
+    pub(crate) fn check_login(&self, client: &AuthenticatedClient) -> Result<(), ConnectError> {
         let access = self.access.load();
-        if Arc::ptr_eq(&access, &newcomer.access) && !self.dynsec.directory.has_been_on() {
+        if Arc::ptr_eq(&access, &client.access) && !self.dynsec.directory.has_been_on() {
             return Ok(());
         }
-        let AuthenticatedClient { authenticated, connect, ingress, .. } = newcomer;
+        let AuthenticatedClient { authenticated, connect, ingress, .. } = client;
         access.check_again(&authenticated.identity, &connect.client_id, ingress).map_err(|denied| {
             stats::add(|s| &s.refused_credentials, 1);
             ConnectError::new(reason_of(&denied, connect.version), "its login was withdrawn a moment ago")
@@ -257,9 +256,9 @@ impl Broker {
 
     /// Refuses a client whose client identifier has a session of another user, unless such sessions end
     /// (`auth.foreign_session`).
-    pub(crate) fn check_owner(&self, newcomer: &AuthenticatedClient, owner: Option<&str>) -> Result<(), ConnectError> {
-        let is_foreign = belongs_to_another(owner, newcomer.owner().map(|user| &**user));
-        if !is_foreign || newcomer.access.other_user == ForeignSession::End {
+    pub(crate) fn check_owner(&self, client: &AuthenticatedClient, owner: Option<&str>) -> Result<(), ConnectError> {
+        let is_foreign = belongs_to_another(owner, client.owner().map(|user| &**user));
+        if !is_foreign || client.access.other_user == ForeignSession::End {
             return Ok(());
         }
         stats::add(|s| &s.refused_owner, 1);
@@ -270,7 +269,7 @@ impl Broker {
     /// again and again.
     pub(crate) fn check_takeover(
         &self,
-        newcomer: &AuthenticatedClient,
+        client: &AuthenticatedClient,
         client_id: &ClientId,
         connected: &dyn Display,
     ) -> Result<(), ConnectError> {
@@ -279,7 +278,7 @@ impl Broker {
         }
         stats::add(|s| &s.refused_takeover, 1);
         tracing::warn!(
-            client = %escape(client_id), address = %newcomer.ingress.client_address, %connected,
+            client = %escape(client_id), address = %client.ingress.client_address, %connected,
             "two clients use one client id: takeovers are refused for a while"
         );
         Err(ConnectError::new(ReasonCode::ServerBusy, "taken over too often"))

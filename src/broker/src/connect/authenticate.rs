@@ -37,18 +37,18 @@ impl Broker {
         socket: &Socket,
         ingress: &Ingress,
         tls: Option<&TlsInfo>,
-        opening: &mut ConnectRequest,
+        request: &mut ConnectRequest,
     ) -> Result<Authenticated, ConnectRefused> {
-        let connect = &opening.connect;
+        let connect = &request.connect;
         let result = match &connect.properties.authentication_method {
             Some(method) => {
                 let method = method.clone();
-                let data = opening.connect.properties.authentication_data.take().unwrap_or_default();
-                self.exchange(access, socket, ingress, method, data, &mut opening.rest).await
+                let data = request.connect.properties.authentication_data.take().unwrap_or_default();
+                self.exchange(access, socket, ingress, method, data, &mut request.rest).await
             }
             None => Self::by_credentials(access, ingress, tls, connect).await,
         };
-        let connect = &opening.connect;
+        let connect = &request.connect;
         // Who is disabled, or bound to another client identifier, is kept out whatever way he comes.
         let result = result.and_then(|found| match access.auth.keeps_out(&found.identity, &connect.client_id) {
             None => Ok(found),

@@ -1,4 +1,4 @@
-//! From a fresh socket to an accepted CONNECT.
+//! From a new socket to an accepted CONNECT.
 
 use crate::limits::Limits;
 use crate::limits::half_sent::ArrivingShare;

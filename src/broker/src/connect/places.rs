@@ -55,10 +55,10 @@ impl Broker {
     pub(crate) fn take_places(
         &self,
         (listener, mut address): (Arrival, AddressPlace),
-        newcomer: &AuthenticatedClient,
+        client: &AuthenticatedClient,
         old: Option<&ClientHandle>,
     ) -> Result<(Places, UserQuota), ConnectError> {
-        let AuthenticatedClient { ingress, limits, authenticated, .. } = newcomer;
+        let AuthenticatedClient { ingress, limits, authenticated, .. } = client;
         let identity = &authenticated.identity;
         if old.is_none() && self.connected().saturating_sub(self.loops.own_connected()) >= limits.max_connections {
             return Err(ConnectError::new(ReasonCode::ServerBusy, "too many connections"));

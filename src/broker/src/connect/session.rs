@@ -46,15 +46,15 @@ impl Broker {
         ingress: Ingress,
         tls: Option<TlsInfo>,
         inbox: &Arc<FlushInbox>,
-        mut opening: ConnectRequest,
+        mut request: ConnectRequest,
         arrival: (Arrival, AddressPlace),
     ) -> Result<(Connection, Places), ConnectRefused> {
         if let Some(why) = self.sends_elsewhere().filter(|_| !ingress.listener.settings().bridge) {
-            return Err(self.refuse_for_another(&socket, &opening.connect, why).await);
+            return Err(self.refuse_for_another(&socket, &request.connect, why).await);
         }
         let (limits, access) = (ingress.listener.limits(), self.access.load_full());
-        let checked = self.check_connect(&opening.connect, &limits);
-        let reserved = is_bridge(&opening.connect.client_id) && !ingress.listener.settings().bridge;
+        let checked = self.check_connect(&request.connect, &limits);
+        let reserved = is_bridge(&request.connect.client_id) && !ingress.listener.settings().bridge;
         let checked = match reserved {
             true => Err(ConnectError::new(
                 ReasonCode::ClientIdentifierNotValid,
@@ -67,12 +67,12 @@ impl Broker {
             refused => refused,
         };
         if let Err(refused) = checked {
-            return Err(refuse(&socket, &opening.connect, refused).await);
+            return Err(refuse(&socket, &request.connect, refused).await);
         }
-        let authenticated = self.authenticate(&access, &socket, &ingress, tls.as_ref(), &mut opening).await?;
-        let ConnectRequest { connect, rest } = opening;
+        let authenticated = self.authenticate(&access, &socket, &ingress, tls.as_ref(), &mut request).await?;
+        let ConnectRequest { connect, rest } = request;
         socket.allow_frames(limits.max_packet);
-        let newcomer = AuthenticatedClient {
+        let client = AuthenticatedClient {
             socket,
             ingress,
             tls,
@@ -83,37 +83,37 @@ impl Broker {
             access,
             authenticated,
         };
-        self.start_session(newcomer, arrival).await
+        self.start_session(client, arrival).await
     }
 
     /// Binds an authenticated client to its session.
     async fn start_session(
         self: &Arc<Self>,
-        newcomer: AuthenticatedClient,
+        client: AuthenticatedClient,
         arrival: (Arrival, AddressPlace),
     ) -> Result<(Connection, Places), ConnectRefused> {
-        let connect = &newcomer.connect;
+        let connect = &client.connect;
         let assigned = connect.client_id.is_empty();
         let client_id: ClientId = if assigned { generated_id().into() } else { Arc::from(connect.client_id.as_str()) };
-        let listener = &newcomer.ingress.listener.name;
-        let rights = newcomer.access.rights_at(listener, &client_id, &newcomer.authenticated.identity);
-        if let Some(will) = connect.will.as_ref().filter(|_| newcomer.access.refuses_wills() && !rights.has_roles())
+        let listener = &client.ingress.listener.name;
+        let rights = client.access.rights_at(listener, &client_id, &client.authenticated.identity);
+        if let Some(will) = connect.will.as_ref().filter(|_| client.access.refuses_wills() && !rights.has_roles())
             && !rights.publish(&will.topic, will.qos, will.retain)
         {
             stats::add(|s| &s.denied_publish, 1);
             let refused = ConnectError::new(ReasonCode::NotAuthorized, "a will that it may not publish");
-            return Err(refuse(&newcomer.socket, connect, refused).await);
+            return Err(refuse(&client.socket, connect, refused).await);
         }
-        let client_lock = match self.unless_it_leaves(&newcomer.socket, self.registry.lock_client(&client_id)).await {
+        let client_lock = match self.unless_it_leaves(&client.socket, self.registry.lock_client(&client_id)).await {
             Ok(client_lock) => client_lock,
-            Err(refused) => return Err(refuse(&newcomer.socket, connect, refused).await),
+            Err(refused) => return Err(refuse(&client.socket, connect, refused).await),
         };
-        let allowed = self.has_newest_users().await.and_then(|()| self.check_login(&newcomer));
+        let allowed = self.has_newest_users().await.and_then(|()| self.check_login(&client));
         let old = client_lock.current();
-        let allowed = allowed.and_then(|()| self.may_take_over_here(old.as_deref(), &client_id, &newcomer));
-        let (places, user_quota) = match allowed.and_then(|()| self.take_places(arrival, &newcomer, old.as_deref())) {
+        let allowed = allowed.and_then(|()| self.may_take_over_here(old.as_deref(), &client_id, &client));
+        let (places, user_quota) = match allowed.and_then(|()| self.take_places(arrival, &client, old.as_deref())) {
             Ok(start) => start,
-            Err(refused) => return Err(refuse(&newcomer.socket, connect, refused).await),
+            Err(refused) => return Err(refuse(&client.socket, connect, refused).await),
         };
         if let Some(old) = old {
             old.close(CloseReason::TakenOver);
@@ -121,17 +121,17 @@ impl Broker {
         }
         if self.is_stopping() {
             let refused = ConnectError::new(ReasonCode::ServerUnavailable, "the broker stops");
-            return Err(refuse(&newcomer.socket, connect, refused).await);
+            return Err(refuse(&client.socket, connect, refused).await);
         }
         // Where roles decide, the client is let in all the same, as by mosquitto, and its will is never published.
         let will = connect.will.as_ref();
         let will = will.filter(|will| !rights.has_roles() || rights.publish(&will.topic, will.qos, will.retain));
         let will = will.map(|will| self.will_of(will));
-        let start = match self.acquire_session(&newcomer, &client_id, will.clone()).await {
+        let start = match self.acquire_session(&client, &client_id, will.clone()).await {
             Ok(start) => start,
-            Err(refused) => return Err(refuse(&newcomer.socket, connect, refused).await),
+            Err(refused) => return Err(refuse(&client.socket, connect, refused).await),
         };
-        Ok((self.connect(newcomer, &client_lock, rights, will, start, user_quota), places))
+        Ok((self.connect(client, &client_lock, rights, will, start, user_quota), places))
     }
 
     /// Waits until this node knows every change of users that was answered: it does while it has a lease.
@@ -149,17 +149,17 @@ impl Broker {
         &self,
         connected: Option<&ClientHandle>,
         client_id: &ClientId,
-        newcomer: &AuthenticatedClient,
+        client: &AuthenticatedClient,
     ) -> Result<(), ConnectError> {
         if self.cluster.is_none() {
             let store = self.store.lock(self.store.shard_of(client_id));
             let owner = store.session_by_client(client_id).and_then(|session| session.user().cloned());
             drop(store);
-            self.check_owner(newcomer, owner.as_deref())?;
+            self.check_owner(client, owner.as_deref())?;
         }
         let Some(connected) = connected else { return Ok(()) };
-        self.check_owner(newcomer, connected.info.identity.owner().map(|owner| &**owner))?;
-        self.check_takeover(newcomer, client_id, &connected.info.ingress.client_address)
+        self.check_owner(client, connected.info.identity.owner().map(|owner| &**owner))?;
+        self.check_takeover(client, client_id, &connected.info.ingress.client_address)
     }
 
     /// The will as it is stored.
@@ -175,15 +175,14 @@ impl Broker {
     /// Creates the connection and sends CONNACK; the session's messages follow [MQTT-3.2.0-1].
     fn connect(
         self: &Arc<Self>,
-        newcomer: AuthenticatedClient,
+        client: AuthenticatedClient,
         client_lock: &ClientLock<'_>,
         rights: Rights,
         will: Option<Will>,
         start: SessionStart,
         user_quota: UserQuota,
     ) -> Connection {
-        let AuthenticatedClient { socket, ingress, tls, inbox, connect, rest, limits, access, authenticated } =
-            newcomer;
+        let AuthenticatedClient { socket, ingress, tls, inbox, connect, rest, limits, access, authenticated } = client;
         let connect = &*connect;
         let (version, assigned) = (connect.version, connect.client_id.is_empty());
         let session = start.binding.as_ref().filter(|binding| binding.queue).map(|d| (d.shard, d.session));

@@ -100,7 +100,7 @@ impl Connection {
             }
         }
         let before = self.ops.len();
-        let mut passage = LoopVerdict::Plain;
+        let mut verdict = LoopVerdict::Plain;
         let cut_off = publish.qos > QoS::AtMostOnce
             && (self.broker.has_lost_quorum() || (self.ending && self.broker.lacks_quorum_for_now()));
         if cut_off {
@@ -118,9 +118,9 @@ impl Connection {
             denied?.into()
         } else {
             if self.is_bridge_connection || route.has_bridge_receiver {
-                passage = self.check_loop(publish, &route);
+                verdict = self.check_loop(publish, &route);
             }
-            self.accept(publish, arrival, &route, &passage)?
+            self.accept(publish, arrival, &route, &verdict)?
         };
         if trace::is_enabled() {
             trace::routed(self.now, &self.client, &route.topic, publish, reason.code, route.receivers());
@@ -137,7 +137,7 @@ impl Connection {
             return Err(DisconnectCause::LimitReached(limit));
         }
         // A message that arrived here before is acknowledged when it is durable, as it was then.
-        let durable = self.ops.len() > before || self.waits_for.is_some() || matches!(passage, LoopVerdict::Known);
+        let durable = self.ops.len() > before || self.waits_for.is_some() || matches!(verdict, LoopVerdict::Known);
         match publish.qos {
             QoS::AtMostOnce => Ok(()),
             QoS::AtLeastOnce => {
@@ -246,9 +246,9 @@ impl Connection {
         publish: &PublishRef<'_>,
         arrival: Arrival,
         route: &Arc<Route>,
-        passage: &LoopVerdict,
+        verdict: &LoopVerdict,
     ) -> Result<AckReason, DisconnectCause> {
-        if matches!(passage, LoopVerdict::Known) {
+        if matches!(verdict, LoopVerdict::Known) {
             return Ok(ReasonCode::Success.into());
         }
         let broker = &*self.broker;
@@ -266,10 +266,10 @@ impl Connection {
         let before = self.ops.len();
         self.queued_jobs.forget(|| broker.store.applied());
         let mut queued_jobs = Vec::new();
-        let is_outdated = matches!(passage, LoopVerdict::Outdated(_));
+        let is_outdated = matches!(verdict, LoopVerdict::Outdated(_));
         let mut scratch = std::mem::take(&mut self.scratch);
         let outcome = {
-            let properties = match passage {
+            let properties = match verdict {
                 LoopVerdict::Stamped(properties) | LoopVerdict::Outdated(properties) => properties,
                 _ => publish.properties.forwarded(&mut scratch),
             };

@@ -169,8 +169,8 @@ impl Broker {
             let mut state = client.lock();
             let message = if state.takes(whole.payload().len() + HEAD_BYTES) { &whole } else { &too_large };
             let identifiers = receiver.identifiers.as_slice();
-            let copy = DeliveryOptions { qos: QoS::AtMostOnce, retain: false, identifiers, share: None };
-            if state.deliver_answer(&MessageView::of_message(message, self.clock.now()), &copy) {
+            let options = DeliveryOptions { qos: QoS::AtMostOnce, retain: false, identifiers, share: None };
+            if state.deliver_answer(&MessageView::of_message(message, self.clock.now()), &options) {
                 client.schedule(&mut state);
             }
             if state.close.is_some() {

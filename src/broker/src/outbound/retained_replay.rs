@@ -332,8 +332,8 @@ impl RetainedReplay {
     /// A message sent because of a new subscription carries the retain flag [MQTT-3.3.1-8].
     fn send(&self, state: &mut SendState, message: &Arc<Message>, qos: QoS, now: Wall) {
         let identifiers = self.options.identifier.as_slice();
-        let copy = DeliveryOptions { qos, retain: true, identifiers, share: None };
-        state.deliver(&MessageView::of_message(message, now), &copy, true);
+        let options = DeliveryOptions { qos, retain: true, identifiers, share: None };
+        state.deliver(&MessageView::of_message(message, now), &options, true);
     }
 
     fn send_sys(&self, broker: &Broker, client: &Arc<ClientHandle>, now: Wall) {

@@ -53,7 +53,7 @@ impl TransientQueue {
     pub(crate) fn push(
         &mut self,
         message: &Arc<Message>,
-        copy: &DeliveryOptions<'_>,
+        options: &DeliveryOptions<'_>,
         limits: &QueueLimits,
         now: Wall,
         drops: &mut Drops,
@@ -68,7 +68,7 @@ impl TransientQueue {
                 return limits.policy != Overflow::Refuse;
             }
         }
-        let waiting = self.add(message, copy);
+        let waiting = self.add(message, options);
         self.new_memory = self.new_memory.saturating_add(waiting.memory());
         let next = self.next_number.max(FIRST_NUMBER);
         self.messages.push_back((next, waiting));
@@ -77,21 +77,21 @@ impl TransientQueue {
     }
 
     /// Puts a message back that was taken before all that wait. It was accepted, so no limit applies.
-    pub(crate) fn push_front(&mut self, message: &Arc<Message>, copy: &DeliveryOptions<'_>) {
-        let waiting = self.add(message, copy);
+    pub(crate) fn push_front(&mut self, message: &Arc<Message>, options: &DeliveryOptions<'_>) {
+        let waiting = self.add(message, options);
         let number = self.messages.front().map_or(self.next_number.max(FIRST_NUMBER), |(first, _)| *first) - 1;
         self.messages.push_front((number, waiting));
     }
 
-    fn add(&mut self, message: &Arc<Message>, copy: &DeliveryOptions<'_>) -> TransientMessage {
+    fn add(&mut self, message: &Arc<Message>, options: &DeliveryOptions<'_>) -> TransientMessage {
         self.bytes += message.size() as u64;
         self.next_expiry = self.next_expiry.into_iter().chain(message.expires).min();
         TransientMessage {
             message: Arc::clone(message),
-            qos: copy.qos,
-            retain: copy.retain,
-            identifiers: copy.identifiers.into(),
-            share: copy.share.cloned(),
+            qos: options.qos,
+            retain: options.retain,
+            identifiers: options.identifiers.into(),
+            share: options.share.cloned(),
         }
     }
 
@@ -214,8 +214,8 @@ mod tests {
             let mut message = Message::new("t", &[], &vec![0; size]);
             // Every message of an odd size expires at once.
             message.expires = (size % 2 == 1).then_some(Wall(1));
-            let copy = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, identifiers: &[], share: None };
-            stays &= queue.push(&Arc::new(message), &copy, &limits, Wall(9), &mut Drops::default());
+            let options = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, identifiers: &[], share: None };
+            stays &= queue.push(&Arc::new(message), &options, &limits, Wall(9), &mut Drops::default());
         }
         (queue.into_messages().map(|waiting| waiting.message.payload().len()).collect(), stays)
     }
@@ -234,9 +234,9 @@ mod tests {
             let (mut queue, limits) = (TransientQueue::default(), QueueLimits::UNLIMITED);
             let share: Arc<str> = "$share/g/t".into();
             for (topic, share) in [("job", Some(&share)), ("a", None), ("b", None), ("c", None)] {
-                let copy = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, identifiers: &[], share };
+                let options = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, identifiers: &[], share };
                 let message = Arc::new(Message::new(topic, &[], &[0; 1_000]));
-                queue.push(&message, &copy, &limits, Wall(0), &mut Drops::default());
+                queue.push(&message, &options, &limits, Wall(0), &mut Drops::default());
             }
             queue.shrink((6, 10), policy, &mut Drops::default());
             queue.into_messages().map(|waiting| waiting.message.topic().to_owned()).collect::<Vec<_>>()
@@ -249,16 +249,16 @@ mod tests {
     #[test]
     fn no_number_is_given_twice() {
         let limits = QueueLimits { messages: 9, bytes: 1_000, policy: Overflow::Refuse };
-        let copy = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, identifiers: &[], share: None };
+        let options = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, identifiers: &[], share: None };
         let message = |topic: &str| Arc::new(Message::new(topic, &[], b""));
         let (mut queue, mut next) = (TransientQueue::default(), 0);
-        ["second", "first"].iter().for_each(|topic| queue.push_front(&message(topic), &copy));
+        ["second", "first"].iter().for_each(|topic| queue.push_front(&message(topic), &options));
         let mut take = |queue: &mut TransientQueue| {
             let taken = queue.take_from(&mut next, |message| message.topic() != "first");
             taken.map(|waiting| waiting.message.topic().to_owned())
         };
         assert_eq!(take(&mut queue).as_deref(), Some("second"));
-        assert!(queue.push(&message("third"), &copy, &limits, Wall(0), &mut Drops::default()));
+        assert!(queue.push(&message("third"), &options, &limits, Wall(0), &mut Drops::default()));
         assert_eq!(take(&mut queue).as_deref(), Some("third"));
     }
 

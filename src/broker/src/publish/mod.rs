@@ -183,8 +183,8 @@ impl Broker {
         }
         if queued.queue_qos0 && queued.reservation_token != 0 && self.waits_for_older(subscriber) {
             if let Some(session) = subscriber.session {
-                let copy = DeliveryOptions { qos, retain, identifiers, share };
-                self.queue_for(source, subscriber, session, copy, queued);
+                let options = DeliveryOptions { qos, retain, identifiers, share };
+                self.queue_for(source, subscriber, session, options, queued);
             }
             return true;
         }
@@ -202,8 +202,8 @@ impl Broker {
                 || (retain && subscriber.is_bridge_connection())
                 || subscriber.bridge_queue_policy().is_some_and(BridgeQueuePolicy::keeps_qos0);
             if let (Some(session), true) = (subscriber.session, keeps) {
-                let copy = DeliveryOptions { qos, retain, identifiers, share };
-                self.queue_for(source, subscriber, session, copy, queued);
+                let options = DeliveryOptions { qos, retain, identifiers, share };
+                self.queue_for(source, subscriber, session, options, queued);
                 return true;
             }
             return false;
@@ -225,18 +225,18 @@ impl Broker {
         source: &MessageView<'_>,
         subscriber: &Subscriber,
         session: (ShardId, SessionId),
-        copy: DeliveryOptions<'_>,
+        options: DeliveryOptions<'_>,
         queued: &mut QueuedDeliveries,
     ) {
         let asked_before = source.qos > QoS::AtMostOnce && !source.skip_full_queues;
         if queued.reservation_token == 0 || asked_before || {
-            let (place, identifiers) = (QueueKey::Session(session.1), copy.identifiers.len());
+            let (place, identifiers) = (QueueKey::Session(session.1), options.identifiers.len());
             self.reserve_one(source, session.0, &place, subscriber.as_queue_owner(), identifiers)
         } {
-            if copy.qos == QoS::AtMostOnce {
+            if options.qos == QoS::AtMostOnce {
                 subscriber.note_queued_qos0();
             }
-            queued.add(subscriber, session, copy);
+            queued.add(subscriber, session, options);
         }
     }
 
@@ -351,7 +351,7 @@ pub(crate) fn remove_unauthorized(plan: &mut Recipients<Arc<Subscriber>>, topic:
 pub(crate) fn deliver_live(
     client: &Arc<ClientHandle>,
     source: &MessageView<'_>,
-    copy: &DeliveryOptions<'_>,
+    options: &DeliveryOptions<'_>,
     by_reference: bool,
     store: &Store,
 ) -> bool {
@@ -359,9 +359,9 @@ pub(crate) fn deliver_live(
     if state.is_over() {
         return false;
     }
-    let sent = state.deliver(source, copy, by_reference);
+    let sent = state.deliver(source, options, by_reference);
     // A message that was neither sent nor queued is left for the replay to find.
-    if source.retain && !source.is_outdated && (sent || copy.qos > QoS::AtMostOnce) {
+    if source.retain && !source.is_outdated && (sent || options.qos > QoS::AtMostOnce) {
         state.record_live_retained(source.message(), store);
     }
     if sent {

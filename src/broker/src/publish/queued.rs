@@ -46,9 +46,9 @@ impl QueuedDeliveries {
         &mut self,
         subscriber: &Subscriber,
         (shard, session): (ShardId, SessionId),
-        copy: DeliveryOptions<'_>,
+        options: DeliveryOptions<'_>,
     ) {
-        let DeliveryOptions { qos, retain, identifiers, share } = copy;
+        let DeliveryOptions { qos, retain, identifiers, share } = options;
         let target = Target { session, qos, retain, identifiers: identifiers.to_vec(), share: share.cloned() };
         if let Some(too_old) = subscriber.bridge_queue_policy().and_then(|policy| policy.too_old(self.now)) {
             self.age_limited.push((shard, target, too_old));

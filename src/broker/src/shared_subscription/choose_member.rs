@@ -65,7 +65,7 @@ pub(crate) fn persistent_members(group: &GroupMembers) -> u64 {
 }
 
 /// The options of a copy for a member of a group.
-fn copy_for<'a>(member: &'a Recipient<Arc<Subscriber>>, qos: QoS, retain: bool) -> DeliveryOptions<'a> {
+fn options_for<'a>(member: &'a Recipient<Arc<Subscriber>>, qos: QoS, retain: bool) -> DeliveryOptions<'a> {
     let (qos, retain) = (qos.min(member.qos), retain && member.retain_as_published);
     DeliveryOptions { qos, retain, identifiers: member.identifiers.as_slice(), share: None }
 }
@@ -73,7 +73,7 @@ fn copy_for<'a>(member: &'a Recipient<Arc<Subscriber>>, qos: QoS, retain: bool) 
 /// Whether a member takes a message of this size. If not, it is for another one [MQTT-3.1.2-25].
 pub(crate) fn fits(state: &SendState, member: &Recipient<Arc<Subscriber>>, message: &Arc<Message>) -> bool {
     let source = MessageView::of_message(message, Wall::default());
-    state.takes_message(&source.parts(), &copy_for(member, message.qos, message.retain))
+    state.takes_message(&source.parts(), &options_for(member, message.qos, message.retain))
 }
 
 impl Broker {
@@ -143,9 +143,9 @@ impl Broker {
                 continue;
             };
             let mut state = client.lock();
-            let copy = copy_for(member, source.qos, source.retain);
+            let options = options_for(member, source.qos, source.retain);
             let Some(number) = state.number_unless_behind(&group.share) else { continue };
-            if state.readiness_for(copy.qos) != Readiness::Ready || !state.takes_message(&source.parts(), &copy) {
+            if state.readiness_for(options.qos) != Readiness::Ready || !state.takes_message(&source.parts(), &options) {
                 continue;
             }
             let holder = self.reserve_for(number, member, client.id, &mut state, source.qos);
@@ -344,20 +344,20 @@ impl Broker {
             return if taken { Readiness::Ready } else { Readiness::Absent };
         };
         let mut state = client.lock();
-        let copy = DeliveryOptions { share: Some(share), ..copy_for(member, source.qos, source.retain) };
+        let options = DeliveryOptions { share: Some(share), ..options_for(member, source.qos, source.retain) };
         // A message must not wait for a member that will never take it.
-        if !state.takes_message(&source.parts(), &copy) {
+        if !state.takes_message(&source.parts(), &options) {
             return Readiness::Unfit;
         }
         // Older messages that wait for the group go first.
         let is_behind = source.qos > QoS::AtMostOnce && state.number_unless_behind(share).is_none();
-        let readiness = if is_behind { Readiness::Busy } else { state.readiness_for(copy.qos) };
+        let readiness = if is_behind { Readiness::Busy } else { state.readiness_for(options.qos) };
         if readiness != Readiness::Ready {
             return readiness;
         }
-        if let (Some(session), true) = (member.handle.session, copy.qos > QoS::AtMostOnce) {
-            queued.add(&member.handle, session, copy);
-        } else if !queued.skip_live && state.deliver(source, &copy, by_reference) {
+        if let (Some(session), true) = (member.handle.session, options.qos > QoS::AtMostOnce) {
+            queued.add(&member.handle, session, options);
+        } else if !queued.skip_live && state.deliver(source, &options, by_reference) {
             client.schedule(&mut state);
         }
         Readiness::Ready

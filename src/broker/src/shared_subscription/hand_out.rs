@@ -146,13 +146,13 @@ impl Broker {
                     state.drops.note(DropReason::Expired, waiting.message.topic_bytes());
                     continue;
                 }
-                let copy = DeliveryOptions {
+                let options = DeliveryOptions {
                     qos: waiting.qos.min(member.qos),
                     retain: waiting.retain && member.retain_as_published,
                     identifiers: member.identifiers.as_slice(),
                     share: Some(&group.share),
                 };
-                state.deliver(&MessageView::of_message(&waiting.message, now), &copy, true);
+                state.deliver(&MessageView::of_message(&waiting.message, now), &options, true);
                 has_room = is_ready(&mut round.roster, member, &client, &mut state);
             }
             if next == candidate.next {

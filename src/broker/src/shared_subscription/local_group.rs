@@ -234,8 +234,8 @@ impl LocalGroup {
         self.round.lock().roster.look_again();
         self.note(Waiting::Memory);
         for SharedInFlight { message, qos, .. } in returned.iter().rev() {
-            let copy = DeliveryOptions { qos: *qos, retain: message.retain, identifiers: &[], share: None };
-            kept.push_front(message, &copy);
+            let options = DeliveryOptions { qos: *qos, retain: message.retain, identifiers: &[], share: None };
+            kept.push_front(message, &options);
         }
     }
 
@@ -291,7 +291,7 @@ impl LocalGroup {
         now: Wall,
         incidents: &Incidents,
     ) -> bool {
-        let copy = DeliveryOptions { qos: source.qos, retain: source.retain, identifiers: &[], share: None };
+        let options = DeliveryOptions { qos: source.qos, retain: source.retain, identifiers: &[], share: None };
         let (mut kept, mut drops) = (self.memory_queue.lock(), Drops::default());
         let (messages, bytes) = kept.size();
         let limits = match limits.policy {
@@ -303,7 +303,7 @@ impl LocalGroup {
             _ => *limits,
         };
         self.note(Waiting::Memory);
-        let is_kept = kept.push(source.message(), &copy, &limits, now, &mut drops);
+        let is_kept = kept.push(source.message(), &options, &limits, now, &mut drops);
         drop(kept);
         incidents.collect_of_share(&self.share, drops);
         is_kept

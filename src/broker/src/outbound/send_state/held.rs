@@ -137,7 +137,7 @@ impl SendState {
         &mut self,
         message: SharedMessage,
         held: &HeldMessage,
-        options: SubscriptionOptions,
+        subscribed: SubscriptionOptions,
         now: Wall,
     ) -> HeldOutcome {
         let HeldMessage { holder, entry, begun, .. } = held;
@@ -150,9 +150,9 @@ impl SendState {
             return HeldOutcome::Sent;
         }
         let source = MessageView::of_message(&entry.message, now);
-        let retain = entry.retain && options.retain_as_published;
-        let copy = DeliveryOptions { qos, retain, identifiers: options.identifier.as_slice(), share: None };
-        if !entry.pubrec_received && !self.takes_message(&source.parts(), &copy) {
+        let retain = entry.retain && subscribed.retain_as_published;
+        let options = DeliveryOptions { qos, retain, identifiers: subscribed.identifier.as_slice(), share: None };
+        if !entry.pubrec_received && !self.takes_message(&source.parts(), &options) {
             self.out.cancel_shared(packet_id);
             return if *begun { HeldOutcome::TooLarge } else { HeldOutcome::Returned };
         }
@@ -170,7 +170,7 @@ impl SendState {
             }
         }
         if qos == QoS::AtMostOnce {
-            self.send(&source, &copy, 0, false, true);
+            self.send(&source, &options, 0, false, true);
             return HeldOutcome::Done;
         }
         if !self.out.send_shared(packet_id, message, qos, entry.pubrec_received) {
@@ -179,7 +179,7 @@ impl SendState {
         if entry.pubrec_received {
             self.acknowledge(PacketType::PubRel, packet_id, ReasonCode::Success);
         } else {
-            self.send(&source, &copy, packet_id, *begun || held.maybe_sent, true);
+            self.send(&source, &options, packet_id, *begun || held.maybe_sent, true);
         }
         HeldOutcome::Sent
     }

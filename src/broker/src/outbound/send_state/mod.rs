@@ -266,15 +266,20 @@ impl SendState {
     }
 
     /// Delivers the answer to a request of the client, even if that request has taken its rights.
-    pub(crate) fn deliver_answer(&mut self, source: &MessageView<'_>, copy: &DeliveryOptions<'_>) -> bool {
+    pub(crate) fn deliver_answer(&mut self, source: &MessageView<'_>, options: &DeliveryOptions<'_>) -> bool {
         let rights = self.rights.take();
-        let has_grown = self.deliver(source, copy, false);
+        let has_grown = self.deliver(source, options, false);
         self.rights = rights;
         has_grown
     }
 
     /// Delivers a live message: any at QoS 0, all of a transient session. Returns whether the outbox has grown.
-    pub(crate) fn deliver(&mut self, source: &MessageView<'_>, copy: &DeliveryOptions<'_>, by_reference: bool) -> bool {
+    pub(crate) fn deliver(
+        &mut self,
+        source: &MessageView<'_>,
+        options: &DeliveryOptions<'_>,
+        by_reference: bool,
+    ) -> bool {
         if self.is_over() {
             return false;
         }
@@ -285,35 +290,40 @@ impl SendState {
         {
             return false;
         }
-        if copy.qos == QoS::AtMostOnce {
+        if options.qos == QoS::AtMostOnce {
             if self.has_fallen_behind(source.parts().payload.len()) {
                 self.dropped(DropReason::Slow, source.parts().topic);
                 return false;
             }
-            return self.send(source, copy, 0, false, by_reference);
+            return self.send(source, options, 0, false, by_reference);
         }
         if self.has_waiting() || !self.has_room() {
-            self.queue_transient(source.message(), copy);
+            self.queue_transient(source.message(), options);
             return false;
         }
-        self.send_acknowledged(source, copy, by_reference)
+        self.send_acknowledged(source, options, by_reference)
     }
 
-    fn send_acknowledged(&mut self, source: &MessageView<'_>, copy: &DeliveryOptions<'_>, by_reference: bool) -> bool {
-        if !self.fits(&source.parts(), copy) {
+    fn send_acknowledged(
+        &mut self,
+        source: &MessageView<'_>,
+        options: &DeliveryOptions<'_>,
+        by_reference: bool,
+    ) -> bool {
+        if !self.fits(&source.parts(), options) {
             return false;
         }
-        let (sequence, packet_id) = self.out.assign(copy.qos);
-        if let Some(share) = copy.share {
-            self.membership.get_or_insert_default().in_flight.push(sequence, source, copy.qos, share);
+        let (sequence, packet_id) = self.out.assign(options.qos);
+        if let Some(share) = options.share {
+            self.membership.get_or_insert_default().in_flight.push(sequence, source, options.qos, share);
         }
-        self.send(source, copy, packet_id, false, by_reference)
+        self.send(source, options, packet_id, false, by_reference)
     }
 
     /// Puts a message of a transient session into its queue, which is bounded.
-    fn queue_transient(&mut self, message: &Arc<Message>, copy: &DeliveryOptions<'_>) {
+    fn queue_transient(&mut self, message: &Arc<Message>, options: &DeliveryOptions<'_>) {
         let queue = self.waiting.get_or_insert_default();
-        if !queue.push(message, copy, &self.limits.waiting, clock::wall(), &mut self.drops) {
+        if !queue.push(message, options, &self.limits.waiting, clock::wall(), &mut self.drops) {
             self.close.get_or_insert(CloseReason::QueueFull);
         }
         if let Some(bytes) = queue.take_new_memory()
@@ -338,13 +348,13 @@ impl SendState {
                 continue;
             }
             let source = MessageView::of_message(&waiting.message, now);
-            let copy = DeliveryOptions {
+            let options = DeliveryOptions {
                 qos: waiting.qos,
                 retain: waiting.retain,
                 identifiers: &waiting.identifiers,
                 share: waiting.share.as_ref(),
             };
-            grown |= self.send_acknowledged(&source, &copy, true);
+            grown |= self.send_acknowledged(&source, &options, true);
         }
         grown
     }
@@ -365,24 +375,24 @@ impl SendState {
 
     /// Whether the packet is within the client's Maximum Packet Size [MQTT-3.1.2-24]; a larger one is never sent
     /// [MQTT-3.1.2-25].
-    pub(crate) fn takes_message(&self, parts: &PublishParts<'_>, copy: &DeliveryOptions<'_>) -> bool {
+    pub(crate) fn takes_message(&self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> bool {
         if self.limits.packet == usize::MAX {
             return true;
         }
         let delivery = Delivery {
-            qos: copy.qos,
-            retain: copy.retain,
+            qos: options.qos,
+            retain: options.retain,
             dup: false,
             packet_id: 1,
-            identifiers: copy.identifiers,
+            identifiers: options.identifiers,
             alias: None,
         };
         publish_size(self.version, parts, &delivery) <= self.limits.packet
     }
 
     /// The same; a message that is too large is counted as dropped.
-    fn fits(&mut self, parts: &PublishParts<'_>, copy: &DeliveryOptions<'_>) -> bool {
-        let fits = self.takes_message(parts, copy);
+    fn fits(&mut self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> bool {
+        let fits = self.takes_message(parts, options);
         if !fits {
             self.dropped(DropReason::TooLarge, parts.topic);
         }
@@ -390,10 +400,11 @@ impl SendState {
     }
 
     /// The alias for the topic. A new one makes the packet larger: not where that could be too large.
-    fn alias(&mut self, parts: &PublishParts<'_>, copy: &DeliveryOptions<'_>) -> Option<(u16, bool)> {
+    fn alias(&mut self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> Option<(u16, bool)> {
         let limit = self.limits.packet;
         let aliases = self.aliases.as_mut()?;
-        let most = parts.topic.len() + parts.properties.len() + parts.payload.len() + 5 * copy.identifiers.len() + 32;
+        let most =
+            parts.topic.len() + parts.properties.len() + parts.payload.len() + 5 * options.identifiers.len() + 32;
         if limit != usize::MAX && most > limit && !aliases.knows(parts.topic) {
             return None;
         }
@@ -406,18 +417,24 @@ impl SendState {
     fn send(
         &mut self,
         source: &MessageView<'_>,
-        copy: &DeliveryOptions<'_>,
+        options: &DeliveryOptions<'_>,
         packet_id: u16,
         dup: bool,
         by_reference: bool,
     ) -> bool {
         let parts = source.parts();
-        if copy.qos == QoS::AtMostOnce && !self.fits(&parts, copy) {
+        if options.qos == QoS::AtMostOnce && !self.fits(&parts, options) {
             return false;
         }
-        let alias = self.alias(&parts, copy);
-        let delivery =
-            Delivery { qos: copy.qos, retain: copy.retain, dup, packet_id, identifiers: copy.identifiers, alias };
+        let alias = self.alias(&parts, options);
+        let delivery = Delivery {
+            qos: options.qos,
+            retain: options.retain,
+            dup,
+            packet_id,
+            identifiers: options.identifiers,
+            alias,
+        };
         let shared = parts.properties.len() + parts.payload.len();
         if by_reference && shared >= MIN_REFERENCED_WHILE_BLOCKED && (self.socket.is_full() || shared >= MIN_REFERENCED)
         {
@@ -431,7 +448,7 @@ impl SendState {
         if trace::is_enabled()
             && let Some(client) = self.client.upgrade()
         {
-            trace::sent(clock::wall(), &client, parts.topic, copy.qos as u8, packet_id, parts.payload.len());
+            trace::sent(clock::wall(), &client, parts.topic, options.qos as u8, packet_id, parts.payload.len());
         }
         stats::add(|s| &s.publish_sent, 1);
         stats::add(|s| &s.packets_sent, 1);

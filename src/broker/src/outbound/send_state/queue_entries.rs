@@ -73,7 +73,7 @@ impl SendState {
             || entry.sequence < self.in_flight_before
             || (entry.qos == QoS::ExactlyOnce && entry.sequence < self.out.sent());
         let identifiers = entry.identifiers.as_deref().unwrap_or_default();
-        let copy = DeliveryOptions { qos: entry.qos, retain: entry.retain, identifiers, share: None };
+        let options = DeliveryOptions { qos: entry.qos, retain: entry.retain, identifiers, share: None };
         let source = MessageView::of_message(&entry.message, now);
         if !self.may_read_queue() {
             return OfferResult::Later;
@@ -90,19 +90,19 @@ impl SendState {
             }
             self.dropped(DropReason::Denied, entry.message.topic_bytes());
         }
-        if expired || denied || !self.fits(&source.parts(), &copy) {
+        if expired || denied || !self.fits(&source.parts(), &options) {
             self.out.skip_to(entry.sequence + 1);
             return OfferResult::Done;
         }
         if entry.qos == QoS::AtMostOnce {
             self.out.skip_to(entry.sequence + 1);
-            self.send(&source, &copy, 0, false, true);
+            self.send(&source, &options, 0, false, true);
             return OfferResult::Done;
         }
         match self.out.offer(entry.sequence, entry.qos) {
             Offer::Publish { packet_id, dup } => {
                 self.blocked_by = None;
-                self.send(&source, &copy, packet_id, dup, true);
+                self.send(&source, &options, packet_id, dup, true);
                 OfferResult::Sent
             }
             Offer::Known => OfferResult::Sent,
