@@ -69,7 +69,7 @@ impl EffectApplier {
     /// Sends PUBREL to the member that holds the message of a shared subscription.
     fn received_by_member(&self, holder: &Holder) {
         let client = self.broker.groups.member(holder.connection);
-        let Some(client) = client.filter(|_| holder.incarnation == self.broker.own_incarnation()) else { return };
+        let Some(client) = client.filter(|_| holder.incarnation == self.broker.cluster.incarnation()) else { return };
         let mut state = client.lock();
         if state.out.released_shared(holder.packet_id) {
             state.acknowledge(PacketType::PubRel, holder.packet_id, ReasonCode::Success);
@@ -90,7 +90,7 @@ impl EffectApplier {
 
     /// In a cluster a client may have left another node, which cannot tell any more.
     fn presence_changed(&self, client_id: &ClientId) {
-        if self.broker.cluster.is_some() {
+        if !self.broker.cluster.is_standalone() {
             self.broker.presence.check_later(client_id, &self.broker.clock);
         }
     }
@@ -115,7 +115,7 @@ impl EffectApplier {
             let store = self.broker.store.lock(shard);
             let session = store.session(session)?;
             let subscriber = self.broker.add_subscriber(shard, session.id(), session.client_id(), session.user());
-            self.broker.record_node(&subscriber, session);
+            subscriber.set_remote_incarnation(self.broker.cluster.elsewhere(session));
             Some(subscriber)
         });
         if let Some(subscriber) = subscriber {
@@ -214,10 +214,10 @@ impl EffectHandler for EffectApplier {
                 Effect::Detached { session, client_id, incarnation, .. } => {
                     self.presence_changed(&client_id);
                     self.broker.detached(shard, session, incarnation);
-                    if self.broker.cluster.is_some() && self.broker.store.lock(shard).is_fenced(incarnation) {
-                        self.broker.recent_publications.note_loss();
+                    if !self.broker.cluster.is_standalone() && self.broker.store.lock(shard).is_fenced(incarnation) {
+                        self.broker.cluster.recent_publications.note_loss();
                         // A node that catches up cannot tell when it was.
-                        if !self.broker.has_lost_quorum() {
+                        if !self.broker.cluster.has_lost_quorum() {
                             self.broker.incidents.lost_with_node(&client_id, IncarnationId(incarnation), now);
                         }
                     }
@@ -229,9 +229,9 @@ impl EffectHandler for EffectApplier {
                     }
                 }
                 Effect::UsersChanged(applied) => self.broker.users_changed(*applied),
-                Effect::InboundReleased { session, packet_id } if self.broker.cluster.is_some() => {
+                Effect::InboundReleased { session, packet_id } if !self.broker.cluster.is_standalone() => {
                     let id = PublicationId { session: (shard, session), number: packet_id.into() };
-                    self.broker.recent_publications.note_released(id);
+                    self.broker.cluster.recent_publications.note_released(id);
                 }
                 // Those who wait for it wait for the position.
                 Effect::InboundReleased { .. } => {}
@@ -241,7 +241,7 @@ impl EffectHandler for EffectApplier {
 
     fn replacing(&mut self, shard: ShardId) {
         self.last = None;
-        self.broker.recent_publications.note_loss();
+        self.broker.cluster.recent_publications.note_loss();
         self.broker.replace_shard(shard);
     }
 
@@ -263,7 +263,7 @@ impl EffectHandler for EffectApplier {
             self.broker.store.submit(&mut self.done, None);
         }
         // Others may have the clients.
-        if !self.broker.is_resuming() {
+        if !self.broker.cluster.is_resuming() {
             flush::flush();
         }
     }

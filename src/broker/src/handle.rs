@@ -1,9 +1,8 @@
 //! The in-process API: bridges, the admin API and tests use it instead of a socket.
 
-use super::Broker;
-use super::publish::{InternalPublish, Outcome};
-use super::topics::BY_API;
-use nightjar_base::IncarnationId;
+use crate::Broker;
+use crate::publish::{InternalPublish, Outcome};
+use crate::topics::BY_API;
 use nightjar_mqtt::{Message, ReasonCode};
 use std::sync::Arc;
 
@@ -31,7 +30,8 @@ impl Handle {
     }
 
     pub(crate) async fn publish_with(&self, message: Message, options: InternalPublish) -> ReasonCode {
-        let incarnation = self.incarnation();
+        // If it changes, the cluster has fenced this process meanwhile, and dropped what was not committed.
+        let incarnation = self.broker.cluster.incarnation();
         let (message, now) = (Arc::new(message), self.broker.clock.now());
         let mut ops = Vec::new();
         let outcome = self.broker.publish_message(&message, options, &mut ops, now);
@@ -44,11 +44,10 @@ impl Handle {
         if message.retain || outcome == Outcome::Matched {
             self.broker.store.wait(position).await;
         }
-        if incarnation == self.incarnation() { outcome.reason().code } else { ReasonCode::UnspecifiedError }
-    }
-
-    /// If it changes, the cluster has fenced this process meanwhile, and dropped what was not committed.
-    pub(crate) fn incarnation(&self) -> Option<IncarnationId> {
-        self.broker.cluster.as_ref().map(|cluster| cluster.incarnation())
+        if incarnation == self.broker.cluster.incarnation() {
+            outcome.reason().code
+        } else {
+            ReasonCode::UnspecifiedError
+        }
     }
 }

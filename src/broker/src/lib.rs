@@ -71,6 +71,7 @@ pub use nightjar_proposals::{Forwarded, Publication};
 pub use stats::Totals;
 pub use trace::{Event, TraceFilter, TraceStream, subscribe};
 
+use crate::cluster::Cluster;
 use crate::limits::quotas::QuotaTable;
 use crate::session::registry::Registry;
 use crate::session::subscriber::Subscriber;
@@ -127,11 +128,7 @@ pub struct Broker {
     pub(crate) incidents: incidents::Incidents,
     pub(crate) topics: topics::Topics,
     pub(crate) presence: presence::Presence,
-    /// The other nodes, in a cluster.
-    pub(crate) cluster: Option<Arc<dyn ClusterHandle>>,
-    recent_publications: crate::cluster::recent_publications::RecentPublications,
-    remote_round_robin: AtomicUsize,
-    pending_attaches: crate::cluster::takeover::PendingAttaches,
+    pub(crate) cluster: Cluster,
     /// Bridges of our own by the client identifiers of their sessions: for how long a message waits, and whether QoS 0 does.
     expected_bridges: Mutex<HashMap<ClientId, (u64, bool)>>,
     drain_state: crate::cluster::drain::DrainState,
@@ -187,10 +184,7 @@ impl Broker {
             incidents: incidents::Incidents::default(),
             topics: topics::Topics::default(),
             presence: presence::Presence::default(),
-            cluster,
-            recent_publications: crate::cluster::recent_publications::RecentPublications::default(),
-            remote_round_robin: AtomicUsize::new(0),
-            pending_attaches: crate::cluster::takeover::PendingAttaches::default(),
+            cluster: Cluster::new(cluster),
             expected_bridges: Mutex::default(),
             drain_state: crate::cluster::drain::DrainState::default(),
             replaced_shards: crate::cluster::shard_replacement::ReplacedShards::default(),
@@ -207,11 +201,11 @@ impl Broker {
         let store = self.store.lock(shard);
         for session in store
             .sessions()
-            .filter(|session| self.cluster.is_none() || crate::cluster::takeover::is_persistent(session))
+            .filter(|session| self.cluster.is_standalone() || crate::cluster::takeover::is_persistent(session))
         {
             let subscriber = self.add_subscriber(shard, session.id(), session.client_id(), session.user());
             subscriber.record_first_unsent(self.first_certainly_unsent(session));
-            self.record_node(&subscriber, session);
+            subscriber.set_remote_incarnation(self.cluster.elsewhere(session));
             for (filter, subscribed) in session.subscriptions() {
                 self.add_route(&subscriber, filter, subscribed.options);
             }
@@ -269,8 +263,8 @@ impl Broker {
         let is_new = self.router.write().subscribe(parsed.filter, parsed.share, subscriber.id, subscriber, options);
         self.route_version.fetch_add(1, Ordering::SeqCst);
         // Every node routes to persistent sessions by its own store.
-        if let Some(cluster) = self.cluster.as_ref().filter(|_| is_new && subscriber.session.is_none()) {
-            cluster.route_added(filter);
+        if is_new && subscriber.session.is_none() {
+            self.cluster.route_added(filter);
         }
     }
 
@@ -279,8 +273,8 @@ impl Broker {
         let Ok(parsed) = topic::parse_filter(filter) else { return };
         if self.router.write().unsubscribe(parsed.filter, parsed.share, subscriber.id) {
             self.route_version.fetch_add(1, Ordering::SeqCst);
-            if let Some(cluster) = self.cluster.as_ref().filter(|_| subscriber.session.is_none()) {
-                cluster.route_removed(filter);
+            if subscriber.session.is_none() {
+                self.cluster.route_removed(filter);
             }
         }
     }
@@ -294,8 +288,8 @@ impl Broker {
     pub fn replace_limits(&self, limits: Limits) {
         let before = self.limits.swap(Arc::new(limits));
         self.routes_changed();
-        if before.queue != self.limits.load().queue && self.has_group_queues() {
-            let leads = |shard: &ShardId| self.cluster.as_ref().is_none_or(|cluster| cluster.leads(*shard));
+        if before.queue != self.limits.load().queue && self.cluster.has_group_queues() {
+            let leads = |shard: &ShardId| self.cluster.leads(*shard);
             (0..self.store.shard_count()).map(ShardId).filter(leads).for_each(|shard| self.update_limits(shard));
         }
     }
@@ -319,7 +313,7 @@ impl Broker {
     /// The id of this broker, or of its cluster: no other broker has it. Its [`LASTING`] part is that of the first
     /// node.
     pub(crate) fn broker_id(&self) -> u64 {
-        self.cluster.as_ref().map_or(self.store.node(), |cluster| cluster.cluster())
+        self.cluster.id().unwrap_or(self.store.node())
     }
 
     /// The id in hexadecimal, as others see it.

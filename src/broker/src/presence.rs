@@ -15,7 +15,7 @@ use nightjar_base::{ClientId, ShardId, Tick, Wall};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_platform::clock::Clock;
 use nightjar_policy::is_bridge;
-use nightjar_shard::{Op, RetainedMessage, Session, Stored};
+use nightjar_shard::{Op, RetainedMessage, Stored};
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -213,7 +213,7 @@ impl Broker {
     /// The body of the thread that publishes it. Returns when the broker has stopped, or if there is nothing to do.
     pub fn run_presence(&self) {
         crate::stats::set_thread_counters(self.counters.register_thread());
-        while self.cluster.as_ref().is_some_and(|cluster| !cluster.may_acknowledge()) {
+        while !self.cluster.may_acknowledge() {
             // Without a lease this node may take clients for absent that others have.
             if self.presence.is_stopped() {
                 return;
@@ -222,7 +222,7 @@ impl Broker {
         }
         if !self.presence.is_on() {
             // In a cluster other nodes may still publish it: the admin API asks them.
-            if self.cluster.is_none() {
+            if self.cluster.is_standalone() {
                 self.remove_presence();
             }
             return;
@@ -248,11 +248,13 @@ impl Broker {
         if let Some(client) = self.registry.find(client_id) {
             return Whereabouts::Here(client.info.since);
         }
-        let Some(cluster) = &self.cluster else { return Whereabouts::Nowhere };
+        if self.cluster.is_standalone() {
+            return Whereabouts::Nowhere;
+        }
         let store = self.store.lock(self.store.shard_of(client_id));
-        let elsewhere = |session: &Session| session.attached() && session.incarnation() != cluster.incarnation().0;
+
         match store.session_by_client(client_id) {
-            Some(session) if elsewhere(session) => Whereabouts::Elsewhere,
+            Some(session) if self.cluster.elsewhere(session).is_some() => Whereabouts::Elsewhere,
             _ => Whereabouts::Nowhere,
         }
     }
@@ -273,7 +275,7 @@ impl Broker {
             }
             (Whereabouts::Nowhere, Some((at, why))) => self.publish_state(client_id, (was_absent, true), *at, why),
             (Whereabouts::Nowhere, None) => {
-                let is_ours = self.cluster.as_ref().is_none_or(|of| of.leads(self.store.shard_of(client_id)));
+                let is_ours = self.cluster.leads(self.store.shard_of(client_id));
                 if !is_ours || told != Some(true) {
                     return;
                 }
@@ -290,7 +292,7 @@ impl Broker {
         let others = self.presence.absent.load(Ordering::Relaxed).saturating_sub(was_absent.into());
         let is_kept = is_connected || others < MAX_ABSENT;
         self.presence.absent.store(others + usize::from(is_absent && is_kept), Ordering::Relaxed);
-        let node = self.cluster.as_ref().and_then(|cluster| cluster.node_name(cluster.incarnation()));
+        let node = self.cluster.own_name();
         // The node that tells of a lost connection is not the one that had it.
         let node = node.filter(|_| why != LOST).map_or_else(|| "null".to_owned(), |node| json_text(&node));
         let (since, why) = (crate::inspect::Time(since), json_text(why));

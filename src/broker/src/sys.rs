@@ -118,15 +118,14 @@ impl Broker {
             self.publish_value(name, &disconnected.to_string());
         }
         // In a cluster every connection has its session in the store, on any node.
-        let total = if self.cluster.is_some() { stored.sessions } else { connected + disconnected };
+        let total = if self.cluster.is_standalone() { connected + disconnected } else { stored.sessions };
         self.publish_value("clients/total", &total.to_string());
         self.publish_value("clients/maximum", &self.registry.maximum().to_string());
         self.publish_value("clients/expired", &totals.sessions_expired.to_string());
     }
 
     fn publish_cluster(&self) {
-        let Some(cluster) = &self.cluster else { return };
-        let ClusterCounts { nodes, up, leads } = cluster.counts();
+        let Some(ClusterCounts { nodes, up, leads }) = self.cluster.counts() else { return };
         for (name, value) in [("nodes", nodes), ("up", up), ("leads", leads)] {
             self.publish_value(&format!("cluster/{name}"), &value.to_string());
         }

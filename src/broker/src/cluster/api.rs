@@ -1,4 +1,4 @@
-//! The interface to the cluster; a standalone node has none.
+//! The interface to the other nodes.
 //!
 //! Every node stores every persistent session, queue and retained message, and routes to all of them. It does not have
 //! the connections of other nodes. Live messages (QoS 0, and all for transient sessions) are forwarded to these through
@@ -126,4 +126,16 @@ pub struct ClusterRoutes {
     /// By shared subscriptions: `$share/group/filter`, and the processes with members. A process is listed about as
     /// often as it has members.
     pub groups: Vec<(Arc<str>, Vec<IncarnationId>)>,
+}
+
+impl ClusterRoutes {
+    /// The processes with members of a shared subscription.
+    pub(crate) fn group(&self, share: &str) -> &[IncarnationId] {
+        let group = self.groups.iter().find(|(of, _)| **of == *share);
+        group.map_or(&[], |(_, incarnations)| incarnations)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.plain.is_empty() && self.groups.is_empty()
+    }
 }

@@ -98,7 +98,7 @@ impl Broker {
         if self.is_draining() {
             return Some("this node is being drained");
         }
-        self.has_lost_quorum().then_some("this node cannot acknowledge for now")
+        self.cluster.has_lost_quorum().then_some("this node cannot acknowledge for now")
     }
 
     /// Refuses a client that should use another node.

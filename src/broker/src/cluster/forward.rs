@@ -4,6 +4,7 @@
 //! process that has subscribers for it, and that process delivers it as if it had been published there.
 
 use crate::cluster::api::ClusterRoutes;
+use crate::cluster::forward_targets::{ForwardTargets, HANDED_OVER};
 use crate::drop_reason::DropReason;
 use crate::presence::is_presence;
 use crate::publish::message_view::MessageView;
@@ -23,38 +24,6 @@ use std::sync::atomic::Ordering;
 
 /// How often a message of a shared subscription may be passed on however few nodes have members: those come and go.
 const MIN_HOPS: usize = 3;
-/// Among the hops of a message: it has waited in the queue of another node, so no limit is asked again.
-pub(crate) const HANDED_OVER: u8 = 0x80;
-
-/// The other processes that get a message.
-#[derive(Default)]
-pub(crate) struct ForwardTargets(Vec<(IncarnationId, bool, Vec<Arc<str>>)>);
-
-impl ForwardTargets {
-    /// A connection of `incarnation` gets it; by a shared subscription, any member there.
-    pub(crate) fn add(&mut self, incarnation: IncarnationId, share: Option<&Arc<str>>) {
-        let at = self.0.iter().position(|(of, ..)| *of == incarnation).unwrap_or_else(|| {
-            self.0.push((incarnation, false, Vec::new()));
-            self.0.len() - 1
-        });
-        match share {
-            Some(share) => self.0[at].2.push(Arc::clone(share)),
-            None => self.0[at].1 = true,
-        }
-    }
-}
-
-impl ClusterRoutes {
-    /// The processes with members of a shared subscription.
-    pub(crate) fn group(&self, share: &str) -> &[IncarnationId] {
-        let group = self.groups.iter().find(|(of, _)| **of == *share);
-        group.map_or(&[], |(_, incarnations)| incarnations)
-    }
-
-    fn is_empty(&self) -> bool {
-        self.plain.is_empty() && self.groups.is_empty()
-    }
-}
 
 /// Counts a message that was dropped because another node is too slow.
 pub fn count_dropped() {
@@ -62,35 +31,6 @@ pub fn count_dropped() {
 }
 
 impl Broker {
-    /// Whether this node may not acknowledge for the moment: clients of other nodes may have been told of subscriptions
-    /// that it does not know.
-    #[inline]
-    pub(crate) fn lacks_quorum_for_now(&self) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| !cluster.may_acknowledge() && !cluster.has_lost_quorum())
-    }
-
-    /// Whether this node has had no quorum for so long that clients are refused.
-    #[inline]
-    pub(crate) fn has_lost_quorum(&self) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| cluster.has_lost_quorum())
-    }
-
-    /// Whether clients must wait because others may have them, after a pause of this process.
-    pub(crate) fn is_resuming(&self) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| cluster.is_resuming())
-    }
-
-    /// Whether publishers must not be read for the sake of other nodes.
-    pub(crate) fn is_behind(&self) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| cluster.is_behind())
-    }
-
-    /// The other nodes with transient subscribers for `topic`.
-    pub(crate) fn remote_routes(&self, topic: &str) -> Option<Box<ClusterRoutes>> {
-        let routes = self.cluster.as_ref()?.cluster_routes(topic);
-        (!routes.is_empty()).then(|| Box::new(routes))
-    }
-
     /// Chooses the processes for all plain subscriptions, and for shared ones without a member here. Returns whether
     /// there are any.
     pub(crate) fn add_cluster_targets(
@@ -102,19 +42,21 @@ impl Broker {
         routes.plain.iter().for_each(|incarnation| forward_targets.add(*incarnation, None));
         let elsewhere = routes.groups.iter().filter(|(share, _)| !own.iter().any(|group| group.share == *share));
         for (share, incarnations) in elsewhere {
-            let turn = self.remote_round_robin.fetch_add(1, Ordering::Relaxed);
-            if let Some(incarnation) = incarnations.get(turn % incarnations.len().max(1)) {
-                forward_targets.add(*incarnation, Some(share));
+            if let Some(incarnation) = self.cluster.in_turn(incarnations) {
+                forward_targets.add(incarnation, Some(share));
             }
         }
-        !forward_targets.0.is_empty()
+        !forward_targets.is_empty()
     }
 
     /// Hands a message on to those of other nodes.
     pub(crate) fn forward(&self, source: &MessageView<'_>, forward_targets: ForwardTargets, hops: u8) {
-        let Some(cluster) = &self.cluster else { return };
+        // Before the message is made, which a standalone node mostly does not need.
+        if self.cluster.is_standalone() {
+            return;
+        }
         let topic = source.message().topic();
-        if forward_targets.0.is_empty() || (is_reserved_topic(topic) && !is_presence(topic)) {
+        if forward_targets.is_empty() || (is_reserved_topic(topic) && !is_presence(topic)) {
             // Each node has values of its own.
             return;
         }
@@ -122,16 +64,17 @@ impl Broker {
         if message.qos != source.qos {
             Arc::make_mut(&mut message).qos = source.qos;
         }
-        for (incarnation, plain, groups) in forward_targets.0 {
+        for (incarnation, plain, groups) in forward_targets.into_each() {
             let message = Arc::clone(&message);
-            cluster.forward(incarnation, Forwarded { message, plain, groups, hops, publication: source.publication });
+            self.cluster
+                .forward(incarnation, Forwarded { message, plain, groups, hops, publication: source.publication });
         }
     }
 
     /// Whether live subscribers of this node should get a message that may be a repetition.
     #[inline]
     pub(crate) fn is_live_only(&self, source: &MessageView<'_>) -> bool {
-        source.publication.is_none() || self.recent_publications.admit(source.publication)
+        source.publication.is_none() || self.cluster.recent_publications.admit(source.publication)
     }
 
     /// Delivers a message that another node has forwarded to the connections of this one.
@@ -139,7 +82,7 @@ impl Broker {
         let Forwarded { message, plain, groups, hops, publication } = forwarded;
         // The node that has passed a message on has decided that it is no repetition.
         if message.is_expired(self.now_for(message.expires, now))
-            || (*hops == 0 && !self.recent_publications.admit(*publication))
+            || (*hops == 0 && !self.cluster.recent_publications.admit(*publication))
         {
             return;
         }
@@ -178,14 +121,14 @@ impl Broker {
             let members = own.iter().flat_map(|(group, _)| group.members.iter());
             let nodes =
                 members.filter_map(|member| forwarded_to(member, source.qos)).chain(remote_members.iter().copied());
-            next_in_ring(&nodes.map(|node| node.0).collect(), self.own_incarnation(), hops & !HANDED_OVER)
+            next_in_ring(&nodes.map(|node| node.0).collect(), self.cluster.incarnation(), hops & !HANDED_OVER)
                 .map(IncarnationId)
         };
         let mut queued = QueuedDeliveries::at(now);
         match own {
             Some((_, Some(limits))) if source.qos > QoS::AtMostOnce => {
                 let limits = if origin == Origin::HandedOver { QueueLimits::UNLIMITED } else { *limits };
-                let (qos, incarnation) = (source.qos, self.own_incarnation());
+                let (qos, incarnation) = (source.qos, self.cluster.incarnation());
                 let target = GroupTarget { share: Arc::clone(share), qos, limits, holder: None, incarnation };
                 queued.add_group(self.store.shard_of(share), target);
             }

@@ -42,7 +42,7 @@ impl<T: Copy> Recent<T> {
 
 impl RecentPublications {
     /// Whether live subscribers should get the message: not if it is a repetition and they have it.
-    pub(super) fn admit(&self, publication: Option<Publication>) -> bool {
+    pub(crate) fn admit(&self, publication: Option<Publication>) -> bool {
         let Some(Publication { id, digest, again }) = publication else { return true };
         let mut delivered = self.delivered.lock();
         let is_known = again && delivered.get(id) == Some(digest);

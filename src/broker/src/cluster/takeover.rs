@@ -8,7 +8,7 @@
 //! connections is in flight, even if its own operation was applied late.
 
 use crate::Broker;
-use crate::cluster::api::ClusterHandle;
+use crate::cluster::pending_attaches::AttachOutcome;
 use crate::connection::SessionBinding;
 use crate::outbound::client::CloseReason;
 use crate::refusal::ConnectError;
@@ -18,18 +18,8 @@ use nightjar_mqtt::ReasonCode;
 use nightjar_platform::task;
 use nightjar_shard::{Op, QueueLimits, Session, Will};
 use nightjar_store::Store;
-use parking_lot::Mutex;
-use std::collections::HashMap;
-use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
-/// How long a connecting client waits for the cluster to commit its attachment. If this node has its lease then, commits are
-/// only slow: the client waits on, up to the second time.
-const ATTACH_TIMEOUT: Duration = Duration::from_secs(2);
-const SLOW_ATTACH_TIMEOUT: Duration = Duration::from_secs(12);
-/// How often a node without a lease checks whether it has one again.
-const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How often to try again if another connection takes the session in between.
 pub(crate) const MAX_TAKEOVER_TRIES: usize = 4;
 
@@ -52,55 +42,6 @@ pub(crate) struct AttachRequest {
     pub(crate) limits: QueueLimits,
     /// Whether a session of another user may be resumed or ended.
     pub(crate) takes_foreign: bool,
-}
-
-/// What became of an attachment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AttachOutcome {
-    /// It was not seen to be applied. It may have been: before a snapshot that replaced the shard, or before this
-    /// process was fenced.
-    Unknown,
-    /// It was ignored.
-    Refused,
-    Attached {
-        /// Whether there was a session to resume.
-        present: bool,
-    },
-}
-
-/// Attachments that were submitted, by epoch.
-#[derive(Default)]
-pub(crate) struct PendingAttaches(Mutex<HashMap<u64, AttachOutcome>>);
-
-/// An attachment that is waited for.
-pub(crate) struct ExpectedAttach<'a> {
-    pending_attaches: &'a PendingAttaches,
-    epoch: u64,
-}
-
-impl PendingAttaches {
-    pub(crate) fn expect(&self, epoch: u64) -> ExpectedAttach<'_> {
-        self.0.lock().insert(epoch, AttachOutcome::Unknown);
-        ExpectedAttach { pending_attaches: self, epoch }
-    }
-
-    fn note(&self, epoch: u64, outcome: AttachOutcome) {
-        if let Some(expected) = self.0.lock().get_mut(&epoch) {
-            *expected = outcome;
-        }
-    }
-}
-
-impl ExpectedAttach<'_> {
-    pub(crate) fn outcome(&self) -> AttachOutcome {
-        self.pending_attaches.0.lock().get(&self.epoch).copied().unwrap_or(AttachOutcome::Unknown)
-    }
-}
-
-impl Drop for ExpectedAttach<'_> {
-    fn drop(&mut self) {
-        self.pending_attaches.0.lock().remove(&self.epoch);
-    }
 }
 
 /// Whether a session may outlive its connection. The others are stored only so that a client has one connection in the
@@ -138,73 +79,28 @@ pub(crate) fn fence_on_all_shards(store: &Store, shard: ShardId, now: Wall) {
     }
 }
 
-/// Whether this node may acknowledge, or may do so again within a moment: another node may just begin to lead the cluster.
-pub(crate) async fn has_lease_soon(cluster: &dyn ClusterHandle) -> bool {
-    let lease = async {
-        while !cluster.may_acknowledge() {
-            task::sleep(LEASE_POLL_INTERVAL).await;
-        }
-    };
-    task::timeout(ATTACH_TIMEOUT, lease).await.is_ok()
-}
-
 impl Broker {
     /// The op for it.
     pub(crate) fn attach_op(&self, attaching: AttachRequest) -> Op {
         let AttachRequest { client_id, user, clean_start, expiry, epoch, will, limits, takes_foreign } = attaching;
         // For whether there is a session to resume.
         let now = self.steps().expired_before();
-        match &self.cluster {
-            None => Op::Attach { client_id, user, clean_start, expiry, epoch, will, limits, now },
-            Some(cluster) => {
-                let (incarnation, will) = (cluster.incarnation().0, will.map(Box::new));
-                // Older nodes cannot compare the owner where the log decides.
-                if takes_foreign || !self.knows_users() {
-                    Op::AttachFrom { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
-                } else {
-                    Op::AttachOwn { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
-                }
-            }
+        if self.cluster.is_standalone() {
+            return Op::Attach { client_id, user, clean_start, expiry, epoch, will, limits, now };
         }
-    }
-
-    /// Waits until something is `applied`. False if that takes too long for a client.
-    async fn is_applied_in_time(cluster: &dyn ClusterHandle, applied: impl Future<Output = ()>) -> bool {
-        let mut applied = pin!(applied);
-        let is_applied = async {
-            while task::timeout(ATTACH_TIMEOUT, &mut applied).await.is_err() {
-                if !cluster.may_acknowledge() {
-                    return false;
-                }
-            }
-            true
-        };
-        task::timeout(SLOW_ATTACH_TIMEOUT, is_applied).await.unwrap_or(false)
-    }
-
-    /// Waits until `position` is applied. In a cluster that may take too long for a client.
-    pub(crate) async fn attached_in_time(&self, position: Position) -> bool {
-        let applied = self.store.wait(position);
-        match &self.cluster {
-            Some(cluster) => Self::is_applied_in_time(&**cluster, applied).await,
-            None => {
-                applied.await;
-                true
-            }
+        let (incarnation, will) = (self.cluster.incarnation(), will.map(Box::new));
+        // Older nodes cannot compare the owner where the log decides.
+        if takes_foreign || !self.cluster.knows_users() {
+            Op::AttachFrom { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
+        } else {
+            Op::AttachOwn { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
         }
     }
 
     /// Waits until the last operations of an old connection at this node are applied, so that its session can be
     /// finished. Returns false after a timeout. On a standalone node a session that is resumed needs no wait.
     pub(crate) async fn previous_connection_ended(&self, resumes: bool) -> bool {
-        match &self.cluster {
-            Some(cluster) => Self::is_applied_in_time(&**cluster, self.store.wait_idle()).await,
-            None if resumes => true,
-            None => {
-                self.store.wait_idle().await;
-                true
-            }
-        }
+        (resumes && self.cluster.is_standalone()) || self.cluster.is_applied_in_time(self.store.wait_idle()).await
     }
 
     /// Detaches the session of a client that was refused, if its attachment is applied after all.
@@ -239,22 +135,20 @@ impl Broker {
         client_id: &ClientId,
         may_take: impl Fn(Option<&str>, Option<IncarnationId>) -> Result<(), ConnectError>,
     ) -> Result<(), ConnectError> {
-        let Some(cluster) = &self.cluster else { return Ok(()) };
+        let cluster = &self.cluster;
+        if cluster.is_standalone() {
+            return Ok(());
+        }
         let shard = self.store.shard_of(client_id);
         for _ in 0..MAX_TAKEOVER_TRIES {
-            if !has_lease_soon(&**cluster).await || !cluster.read_barrier(shard).await {
+            if !cluster.has_lease_soon().await || !cluster.read_barrier(shard).await {
                 return Err(NO_QUORUM);
             }
             let (owner, holder) = {
                 let store = self.store.lock(shard);
                 let session = store.session_by_client(client_id);
-                let elsewhere =
-                    |session: &&Session| session.attached() && session.incarnation() != cluster.incarnation().0;
-                let holder = session.filter(elsewhere);
-                (
-                    session.and_then(|session| session.user().cloned()),
-                    holder.map(|session| (IncarnationId(session.incarnation()), session.epoch())),
-                )
+                let holder = session.and_then(|session| Some((cluster.elsewhere(session)?, session.epoch())));
+                (session.and_then(|session| session.user().cloned()), holder)
             };
             may_take(owner.as_deref(), holder.map(|(incarnation, _)| incarnation))?;
             let Some((incarnation, epoch)) = holder else {
@@ -272,8 +166,8 @@ impl Broker {
     /// replaced by a snapshot, or this process may have been fenced, which is known here before its sessions are
     /// detached.
     pub(crate) fn still_owns(&self, of: &SessionBinding, subscriber: &Subscriber) -> bool {
-        let is_at = |session: &Session| self.is_at(session, of.epoch);
-        self.cluster.is_none()
+        let is_at = |session: &Session| self.cluster.is_at(session, of.epoch);
+        self.cluster.is_standalone()
             || (self.store.lock(of.shard).session(of.session).is_some_and(is_at)
                 && (subscriber.session.is_none() || self.is_kept(subscriber)))
     }
@@ -284,25 +178,12 @@ impl Broker {
         kept.is_some_and(|kept| kept.id == subscriber.id)
     }
 
-    /// Whether a session is at the connection `epoch` of this run of the node.
-    pub(crate) fn is_at(&self, session: &Session, epoch: u64) -> bool {
-        let is_own = self.cluster.as_ref().is_none_or(|cluster| session.incarnation() == cluster.incarnation().0);
-        session.attached() && session.epoch() == epoch && is_own
-    }
-
-    /// Records which other process has the session's connection.
-    pub(crate) fn record_node(&self, subscriber: &Subscriber, session: &Session) {
-        let Some(cluster) = &self.cluster else { return };
-        let elsewhere = session.attached() && session.incarnation() != cluster.incarnation().0;
-        subscriber.set_remote_incarnation(elsewhere.then(|| IncarnationId(session.incarnation())));
-    }
-
     /// A connection, of any node, was attached to its session.
     pub(crate) fn attached(&self, attached: &AttachedSession<'_>) {
         let AttachedSession { shard, session, client_id, incarnation, epoch, present } = *attached;
-        let is_here = incarnation == self.own_incarnation();
-        if is_here && self.cluster.is_some() {
-            self.pending_attaches.note(epoch, AttachOutcome::Attached { present });
+        let is_here = incarnation == self.cluster.incarnation();
+        if is_here && !self.cluster.is_standalone() {
+            self.cluster.pending_attaches.note(epoch, AttachOutcome::Attached { present });
         }
         let subscriber = self.subscriber(shard, session).or_else(|| {
             let store = (!is_here).then(|| self.store.lock(shard))?;
@@ -317,8 +198,8 @@ impl Broker {
 
     /// An attachment, of any node, was ignored.
     pub(crate) fn not_attached(&self, incarnation: u64, epoch: u64) {
-        if incarnation == self.own_incarnation() {
-            self.pending_attaches.note(epoch, AttachOutcome::Refused);
+        if incarnation == self.cluster.incarnation() {
+            self.cluster.pending_attaches.note(epoch, AttachOutcome::Refused);
         }
     }
 

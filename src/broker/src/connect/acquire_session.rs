@@ -1,7 +1,8 @@
 //! Finds or creates the session of an authenticated client, durably if it may outlive the connection.
 
 use crate::access::{Access, ForeignSession, belongs_to_another};
-use crate::cluster::takeover::{AttachOutcome, AttachRequest, IN_USE, MAX_TAKEOVER_TRIES, NO_QUORUM};
+use crate::cluster::pending_attaches::AttachOutcome;
+use crate::cluster::takeover::{AttachRequest, IN_USE, MAX_TAKEOVER_TRIES, NO_QUORUM};
 use crate::connect::authenticate::{Authenticated, reason_of};
 use crate::connect::listener::Ingress;
 use crate::connection::SessionBinding;
@@ -127,8 +128,7 @@ impl Broker {
             }
             self.check_login(client)?;
             self.check_owner(client, owner)?;
-            let name = |holder| self.cluster.as_ref().and_then(|cluster| cluster.node_name(holder));
-            let holder = holder.map(|holder| name(holder).unwrap_or_else(|| "another node".into()));
+            let holder = holder.map(|holder| self.cluster.node_name(holder).unwrap_or_else(|| "another node".into()));
             holder.map_or(Ok(()), |holder| self.check_takeover(client, client_id, &holder))
         };
         self.take_over_session(client_id, may_take).await?;
@@ -152,7 +152,7 @@ impl Broker {
             self.finish_previous_connection(shard, session, resumes, &mut ops).await;
         }
         // In a cluster every connection is attached, so that there is one of each client.
-        if self.cluster.is_none() && !is_kept && !resumes {
+        if self.cluster.is_standalone() && !is_kept && !resumes {
             if let Some(session) = existing {
                 ops.push((shard, Op::End { session }));
                 let position = self.store.submit(&mut ops, None);
@@ -178,13 +178,14 @@ impl Broker {
             takes_foreign: another,
         };
         ops.push((shard, self.attach_op(attach)));
-        if self.has_group_queues() && (expiry > 0 || resumes) {
+        if self.cluster.has_group_queues() && (expiry > 0 || resumes) {
             let (client_id, window) = (Arc::clone(client_id), limits.window(connect));
             ops.push((shard, Op::SetWindow { client_id, epoch, window }));
         }
-        let expected = self.pending_attaches.expect(epoch);
+        let expected = self.cluster.pending_attaches.expect(epoch);
         let position = self.store.submit(&mut ops, None);
-        let attached = self.unless_it_leaves(&client.socket, self.attached_in_time(position)).await;
+        let applied = self.cluster.is_applied_in_time(self.store.wait(position));
+        let attached = self.unless_it_leaves(&client.socket, applied).await;
         if attached != Ok(true) {
             self.detach_when_attached(client_id, shard, epoch, position);
             return Err(attached.err().unwrap_or(NO_QUORUM));
@@ -199,7 +200,8 @@ impl Broker {
         // meantime; its connections are then closed and their wills published. So the client must send CONNECT again:
         // another attachment would have the same will published twice.
         let lost = if seen.is_some() { IN_USE } else { NO_QUORUM };
-        let session = store.session_by_client(client_id).filter(|session| self.is_at(session, epoch)).ok_or(lost)?;
+        let session =
+            store.session_by_client(client_id).filter(|session| self.cluster.is_at(session, epoch)).ok_or(lost)?;
         let id = session.id();
         // The log decides: this node's store may have been behind when it was read.
         let present = seen.unwrap_or(existing == Some(id));
@@ -230,7 +232,7 @@ impl Broker {
             binding: Some(binding),
         };
         drop(store);
-        if self.has_group_queues() && !start.exchanges.received.is_empty() {
+        if self.cluster.has_group_queues() && !start.exchanges.received.is_empty() {
             // These take no place in the window, but the store counts them.
             let received = u16::try_from(start.exchanges.received.len()).unwrap_or(u16::MAX);
             let window = limits.window(connect).saturating_add(received);

@@ -5,7 +5,7 @@
 //! ```
 //! A transient session without a will stores nothing, so it waits for nothing.
 
-use crate::cluster::takeover::{NO_QUORUM, has_lease_soon};
+use crate::cluster::takeover::NO_QUORUM;
 use crate::connect::acquire_session::{AuthenticatedClient, FOREIGN_SESSION, SessionStart};
 use crate::connect::authenticate::Reauthentication;
 use crate::connect::connack::generated_id;
@@ -136,10 +136,8 @@ impl Broker {
 
     /// Waits until this node knows every change of users that was answered: it does while it has a lease.
     async fn has_newest_users(&self) -> Result<(), ConnectError> {
-        match &self.cluster {
-            Some(cluster) if self.dynsec.directory.has_been_on() && !has_lease_soon(&**cluster).await => Err(NO_QUORUM),
-            _ => Ok(()),
-        }
+        let is_behind = self.dynsec.directory.has_been_on() && !self.cluster.has_lease_soon().await;
+        if is_behind { Err(NO_QUORUM) } else { Ok(()) }
     }
 
     /// Checks that the client may take what this node has of its client identifier: the connection here, which it would
@@ -151,7 +149,7 @@ impl Broker {
         client_id: &ClientId,
         client: &AuthenticatedClient,
     ) -> Result<(), ConnectError> {
-        if self.cluster.is_none() {
+        if self.cluster.is_standalone() {
             let store = self.store.lock(self.store.shard_of(client_id));
             let owner = store.session_by_client(client_id).and_then(|session| session.user().cloned());
             drop(store);

@@ -115,7 +115,7 @@ impl Connection {
             self.broker.access.load().may_be_granted_more(self.subscriber.user().as_deref())
                 || !self.broker.still_owns(&of, &self.subscriber)
         };
-        if self.broker.cluster.is_some() && self.binding.filter(|of| of.queue).is_some_and(may_differ) {
+        if !self.broker.cluster.is_standalone() && self.binding.filter(|of| of.queue).is_some_and(may_differ) {
             self.broker.follow_login(&self.subscriber, false);
         }
         if self.subscriber.session.is_some() && !self.subscriber.rights().is_open() {
@@ -150,7 +150,7 @@ impl Connection {
         let mut discard_will = self.loses_will(end);
         // In a cluster the leader of the session's shard publishes it, as if this node had died.
         if let Some(will) = self.will.take()
-            && self.broker.cluster.is_none()
+            && self.broker.cluster.is_standalone()
             && !discard_will
             && self.publishes_now(&will, end)
         {
@@ -199,7 +199,7 @@ impl Broker {
     /// Removes the routes of a connection that has ended, unless its session keeps them, or a new one is about to come.
     fn drop_routes(&self, subscriber: &Arc<Subscriber>, filters: &Filters) {
         let is_replaced = |(shard, _)| self.is_being_replaced(shard);
-        if (self.cluster.is_none() || subscriber.session.is_some_and(is_replaced)) && self.is_kept(subscriber) {
+        if (self.cluster.is_standalone() || subscriber.session.is_some_and(is_replaced)) && self.is_kept(subscriber) {
             return;
         }
         let store = subscriber.session.map(|(shard, id)| (self.store.lock(shard), id));
@@ -217,7 +217,8 @@ impl Broker {
     /// had published here would then come after what it publishes there, or be published twice. So the session keeps
     /// its connection until everything that was submitted here is applied.
     fn submit_after_pending(&self, mut ops: Vec<(ShardId, Op)>, mut last: Vec<(ShardId, Op)>) {
-        let is_settled = self.cluster.is_none() || (ops.is_empty() && self.store.applied() >= self.store.submitted());
+        let is_settled =
+            self.cluster.is_standalone() || (ops.is_empty() && self.store.applied() >= self.store.submitted());
         if is_settled || last.is_empty() {
             ops.append(&mut last);
         }

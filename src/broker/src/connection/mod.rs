@@ -192,7 +192,7 @@ impl Connection {
     /// Returns when the client's live messages have reached the other nodes. It keeps its session until then: what it publishes at
     /// another node next, and its will, would overtake them.
     fn forwarded(&self) -> Option<BoxFuture<()>> {
-        self.broker.cluster.as_ref().filter(|_| self.client.received() > 0)?.forwarded()
+        if self.client.received() > 0 { self.broker.cluster.forwarded() } else { None }
     }
 
     /// Whether to leave the client time to read the reason. A socket that is closed with bytes unread, or that gets

@@ -102,7 +102,7 @@ impl Connection {
         let before = self.ops.len();
         let mut verdict = LoopVerdict::Plain;
         let cut_off = publish.qos > QoS::AtMostOnce
-            && (self.broker.has_lost_quorum() || (self.ending && self.broker.lacks_quorum_for_now()));
+            && (self.broker.cluster.has_lost_quorum() || (self.ending && self.broker.cluster.lacks_quorum_for_now()));
         if cut_off {
             // Any answer would make the client throw the message away, which another node can store.
             return Err(DisconnectCause::Told(CloseReason::CutOff));
@@ -349,7 +349,7 @@ impl Connection {
         if self.end_exchange(packet_id, known) {
             return self.acknowledge(PacketType::PubComp, packet_id, reason, true);
         }
-        let durable = !self.ops.is_empty() && self.broker.cluster.is_some();
+        let durable = !self.ops.is_empty() && !self.broker.cluster.is_standalone();
         self.acknowledge(PacketType::PubComp, packet_id, reason, durable)
     }
 

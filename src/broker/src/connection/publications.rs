@@ -15,7 +15,7 @@ use std::sync::Arc;
 impl Connection {
     /// Whether its QoS 2 messages are remembered as publications.
     fn has_publications(&self) -> bool {
-        self.broker.cluster.is_some() || self.unconfirmed_ids.is_some()
+        !self.broker.cluster.is_standalone() || self.unconfirmed_ids.is_some()
     }
 
     /// Whether a QoS 2 message that an earlier connection brought is published once more: of several shards only some may
@@ -37,7 +37,8 @@ impl Connection {
         let binding = self.binding.filter(|binding| binding.queue)?;
         let id = PublicationId { session: (binding.shard, binding.session), number: publish.packet_id.into() };
         // The session knows its open exchanges. Only a process that was lost may have passed one on that it does not know.
-        let again = arrival == Arrival::Repeat || (publish.dup && !self.broker.recent_publications.is_released(id));
+        let again =
+            arrival == Arrival::Repeat || (publish.dup && !self.broker.cluster.recent_publications.is_released(id));
         if !has_new_stamp(source.message()) {
             return Some(Publication::new(id.session, id.number, source.message(), again));
         }

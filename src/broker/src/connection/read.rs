@@ -210,7 +210,7 @@ impl Connection {
         self.refresh_routes();
         self.now = self.broker.clock.now();
         let (version, max_packet) = (self.client.version, self.limits.max_packet);
-        let is_resuming = self.broker.is_resuming();
+        let is_resuming = self.broker.cluster.is_resuming();
         let mut taken = 0;
         let mut packets = 0;
         let result = loop {

@@ -33,10 +33,9 @@ pub(crate) async fn wait_for_barrier(
     position: Position,
     mut replays: Vec<RetainedReplay>,
 ) {
-    let Some(cluster) = &broker.cluster else { return };
     broker.store.wait(position).await;
     let retained = replays.iter().flat_map(|replay| replay.shards(&broker)).collect();
-    cluster.subscription_barrier_for(SubscriptionScope { session, retained }).await;
+    broker.cluster.subscription_barrier_for(SubscriptionScope { session, retained }).await;
     // Messages that were retained before any node knew the subscription are here by now. Newer ones arrive live.
     let ceilings = RetainedReplay::ceilings(&broker);
     if let Some(subscriber) = client.subscriber.upgrade() {
@@ -121,7 +120,7 @@ impl Connection {
                 "No Local on a shared subscription [MQTT-3.8.3-4]",
             ));
         }
-        if self.broker.has_lost_quorum() {
+        if self.broker.cluster.has_lost_quorum() {
             return Err(DisconnectCause::Told(CloseReason::CutOff));
         }
         let limits = &self.limits;
@@ -162,7 +161,7 @@ impl Connection {
         let is_known = known.is_some();
         let filter: Arc<str> = known.unwrap_or_else(|| filter.into());
         self.broker.add_route(&self.subscriber, &filter, options);
-        self.needs_barrier |= self.broker.cluster.is_some();
+        self.needs_barrier |= !self.broker.cluster.is_standalone();
         self.subscriber.filters().insert(Arc::clone(&filter), options);
         if topic::is_shared(&filter) {
             self.broker.join_group(&filter, &self.client);
@@ -202,7 +201,7 @@ impl Connection {
     fn subscribed(&mut self, mut granted: Vec<Granted>, since: Wall, retained_until: &[u64]) {
         let binding = self.binding.filter(|binding| binding.queue);
         // In a cluster, other nodes may have acknowledged messages that are not here yet.
-        if self.broker.cluster.is_none() {
+        if self.broker.cluster.is_standalone() {
             for grant in granted.iter_mut().filter(|grant| grant.replay) {
                 grant.replay = !self.broker.nothing_retained(&grant.filter);
             }

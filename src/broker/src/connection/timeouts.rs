@@ -66,8 +66,8 @@ impl Connection {
         let is_promise =
             frame.kind == PacketType::Subscribe || (frame.kind == PacketType::Publish && frame.flags & 6 != 0);
         // After a pause of the process even a message of QoS 0 could reach clients that have moved.
-        let waits =
-            (is_resuming && frame.kind == PacketType::Publish) || (is_promise && self.broker.lacks_quorum_for_now());
+        let waits = (is_resuming && frame.kind == PacketType::Publish)
+            || (is_promise && self.broker.cluster.lacks_quorum_for_now());
         if !waits || self.ending {
             return false;
         }

@@ -30,7 +30,7 @@ impl Broker {
     /// Begins to end the sessions of removed users, if that is up to this node and no `attempt` is under way.
     pub(super) fn see_to_removed(self: &Arc<Self>, attempt: &mut Option<JoinHandle<()>>) {
         let has_any = self.dynsec.directory.read().removed().next().is_some();
-        let leads = || self.cluster.as_ref().is_none_or(|cluster| cluster.leads(SHARD) && cluster.may_acknowledge());
+        let leads = || self.cluster.leads(SHARD) && self.cluster.may_acknowledge();
         if has_any && attempt.as_ref().is_none_or(JoinHandle::is_finished) && leads() {
             let broker = Arc::clone(self);
             let work = async move { while broker.end_sessions_of_removed().await {} };
@@ -45,16 +45,11 @@ impl Broker {
             return false;
         }
         // Then no node lets them in, and this one knows the sessions that they have made before.
-        match &self.cluster {
-            Some(cluster) => cluster.subscription_barrier().await,
-            None => self.store.wait(self.store.submitted()).await,
-        }
+        self.cluster.subscription_barrier(&self.store).await;
         self.dynsec.backlog.followed().await;
         let mut sessions: Vec<_> = removed.iter().map(|user| (user.clone(), self.sessions_of(&user.0))).collect();
         // Another leader may have been quicker, and a new user may have made one of these.
-        if let Some(cluster) = &self.cluster
-            && !cluster.read_barrier(SHARD).await
-        {
+        if !self.cluster.read_barrier(SHARD).await {
             return false;
         }
         let still = self.removed_users();
@@ -65,12 +60,12 @@ impl Broker {
             self.redistribute_queue(shard, session, true).await;
             ops.push((shard, Op::End { session }));
         }
-        let incarnation = self.own_incarnation();
+        let incarnation = self.cluster.incarnation();
         if !ops.is_empty() {
             self.store.wait(self.store.submit(&mut ops, None)).await;
         }
         // What a fenced process has submitted is dropped.
-        if incarnation != self.own_incarnation() {
+        if incarnation != self.cluster.incarnation() {
             return false;
         }
         let forget = Op::ChangeUsers { request: 0, commands: vec![Command::ForgetRemoved(removed)] };

@@ -1,6 +1,6 @@
 //! Serves requests to change or to tell about users, groups and roles, wherever they come from.
 
-use super::{SHARD, audit};
+use crate::dynsec::{SHARD, audit};
 use crate::outbound::client::ClientHandle;
 use crate::{Broker, Handle, SubscriptionScope, stats};
 use nightjar_auth::check_hashes;
@@ -126,7 +126,7 @@ impl Broker {
         questions: &Questions,
         Asking { origin, client }: Asking<'_>,
     ) -> Result<Applied, Refusal> {
-        if !self.knows_users() {
+        if !self.cluster.knows_users() {
             return Err(OLD_NODES);
         }
         let asking_client = client.map(|client| self.asking_client(client, origin)).transpose()?;
@@ -159,7 +159,7 @@ impl Broker {
     /// Whether this node has applied all changes that were answered before, wherever that was.
     async fn knows_all_users(&self) -> bool {
         // When this has been applied here, so has all that there was before it.
-        self.knows_users() && self.apply_users(entropy::u64(), Vec::new(), None).await.is_some()
+        self.cluster.knows_users() && self.apply_users(entropy::u64(), Vec::new(), None).await.is_some()
     }
 
     /// Waits until all that this node has applied holds at every node that may acknowledge, as SUBACK does: a right that was
@@ -167,7 +167,7 @@ impl Broker {
     async fn holds_everywhere(&self) {
         self.removed_are_gone().await;
         self.dynsec.backlog.followed().await;
-        let Some(cluster) = &self.cluster else { return };
+        let cluster = &self.cluster;
         cluster.subscription_barrier_for(SubscriptionScope { session: Some(SHARD), ..Default::default() }).await;
         while cluster.others_follow_users().await {
             task::sleep(FOLLOW_POLL_INTERVAL).await;
@@ -264,7 +264,7 @@ impl Handle {
     /// is not to come in here. Returns false if the log cannot tell in time.
     pub async fn catch_up_with_users(&self, limit: Duration) -> bool {
         let has_caught_up = async {
-            while self.broker.knows_users() && !self.broker.knows_all_users().await {
+            while self.broker.cluster.knows_users() && !self.broker.knows_all_users().await {
                 task::sleep(RETRY_DELAY).await;
             }
             self.broker.dynsec.backlog.followed().await;

@@ -19,10 +19,7 @@ impl DynamicSecurity {
 impl Broker {
     /// Where these users are connected.
     pub(crate) async fn user_connections(&self, users: UserRange) -> UserConnections {
-        let elsewhere = match &self.cluster {
-            Some(cluster) => cluster.user_connections(users.clone()).await,
-            None => Vec::new(),
-        };
+        let elsewhere = self.cluster.user_connections(users.clone()).await;
         let mut connections = UserConnections::default();
         for (user, address) in self.dynsec.connections_here(users).into_iter().chain(elsewhere) {
             connections.entry(user).or_default().push(address);

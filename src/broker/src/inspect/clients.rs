@@ -1,14 +1,13 @@
 //! Who is connected.
 
-use super::page::Paging;
-use super::{Order, Page, SortValue, Sorting, SubscriptionOfClient, Time, WillSummary};
 use crate::Handle;
+use crate::inspect::page::Paging;
+use crate::inspect::{Order, Page, SortValue, Sorting, SubscriptionOfClient, Time, WillSummary};
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::send_state::SendStats;
 use nightjar_auth::shown_user;
 use nightjar_base::{IncarnationId, SessionId, ShardId};
 use nightjar_mqtt::Version;
-use nightjar_shard::Session;
 use serde::Serialize;
 use std::sync::Arc;
 
@@ -243,14 +242,16 @@ impl Handle {
     /// The name of this node in its cluster.
     #[must_use]
     pub fn own_node(&self) -> Option<String> {
-        let cluster = self.broker.cluster.as_ref()?;
-        cluster.node_name(cluster.incarnation()).map(|name| name.to_string())
+        self.broker.cluster.own_name().map(|name| name.to_string())
     }
 
     /// The name of the node that a session is connected to.
     pub(super) fn node_of_subscriber(&self, subscriber: &crate::session::subscriber::Subscriber) -> Option<String> {
-        let cluster = self.broker.cluster.as_ref()?;
-        let here = || subscriber.client().is_some().then(|| cluster.incarnation());
+        let cluster = &self.broker.cluster;
+        if cluster.is_standalone() {
+            return None;
+        }
+        let here = || subscriber.client().is_some().then(|| IncarnationId(cluster.incarnation()));
         cluster.node_name(subscriber.remote_incarnation().or_else(here)?).map(|name| name.to_string())
     }
 
@@ -308,14 +309,12 @@ impl Handle {
     /// The other node of the cluster at which a client is connected, if it is.
     #[must_use]
     pub fn node_of(&self, client_id: &str) -> Option<Arc<str>> {
-        let (cluster, store) = (self.broker.cluster.as_ref()?, &self.broker.store);
-        let attached = |session: &&Session| session.attached() && session.incarnation() != cluster.incarnation().0;
-        let incarnation = store
-            .lock(store.shard_of(client_id))
-            .session_by_client(client_id)
-            .filter(attached)
-            .map(Session::incarnation)?;
-        cluster.node_name(IncarnationId(incarnation))
+        let (cluster, store) = (&self.broker.cluster, &self.broker.store);
+        if cluster.is_standalone() {
+            return None;
+        }
+        let incarnation = cluster.elsewhere(store.lock(store.shard_of(client_id)).session_by_client(client_id)?)?;
+        cluster.node_name(incarnation)
     }
 
     /// Disconnects a client; a v5 client gets 0x98 (administrative action). Its session stays, its will is published.

@@ -46,8 +46,8 @@ impl Handle {
         let user = run.user.as_deref().map_or_else(String::new, |user| format!(" as {}", named(user)));
         let rule = self.deciding_rule(name, run).unwrap_or_default();
         let were = if count == 1 { "was" } else { "were" };
-        let lost_node = match (&run.cause, &self.broker.cluster) {
-            (Cause::NodeLost(incarnation), Some(cluster)) => cluster.former_node_name(*incarnation),
+        let lost_node = match &run.cause {
+            Cause::NodeLost(incarnation) => self.broker.cluster.former_node_name(*incarnation),
             _ => None,
         };
         let cause = lost_node.as_ref().map_or(cause, |node| node_lost(Some(node)));

@@ -231,10 +231,13 @@ impl Handle {
     /// When the tables cannot be read.
     pub async fn delete_retained(&self, topic: &str, notify: bool) -> Result<Option<ReasonCode>, TablesError> {
         if !notify {
-            let incarnation = self.incarnation();
+            let incarnation = self.broker.cluster.incarnation();
             let was_there = self.forget_retained(topic).await?;
-            let code =
-                if incarnation == self.incarnation() { ReasonCode::Success } else { ReasonCode::UnspecifiedError };
+            let code = if incarnation == self.broker.cluster.incarnation() {
+                ReasonCode::Success
+            } else {
+                ReasonCode::UnspecifiedError
+            };
             return Ok(was_there.then_some(code));
         }
         let store = &self.broker.store;

@@ -71,7 +71,7 @@ impl Pressure {
 impl Broker {
     /// Whether publishers of durable messages have to wait, for the store or for other nodes.
     pub(crate) fn holds_publishers_back(&self) -> bool {
-        let is_held_back = self.store.congested() || self.is_behind();
+        let is_held_back = self.store.congested() || self.cluster.is_behind();
         if !is_held_back {
             self.pressure.room_at.store(self.clock.tick().0, Ordering::Relaxed);
         }

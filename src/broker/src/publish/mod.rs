@@ -70,7 +70,7 @@ impl Broker {
         self.loops.reverse_bridges.keep_one_way(&mut plan, topic, publisher);
         let limits = self.limits.load();
         let has_bridge_receiver = plan.receivers.iter().any(|receiver| receiver.handle.is_bridge_connection());
-        let has_queues = self.has_group_queues();
+        let has_queues = self.cluster.has_group_queues();
         let group_queues = plan.groups.iter().map(|group| self.group_queue(&group.share)).collect();
         Route {
             version,
@@ -83,10 +83,10 @@ impl Broker {
             group_queues,
             queue_qos0: limits.queue_qos0,
             may_reserve: has_queues,
-            has_digests: self.knows_identifiers(),
+            has_digests: self.cluster.knows_identifiers(),
             may_refuse: has_queues && limits.may_refuse(),
             has_bridge_receiver,
-            remote_routes: self.remote_routes(topic),
+            remote_routes: self.cluster.remote_routes(topic),
         }
     }
 

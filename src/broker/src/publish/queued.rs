@@ -1,6 +1,6 @@
 //! The queued deliveries of one message, by shard, and their operations.
 
-use crate::cluster::forward::ForwardTargets;
+use crate::cluster::forward_targets::ForwardTargets;
 use crate::outbound::send_state::DeliveryOptions;
 use crate::publish::message_view::MessageView;
 use crate::session::bridge::with_queue_age;

@@ -76,7 +76,7 @@ impl Broker {
     /// Whether this node leads the shard, and has applied everything that was committed there. Otherwise clients may
     /// have come back that this node still takes for absent.
     async fn is_current_leader(&self, shard: ShardId) -> bool {
-        let Some(cluster) = &self.cluster else { return true };
+        let cluster = &self.cluster;
         cluster.leads(shard) && cluster.may_acknowledge() && cluster.read_barrier(shard).await
     }
 
@@ -95,11 +95,11 @@ impl Broker {
     /// Removes deduplication entries of sessions that had already ended at the last sweep, and of wills due more than
     /// five minutes ago. The leader of such a session's shard does it.
     fn expire_deduplication(&self, ended: &mut Ended) {
-        if self.cluster.as_ref().is_some_and(|cluster| !cluster.may_acknowledge()) {
+        if !self.cluster.may_acknowledge() {
             return;
         }
         let (mut now, mut ops) = (Ended::default(), Vec::new());
-        let leads = |shard| self.cluster.as_ref().is_none_or(|cluster| cluster.leads(shard));
+        let leads = |shard| self.cluster.leads(shard);
         let known_since = Wall(self.clock.now().0.saturating_sub(WILL_DEDUP_MS));
         for of in (0..self.store.shard_count()).map(ShardId) {
             let publishers: Vec<_> = {
@@ -137,7 +137,7 @@ impl Broker {
                 self.publish_delayed_will(shard, session, &client_id, epoch).await
             }
             Due::Expired { session, client_id, expires } => self.expire(shard, session, &client_id, expires).await,
-            Due::Messages { session } if self.has_group_queues() => {
+            Due::Messages { session } if self.cluster.has_group_queues() => {
                 let now = self.steps().expired_before();
                 self.store.submit(&mut vec![(shard, Op::DropExpired { session, now })], None);
             }

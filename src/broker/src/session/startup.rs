@@ -37,7 +37,7 @@ impl Broker {
         if let Some(position) = last {
             self.store.wait(position).await;
         }
-        if self.cluster.is_none() {
+        if self.cluster.is_standalone() {
             for shard in (0..self.store.shard_count()).map(ShardId) {
                 self.update_queues(shard).await;
                 self.drop_expired(shard).await;

@@ -85,7 +85,7 @@ impl Broker {
         if !self.will_is_allowed(client_id, user.as_deref(), message) {
             return;
         }
-        if self.cluster.is_none() {
+        if self.cluster.is_standalone() {
             return self.publish_will(message, None, ops, now);
         }
         let publication = Publication::new((*shard, *session), will_number(*epoch, *due), message, true);

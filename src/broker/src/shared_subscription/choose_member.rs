@@ -77,42 +77,6 @@ pub(crate) fn fits(state: &SendState, member: &Recipient<Arc<Subscriber>>, messa
 }
 
 impl Broker {
-    /// Whether shared subscriptions have queues of their own: all nodes of a cluster must know them.
-    pub(crate) fn has_group_queues(&self) -> bool {
-        const SINCE: u16 = 2;
-        self.speaks(SINCE)
-    }
-
-    /// Whether sessions store digests and packet identifiers of messages, and queues replace their oldest message: all
-    /// nodes of a cluster must know that.
-    pub(crate) fn knows_identifiers(&self) -> bool {
-        const SINCE: u16 = 3;
-        self.speaks(SINCE)
-    }
-
-    /// Whether all nodes of a cluster know [`HANDED_OVER`](crate::cluster::forward::HANDED_OVER), and keep the queue of a group
-    /// without persistent members until it is empty.
-    pub(super) fn knows_handing_over(&self) -> bool {
-        const SINCE: u16 = 3;
-        self.speaks(SINCE)
-    }
-
-    /// Whether users, groups and roles can be changed: all nodes of a cluster must know them.
-    pub(crate) fn knows_users(&self) -> bool {
-        const SINCE: u16 = 3;
-        self.speaks(SINCE)
-    }
-
-    /// Whether all nodes speak `version` of the cluster's protocol.
-    fn speaks(&self, version: u16) -> bool {
-        self.cluster.as_ref().is_none_or(|cluster| cluster.protocol() >= version)
-    }
-
-    /// This process, as the holder of messages.
-    pub(crate) fn own_incarnation(&self) -> u64 {
-        self.cluster.as_ref().map_or(nightjar_shard::STANDALONE, |cluster| cluster.incarnation().0)
-    }
-
     /// Chooses who gets a message of the group's queue: a local member with room, a process of another node, or nobody
     /// yet. Each occurrence of a process in `remote_members` counts as one member.
     pub(crate) fn offer_to_group(
@@ -164,7 +128,7 @@ impl Broker {
         state: &mut SendState,
         qos: QoS,
     ) -> Holder {
-        let (incarnation, session, qos) = (self.own_incarnation(), member.handle.session, qos.min(member.qos));
+        let (incarnation, session, qos) = (self.cluster.incarnation(), member.handle.session, qos.min(member.qos));
         let packet_id = if qos > QoS::AtMostOnce { state.out.reserve_shared(number) } else { 0 };
         Holder { incarnation, connection, session, packet_id, qos, left: false }
     }
@@ -190,7 +154,7 @@ impl Broker {
 
     /// The room alone, if all members are known already.
     pub(super) fn group_queue_with(&self, share: &str, members: Option<&GroupMembers>) -> Option<QueueLimits> {
-        if !self.has_group_queues() {
+        if !self.cluster.has_group_queues() {
             return None;
         }
         let persistent = members.map_or(0, persistent_members);
@@ -200,8 +164,11 @@ impl Broker {
         let limits = self.limits.load();
         let QueueLimits { messages, bytes, policy } = if persistent > 0 { limits.queue } else { limits.waiting };
         // What was accepted stays, however few members are left.
-        let policy =
-            if policy == Overflow::DropOldest && self.knows_identifiers() { Overflow::ReplaceOldest } else { policy };
+        let policy = if policy == Overflow::DropOldest && self.cluster.knows_identifiers() {
+            Overflow::ReplaceOldest
+        } else {
+            policy
+        };
         let members = persistent.max(1);
         Some(QueueLimits { messages: messages.saturating_mul(members), bytes: bytes.saturating_mul(members), policy })
     }
@@ -379,7 +346,7 @@ impl Broker {
         }
         let mut plan = self.router.read().plan(message.topic(), 0);
         remove_unauthorized(&mut plan, message.topic());
-        let remote_routes = self.remote_routes(message.topic());
+        let remote_routes = self.cluster.remote_routes(message.topic());
         let remote_members = remote_routes.as_ref().map_or(&[][..], |routes| routes.group(share));
         let mut source = MessageView::of_message(message, now);
         (source.qos, source.publication) = (*qos, publication);
@@ -447,7 +414,7 @@ impl Broker {
             let mut moved = Vec::new();
             for entry in page.iter().filter(|entry| !stays(entry)) {
                 let Some(share) = &entry.share else { continue };
-                let publication = self.cluster.is_some().then(|| {
+                let publication = (!self.cluster.is_standalone()).then(|| {
                     let number = REDISTRIBUTION_NUMBER | entry.sequence;
                     Publication::new((shard, session), number, &entry.message, true)
                 });
@@ -457,7 +424,7 @@ impl Broker {
                     moved.push(entry.sequence);
                 }
             }
-            if self.cluster.is_some() && !ops.is_empty() {
+            if !self.cluster.is_standalone() && !ops.is_empty() {
                 // Other shards have them before this one removes them; repeated ones are ignored.
                 let position = self.store.submit(&mut ops, None);
                 self.store.wait(position).await;

@@ -80,14 +80,13 @@ impl Broker {
     }
 
     fn leads(&self, shard: ShardId) -> bool {
-        self.cluster.as_ref().is_none_or(|cluster| cluster.may_acknowledge() && cluster.leads(shard))
+        self.cluster.may_acknowledge() && self.cluster.leads(shard)
     }
 
     /// Whether this node has applied everything that any client was told of: a session that is not here has ended then.
     async fn knows_all_sessions(&self) -> bool {
-        let Some(cluster) = &self.cluster else { return true };
         for shard in (0..self.store.shard_count()).map(ShardId) {
-            if !cluster.read_barrier(shard).await {
+            if !self.cluster.read_barrier(shard).await {
                 return false;
             }
         }
@@ -108,7 +107,7 @@ impl Broker {
     /// subscriptions. Members here are sent the messages that they hold and have not received, and return those that
     /// they do not know of.
     pub(crate) fn groups_replaced(&self, shard: ShardId, ops: &mut Vec<(ShardId, Op)>) {
-        let own = self.own_incarnation();
+        let own = self.cluster.incarnation();
         let held: Vec<(Arc<str>, SessionId, u64, Holder)> = {
             let store = self.store.lock(shard);
             let held = |(share, queue): (&Arc<str>, &Session)| {

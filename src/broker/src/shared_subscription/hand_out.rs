@@ -95,7 +95,7 @@ impl Broker {
 
     /// Whether the group has a queue in the store.
     fn waits_in_store(&self, group: &LocalGroup, members: &GroupMembers) -> bool {
-        let has_queues = self.has_group_queues();
+        let has_queues = self.cluster.has_group_queues();
         let mut round = group.round.lock();
         let has_persistent = has_queues && round.has_persistent(members);
         let in_store = has_persistent || {
@@ -352,7 +352,7 @@ impl Broker {
         let refuses = |member: &Member| {
             member.handle.client().as_ref().is_some_and(|client| !fits(&client.lock(), member, message))
         };
-        let routes = self.remote_routes(message.topic());
+        let routes = self.cluster.remote_routes(message.topic());
         routes.is_none_or(|routes| routes.group(&members.share).is_empty()) && members.members.iter().all(refuses)
     }
 }

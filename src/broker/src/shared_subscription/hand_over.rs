@@ -2,7 +2,7 @@
 //! were accepted, so no limit is asked again.
 
 use crate::Broker;
-use crate::cluster::forward::{ForwardTargets, HANDED_OVER};
+use crate::cluster::forward_targets::{ForwardTargets, HANDED_OVER};
 use crate::drop_reason::DropReason;
 use crate::outbound::backlog;
 use crate::outbound::send_state::SharedInFlight;
@@ -132,23 +132,23 @@ impl Broker {
     }
 
     fn forward_accepted(&self, group: &LocalGroup, source: &MessageView<'_>) {
-        let Some(routes) = self.remote_routes(source.message().topic()) else { return };
+        let Some(routes) = self.cluster.remote_routes(source.message().topic()) else { return };
         let Some(incarnation) = routes.group(&group.share).first() else { return };
         let mut targets = ForwardTargets::default();
         targets.add(*incarnation, Some(&group.share));
-        self.forward(source, targets, if self.knows_handing_over() { HANDED_OVER } else { 0 });
+        self.forward(source, targets, if self.cluster.knows_handing_over() { HANDED_OVER } else { 0 });
     }
 
     /// Gives the group a queue in the store, from which the members of all nodes take, if those of this node have stopped.
     pub(super) fn move_if_stalled(&self, group: &Arc<LocalGroup>) {
         // An older leader ends a queue without persistent members, with the messages that members hold.
-        if self.cluster.is_none() || !self.knows_handing_over() || self.pressure.disk() {
+        if self.cluster.is_standalone() || !self.cluster.knows_handing_over() || self.pressure.disk() {
             return;
         }
         let Some(oldest) = group.oldest_in_memory() else { return };
         let stalled_for = group.round.lock().progress.stalled_for(&oldest, self.clock.tick());
         let has_others =
-            || self.remote_routes(oldest.topic()).is_some_and(|routes| !routes.group(&group.share).is_empty());
+            || self.cluster.remote_routes(oldest.topic()).is_some_and(|routes| !routes.group(&group.share).is_empty());
         if stalled_for >= MAX_STALL_MS && has_others() {
             self.move_to_store(group);
         }

@@ -379,7 +379,7 @@ impl Broker {
             }
             (std::mem::take(state.groups_mut()), state.shared_messages())
         };
-        let holder = (self.own_incarnation(), client.id);
+        let holder = (self.cluster.incarnation(), client.id);
         let held = held.into_iter().filter(|_| !goes_on);
         held.for_each(|message| give_back(message.queue, holder, message.sequence, true, ops));
         self.groups.members.lock().remove(&client.id);
@@ -397,7 +397,7 @@ impl Broker {
     ) {
         for share in shares {
             let shard = self.store.shard_of(share);
-            if self.cluster.as_ref().is_some_and(|cluster| !cluster.leads(shard)) {
+            if !self.cluster.leads(shard) {
                 continue;
             }
             if let Some(queue) = self.store.lock(shard).group(share) {
@@ -431,7 +431,7 @@ impl Broker {
         ops: &mut Vec<(ShardId, Op)>,
     ) -> Option<Arc<LocalGroup>> {
         let GroupEntry { queue, share, entry, holder, incarnation } = queued;
-        let own = self.own_incarnation();
+        let own = self.cluster.incarnation();
         let Some(holder) = holder else {
             let group = self.groups.get(&share)?;
             group.note(Waiting::Store);
@@ -456,7 +456,7 @@ impl Broker {
         ops: &mut Vec<(ShardId, Op)>,
     ) -> Option<Arc<LocalGroup>> {
         let TakeResult { queue, share, holder, entries } = taken;
-        if holder.incarnation != self.own_incarnation() {
+        if holder.incarnation != self.cluster.incarnation() {
             return None;
         }
         let group = self.groups.get(share);

@@ -29,7 +29,7 @@ impl Broker {
     }
 
     fn resume_in(&self, group: &Arc<LocalGroup>, client: &ClientHandle, session: (ShardId, SessionId)) {
-        let (incarnation, connection) = (self.own_incarnation(), client.id);
+        let (incarnation, connection) = (self.cluster.incarnation(), client.id);
         let mut round = group.round.lock();
         let (queue, held) = {
             let shard = self.store.lock(group.shard);

@@ -123,7 +123,7 @@ impl Broker {
     /// one. That is durable before it is used, since a message keeps its identifier after a crash [MQTT-4.4.0-1].
     pub(crate) fn rename_next(&self, client: &Arc<ClientHandle>, state: &mut SendState) {
         let Some((shard, session)) = state.session else { return };
-        if state.blocked_by != Some(Blocked::Identifier) || !self.knows_identifiers() {
+        if state.blocked_by != Some(Blocked::Identifier) || !self.cluster.knows_identifiers() {
             return;
         }
         let packet_ids = state.out.rename(state.out.next());

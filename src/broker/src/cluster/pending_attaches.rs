@@ -1,0 +1,53 @@
+//! The attachments that connections of this node have submitted, until their outcome is known.
+
+use parking_lot::Mutex;
+use std::collections::HashMap;
+
+/// What became of an attachment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AttachOutcome {
+    /// It was not seen to be applied. It may have been: before a snapshot that replaced the shard, or before this
+    /// process was fenced.
+    Unknown,
+    /// It was ignored.
+    Refused,
+    Attached {
+        /// Whether there was a session to resume.
+        present: bool,
+    },
+}
+
+/// Attachments that were submitted, by epoch.
+#[derive(Default)]
+pub(crate) struct PendingAttaches(Mutex<HashMap<u64, AttachOutcome>>);
+
+/// An attachment that is waited for.
+pub(crate) struct ExpectedAttach<'a> {
+    pending_attaches: &'a PendingAttaches,
+    epoch: u64,
+}
+
+impl PendingAttaches {
+    pub(crate) fn expect(&self, epoch: u64) -> ExpectedAttach<'_> {
+        self.0.lock().insert(epoch, AttachOutcome::Unknown);
+        ExpectedAttach { pending_attaches: self, epoch }
+    }
+
+    pub(crate) fn note(&self, epoch: u64, outcome: AttachOutcome) {
+        if let Some(expected) = self.0.lock().get_mut(&epoch) {
+            *expected = outcome;
+        }
+    }
+}
+
+impl ExpectedAttach<'_> {
+    pub(crate) fn outcome(&self) -> AttachOutcome {
+        self.pending_attaches.0.lock().get(&self.epoch).copied().unwrap_or(AttachOutcome::Unknown)
+    }
+}
+
+impl Drop for ExpectedAttach<'_> {
+    fn drop(&mut self) {
+        self.pending_attaches.0.lock().remove(&self.epoch);
+    }
+}
