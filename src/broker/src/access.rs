@@ -1,9 +1,9 @@
 //! Authentication and access rules. A reload replaces them as a whole.
 
 use crate::Broker;
-use crate::connect::listener::{Ingress, Listener};
+use crate::listener::{Ingress, Listener};
 use crate::outbound::client::{ClientHandle, CloseReason};
-use crate::session::subscriber::Subscriber;
+use crate::outbound::subscriber::Subscriber;
 use nightjar_auth::{AllowedMethods, Auth, Denied, Identity};
 use nightjar_base::ClientId;
 use nightjar_dynsec::{Directory, KeptOut};

@@ -4,19 +4,20 @@
 //! which repetitions are counted, and a tally for each kind of trouble, whatever the topic and the reason. So a client that
 //! tries again and again costs no more room than one that tried once, and drives out nobody else's.
 
-use crate::connection::end::TAKEN_OVER;
+use crate::disconnect::TAKEN_OVER;
 use crate::drop_reason::DropReason;
-use crate::inspect::names::{named, short};
-use crate::inspect::{Streak, Trouble};
+use crate::names::{named, short};
 use crate::outbound::client::ClientHandle;
 use crate::outbound::drops::{DropRun, Drops};
 use crate::outbound::send_state::AckReason;
 use crate::refusal::ConnectRefused;
+use crate::time::streak::Streak;
 use nightjar_auth::shown_user;
 use nightjar_base::{IncarnationId, Wall};
 use nightjar_mqtt::ReasonCode;
 use nightjar_transport::{AcceptError, ClientAddress};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -40,6 +41,26 @@ pub(crate) enum Kind {
     Disconnected,
     PublishRefused,
     SubscribeRefused,
+    Dropped,
+}
+
+/// What happens to a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Trouble {
+    /// What it publishes is refused.
+    Publish,
+    /// What it subscribes to is refused.
+    Subscribe,
+    /// It is not let in.
+    Connect,
+    /// The broker ends its connection for what it does.
+    ThrownOut,
+    /// Another connection takes its identifier.
+    TakenOver,
+    /// Messages for it are dropped or refused, because its queue is full.
+    QueueFull,
+    /// Messages for it are dropped, because it is too slow for them, or they are too large for it.
     Dropped,
 }
 
@@ -423,7 +444,7 @@ fn describe_refusal(kind: Kind, reason: AckReason) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::inspect::streak::PAUSE_MS;
+    use crate::time::streak::PAUSE_MS;
 
     fn note(table: &mut Table, key: &str, topic: &str, now: u64) {
         let incident = Incident::new(Kind::Dropped, Cause::QueueRefused, topic, Streak::new(1, Wall(now)));

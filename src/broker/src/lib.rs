@@ -25,56 +25,65 @@
 
 mod access;
 mod apply_effects;
-mod clock_steps;
 mod cluster;
 mod connect;
 mod connection;
+mod disconnect;
 mod drop_reason;
 mod dynsec;
 mod handle;
 mod incidents;
 pub mod inspect;
 mod limits;
+mod listener;
+mod loops;
+mod message;
+mod names;
 mod outbound;
 mod presence;
 mod publish;
 mod refusal;
+mod registry;
 mod session;
 mod shared_subscription;
 mod stats;
 mod sys;
+mod sys_topics;
+mod time;
 mod topics;
 mod trace;
 
+pub use crate::access::{Access, DeniedPublish, ForeignSession};
 pub use crate::cluster::api::{BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, SubscriptionScope};
 pub use crate::cluster::forward::count_dropped;
 pub use crate::connect::accept::{AdoptedSocket, Worker};
-pub use crate::connect::listener::{Listener, ListenerSettings};
+pub use crate::drop_reason::DropReason;
+pub use crate::dynsec::requests::Origin;
+pub use crate::handle::Handle;
+pub use crate::limits::Limits;
 pub use crate::limits::quotas::{RateLimit, Rates};
+pub use crate::listener::{Listener, ListenerSettings};
+pub use crate::loops::BRIDGE_PROPERTY;
+pub use crate::loops::reverse_bridges::OtherWay;
+pub use crate::loops::{CLOCK_PROPERTY, LoopDrops, STAMP_PROPERTY};
 #[cfg(feature = "simulation")]
 pub use crate::outbound::backlog::run_once as read_backlog_once;
+pub use crate::outbound::bridge_queue::{ORIGINAL_EXPIRY_PROPERTY, OVERLAPPING_IDENTIFIER, REPLAYED_IDENTIFIER};
 pub use crate::outbound::flush::flush as flush_outboxes;
-pub use crate::publish::loops::{CLOCK_PROPERTY, LoopDrops, OtherWay, STAMP_PROPERTY};
 pub use crate::session::bridge::{
-    BRIDGE_PROPERTY, BridgeQueue, BridgeSession, BridgeSessionState, ORIGINAL_EXPIRY_PROPERTY, OVERLAPPING_IDENTIFIER,
-    REPLAYED_IDENTIFIER, RETAINED_WITHIN_PROPERTY, RetainedValue,
+    BridgeQueue, BridgeSession, BridgeSessionState, RETAINED_WITHIN_PROPERTY, RetainedValue,
 };
-pub use access::{Access, DeniedPublish, ForeignSession};
-pub use drop_reason::DropReason;
-pub use dynsec::requests::Origin;
-pub use handle::Handle;
-pub use limits::Limits;
+pub use crate::stats::Totals;
+pub use crate::trace::{Event, TraceFilter, TraceStream, subscribe};
 pub use nightjar_policy::{
     BRIDGE_PREFIX, bridge_of, bridge_session_topic, bridge_state_topic, bridge_subscriptions_topic, bridge_values_topic,
 };
 pub use nightjar_proposals::{Forwarded, Publication};
-pub use stats::Totals;
-pub use trace::{Event, TraceFilter, TraceStream, subscribe};
 
 use crate::cluster::Cluster;
 use crate::limits::quotas::QuotaTable;
-use crate::session::registry::Registry;
-use crate::session::subscriber::Subscriber;
+use crate::outbound::subscriber::Subscriber;
+use crate::registry::Registry;
 use arc_swap::ArcSwap;
 use nightjar_base::{ClientId, SessionId, ShardId};
 use nightjar_mqtt::{SubscriptionOptions, topic};
@@ -99,24 +108,25 @@ pub const LASTING: u64 = 0xffff_ffff_0000_0000;
 pub struct Broker {
     pub(crate) store: Store,
     pub(crate) clock: Clock,
-    clock_steps: Mutex<crate::clock_steps::ClockSteps>,
+    clock_steps: Mutex<crate::time::steps::ClockSteps>,
     pub(crate) limits: ArcSwap<Limits>,
     pub(crate) access: ArcSwap<Access>,
     pub(crate) dynsec: crate::dynsec::DynamicSecurity,
     pub(crate) pressure: crate::limits::overload::Pressure,
     half_sent: crate::limits::half_sent::HalfSent,
+    unfinished: Arc<crate::connection::unfinished::UnfinishedPackets>,
     pub(crate) addresses: Arc<QuotaTable<IpAddr>>,
     pub(crate) users: Arc<QuotaTable<Arc<str>>>,
     pub(crate) router: RwLock<Router<Arc<Subscriber>>>,
     /// Counts changes of the router, so that cached routes can be checked.
     route_version: AtomicU64,
     pub(crate) registry: Registry,
-    pub(crate) listeners: crate::connect::listener::OpenListeners,
-    pub(crate) loops: crate::publish::loops::LoopDetection,
+    pub(crate) listeners: crate::listener::OpenListeners,
+    pub(crate) loops: crate::loops::LoopDetection,
     /// Read while a retained message is submitted and delivered. Who writes it knows that none is half delivered.
     pub(crate) retained_deliveries: RwLock<()>,
     /// The shared subscriptions that have members here.
-    pub(crate) groups: crate::shared_subscription::local_group::LocalGroups,
+    pub(crate) groups: crate::outbound::local_group::LocalGroups,
     /// The subscribers of persistent sessions, by shard.
     subscribers: Vec<Mutex<HashMap<SessionId, Arc<Subscriber>>>>,
     renewals: crate::session::owner::Renewals,
@@ -124,7 +134,8 @@ pub struct Broker {
     next_connection_epoch: AtomicU64,
     backlog_reader: Arc<crate::outbound::backlog::BacklogReader>,
     pub(crate) counters: stats::CounterRegistry,
-    pub(crate) sys: sys::SysTopics,
+    pub(crate) sys: sys_topics::SysTopics,
+    pub(crate) presence_topics: sys_topics::PresenceTopics,
     pub(crate) incidents: incidents::Incidents,
     pub(crate) topics: topics::Topics,
     pub(crate) presence: presence::Presence,
@@ -158,21 +169,22 @@ impl Broker {
         let first_epoch = if cluster.is_some() { entropy::u64() } else { clock.now().0 << 16 };
         let broker = Arc::new(Self {
             store,
-            clock_steps: Mutex::new(crate::clock_steps::ClockSteps::new(clock.now(), clock.tick())),
+            clock_steps: Mutex::new(crate::time::steps::ClockSteps::new(clock.now(), clock.tick())),
             clock,
             limits: ArcSwap::from_pointee(limits),
             access: ArcSwap::from_pointee(access),
             dynsec,
             pressure: crate::limits::overload::Pressure::default(),
             half_sent: crate::limits::half_sent::HalfSent::default(),
+            unfinished: Arc::default(),
             addresses: Arc::default(),
             users: Arc::default(),
             router: RwLock::new(Router::new()),
             route_version: AtomicU64::new(1),
             registry: Registry::new(),
-            listeners: crate::connect::listener::OpenListeners::default(),
-            groups: crate::shared_subscription::local_group::LocalGroups::default(),
-            loops: crate::publish::loops::LoopDetection::new(first_epoch),
+            listeners: crate::listener::OpenListeners::default(),
+            groups: crate::outbound::local_group::LocalGroups::default(),
+            loops: crate::loops::LoopDetection::new(first_epoch),
             retained_deliveries: RwLock::default(),
             subscribers,
             renewals: crate::session::owner::Renewals::default(),
@@ -180,7 +192,8 @@ impl Broker {
             next_connection_epoch: AtomicU64::new(first_epoch),
             backlog_reader: Arc::default(),
             counters: stats::CounterRegistry::default(),
-            sys: sys::SysTopics::default(),
+            sys: sys_topics::SysTopics::default(),
+            presence_topics: sys_topics::PresenceTopics::default(),
             incidents: incidents::Incidents::default(),
             topics: topics::Topics::default(),
             presence: presence::Presence::default(),

@@ -6,26 +6,27 @@
 //! one's. Both topics are ordinary retained messages: durable, the same at every node, and subject to the access rules. The
 //! limits of retained messages are for those of clients, so these are counted apart.
 
-use crate::connection::DisconnectCause;
+use crate::disconnect::DisconnectCause;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::flush;
-use crate::publish::InternalPublish;
+use crate::publish::internal::InternalPublish;
+use crate::sys_topics::{PRESENCE_PREFIX, is_presence};
+use crate::time::timestamp::Time;
 use crate::{Broker, Handle};
 use nightjar_base::{ClientId, ShardId, Tick, Wall};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_platform::clock::Clock;
 use nightjar_policy::is_bridge;
-use nightjar_shard::{Op, RetainedMessage, Stored};
+use nightjar_shard::{Op, RetainedMessage};
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-const BEFORE: &str = "$SYS/broker/connection/client/";
 const STATE: &str = "/state";
 const DETAILS: &str = "/details";
-const ALL: &str = "$SYS/broker/connection/client/#";
+pub(crate) const ALL: &str = "$SYS/broker/connection/client/#";
 
 /// After so many milliseconds what was published is checked: every node has applied it by then.
 const CHECK_AFTER_MS: u64 = 3_000;
@@ -76,9 +77,6 @@ pub(crate) struct Presence {
     wake: Condvar,
     /// Clients that are away and have a topic, as far as this node knows.
     absent: AtomicUsize,
-    /// How many topics there are, and their bytes, as far as this node knows.
-    topics: AtomicU64,
-    bytes: AtomicU64,
 }
 
 /// What to do next.
@@ -98,26 +96,6 @@ enum Whereabouts {
 impl Presence {
     fn is_on(&self) -> bool {
         self.is_on.load(Ordering::Relaxed)
-    }
-
-    /// The limits of the store, with room for these topics beside them.
-    pub(crate) fn beside(&self, most: Stored) -> Stored {
-        let retained = most.retained.saturating_add(self.topics.load(Ordering::Relaxed));
-        Stored {
-            retained,
-            retained_bytes: most.retained_bytes.saturating_add(self.bytes.load(Ordering::Relaxed)),
-            ..most
-        }
-    }
-
-    /// Counts a message that takes the place of one with so many bytes. Only one thread does.
-    fn replace(&self, before: Option<usize>, now: Option<usize>) {
-        let change = |counter: &AtomicU64, of: fn(usize) -> usize| {
-            let rest = counter.load(Ordering::Relaxed).saturating_sub(before.map_or(0, of) as u64);
-            counter.store(rest + now.map_or(0, of) as u64, Ordering::Relaxed);
-        };
-        change(&self.topics, |_| 1);
-        change(&self.bytes, |bytes| bytes);
     }
 
     fn push(&self, change: Change, is_later: bool) {
@@ -295,7 +273,7 @@ impl Broker {
         let node = self.cluster.own_name();
         // The node that tells of a lost connection is not the one that had it.
         let node = node.filter(|_| why != LOST).map_or_else(|| "null".to_owned(), |node| json_text(&node));
-        let (since, why) = (crate::inspect::Time(since), json_text(why));
+        let (since, why) = (Time(since), json_text(why));
         let details = format!(r#"{{"connected":{is_connected},"since":"{since}","why":{why},"node":{node}}}"#);
         let state = if is_connected { "1" } else { "0" };
         // The details come first: whoever acts on the state finds them.
@@ -307,7 +285,7 @@ impl Broker {
             let (mut ops, now) = (Vec::new(), self.clock.now());
             if self.limits_retained() {
                 let before = self.retained_message(&topic).map(|(before, _)| before.size());
-                self.presence.replace(before, is_kept.then(|| message.size()));
+                self.presence_topics.replace(before, is_kept.then(|| message.size()));
             }
             let options = InternalPublish { publication: None, skip_full_queues: true };
             self.publish_message(&Arc::new(message), options, &mut ops, now);
@@ -339,8 +317,7 @@ impl Broker {
         }
         let (mut topics, mut bytes) = (0, 0);
         self.each_presence(&mut |message| (topics, bytes) = (topics + 1, bytes + message.size() as u64));
-        self.presence.topics.store(topics, Ordering::Relaxed);
-        self.presence.bytes.store(bytes, Ordering::Relaxed);
+        self.presence_topics.set(topics, bytes);
     }
 
     /// Compares all topics with all clients: some may have left while nobody could tell.
@@ -418,13 +395,7 @@ impl Handle {
         is_presence(topic)
     }
 
-    /// Whether there may be such topics.
-    #[must_use]
-    pub fn has_presence_topics(&self) -> bool {
-        self.retained(ALL, None, 1).is_ok_and(|page| !page.items.is_empty() || page.next.is_some())
-    }
-
-    /// Removes them all, for a cluster in which no node keeps them right any more. That may take seconds.
+    /// Removes all such topics, for a cluster in which no node keeps them right any more. That may take seconds.
     pub fn remove_presence_topics(&self) {
         self.broker.remove_presence();
     }
@@ -438,22 +409,17 @@ fn is_shown(client: &ClientHandle) -> bool {
     !is_bridge(id) && !is_generated && !client.info.identity.is_operator()
 }
 
-/// Whether it is the topic of a client. One node publishes it for all.
-pub(crate) fn is_presence(topic: &str) -> bool {
-    topic.starts_with(BEFORE)
-}
-
 /// The topic of a client; `None` if its identifier is too long for one. What a topic cannot have is written as in an
 /// address.
 fn topic_of(client_id: &str, part: &str) -> Option<String> {
     let id = client_id.replace('%', "%25").replace('+', "%2B").replace('#', "%23");
-    let topic = format!("{BEFORE}{id}{part}");
+    let topic = format!("{PRESENCE_PREFIX}{id}{part}");
     (topic.len() <= usize::from(u16::MAX)).then_some(topic)
 }
 
 /// The client whose state a topic tells.
 fn client_of(topic: &str) -> Option<String> {
-    let id = topic.strip_prefix(BEFORE)?.strip_suffix(STATE)?;
+    let id = topic.strip_prefix(PRESENCE_PREFIX)?.strip_suffix(STATE)?;
     Some(id.replace("%23", "#").replace("%2B", "+").replace("%25", "%"))
 }
 

@@ -3,49 +3,16 @@
 //! The values are retained but not durable: they live here, not in the store, and only filters that begin with `$SYS`
 //! get them [MQTT-4.7.2-1].
 
-use super::publish::Route;
-use super::stats::Totals;
 use crate::Broker;
 use crate::cluster::api::ClusterCounts;
+use crate::message::MessageView;
 use crate::outbound::flush;
-use crate::publish::message_view::MessageView;
+use crate::publish::Route;
+use crate::stats::Totals;
 use nightjar_base::{ShardId, Tick};
-use nightjar_mqtt::{Message, topic};
 use nightjar_platform::task;
-use parking_lot::RwLock;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// The present values.
-#[derive(Default)]
-pub(crate) struct SysTopics(RwLock<BTreeMap<Arc<str>, Arc<Message>>>);
-
-impl SysTopics {
-    /// The values whose topics match `filter`.
-    pub(crate) fn matching(&self, filter: &str) -> Vec<Arc<Message>> {
-        let values = self.0.read();
-        values.iter().filter(|(name, _)| topic::matches(filter, name)).map(|(_, value)| Arc::clone(value)).collect()
-    }
-
-    /// Sets a value. Returns the message to publish if it has changed.
-    fn set(&self, name: &str, value: &str) -> Option<Arc<Message>> {
-        let mut values = self.0.write();
-        if values.get(name).is_some_and(|old| old.payload() == value.as_bytes()) {
-            return None;
-        }
-        let mut message = Message::new(name, &[], value.as_bytes());
-        message.retain = true;
-        let message = Arc::new(message);
-        values.insert(name.into(), Arc::clone(&message));
-        Some(message)
-    }
-
-    /// How many there are.
-    pub(crate) fn len(&self) -> usize {
-        self.0.read().len()
-    }
-}
 
 /// Sums over all shards.
 #[derive(Clone, Copy, Debug, Default)]
@@ -235,6 +202,7 @@ impl Loads {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sys_topics::SysTopics;
 
     #[test]
     fn a_value_is_published_only_when_it_changes() {

@@ -3,7 +3,7 @@
 //! The first is always known: each message compares a time, and at most once in a millisecond writes it. The second is
 //! collected only while somebody looks, and forgotten soon after.
 
-use crate::inspect::names::short;
+use crate::names::short;
 use nightjar_base::{Tick, Wall};
 use nightjar_mqtt::{Message, QoS};
 use parking_lot::Mutex;

@@ -1,7 +1,7 @@
 //! Live trace of clients or topics. Without a subscriber it costs one load of a number that never changes.
 
-use crate::outbound::client::ClientHandle;
-use nightjar_auth::shown_user;
+use crate::listener::Ingress;
+use nightjar_auth::{Identity, shown_user};
 use nightjar_base::Wall;
 use nightjar_mqtt::{Frame, PacketType, PublishRef, ReasonCode, topic};
 use nightjar_transport::ClientAddress;
@@ -148,15 +148,23 @@ pub(crate) fn publish(at: Wall, client: Option<&Arc<str>>, remote: Option<&Clien
     }
 }
 
+/// What a trace tells of a connected client.
+#[derive(Clone, Copy)]
+pub(crate) struct Client<'a> {
+    pub(crate) client_id: &'a Arc<str>,
+    pub(crate) identity: &'a Identity,
+    pub(crate) ingress: &'a Ingress,
+}
+
 /// Tells of something that happened to a connected client.
-fn publish_of(at: Wall, client: &ClientHandle, event: Event) {
-    publish(at, Some(&client.client_id), Some(&client.info.ingress.client_address), event);
+fn publish_of(at: Wall, client: Client<'_>, event: Event) {
+    publish(at, Some(client.client_id), Some(&client.ingress.client_address), event);
 }
 
 /// A client was let in.
-pub(crate) fn connected(at: Wall, client: &ClientHandle, present: bool) {
-    let user = client.info.identity.user.as_deref().map_or("-", shown_user);
-    let (listener, kind) = (&client.info.ingress.listener.name, client.info.ingress.transport.name());
+pub(crate) fn connected(at: Wall, client: Client<'_>, present: bool) {
+    let user = client.identity.user.as_deref().map_or("-", shown_user);
+    let (listener, kind) = (&client.ingress.listener.name, client.ingress.transport.name());
     let detail = format!("user {user}, listener {listener}, {kind}, session present {present}");
     publish_of(at, client, Event { event: "connected", detail: Some(detail), ..Event::default() });
 }
@@ -167,12 +175,12 @@ pub(crate) fn refused(at: Wall, remote: &ClientAddress, why: String) {
 }
 
 /// A connection is over.
-pub(crate) fn disconnected(at: Wall, client: &ClientHandle, why: String) {
+pub(crate) fn disconnected(at: Wall, client: Client<'_>, why: String) {
     publish_of(at, client, Event { event: "disconnected", detail: Some(why), ..Event::default() });
 }
 
 /// A client sent a packet. The topic of a PUBLISH is reported when it is routed.
-pub(crate) fn received(at: Wall, client: &ClientHandle, frame: &Frame<'_>) {
+pub(crate) fn received(at: Wall, client: Client<'_>, frame: &Frame<'_>) {
     let event =
         Event { event: "received", packet: Some(name(frame.kind)), bytes: Some(frame.size), ..Event::default() };
     publish_of(at, client, event);
@@ -181,7 +189,7 @@ pub(crate) fn received(at: Wall, client: &ClientHandle, frame: &Frame<'_>) {
 /// A client's message was routed, or was not.
 pub(crate) fn routed(
     at: Wall,
-    client: &ClientHandle,
+    client: Client<'_>,
     topic: &str,
     publish: &PublishRef<'_>,
     reason: ReasonCode,
@@ -202,7 +210,7 @@ pub(crate) fn routed(
 }
 
 /// A message was sent to a client.
-pub(crate) fn sent(at: Wall, client: &ClientHandle, topic: &[u8], qos: u8, packet_id: u16, bytes: usize) {
+pub(crate) fn sent(at: Wall, client: Client<'_>, topic: &[u8], qos: u8, packet_id: u16, bytes: usize) {
     let event = Event {
         event: "sent",
         packet: Some("PUBLISH"),
@@ -216,7 +224,7 @@ pub(crate) fn sent(at: Wall, client: &ClientHandle, topic: &[u8], qos: u8, packe
 }
 
 /// A message was not sent to a client.
-pub(crate) fn dropped(at: Wall, client: &ClientHandle, topic: &[u8], reason: &'static str) {
+pub(crate) fn dropped(at: Wall, client: Client<'_>, topic: &[u8], reason: &'static str) {
     let event = Event {
         event: "dropped",
         topic: Some(String::from_utf8_lossy(topic).into_owned()),

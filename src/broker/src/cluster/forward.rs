@@ -6,12 +6,12 @@
 use crate::cluster::api::ClusterRoutes;
 use crate::cluster::forward_targets::{ForwardTargets, HANDED_OVER};
 use crate::drop_reason::DropReason;
-use crate::presence::is_presence;
-use crate::publish::message_view::MessageView;
+use crate::message::MessageView;
+use crate::outbound::subscriber::Subscriber;
+use crate::publish::Route;
 use crate::publish::queued::QueuedDeliveries;
-use crate::publish::{Route, is_reserved_topic};
-use crate::session::subscriber::Subscriber;
 use crate::shared_subscription::choose_member::{GroupOffer, Origin, forwarded_to};
+use crate::sys_topics::{is_presence, is_reserved_topic};
 use crate::{Broker, stats};
 use nightjar_base::{IncarnationId, ShardId, Wall};
 use nightjar_mqtt::QoS;

@@ -9,10 +9,10 @@
 
 use crate::Broker;
 use crate::cluster::pending_attaches::AttachOutcome;
-use crate::connection::SessionBinding;
 use crate::outbound::client::CloseReason;
+use crate::outbound::subscriber::Subscriber;
 use crate::refusal::ConnectError;
-use crate::session::subscriber::Subscriber;
+use crate::session::SessionBinding;
 use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall};
 use nightjar_mqtt::ReasonCode;
 use nightjar_platform::task;

@@ -1,10 +1,10 @@
 //! Accepts sockets, counts them, and runs each from its handshake to its end.
 
-use crate::connect::listener::{Arrival, Ingress, Listener};
 use crate::connect::places::Places;
 use crate::connection::{Connection, timers};
 use crate::limits::half_sent::ArrivingShare;
 use crate::limits::quotas::Counted;
+use crate::listener::{Arrival, Ingress, Listener};
 use crate::outbound::flush;
 use crate::outbound::flush::FlushInbox;
 use crate::refusal::ConnectRefused;

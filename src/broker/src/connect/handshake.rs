@@ -3,8 +3,8 @@
 use crate::limits::Limits;
 use crate::limits::half_sent::ArrivingShare;
 use crate::limits::overload::Lasting;
-use crate::publish::is_reserved_topic;
 use crate::refusal::{ConnectError, ConnectRefused, send_connack};
+use crate::sys_topics::is_reserved_topic;
 use crate::{Broker, stats};
 use nightjar_mqtt::{
     ConnAck, Connect, DecodeError, ErrorKind, PacketType, ReasonCode, Version, connect_version, decode_connect, frame,

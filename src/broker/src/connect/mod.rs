@@ -3,8 +3,7 @@
 pub(crate) mod accept;
 pub(crate) mod acquire_session;
 pub(crate) mod authenticate;
-pub(crate) mod connack;
 pub(crate) mod handshake;
-pub(crate) mod listener;
+pub(crate) mod negotiate;
 pub(crate) mod places;
 pub(crate) mod session;

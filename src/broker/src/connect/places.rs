@@ -4,9 +4,9 @@
 //! the place of that one, which is about to end [MQTT-3.1.4-3]. Half-open connections have as many places again.
 
 use crate::connect::acquire_session::AuthenticatedClient;
-use crate::connect::listener::{Arrival, ConnectionPermit, Ingress};
 use crate::limits::Limits;
 use crate::limits::quotas::{QuotaExceeded, QuotaGuard, QuotaLimits, RateLimit, UserQuota};
+use crate::listener::{Arrival, ConnectionPermit, Ingress};
 use crate::outbound::client::ClientHandle;
 use crate::refusal::{ConnectError, ConnectRefused};
 use crate::{Broker, stats};

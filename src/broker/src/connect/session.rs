@@ -7,24 +7,24 @@
 
 use crate::cluster::takeover::NO_QUORUM;
 use crate::connect::acquire_session::{AuthenticatedClient, FOREIGN_SESSION, SessionStart};
-use crate::connect::authenticate::Reauthentication;
-use crate::connect::connack::generated_id;
 use crate::connect::handshake::ConnectRequest;
-use crate::connect::listener::{Arrival, Ingress};
+use crate::connect::negotiate::generated_id;
 use crate::connect::places::{AddressPlace, Places};
+use crate::connection::Connection;
 use crate::connection::queued_jobs::QueuedJobs;
-use crate::connection::{Connection, SessionBinding};
+use crate::connection::reauthentication::Reauthentication;
+use crate::connection::unfinished::UnfinishedPacket;
 use crate::limits::quotas::{Throttle, UserQuota};
-use crate::limits::unfinished::UnfinishedPacket;
+use crate::listener::{Arrival, Ingress};
+use crate::loops::{BRIDGE_PROPERTY, CLOCK_PROPERTY, connects_as_bridge, is_nightjar};
 use crate::outbound::backlog;
 use crate::outbound::client::{ClientHandle, CloseReason, ConnectionInfo};
 use crate::outbound::flush::FlushInbox;
 use crate::outbound::retained_replay::RetainedReplay;
 use crate::publish::RouteCache;
-use crate::publish::loops::{CLOCK_PROPERTY, connects_as_bridge};
 use crate::refusal::{ConnectError, ConnectRefused, client_maximum, send_connack};
-use crate::session::bridge::{BRIDGE_PROPERTY, is_nightjar};
-use crate::session::registry::ClientLock;
+use crate::registry::ClientLock;
+use crate::session::SessionBinding;
 use crate::session::will::interval_as_expiry;
 use crate::{Broker, stats, trace};
 use nightjar_auth::shown_user;
@@ -258,7 +258,7 @@ impl Broker {
             present = start.present, keep_alive = connect.keep_alive, expiry = client.info.expiry, "connected"
         );
         if trace::is_enabled() {
-            trace::connected(self.clock.now(), &client, start.present);
+            trace::connected(self.clock.now(), client.traced(), start.present);
         }
         client_lock.connect(&client);
         // Those that are muted too: they have no route, and may get one again.

@@ -4,36 +4,38 @@
 //! of a read the operations are submitted together, and the acknowledgements are sent at once or when their operations
 //! are durable.
 
+pub(crate) mod control;
 pub(crate) mod end;
 pub(crate) mod flush_outbox;
 pub(crate) mod packets;
 mod publications;
 pub(crate) mod queued_jobs;
 pub(crate) mod read;
+pub(crate) mod reauthentication;
 mod refusals;
 pub(crate) mod subscribe;
 pub(crate) mod timeouts;
 pub(crate) mod timers;
+pub(crate) mod unfinished;
 
-pub(crate) use end::DisconnectCause;
-
-use super::limits::Limits;
-use super::publish::RouteCache;
 use crate::cluster::api::BoxFuture;
-use crate::connect::authenticate::Reauthentication;
 use crate::connection::flush_outbox::{discard, drain};
 use crate::connection::queued_jobs::QueuedJobs;
+use crate::connection::reauthentication::Reauthentication;
 use crate::connection::subscribe::wait_for_barrier;
+use crate::connection::unfinished::UnfinishedPacket;
+use crate::disconnect::DisconnectCause;
+use crate::limits::Limits;
 use crate::limits::quotas::{QuotaGuard, Throttle};
-use crate::limits::unfinished::UnfinishedPacket;
-use crate::outbound::backlog;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::retained_replay::RetainedReplay;
-use crate::outbound::send_state;
 use crate::outbound::send_state::PendingAck;
-use crate::session::subscriber::Subscriber;
+use crate::outbound::subscriber::Subscriber;
+use crate::outbound::{backlog, send_state};
+use crate::publish::RouteCache;
+use crate::session::SessionBinding;
 use crate::{Broker, trace};
-use nightjar_base::{Position, SessionId, ShardId, Wall};
+use nightjar_base::{Position, ShardId, Wall};
 use nightjar_flow::{Inbound, Liveness};
 use nightjar_mqtt::Version;
 use nightjar_platform::task;
@@ -50,16 +52,6 @@ use std::time::Duration;
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the end of a connection waits for its messages to reach other nodes. A dead node is given up after two seconds.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The connection's durable side.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct SessionBinding {
-    pub(crate) shard: ShardId,
-    pub(crate) session: SessionId,
-    pub(crate) epoch: u64,
-    /// Whether subscriptions and queue are durable; if not, only the will is.
-    pub(crate) queue: bool,
-}
 
 /// An acknowledgement of this read, and whether it must wait for the ops of this read.
 pub(crate) struct Ack {
@@ -177,7 +169,7 @@ impl Connection {
         self.finish(&end);
         self.finished = true;
         if trace::is_enabled() {
-            trace::disconnected(self.broker.clock.now(), &self.client, end.describe());
+            trace::disconnected(self.broker.clock.now(), self.client.traced(), end.describe());
         }
         tracing::info!(
             client = %escape(&self.client.client_id), address = %self.client.info.ingress.client_address, listener = %self.client.info.ingress.listener.name,

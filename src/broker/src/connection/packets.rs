@@ -1,45 +1,28 @@
 //! Handles the packets of a client.
 
 use crate::access::{DeniedPublish, MayPublish};
-use crate::connection::{Ack, Connection, DisconnectCause};
+use crate::connection::{Ack, Connection};
+use crate::disconnect::DisconnectCause;
+use crate::loops::{LoopVerdict, Sender};
+use crate::message::MessageView;
 use crate::outbound::client::CloseReason;
 use crate::outbound::send_state::{AckReason, PendingAck};
-use crate::publish::loops::LoopVerdict;
-use crate::publish::message_view::MessageView;
 use crate::publish::{Outcome, Route};
 use crate::topics::Seen;
-use crate::{stats, trace};
+use crate::{loops, stats, trace};
 use nightjar_base::{SessionId, ShardId};
-use nightjar_flow::{Acked, Arrival, SharedMessage, Violation, digest};
+use nightjar_flow::{Acked, Arrival, SharedMessage, digest};
 use nightjar_mqtt::{
     Disconnect, Frame, Packet, PacketType, PublishRef, QoS, ReasonCode, Version, decode, decode_publish, topic,
 };
 use nightjar_shard::Op;
 use std::sync::Arc;
 
-impl From<Violation> for DisconnectCause {
-    fn from(violation: Violation) -> Self {
-        match violation {
-            Violation::ReceiveMaximum => {
-                Self::Violation(ReasonCode::ReceiveMaximumExceeded, "more under way than the receive maximum")
-            }
-            Violation::AliasInvalid => Self::Violation(ReasonCode::TopicAliasInvalid, "topic alias out of range"),
-            Violation::AliasUnknown => Self::Violation(ReasonCode::ProtocolError, "topic alias that was never set"),
-        }
-    }
-}
-
-impl From<nightjar_mqtt::DecodeError> for DisconnectCause {
-    fn from(error: nightjar_mqtt::DecodeError) -> Self {
-        Self::Decode(error)
-    }
-}
-
 impl Connection {
     /// Handles one packet. Its results are collected and leave at the end of the read.
     pub(crate) fn handle(&mut self, frame: &Frame<'_>) -> Result<(), DisconnectCause> {
         if trace::is_enabled() {
-            trace::received(self.now, &self.client, frame);
+            trace::received(self.now, self.client.traced(), frame);
         }
         if frame.kind == PacketType::Publish {
             let publish = decode_publish(frame, self.client.version)?;
@@ -118,12 +101,18 @@ impl Connection {
             denied?.into()
         } else {
             if self.is_bridge_connection || route.has_bridge_receiver {
-                verdict = self.check_loop(publish, &route);
+                let from = Sender {
+                    subscriber: &self.subscriber,
+                    is_bridge_connection: self.is_bridge_connection,
+                    since: self.client.info.since,
+                    now: self.now,
+                };
+                verdict = loops::check(&self.broker, &from, publish, &route);
             }
             self.accept(publish, arrival, &route, &verdict)?
         };
         if trace::is_enabled() {
-            trace::routed(self.now, &self.client, &route.topic, publish, reason.code, route.receivers());
+            trace::routed(self.now, self.client.traced(), &route.topic, publish, reason.code, route.receivers());
         }
         if reason.code.is_error() {
             self.log_refused("PUBLISH", &route.topic, reason);

@@ -2,9 +2,10 @@
 //! again through another node when only some shards have it. A standalone node that was restored from a cluster's backup ends
 //! the open ones in the same way.
 
-use crate::connection::{Connection, SessionBinding};
-use crate::publish::loops::has_new_stamp;
-use crate::publish::message_view::MessageView;
+use crate::connection::Connection;
+use crate::loops::has_new_stamp;
+use crate::message::MessageView;
+use crate::session::SessionBinding;
 use nightjar_base::ShardId;
 use nightjar_flow::Arrival;
 use nightjar_mqtt::{Message, PublishRef, QoS};

@@ -4,14 +4,19 @@
 //! A publisher that is too fast is slowed in one way: its packets are held back, in order and up to a bound, until the
 //! store or its rate allows them. Its acknowledgements and pings overtake them.
 
-use crate::connection::{Connection, DisconnectCause};
+use crate::connection::Connection;
+use crate::disconnect::DisconnectCause;
+use crate::limits::Limits;
+use crate::limits::quotas::Throttle;
 use crate::outbound::client::CloseReason;
 use crate::stats;
-use nightjar_mqtt::{PacketType, frame};
+use nightjar_config::RatePolicy;
+use nightjar_mqtt::{Frame, PacketType, ReasonCode, frame};
 use nightjar_platform::task;
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -28,6 +33,8 @@ const MAX_HELD: usize = 64 * 1024;
 /// How long to wait for the rest of a client's packets when its connection is taken over, after each part and in all.
 const REST_GAP: Duration = Duration::from_millis(20);
 const REST_MILLIS: u64 = 500;
+/// How often a client that waits for a quorum looks for one.
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 thread_local! {
     pub(super) static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BUFFER]);
@@ -268,5 +275,62 @@ impl Connection {
             }
             read = self.read();
         }
+    }
+
+    /// Reloads the limits if they have changed.
+    fn refresh_limits(&mut self) {
+        let limits = self.client.info.ingress.listener.limits();
+        if !Arc::ptr_eq(&limits, &self.limits) {
+            let limits = limits.after(&self.limits);
+            if (limits.rate, limits.user_rate) != (self.limits.rate, self.limits.user_rate) {
+                self.refresh_rates(&limits);
+            }
+            self.limits = limits;
+        }
+    }
+
+    fn refresh_rates(&mut self, limits: &Limits) {
+        match &self.user_quota {
+            Some(quota) => quota.set_rate(limits.user_rate),
+            // Users were not counted when this client connected. Count it now, even if there are too many.
+            None => self.user_quota = self.broker.count_late(&self.client.info.identity, limits).map(Box::new),
+        }
+        let user = self.user_quota.as_ref().map(|quota| (limits.user_rate, &quota.rates));
+        self.throttle = Throttle::new(limits.rate, user);
+    }
+
+    /// Holds a client back that publishes too much, or ends its connection.
+    #[inline]
+    fn throttle(&mut self) -> Result<(), DisconnectCause> {
+        let Some(throttle) = &mut self.throttle else { return Ok(()) };
+        let wait = throttle.charge(self.broker.clock.tick());
+        if wait == 0 || self.ending {
+            return Ok(());
+        }
+        stats::add(|s| &s.throttled, 1);
+        if self.limits.rate_policy == RatePolicy::Disconnect {
+            return Err(DisconnectCause::Violation(
+                ReasonCode::MessageRateTooHigh,
+                "published more in a second than it may",
+            ));
+        }
+        self.pause = Some(Box::pin(task::sleep(Duration::from_millis(wait))));
+        Ok(())
+    }
+
+    /// Holds a client back while this node may not acknowledge, which mostly lasts until the cluster has a new leader.
+    /// A refused client would discard its message. Returns true if `frame` has to wait.
+    #[inline]
+    fn waits_for_quorum(&mut self, frame: &Frame<'_>, is_resuming: bool) -> bool {
+        let is_promise =
+            frame.kind == PacketType::Subscribe || (frame.kind == PacketType::Publish && frame.flags & 6 != 0);
+        // After a pause of the process even a message of QoS 0 could reach clients that have moved.
+        let waits = (is_resuming && frame.kind == PacketType::Publish)
+            || (is_promise && self.broker.cluster.lacks_quorum_for_now());
+        if !waits || self.ending {
+            return false;
+        }
+        self.pause = Some(Box::pin(task::sleep(QUORUM_CHECK_INTERVAL)));
+        true
     }
 }

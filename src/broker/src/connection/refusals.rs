@@ -1,6 +1,7 @@
 //! Logs which messages and subscriptions were refused, and the setting that decided.
 
-use super::{Connection, DisconnectCause};
+use crate::connection::Connection;
+use crate::disconnect::DisconnectCause;
 use crate::incidents::Kind;
 use crate::outbound::client::CloseReason;
 use crate::outbound::send_state::AckReason;

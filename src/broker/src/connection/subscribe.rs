@@ -3,7 +3,8 @@
 //! The order is: add the route, make the subscription durable, send SUBACK, send the retained messages. So everything
 //! that is published after the SUBACK is delivered, and a crash in between leaves at worst an unused route.
 
-use crate::connection::{Ack, Connection, DisconnectCause};
+use crate::connection::{Ack, Connection};
+use crate::disconnect::DisconnectCause;
 use crate::limits::overload::Lasting;
 use crate::limits::reached::LimitReached;
 use crate::outbound::backlog;

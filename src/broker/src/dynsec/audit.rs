@@ -28,7 +28,7 @@ pub(super) fn log(applied: &Applied) {
 }
 
 /// A request came from a client that may not send any.
-pub(super) fn log_denied(origin: &Origin, now: Tick) {
+pub(crate) fn log_denied(origin: &Origin, now: Tick) {
     if let Some(held_back) = DENIED.admit(now) {
         let (who, address) = (escape(&origin.who), escape(&origin.address));
         tracing::info!(target: AUDIT, %who, %address, held_back, "a request about users is denied");

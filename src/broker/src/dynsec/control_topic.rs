@@ -1,25 +1,21 @@
 //! Requests on `$CONTROL`: they are taken out of the path of messages, and never reach a subscriber, a queue, a bridge or the
 //! retained messages.
 
-use super::audit;
-use super::requests::{Asking, Origin};
 use crate::Broker;
-use crate::connect::listener::Listener;
-use crate::connection::{Connection, DisconnectCause};
+use crate::dynsec::audit;
+use crate::dynsec::requests::{Asking, Origin};
+use crate::listener::Listener;
+use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
-use crate::outbound::send_state::{AckReason, DeliveryOptions};
-use crate::publish::message_view::MessageView;
-use crate::session::subscriber::Subscriber;
+use crate::outbound::send_state::DeliveryOptions;
+use crate::outbound::subscriber::Subscriber;
 use nightjar_config::ListenAddress;
 use nightjar_dynsec::{Act, AskingClient, Endpoint, OpenListener, Refusal, Response, answer_about_broker};
-use nightjar_mqtt::{Message, PublishRef, QoS, ReasonCode};
-use nightjar_platform::task;
+use nightjar_mqtt::{Message, QoS};
 use nightjar_router::Recipient;
 use std::sync::Arc;
-use tokio::sync::mpsc::{Receiver, Sender, channel};
+use tokio::sync::mpsc::{Receiver, Sender};
 
-/// Requests of one connection that may wait for those before them.
-const MAX_WAITING: usize = 32;
 /// Bytes of a PUBLISH beside its payload, for an answer.
 const HEAD_BYTES: usize = 256;
 /// What an asker gets in place of an answer that is larger than it takes.
@@ -28,43 +24,12 @@ const TOO_LARGE: &str = r#"{"responses":[{"command":"Unknown command","error":"T
 /// The requests of one connection, which are served in order.
 pub(crate) type ControlRequests = Sender<(Endpoint, Box<[u8]>)>;
 
-impl Connection {
-    /// A PUBLISH on a topic that is reserved for the control of the broker. The acknowledgement says that it was taken.
-    pub(crate) fn control_request(
-        &mut self,
-        publish: &PublishRef<'_>,
-        topic: &str,
-    ) -> Result<AckReason, DisconnectCause> {
-        if !self.subscriber.rights().allows_by_name(Act::Send, topic) {
-            if Endpoint::of(topic) == Some(Endpoint::Users) {
-                audit::log_denied(&origin_of(&self.client), self.broker.clock.tick());
-            }
-            return Ok(self.denied()?.into());
-        }
-        let Some(endpoint) = Endpoint::of(topic) else {
-            // Tools ask on other topics too, and cannot read an answer that is none of theirs.
-            return Ok(ReasonCode::Success.into());
-        };
-        let (broker, client) = (&self.broker, &self.client);
-        let requests = self.control_requests.get_or_insert_with(|| {
-            let (requests, waiting) = channel(MAX_WAITING);
-            task::spawn(serve(Arc::clone(broker), Arc::clone(client), waiting));
-            requests
-        });
-        if requests.try_send((endpoint, publish.payload.into())).is_err() {
-            return Err(DisconnectCause::Violation(ReasonCode::QuotaExceeded, "too many requests at once"));
-        }
-        if requests.capacity() == 0 {
-            // The client is not read until one of them is done.
-            let requests = requests.clone();
-            self.pause = Some(Box::pin(async move { drop(requests.reserve().await) }));
-        }
-        Ok(ReasonCode::Success.into())
-    }
-}
-
 /// Serves the requests of a connection, and those that it leaves behind.
-async fn serve(broker: Arc<Broker>, client: Arc<ClientHandle>, mut requests: Receiver<(Endpoint, Box<[u8]>)>) {
+pub(crate) async fn serve(
+    broker: Arc<Broker>,
+    client: Arc<ClientHandle>,
+    mut requests: Receiver<(Endpoint, Box<[u8]>)>,
+) {
     let origin = origin_of(&client);
     while let Some((endpoint, request)) = requests.recv().await {
         // Somebody may have taken its rights while the request waited.
@@ -87,7 +52,7 @@ async fn serve(broker: Arc<Broker>, client: Arc<ClientHandle>, mut requests: Rec
     }
 }
 
-fn origin_of(client: &ClientHandle) -> Origin {
+pub(crate) fn origin_of(client: &ClientHandle) -> Origin {
     let user = client.info.identity.user.as_deref().map(nightjar_auth::shown_user).unwrap_or_default();
     let who = format!("user {user}, client {}", client.client_id);
     Origin { who, address: client.info.ingress.client_address.to_string() }

@@ -5,10 +5,10 @@
 //!
 //! A change that concerns few sessions is followed as a part of being applied. For many the log cannot wait: a task does it.
 
-use super::SHARD;
 use crate::Broker;
+use crate::dynsec::SHARD;
 use crate::outbound::client::CloseReason;
-use crate::session::subscriber::Subscriber;
+use crate::outbound::subscriber::Subscriber;
 use nightjar_base::{ShardId, Wall};
 use nightjar_dynsec::Concerned;
 use nightjar_platform::task;

@@ -11,7 +11,7 @@
 //! Shard 0 holds them, for a standalone node and for a cluster alike: its log makes a request durable, gives it the same outcome
 //! everywhere, applies it once whatever fails meanwhile, and founds or joins a cluster with all that it has.
 
-mod audit;
+pub(crate) mod audit;
 pub(crate) mod control_topic;
 pub(crate) mod follow;
 mod owners;
@@ -20,13 +20,13 @@ pub(crate) mod requests;
 pub(crate) mod user_connections;
 
 use crate::Broker;
+use crate::dynsec::follow::Backlog;
+use crate::dynsec::owners::Owners;
 use crate::outbound::client::{ClientHandle, CloseReason};
-use crate::session::subscriber::Subscriber;
-use follow::Backlog;
+use crate::outbound::subscriber::Subscriber;
 use nightjar_base::{ShardId, Wall};
 use nightjar_dynsec::{Applied, Directory, is_control_topic};
 use nightjar_store::Store;
-use owners::Owners;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;

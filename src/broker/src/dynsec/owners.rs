@@ -1,6 +1,6 @@
 //! The sessions of each user, so that a change of one user need not look at all sessions.
 
-use crate::session::subscriber::Subscriber;
+use crate::outbound::subscriber::Subscriber;
 use nightjar_dynsec::UserRange;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};

@@ -246,7 +246,7 @@ impl Handle {
     }
 
     /// The name of the node that a session is connected to.
-    pub(super) fn node_of_subscriber(&self, subscriber: &crate::session::subscriber::Subscriber) -> Option<String> {
+    pub(super) fn node_of_subscriber(&self, subscriber: &crate::outbound::subscriber::Subscriber) -> Option<String> {
         let cluster = &self.broker.cluster;
         if cluster.is_standalone() {
             return None;

@@ -2,9 +2,9 @@
 
 use crate::Handle;
 use crate::incidents::{Cause, Kind, Run, host, node_lost};
-use crate::inspect::names::{messages, named};
 use crate::inspect::story::by_rule;
 use crate::inspect::{Sentence, Story};
+use crate::names::{messages, named};
 use nightjar_mqtt::{QoS, ReasonCode, topic};
 use nightjar_policy::Action;
 use std::collections::BTreeMap;

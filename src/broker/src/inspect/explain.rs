@@ -1,11 +1,11 @@
 //! Would this client receive a message on that topic, and why: each thing that stands between them, in order.
 
-use super::DroppedRun;
-use super::queues::Queue;
 use crate::Handle;
 use crate::access::may_receive;
+use crate::inspect::DroppedRun;
+use crate::inspect::queues::Queue;
 use crate::outbound::client::ClientHandle;
-use crate::session::subscriber::Subscriber;
+use crate::outbound::subscriber::Subscriber;
 use nightjar_mqtt::{QoS, topic};
 use nightjar_policy::Action;
 use nightjar_shard::Overflow;

@@ -13,14 +13,13 @@
 //! | `story` | what is known of a client, a user, an address or a topic, in sentences |
 //! | `events`, `receivers` | its parts: what has happened; who receives a topic, and what has matched a filter |
 //! | `queues` | queues and limits that are full |
-//! | `troubles`, `streak` | clients that are refused or lose messages again and again; when that is over |
+//! | `troubles` | clients that are refused or lose messages again and again |
 //! | `topics` | what moves at the moment |
-//! | `page`, `order`, `time`, `names` | pages of lists, their order, timestamps, and names as they are kept and shown |
+//! | `page`, `order` | pages of lists, and their order |
 
 mod clients;
 mod events;
 mod explain;
-pub(crate) mod names;
 mod order;
 mod page;
 mod queues;
@@ -29,15 +28,16 @@ mod retained;
 mod sessions;
 mod status;
 mod story;
-pub(crate) mod streak;
 mod subscriptions;
-mod time;
 mod topics;
 mod troubles;
 
+pub use crate::incidents::Trouble;
+pub use crate::names::{messages, named};
+pub use crate::time::streak::Streak;
+pub use crate::time::timestamp::Time;
 pub use clients::{ClientDetail, ClientFilter, ClientLimits, ClientSummary, DroppedRun, SessionOfClient};
 pub use explain::{Explanation, Step};
-pub use names::{messages, named};
 pub use order::{Order, SortValue, Sorting};
 pub use page::Page;
 pub use queues::{FullLimit, FullQueue, queue_settings};
@@ -46,8 +46,6 @@ pub use retained::{RetainedDetail, RetainedSummary, UserProperty};
 pub use sessions::{SessionDetail, SessionSummary, WillSummary};
 pub use status::{Clients, Journal, Memory, Queued, Retained, Snapshot};
 pub use story::{Sentence, Story, Subject};
-pub use streak::Streak;
 pub use subscriptions::{SubscriptionOfClient, SubscriptionSummary};
-pub use time::Time;
 pub use topics::{MovingTopic, SeenLevels, TopicLevel};
-pub use troubles::{Trouble, Troubled};
+pub use troubles::Troubled;

@@ -2,9 +2,9 @@
 
 use crate::Handle;
 use crate::inspect::Trouble;
-use crate::inspect::names::short;
 use crate::limits::reached::LimitReached;
-use crate::session::subscriber::Subscriber;
+use crate::names::short;
+use crate::outbound::subscriber::Subscriber;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::topic::is_shared;
 use nightjar_policy::BRIDGE_PREFIX;
@@ -151,7 +151,7 @@ impl Handle {
     #[must_use]
     pub fn full_limits(&self) -> Vec<FullLimit> {
         let (broker, limits) = (&*self.broker, self.broker.limits.load());
-        let (stored, most) = (broker.store.stored(), broker.presence.beside(limits.total()));
+        let (stored, most) = (broker.store.stored(), broker.presence_topics.beside(limits.total()));
         let (queued, retained) = ((stored.queued, stored.queued_bytes), (stored.retained, stored.retained_bytes));
         let no_queue = "messages of QoS 1 and 2 for persistent sessions are refused";
         let no_topic = "new retained topics are refused";

@@ -4,10 +4,10 @@
 
 use crate::Handle;
 use crate::incidents::Kind;
-use crate::inspect::names::{is_cut, named};
 use crate::inspect::story::{NAMED, by_rule};
 use crate::inspect::{Sentence, Story};
-use crate::session::subscriber::Subscriber;
+use crate::names::{is_cut, named};
+use crate::outbound::subscriber::Subscriber;
 use crate::topics::{BY_API, BY_WILL};
 use nightjar_base::Wall;
 use nightjar_mqtt::topic;

@@ -1,8 +1,8 @@
 //! Retained messages.
 
-use super::{Order, Page, SortValue, Sorting, Time};
 use crate::Handle;
-use crate::publish::InternalPublish;
+use crate::inspect::{Order, Page, SortValue, Sorting, Time};
+use crate::publish::internal::InternalPublish;
 use crate::topics::text_of;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -246,6 +246,12 @@ impl Handle {
         let mut message = Message::new(topic, &[], &[]);
         (message.qos, message.retain) = (before.qos, true);
         Ok(Some(self.publish_with(message, InternalPublish { publication: None, skip_full_queues: true }).await))
+    }
+
+    /// Whether there may be topics that tell the presence of clients.
+    #[must_use]
+    pub fn has_presence_topics(&self) -> bool {
+        self.retained(crate::presence::ALL, None, 1).is_ok_and(|page| !page.items.is_empty() || page.next.is_some())
     }
 }
 

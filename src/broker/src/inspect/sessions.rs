@@ -1,9 +1,9 @@
 //! Persistent sessions, with and without a connection.
 
-use super::page::Paging;
-use super::{Order, Page, SortValue, Sorting, SubscriptionOfClient, Time};
+use crate::inspect::page::Paging;
+use crate::inspect::{Order, Page, SortValue, Sorting, SubscriptionOfClient, Time};
 use crate::outbound::client::CloseReason;
-use crate::session::subscriber::Subscriber;
+use crate::outbound::subscriber::Subscriber;
 use crate::{Broker, Handle};
 use nightjar_auth::shown_user;
 use nightjar_base::ClientId;

@@ -5,11 +5,11 @@
 
 use crate::Handle;
 use crate::incidents::{Kind, Run};
-use crate::inspect::names::{is_cut, messages, named, short};
 use crate::inspect::queues::{Queue, queue_settings};
 use crate::inspect::{ClientFilter, SubscriptionOfClient, Time, Unnamed};
+use crate::names::{is_cut, messages, named, short};
 use crate::outbound::client::ClientHandle;
-use crate::session::subscriber::Subscriber;
+use crate::outbound::subscriber::Subscriber;
 use nightjar_auth::shown_user;
 use nightjar_base::Wall;
 use nightjar_mqtt::{QoS, topic};

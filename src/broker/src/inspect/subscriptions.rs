@@ -1,9 +1,9 @@
 //! Subscriptions and their clients.
 
-use super::page::Paging;
-use super::{Order, Page, SortValue, Sorting};
 use crate::Handle;
-use crate::session::subscriber::Subscriber;
+use crate::inspect::page::Paging;
+use crate::inspect::{Order, Page, SortValue, Sorting};
+use crate::outbound::subscriber::Subscriber;
 use nightjar_mqtt::{RetainHandling, SubscriptionOptions, topic};
 use serde::Serialize;
 use std::sync::Arc;

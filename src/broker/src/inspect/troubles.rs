@@ -1,29 +1,9 @@
 //! Clients that are refused, thrown out, or lose messages. Whether that is often enough follows from what all nodes count.
 
-use super::Streak;
 use crate::Handle;
-use crate::incidents::{Kind, host};
+use crate::incidents::{Kind, Trouble, host};
+use crate::inspect::Streak;
 use serde::{Deserialize, Serialize};
-
-/// What happens to a client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Trouble {
-    /// What it publishes is refused.
-    Publish,
-    /// What it subscribes to is refused.
-    Subscribe,
-    /// It is not let in.
-    Connect,
-    /// The broker ends its connection for what it does.
-    ThrownOut,
-    /// Another connection takes its identifier.
-    TakenOver,
-    /// Messages for it are dropped or refused, because its queue is full.
-    QueueFull,
-    /// Messages for it are dropped, because it is too slow for them, or they are too large for it.
-    Dropped,
-}
 
 /// How often one kind of trouble has happened to one client at one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

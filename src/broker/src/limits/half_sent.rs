@@ -1,7 +1,8 @@
 //! Memory for handshakes and CONNECT packets that have not arrived as a whole, of all clients that have not been let in.
 //!
 //! Each may begin a CONNECT as large as its limit allows, and very many can do so at once. So these bytes have a limit of
-//! their own: a part of `limits.memory_high_watermark`. For clients that are connected see `unfinished`.
+//! their own: a part of `limits.memory_high_watermark`. For clients that are connected see
+//! `connection::unfinished`.
 
 use crate::Broker;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -4,8 +4,6 @@ pub(crate) mod half_sent;
 pub(crate) mod overload;
 pub(crate) mod quotas;
 pub(crate) mod reached;
-pub(crate) mod unfinished;
-pub(crate) mod waiting;
 
 use crate::limits::quotas::RateLimit;
 use nightjar_base::millis;

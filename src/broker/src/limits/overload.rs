@@ -2,10 +2,8 @@
 //! so that each message can ask cheaply, and memory again whenever much was taken since.
 
 use crate::Broker;
-use crate::limits::unfinished::UnfinishedPackets;
 use nightjar_base::Tick;
 use nightjar_platform::memory;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// The time for which publishers may be held back without a break, in milliseconds. A node that is only busy lets some through
@@ -51,7 +49,6 @@ pub(crate) struct Pressure {
     /// Bytes that the allocator keeps for later, and when it may be asked again.
     freed: AtomicU64,
     freed_due: AtomicU64,
-    pub(super) unfinished: Arc<UnfinishedPackets>,
 }
 
 impl Pressure {
@@ -103,7 +100,7 @@ impl Broker {
         self.check_disk();
     }
 
-    pub(super) fn check_memory(&self) {
+    pub(crate) fn check_memory(&self) {
         self.pressure.taken.store(0, Ordering::Relaxed);
         let (mark, (resident, _)) = (self.limits.load().memory_mark, memory::resident_bytes());
         // Far above the mark, as below it, what was freed makes no difference.

@@ -6,12 +6,12 @@
 //! in between only mark the connection as lagging.
 
 use crate::Broker;
-use crate::limits::waiting::WaitingMemory;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::flush;
+use crate::outbound::local_group::LocalGroup;
 use crate::outbound::retained_replay::Step;
 use crate::outbound::send_state::{LeftMessage, OfferResult, SendState};
-use crate::shared_subscription::local_group::LocalGroup;
+use crate::outbound::waiting::WaitingMemory;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_platform::task;
 use nightjar_shard::{Entry, Op, Shard, Tables, TablesError};

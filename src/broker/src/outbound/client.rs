@@ -4,14 +4,15 @@
 //! the end of its event-loop pass (see [`crate::outbound::flush`]). The connection's own task reads, and writes after
 //! the socket was full.
 
-use crate::connect::listener::Ingress;
+use crate::listener::Ingress;
 use crate::outbound::backlog::BacklogReader;
 use crate::outbound::flush;
 use crate::outbound::flush::FlushInbox;
 use crate::outbound::outbox::Outbox;
 use crate::outbound::send_state::SendState;
 use crate::outbound::socket_state::SocketState;
-use crate::session::subscriber::Subscriber;
+use crate::outbound::subscriber::Subscriber;
+use crate::trace;
 use nightjar_auth::Identity;
 use nightjar_base::{ClientId, Position, Wall};
 use nightjar_mqtt::{QoS, ReasonCode, Version};
@@ -393,6 +394,11 @@ impl ClientHandle {
             }
             notified.await;
         }
+    }
+
+    /// The client as a trace tells of it.
+    pub(crate) fn traced(&self) -> trace::Client<'_> {
+        trace::Client { client_id: &self.client_id, identity: &self.info.identity, ingress: &self.info.ingress }
     }
 }
 

@@ -1,8 +1,8 @@
 //! The last messages that were dropped for one client, and why, so that an operator can find out.
 
 use crate::drop_reason::DropReason;
-use crate::inspect::Streak;
 use crate::stats;
+use crate::time::streak::Streak;
 use nightjar_base::Wall;
 use nightjar_platform::clock;
 use std::collections::VecDeque;

@@ -3,7 +3,7 @@
 //! Small packets are copied into one buffer. Payload and properties of a large message with several recipients are
 //! held by reference, and are written between the buffer's bytes.
 
-use crate::limits::waiting::share_of;
+use crate::outbound::waiting::share_of;
 use nightjar_mqtt::Message;
 use std::io::IoSlice;
 use std::sync::Arc;

@@ -9,10 +9,10 @@
 //! sends these at once, the other one the rest when there is room.
 
 use crate::Broker;
+use crate::message::MessageView;
 use crate::outbound::backlog::Lane;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::send_state::{DeliveryOptions, SendState};
-use crate::publish::message_view::MessageView;
 use nightjar_base::{Position, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS, SubscriptionOptions, topic};
 use nightjar_shard::{Op, RetainedDelivery, RetainedMessage};

@@ -2,9 +2,9 @@
 //! It ends with them, and has limits like the queues on disk.
 
 use crate::drop_reason::DropReason;
-use crate::limits::waiting::share_of;
 use crate::outbound::drops::Drops;
 use crate::outbound::send_state::DeliveryOptions;
+use crate::outbound::waiting::share_of;
 use nightjar_base::Wall;
 use nightjar_mqtt::{Message, QoS};
 use nightjar_shard::{Overflow, Quantity, QueueLimits};

@@ -6,10 +6,11 @@
 use crate::drop_reason::DropReason;
 use crate::limits::overload::Lasting;
 use crate::limits::reached::LimitReached;
+use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
-use crate::presence::is_presence;
+use crate::outbound::drops::Drops;
 use crate::publish::Route;
-use crate::publish::message_view::MessageView;
+use crate::sys_topics::is_presence;
 use crate::{Broker, stats};
 use nightjar_base::ShardId;
 use nightjar_mqtt::{Message, QoS};
@@ -115,8 +116,10 @@ impl Broker {
         if limits.waiting.policy == Overflow::Refuse {
             let in_memory = route.plan().groups.iter().zip(&route.group_queues).filter(|(_, queue)| queue.is_none());
             for group in in_memory.filter_map(|(group, _)| self.groups.get(&group.share)) {
-                group
-                    .check_room(source, &limits.waiting, self.clock.now(), &self.incidents)
+                let (now, mut drops) = (self.clock.now(), Drops::default());
+                let room = group.check_room(source, &limits.waiting, now, &mut drops);
+                self.incidents.collect_of_share(&group.share, drops);
+                room.inspect_err(|_| self.incidents.queue_refused(&group.share, now))
                     .map_err(LimitReached::of_transient_queue)?;
             }
         }
@@ -199,7 +202,7 @@ impl Broker {
         let is_limited = most.retained != u64::MAX || most.retained_bytes != u64::MAX;
         if is_limited && self.store.reserve_retained(message, &most).is_err() && !is_presence(message.topic()) {
             // The limits are for what clients retain.
-            self.store.reserve_retained(message, &self.presence.beside(most))?;
+            self.store.reserve_retained(message, &self.presence_topics.beside(most))?;
         }
         Ok(())
     }

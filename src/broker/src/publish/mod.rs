@@ -5,8 +5,7 @@
 //! operation). The caller submits the operations, together with others that must become durable with them.
 
 pub(crate) mod admission;
-pub(crate) mod loops;
-pub(crate) mod message_view;
+pub(crate) mod internal;
 pub(crate) mod queued;
 pub(crate) mod route;
 
@@ -14,17 +13,18 @@ pub(crate) use route::{Route, RouteCache};
 
 use crate::access::MayPublish;
 use crate::limits::reached::LimitReached;
+use crate::message::MessageView;
+use crate::outbound::bridge_queue::BridgeQueuePolicy;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::send_state::{AckReason, DeliveryOptions};
+use crate::outbound::subscriber::Subscriber;
 use crate::publish::admission::Admitted;
-use crate::publish::message_view::MessageView;
 use crate::publish::queued::QueuedDeliveries;
-use crate::session::bridge::BridgeQueuePolicy;
-use crate::session::subscriber::Subscriber;
+use crate::sys_topics::is_reserved_topic;
 use crate::{Broker, access};
 use nightjar_base::{Position, SessionId, ShardId, Wall};
-use nightjar_mqtt::{Message, QoS, ReasonCode};
-use nightjar_policy::{Policy, bridge_of};
+use nightjar_mqtt::{QoS, ReasonCode};
+use nightjar_policy::Policy;
 use nightjar_proposals::Publication;
 use nightjar_router::{Recipient, Recipients};
 use nightjar_shard::{Op, QueueKey, QueueOwner};
@@ -51,11 +51,6 @@ impl Outcome {
             Self::Refused(limit) => limit.into(),
         }
     }
-}
-
-/// Whether clients may not publish on `topic`: `$SYS`, except the states of bridges that connect here, as in mosquitto.
-pub(crate) fn is_reserved_topic(topic: &str) -> bool {
-    (topic == "$SYS" || topic.starts_with("$SYS/")) && bridge_of(topic).is_none()
 }
 
 impl Broker {
@@ -260,35 +255,6 @@ impl Broker {
         ops.push((shard, op));
     }
 
-    /// Publishes a message of the broker itself, and appends its operations.
-    pub(crate) fn publish_message(
-        &self,
-        message: &Arc<Message>,
-        options: InternalPublish,
-        ops: &mut Vec<(ShardId, Op)>,
-        now: Wall,
-    ) -> Outcome {
-        let message = &self.stamped(message);
-        let mut source = MessageView::of_message(message, now);
-        (source.publication, source.skip_full_queues) = (options.publication, options.skip_full_queues);
-        let route = self.route(message.topic(), 0);
-        let admitted = match self.admit(&source, &route) {
-            Ok(admitted) => admitted,
-            Err(limit) => return Outcome::Refused(limit),
-        };
-        if !message.retain {
-            return self.deliver_admitted(&source, &route, admitted, ops, now);
-        }
-        match self.admit_retained(&source) {
-            Ok(()) => self.deliver_retained(&source, &route, admitted, ops, now).0,
-            Err(_) if source.skip_full_queues => self.deliver_on_newest_route(&source, &route, admitted, ops, now),
-            Err(limit) => {
-                self.withdraw(admitted);
-                Outcome::Refused(limit)
-            }
-        }
-    }
-
     /// Makes this the topic's retained message and delivers it. Submitted first and routed after, so that a subscriber
     /// that comes in between finds it among the retained messages.
     pub(crate) fn deliver_retained(
@@ -307,7 +273,7 @@ impl Broker {
     }
 
     /// Delivers a retained message. A client that has subscribed since `route` was drawn gets it too.
-    fn deliver_on_newest_route(
+    pub(super) fn deliver_on_newest_route(
         &self,
         source: &MessageView<'_>,
         route: &Route,
@@ -324,15 +290,6 @@ impl Broker {
         let admitted = self.admit(source, &route).unwrap_or_else(|_| self.find_members(source, &route));
         self.deliver_admitted(source, &route, admitted, ops, now)
     }
-}
-
-/// The options of a message that the broker itself publishes.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct InternalPublish {
-    /// Identifies the publication if it may be published again through another node.
-    pub(crate) publication: Option<Publication>,
-    /// Skips full queues instead of refusing the message.
-    pub(crate) skip_full_queues: bool,
 }
 
 /// Removes recipients without the right to receive messages on `topic`.

@@ -1,10 +1,10 @@
 //! The queued deliveries of one message, by shard, and their operations.
 
 use crate::cluster::forward_targets::ForwardTargets;
+use crate::message::MessageView;
+use crate::outbound::bridge_queue::with_queue_age;
 use crate::outbound::send_state::DeliveryOptions;
-use crate::publish::message_view::MessageView;
-use crate::session::bridge::with_queue_age;
-use crate::session::subscriber::Subscriber;
+use crate::outbound::subscriber::Subscriber;
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_proposals::Publication;
 use nightjar_shard::{GroupTarget, Op, PublishDetails, Target};

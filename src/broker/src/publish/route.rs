@@ -2,7 +2,7 @@
 
 use crate::access::MayPublish;
 use crate::cluster::api::ClusterRoutes;
-use crate::session::subscriber::Subscriber;
+use crate::outbound::subscriber::Subscriber;
 use crate::topics::Publisher as Source;
 use nightjar_router::{Recipient, Recipients};
 use nightjar_shard::QueueLimits;

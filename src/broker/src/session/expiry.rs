@@ -1,8 +1,8 @@
 //! Publishes delayed wills and removes expired sessions and messages. Runs every 200 ms.
 
-use crate::clock_steps::ClockSteps;
 use crate::outbound::flush;
 use crate::session::will::is_will_before;
+use crate::time::steps::ClockSteps;
 use crate::{Broker, stats};
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_platform::task;

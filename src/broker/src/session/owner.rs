@@ -6,7 +6,7 @@
 use crate::Broker;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::send_state::MutedFilters;
-use crate::session::subscriber::Subscriber;
+use crate::outbound::subscriber::Subscriber;
 use nightjar_mqtt::SubscriptionOptions;
 use nightjar_policy::Rights;
 use parking_lot::Mutex;

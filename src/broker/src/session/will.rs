@@ -8,7 +8,7 @@
 
 use crate::Broker;
 use crate::outbound::flush;
-use crate::publish::InternalPublish;
+use crate::publish::internal::InternalPublish;
 use crate::topics::BY_WILL;
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_mqtt::Message;

@@ -2,18 +2,19 @@
 //!
 //! A group with persistent members has a queue of its own, in the shard of its name. A member with room gets the
 //! message at once. Otherwise it waits in the queue for the first member with room
-//! ([`crate::shared_subscription::local_group`]). In a group of transient sessions, messages of QoS 1 and 2 wait in
+//! ([`crate::outbound::local_group`]). In a group of transient sessions, messages of QoS 1 and 2 wait in
 //! memory in the same way.
 
 use crate::Broker;
 use crate::drop_reason::DropReason;
+use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
+use crate::outbound::drops::Drops;
+use crate::outbound::local_group::{GroupMembers, Waiting, persistent_members};
 use crate::outbound::send_state::{DeliveryOptions, Readiness, SendState, SharedInFlight};
-use crate::publish::message_view::MessageView;
+use crate::outbound::subscriber::Subscriber;
 use crate::publish::queued::QueuedDeliveries;
 use crate::publish::remove_unauthorized;
-use crate::session::subscriber::Subscriber;
-use crate::shared_subscription::local_group::Waiting;
 use nightjar_base::{IncarnationId, SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS, topic};
 use nightjar_proposals::Publication;
@@ -31,9 +32,6 @@ const PAGE_BYTES: usize = 1 << 20;
 
 /// Among the numbers of a session's publications, those that went to another member of a group have this bit.
 const REDISTRIBUTION_NUMBER: u64 = 1 << 62;
-
-/// The members of a group, with a counter for rotation.
-pub(crate) type GroupMembers = SharedRecipients<Arc<Subscriber>>;
 
 /// How a message has come to this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,11 +55,6 @@ pub(crate) struct GroupOffer {
 /// The process of another node to which a message for this member would be forwarded.
 pub(crate) fn forwarded_to(member: &Recipient<Arc<Subscriber>>, qos: QoS) -> Option<IncarnationId> {
     member.handle.remote_incarnation().filter(|_| qos.min(member.qos) == QoS::AtMostOnce)
-}
-
-/// How many members of a group have persistent sessions.
-pub(crate) fn persistent_members(group: &GroupMembers) -> u64 {
-    group.members.iter().filter(|member| member.handle.session.is_some()).count() as u64
 }
 
 /// The options of a copy for a member of a group.
@@ -247,7 +240,9 @@ impl Broker {
             && let Some(group) = self.groups.get(&group.share)
         {
             let limits = if origin == Origin::HandedOver { QueueLimits::UNLIMITED } else { self.limits.load().waiting };
-            let kept = queued.skip_live || group.keep(source, &limits, queued.now(), &self.incidents);
+            let mut drops = Drops::default();
+            let kept = queued.skip_live || group.keep(source, &limits, queued.now(), &mut drops);
+            self.incidents.collect_of_share(&group.share, drops);
             // A member may have got room meanwhile.
             self.hand_out(&group);
             return kept;

@@ -2,8 +2,8 @@
 //! messages has ended, or a whole shard was replaced.
 
 use crate::Broker;
-use crate::shared_subscription::choose_member::persistent_members;
-use crate::shared_subscription::local_group::{Waiting, give_back};
+use crate::outbound::local_group::{Waiting, persistent_members};
+use crate::shared_subscription::members::give_back;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_shard::{Holder, NEVER, Op, Session};
 use std::sync::Arc;

@@ -4,13 +4,13 @@
 //! read by the backlog reader, so that no event loop waits for them.
 
 use crate::drop_reason::DropReason;
+use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
+use crate::outbound::local_group::roster::{Candidate, Roster};
+use crate::outbound::local_group::{GroupMembers, LocalGroup, Member, Round, Waiting};
 use crate::outbound::send_state::{DeliveryOptions, HeldMessage, Readiness, SendState};
 use crate::outbound::{backlog, flush};
-use crate::publish::message_view::MessageView;
-use crate::shared_subscription::choose_member::{GroupMembers, MAX_MEMBERS_TRIED, fits};
-use crate::shared_subscription::local_group::{LocalGroup, Member, Round, Waiting};
-use crate::shared_subscription::roster::{Candidate, Roster};
+use crate::shared_subscription::choose_member::{MAX_MEMBERS_TRIED, fits};
 use crate::{Broker, access};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::{Message, QoS};

@@ -4,41 +4,20 @@
 use crate::Broker;
 use crate::cluster::forward_targets::{ForwardTargets, HANDED_OVER};
 use crate::drop_reason::DropReason;
+use crate::message::MessageView;
 use crate::outbound::backlog;
+use crate::outbound::local_group::progress::Progress;
+use crate::outbound::local_group::transits::Transit;
+use crate::outbound::local_group::{LocalGroup, Waiting, persistent_members};
 use crate::outbound::send_state::SharedInFlight;
 use crate::outbound::transient_queue::{TransientMessage, TransientQueue};
-use crate::publish::message_view::MessageView;
 use crate::publish::queued::QueuedDeliveries;
-use crate::shared_subscription::choose_member::persistent_members;
-use crate::shared_subscription::local_group::{LocalGroup, Waiting};
-use crate::shared_subscription::transit::Transit;
-use nightjar_base::{Tick, Wall};
-use nightjar_mqtt::Message;
+use nightjar_base::Wall;
 use nightjar_shard::{GroupTarget, QueueLimits};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 /// For how many milliseconds the members of one node may leave a message waiting before those of other nodes get a chance.
 const MAX_STALL_MS: u64 = 1_000;
-
-/// Whether the queue in memory moves.
-#[derive(Default)]
-pub(super) struct Progress {
-    /// Its oldest message at the last look, and since when it stands still.
-    stalled: Option<(Weak<Message>, Tick)>,
-    /// A member has taken a message since the last look.
-    pub(super) is_served: bool,
-}
-
-impl Progress {
-    /// For how many milliseconds no message was taken, or only others than the oldest.
-    fn stalled_for(&mut self, oldest: &Arc<Message>, now: Tick) -> u64 {
-        let (oldest, is_served) = (Arc::downgrade(oldest), std::mem::take(&mut self.is_served));
-        let stalled = self.stalled.take().filter(|(last, _)| !is_served || last.ptr_eq(&oldest));
-        let since = stalled.map_or(now, |(_, since)| since);
-        self.stalled = Some((oldest, since));
-        now.since(since)
-    }
-}
 
 fn view_of(waiting: &TransientMessage, now: Wall) -> MessageView<'_> {
     let mut source = MessageView::of_message(&waiting.message, now);

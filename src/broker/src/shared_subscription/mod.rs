@@ -15,7 +15,6 @@ pub(crate) mod choose_member;
 pub(crate) mod cleanup;
 pub(crate) mod hand_out;
 mod hand_over;
-pub(crate) mod local_group;
+pub(crate) mod members;
 pub(crate) mod resume;
-mod roster;
 mod transit;

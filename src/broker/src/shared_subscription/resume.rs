@@ -2,9 +2,9 @@
 
 use crate::Broker;
 use crate::outbound::client::{ClientHandle, CloseReason};
+use crate::outbound::local_group::transits::Transit;
+use crate::outbound::local_group::{LocalGroup, Round};
 use crate::outbound::send_state::{HeldMessage, LeftMessage};
-use crate::shared_subscription::local_group::{LocalGroup, Round};
-use crate::shared_subscription::transit::Transit;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_flow::SharedMessage;
 use nightjar_shard::{Holder, Op};

@@ -4,63 +4,15 @@
 //! to its queue, and the session that they were chosen for is given no others.
 
 use crate::Broker;
-use crate::outbound::backlog::{self, BacklogReader};
-use crate::outbound::send_state::LeftMessage;
-use crate::shared_subscription::local_group::{LocalGroup, Round, Waiting};
-use nightjar_base::{Position, SessionId, ShardId};
+use crate::outbound::backlog;
+use crate::outbound::backlog::BacklogReader;
+use crate::outbound::local_group::transits::Transit;
+use crate::outbound::local_group::{LocalGroup, Round, Waiting};
+use nightjar_base::{Position, ShardId};
 use nightjar_flow::SharedMessage;
 use nightjar_shard::{Holder, Op};
 use nightjar_store::Waiter;
-use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
-
-type SessionKey = (ShardId, SessionId);
-
-/// One submission.
-#[derive(Default)]
-pub(super) struct Transit {
-    /// The session that had its messages.
-    pub(super) session: Option<SessionKey>,
-    /// What the session's new connection has asked for.
-    pub(super) resumed: Vec<LeftMessage>,
-}
-
-/// A session with messages in transit.
-#[derive(Default)]
-struct Unsettled {
-    transits: usize,
-    /// The sequences of those that it was never sent.
-    unsent: BTreeSet<u64>,
-}
-
-/// The submissions of a group that are not known to be applied.
-#[derive(Default)]
-pub(super) struct Transits {
-    open: VecDeque<(Position, Transit)>,
-    sessions: HashMap<SessionKey, Unsettled>,
-    /// How many messages of sessions were given back so far.
-    pub(super) given_back: u64,
-}
-
-impl Transits {
-    /// Whether the session has to wait for messages in transit.
-    pub(super) fn holds_up(&self, session: SessionKey) -> bool {
-        self.sessions.contains_key(&session)
-    }
-
-    /// Whether the session was never sent a message that it seems to hold.
-    pub(super) fn is_unsent(&self, session: SessionKey, sequence: u64) -> bool {
-        self.sessions.get(&session).is_some_and(|unsettled| unsettled.unsent.contains(&sequence))
-    }
-
-    fn close(&mut self, session: SessionKey) {
-        let Some(unsettled) = self.sessions.get_mut(&session) else { return };
-        unsettled.transits -= 1;
-        if unsettled.transits == 0 {
-            self.sessions.remove(&session);
-        }
-    }
-}
 
 /// Has the backlog reader look at a group when a submission is applied.
 struct Arrival {

@@ -1,10 +1,10 @@
-//! Messages of shared subscriptions that this client holds: see [`crate::shared_subscription::local_group`].
+//! Messages of shared subscriptions that this client holds: see [`crate::outbound::local_group`].
 
 use crate::drop_reason::DropReason;
+use crate::message::MessageView;
+use crate::outbound::local_group::LocalGroup;
 use crate::outbound::send_state::shared_in_flight::InFlightMessages;
 use crate::outbound::send_state::{DeliveryOptions, SendState};
-use crate::publish::message_view::MessageView;
-use crate::shared_subscription::local_group::LocalGroup;
 use nightjar_base::{SessionId, Wall};
 use nightjar_flow::SharedMessage;
 use nightjar_mqtt::{PacketType, QoS, ReasonCode, SubscriptionOptions};

@@ -19,6 +19,7 @@ pub(crate) use crate::outbound::send_state::types::{
 pub(crate) use receivable::MutedFilters;
 
 use crate::drop_reason::DropReason;
+use crate::message::MessageView;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::drops::Drops;
 use crate::outbound::outbox::{MIN_REFERENCED, MIN_REFERENCED_WHILE_BLOCKED, Outbox};
@@ -30,7 +31,6 @@ use crate::outbound::send_state::receivable::Receivable;
 use crate::outbound::send_state::slow_reader::Lag;
 use crate::outbound::socket_state::SocketState;
 use crate::outbound::transient_queue::{TransientMessage, TransientQueue};
-use crate::publish::message_view::MessageView;
 use crate::{Broker, stats, trace};
 use nightjar_base::{Position, SessionId, ShardId};
 use nightjar_flow::{Aliases, Outbound};
@@ -154,7 +154,7 @@ impl SendState {
         if trace::is_enabled()
             && let Some(client) = self.client.upgrade()
         {
-            trace::dropped(clock::wall(), &client, topic, reason.name());
+            trace::dropped(clock::wall(), client.traced(), topic, reason.name());
         }
     }
 
@@ -448,7 +448,7 @@ impl SendState {
         if trace::is_enabled()
             && let Some(client) = self.client.upgrade()
         {
-            trace::sent(clock::wall(), &client, parts.topic, options.qos as u8, packet_id, parts.payload.len());
+            trace::sent(clock::wall(), client.traced(), parts.topic, options.qos as u8, packet_id, parts.payload.len());
         }
         stats::add(|s| &s.publish_sent, 1);
         stats::add(|s| &s.packets_sent, 1);

@@ -2,9 +2,9 @@
 
 use crate::Broker;
 use crate::drop_reason::DropReason;
+use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::send_state::{DeliveryOptions, OfferResult, SendState};
-use crate::publish::message_view::MessageView;
 use nightjar_base::{Position, Wall};
 use nightjar_flow::Offer;
 use nightjar_mqtt::QoS;

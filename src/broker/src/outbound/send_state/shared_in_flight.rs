@@ -5,8 +5,8 @@
 //! each of them would cost more than all else that is done for it. The few that take long are allocated once most others
 //! are done.
 
+use crate::message::MessageView;
 use crate::outbound::send_state::SharedInFlight;
-use crate::publish::message_view::MessageView;
 use nightjar_base::Wall;
 use nightjar_mqtt::{Message, QoS};
 use std::collections::VecDeque;

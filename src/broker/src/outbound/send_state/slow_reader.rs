@@ -1,11 +1,11 @@
 //! Clients that read more slowly than they are written to. They lose messages of QoS 0, but not for a burst: one that reads
-//! all the time gets whatever comes at once. What waits for all of them has a limit: see [`crate::limits::waiting`].
+//! all the time gets whatever comes at once. What waits for all of them has a limit: see [`crate::outbound::waiting`].
 
-use crate::limits::waiting::HeldMemory;
 use crate::outbound::client::CloseReason;
 use crate::outbound::outbox::Outbox;
 use crate::outbound::send_state::SendState;
 use crate::outbound::socket_state::SocketState;
+use crate::outbound::waiting::HeldMemory;
 use nightjar_base::Tick;
 use nightjar_platform::clock;
 use nightjar_shard::Overflow;

@@ -1,6 +1,6 @@
 //! Something that happens again and again, and when it is over.
 
-use super::Time;
+use crate::time::timestamp::Time;
 use nightjar_base::Wall;
 use serde::{Deserialize, Serialize};
 

@@ -21,7 +21,7 @@ pub(crate) fn short(name: &str) -> Cow<'_, str> {
 }
 
 /// Whether it may be what [`short`] has made of a longer name.
-pub(super) fn is_cut(name: &str) -> bool {
+pub(crate) fn is_cut(name: &str) -> bool {
     name.len() > MAX_NAME / 2 && name.rsplit_once(CUT).is_some_and(|(_, digest)| digest.len() == DIGITS)
 }
 

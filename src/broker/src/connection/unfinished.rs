@@ -68,7 +68,7 @@ impl Broker {
         if bytes == before {
             return;
         }
-        let all = &self.pressure.unfinished;
+        let all = &self.unfinished;
         let holder = packet.0.get_or_insert_with(|| {
             let (id, client, (bytes, since)) = (client.id, Arc::downgrade(client), Default::default());
             let holder = Arc::new(Holder { id, client, bytes, since, all: Arc::clone(all) });
@@ -87,7 +87,7 @@ impl Broker {
     fn end_largest_unfinished(&self) {
         let (limit, now) = (self.limits.load().memory_mark / PART, self.clock.tick());
         // Locked to the end, so that two threads do not both make room.
-        let holders = self.pressure.unfinished.holders.lock();
+        let holders = self.unfinished.holders.lock();
         let mut held: Vec<_> = holders.values().map(|of| (of.bytes.load(Ordering::Relaxed), of)).collect();
         let mut total: u64 = held.iter().map(|(bytes, _)| bytes).sum();
         if total <= limit {

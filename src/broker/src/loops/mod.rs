@@ -5,15 +5,13 @@
 //! *bridge connection* is one of our own bridges, or of another broker's. The latter says so by the bridge flag before
 //! MQTT 5, and by a user property from then on.
 
-mod reverse_bridges;
+pub(crate) mod reverse_bridges;
 
-pub use reverse_bridges::OtherWay;
-
-use crate::connection::Connection;
 use crate::drop_reason::DropReason;
-use crate::publish::loops::reverse_bridges::ReverseBridges;
-use crate::publish::{Route, is_reserved_topic};
-use crate::session::bridge::is_nightjar;
+use crate::loops::reverse_bridges::ReverseBridges;
+use crate::outbound::subscriber::Subscriber;
+use crate::publish::Route;
+use crate::sys_topics::is_reserved_topic;
 use crate::{Broker, Handle, stats};
 use nightjar_base::{ClientId, Tick, Wall};
 use nightjar_mqtt::property::{Forwarded, append_user, forwarded_in};
@@ -57,7 +55,7 @@ pub struct LoopDrops {
 /// The state of loop detection.
 pub(crate) struct LoopDetection {
     guard: Mutex<LoopGuard>,
-    pub(super) reverse_bridges: ReverseBridges,
+    pub(crate) reverse_bridges: ReverseBridges,
     /// Bridges of our own.
     own: AtomicUsize,
     /// Connections of bridges of others.
@@ -218,69 +216,6 @@ pub(crate) fn connects_as_bridge(connect: &Connect) -> bool {
     connect.bridge || tells_state || is_nightjar(connect)
 }
 
-impl Connection {
-    /// Checks a message that a bridge brought, that a bridge will carry away, or that has a stamp.
-    pub(crate) fn check_loop(&self, publish: &PublishRef<'_>, route: &Route) -> LoopVerdict {
-        let broker = &*self.broker;
-        let (loops, now) = (&broker.loops, broker.clock.tick());
-        let (topic, content) = (&*route.topic, (&*route.topic, publish.payload));
-        let by =
-            if self.is_bridge_connection { PublisherKind::Bridge(self.subscriber.id) } else { PublisherKind::Client };
-        // Only a bridge is believed, and only for the message that it was put on.
-        let carried = if self.is_bridge_connection { publish.properties.user(STAMP_PROPERTY) } else { None };
-        let stamp = carried.and_then(|text| text.parse::<Stamp>().ok());
-        let stamp = stamp.filter(|stamp| stamp.payload_hash == Stamp::hash_payload(publish.payload));
-        let quality = Quality::new(publish.qos, publish.retain).with_stamp(stamp.as_ref());
-        if self.is_bridge_connection && loops.reverse_bridges.record_arrival(self.subscriber.id, content) {
-            broker.routes_changed();
-        }
-        let known = match &stamp {
-            Some(stamp) => {
-                // A message of this node's own has come back.
-                stamp.node == broker.broker_id() || u64::from(stamp.hops) >= loops.hops.load(Ordering::Relaxed) || {
-                    let way = Way { bridge: self.subscriber.id, connection: self.client.info.since.0 };
-                    loops.guard.lock().is_duplicate(stamp, topic, way, quality)
-                }
-            }
-            None => false,
-        };
-        let counts = self.is_bridge_connection || route.has_bridge_receiver;
-        if known || (counts && loops.is_known(content, (by, stamp.as_ref()), (quality, publish.dup), now)) {
-            stats::dropped(DropReason::Loop);
-            loops.count_drop(&self.subscriber.client_id, topic, now);
-            return LoopVerdict::Known;
-        }
-        loops.reverse_bridges.record_routed(route, publish, now);
-        let stamp = match stamp {
-            Some(stamp) => Stamp { hops: stamp.hops.saturating_add(1), ..stamp },
-            None if route.has_bridge_receiver || (publish.retain && self.is_bridge_connection) => {
-                // When a message of a remote was published is not known: it may have waited there.
-                let is_timed = !self.is_bridge_connection;
-                if is_timed && publish.retain && !loops.guard.lock().knows_value(topic) {
-                    broker.observe_retained(topic, self.now);
-                }
-                Stamp { is_timed, ..loops.stamp(broker.broker_id(), publish.payload, publish.qos, self.now) }
-            }
-            None => return LoopVerdict::Plain,
-        };
-        let mut properties = Vec::new();
-        publish.properties.forwarded_with(STAMP_PROPERTY, &stamp.to_string(), &mut properties);
-        let Some(published) = stamp.published(self.now) else { return LoopVerdict::Stamped(properties) };
-        loops.observe(stamp.number);
-        if !publish.retain {
-            return LoopVerdict::Stamped(properties);
-        }
-        // What a client publishes here is the newest value.
-        let stored = if carried.is_some() { broker.retained_since(topic, self.now) } else { None };
-        let is_outdated = loops.guard.lock().is_outdated(topic, published, stored);
-        if is_outdated && carried.is_some() {
-            LoopVerdict::Outdated(properties)
-        } else {
-            LoopVerdict::Stamped(properties)
-        }
-    }
-}
-
 impl Handle {
     /// What was dropped of a bridge's messages because they had come by another way.
     #[must_use]
@@ -369,4 +304,77 @@ pub(crate) fn with_stamp(message: &Message, stamp: &Stamp) -> Arc<Message> {
     let mut stamped = Message::new(message.topic(), &properties, message.payload());
     (stamped.qos, stamped.retain, stamped.expires) = (message.qos, message.retain, message.expires);
     Arc::new(stamped)
+}
+
+/// The user property by which Nightjars know each other's bridges: CONNECT and CONNACK carry the node's id.
+pub const BRIDGE_PROPERTY: &str = "nightjar-bridge";
+
+/// Whether a client says that it is a bridge of another Nightjar.
+pub(crate) fn is_nightjar(connect: &Connect) -> bool {
+    connect.properties.user_properties.iter().any(|(name, _)| name == BRIDGE_PROPERTY)
+}
+
+/// The connection that a message has come by.
+pub(crate) struct Sender<'a> {
+    pub(crate) subscriber: &'a Subscriber,
+    pub(crate) is_bridge_connection: bool,
+    /// When it has connected.
+    pub(crate) since: Wall,
+    /// When the message was read.
+    pub(crate) now: Wall,
+}
+
+/// Checks a message that a bridge brought, that a bridge will carry away, or that has a stamp.
+pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &PublishRef<'_>, route: &Route) -> LoopVerdict {
+    let (loops, now) = (&broker.loops, broker.clock.tick());
+    let (topic, content) = (&*route.topic, (&*route.topic, publish.payload));
+    let by = if from.is_bridge_connection { PublisherKind::Bridge(from.subscriber.id) } else { PublisherKind::Client };
+    // Only a bridge is believed, and only for the message that it was put on.
+    let carried = if from.is_bridge_connection { publish.properties.user(STAMP_PROPERTY) } else { None };
+    let stamp = carried.and_then(|text| text.parse::<Stamp>().ok());
+    let stamp = stamp.filter(|stamp| stamp.payload_hash == Stamp::hash_payload(publish.payload));
+    let quality = Quality::new(publish.qos, publish.retain).with_stamp(stamp.as_ref());
+    if from.is_bridge_connection && loops.reverse_bridges.record_arrival(from.subscriber.id, content) {
+        broker.routes_changed();
+    }
+    let known = match &stamp {
+        Some(stamp) => {
+            // A message of this node's own has come back.
+            stamp.node == broker.broker_id() || u64::from(stamp.hops) >= loops.hops.load(Ordering::Relaxed) || {
+                let way = Way { bridge: from.subscriber.id, connection: from.since.0 };
+                loops.guard.lock().is_duplicate(stamp, topic, way, quality)
+            }
+        }
+        None => false,
+    };
+    let counts = from.is_bridge_connection || route.has_bridge_receiver;
+    if known || (counts && loops.is_known(content, (by, stamp.as_ref()), (quality, publish.dup), now)) {
+        stats::dropped(DropReason::Loop);
+        loops.count_drop(&from.subscriber.client_id, topic, now);
+        return LoopVerdict::Known;
+    }
+    loops.reverse_bridges.record_routed(route, publish, now);
+    let stamp = match stamp {
+        Some(stamp) => Stamp { hops: stamp.hops.saturating_add(1), ..stamp },
+        None if route.has_bridge_receiver || (publish.retain && from.is_bridge_connection) => {
+            // When a message of a remote was published is not known: it may have waited there.
+            let is_timed = !from.is_bridge_connection;
+            if is_timed && publish.retain && !loops.guard.lock().knows_value(topic) {
+                broker.observe_retained(topic, from.now);
+            }
+            Stamp { is_timed, ..loops.stamp(broker.broker_id(), publish.payload, publish.qos, from.now) }
+        }
+        None => return LoopVerdict::Plain,
+    };
+    let mut properties = Vec::new();
+    publish.properties.forwarded_with(STAMP_PROPERTY, &stamp.to_string(), &mut properties);
+    let Some(published) = stamp.published(from.now) else { return LoopVerdict::Stamped(properties) };
+    loops.observe(stamp.number);
+    if !publish.retain {
+        return LoopVerdict::Stamped(properties);
+    }
+    // What a client publishes here is the newest value.
+    let stored = if carried.is_some() { broker.retained_since(topic, from.now) } else { None };
+    let is_outdated = loops.guard.lock().is_outdated(topic, published, stored);
+    if is_outdated && carried.is_some() { LoopVerdict::Outdated(properties) } else { LoopVerdict::Stamped(properties) }
 }

@@ -5,8 +5,8 @@
 //! nothing, and one way is enough from then on. If it does not return, both carry.
 
 use crate::Handle;
+use crate::outbound::subscriber::Subscriber;
 use crate::publish::Route;
-use crate::session::subscriber::Subscriber;
 use nightjar_base::{ClientId, Tick, fnv1a};
 use nightjar_mqtt::{PublishRef, QoS, topic};
 use nightjar_router::{Recipient, Recipients};

@@ -17,16 +17,16 @@ struct Rank {
 
 /// A member that may have room.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Candidate {
-    pub(super) connection: u64,
-    pub(super) subscriber: u64,
+pub(crate) struct Candidate {
+    pub(crate) connection: u64,
+    pub(crate) subscriber: u64,
     /// What waits before this sequence is not for it.
-    pub(super) next: u64,
+    pub(crate) next: u64,
     rank: Rank,
 }
 
 #[derive(Default)]
-pub(super) struct Roster {
+pub(crate) struct Roster {
     /// By connection: the number of its subscriber, and its rank.
     members: HashMap<u64, (u64, Rank)>,
     /// Connection and subscriber of those that may have room.
@@ -36,55 +36,55 @@ pub(super) struct Roster {
 }
 
 impl Roster {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
 
     /// Adds a member. One that subscribes again begins anew.
-    pub(super) fn join(&mut self, connection: u64, subscriber: u64) {
+    pub(crate) fn join(&mut self, connection: u64, subscriber: u64) {
         self.leave(connection);
         self.turns += 1;
         self.members.insert(connection, (subscriber, Rank { epoch: self.epoch, next: 0, turn: self.turns }));
         self.note_room(connection);
     }
 
-    pub(super) fn leave(&mut self, connection: u64) {
+    pub(crate) fn leave(&mut self, connection: u64) {
         self.note_full(connection);
         self.members.remove(&connection);
     }
 
     /// The member is not asked until [`Self::note_room`].
-    pub(super) fn note_full(&mut self, connection: u64) {
+    pub(crate) fn note_full(&mut self, connection: u64) {
         if let Some((_, rank)) = self.members.get(&connection) {
             self.candidates.remove(rank);
         }
     }
 
-    pub(super) fn note_room(&mut self, connection: u64) {
+    pub(crate) fn note_room(&mut self, connection: u64) {
         if let Some(&(subscriber, rank)) = self.members.get(&connection) {
             self.candidates.insert(rank, (connection, subscriber));
         }
     }
 
     /// What was passed is looked at again: messages came back, or rights have changed.
-    pub(super) fn look_again(&mut self) {
+    pub(crate) fn look_again(&mut self) {
         self.epoch += 1;
     }
 
     /// Changes with each [`Self::look_again`].
-    pub(super) fn epoch(&self) -> u64 {
+    pub(crate) fn epoch(&self) -> u64 {
         self.epoch
     }
 
     /// The candidate behind `last`, or the first one.
-    pub(super) fn behind(&self, last: Option<Candidate>) -> Option<Candidate> {
+    pub(crate) fn behind(&self, last: Option<Candidate>) -> Option<Candidate> {
         let from = last.map_or(Bound::Unbounded, |last| Bound::Excluded(last.rank));
         let (&rank, &(connection, subscriber)) = self.candidates.range((from, Bound::Unbounded)).next()?;
         Some(Candidate { connection, subscriber, next: if rank.epoch == self.epoch { rank.next } else { 0 }, rank })
     }
 
     /// A member has seen what waits before `next`. If it `was_served`, the others that have seen as much come first.
-    pub(super) fn advance(&mut self, connection: u64, next: u64, was_served: bool) {
+    pub(crate) fn advance(&mut self, connection: u64, next: u64, was_served: bool) {
         let Some((_, rank)) = self.members.get_mut(&connection) else { return };
         self.turns += u64::from(was_served);
         let new = Rank { epoch: self.epoch, next, turn: if was_served { self.turns } else { rank.turn } };

@@ -1,7 +1,7 @@
 //! Subscribers: the sessions that the router leads to, connected or not.
 
+use crate::outbound::bridge_queue::BridgeQueuePolicy;
 use crate::outbound::client::ClientHandle;
-use crate::session::bridge::BridgeQueuePolicy;
 use nightjar_auth::Identity;
 use nightjar_base::{ClientId, IncarnationId, SessionId, ShardId};
 use nightjar_mqtt::{QoS, SubscriptionOptions};

@@ -1,0 +1,50 @@
+//! Requests on `$CONTROL` are taken out of the path of messages, and handed to the task that serves them.
+
+use crate::connection::Connection;
+use crate::disconnect::DisconnectCause;
+use crate::dynsec::audit;
+use crate::dynsec::control_topic::{origin_of, serve};
+use crate::outbound::send_state::AckReason;
+use nightjar_dynsec::{Act, Endpoint};
+use nightjar_mqtt::{PublishRef, ReasonCode};
+use nightjar_platform::task;
+use std::sync::Arc;
+use tokio::sync::mpsc::channel;
+
+/// Requests of one connection that may wait for those before them.
+const MAX_WAITING: usize = 32;
+
+impl Connection {
+    /// A PUBLISH on a topic that is reserved for the control of the broker. The acknowledgement says that it was taken.
+    pub(crate) fn control_request(
+        &mut self,
+        publish: &PublishRef<'_>,
+        topic: &str,
+    ) -> Result<AckReason, DisconnectCause> {
+        if !self.subscriber.rights().allows_by_name(Act::Send, topic) {
+            if Endpoint::of(topic) == Some(Endpoint::Users) {
+                audit::log_denied(&origin_of(&self.client), self.broker.clock.tick());
+            }
+            return Ok(self.denied()?.into());
+        }
+        let Some(endpoint) = Endpoint::of(topic) else {
+            // Tools ask on other topics too, and cannot read an answer that is none of theirs.
+            return Ok(ReasonCode::Success.into());
+        };
+        let (broker, client) = (&self.broker, &self.client);
+        let requests = self.control_requests.get_or_insert_with(|| {
+            let (requests, waiting) = channel(MAX_WAITING);
+            task::spawn(serve(Arc::clone(broker), Arc::clone(client), waiting));
+            requests
+        });
+        if requests.try_send((endpoint, publish.payload.into())).is_err() {
+            return Err(DisconnectCause::Violation(ReasonCode::QuotaExceeded, "too many requests at once"));
+        }
+        if requests.capacity() == 0 {
+            // The client is not read until one of them is done.
+            let requests = requests.clone();
+            self.pause = Some(Box::pin(async move { drop(requests.reserve().await) }));
+        }
+        Ok(ReasonCode::Success.into())
+    }
+}

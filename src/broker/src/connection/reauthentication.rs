@@ -1,0 +1,78 @@
+//! AUTH on a connection that is open: the client proves again who it is (v5 section 4.12.1).
+
+use crate::connection::Connection;
+use crate::disconnect::DisconnectCause;
+use nightjar_auth::{Exchange, Step};
+use nightjar_base::Wall;
+use nightjar_mqtt::property::AuthProperties;
+use nightjar_mqtt::{Auth, Packet, ReasonCode, Version, encode};
+
+/// The state of a re-authentication, or the method of a connection that could begin one.
+pub(crate) struct Reauthentication {
+    pub(crate) method: String,
+    exchange: Option<Exchange>,
+}
+
+impl Reauthentication {
+    pub(crate) fn new(method: String) -> Self {
+        Self { method, exchange: None }
+    }
+}
+
+impl Connection {
+    /// AUTH on a connection that was authenticated by an exchange [MQTT-4.12.1-1].
+    pub(crate) fn auth(&mut self, auth: &Auth) -> Result<(), DisconnectCause> {
+        let violation = |what| DisconnectCause::Violation(ReasonCode::ProtocolError, what);
+        let Some(renewal) = &mut self.renewal else { return Err(violation("AUTH without enhanced authentication")) };
+        if auth.properties.authentication_method.as_deref() != Some(&renewal.method) {
+            return Err(violation("AUTH with another method than CONNECT [MQTT-4.12.1-1]"));
+        }
+        match auth.reason {
+            ReasonCode::ReAuthenticate => {
+                let settings = self.client.info.ingress.listener.settings().clone();
+                renewal.exchange =
+                    self.broker.access.load().auth.start_exchange(&renewal.method, settings.methods.as_deref());
+            }
+            ReasonCode::ContinueAuthentication if renewal.exchange.is_some() => {}
+            _ => return Err(violation("AUTH out of place")),
+        }
+        let data = auth.properties.authentication_data.as_deref().unwrap_or_default();
+        let step = match &mut renewal.exchange {
+            Some(exchange) => {
+                let address = self.client.info.ingress.client_address.ip();
+                self.broker.access.load().auth.continue_exchange(exchange, address, data).unwrap_or(Step::Failed)
+            }
+            None => Step::Failed,
+        };
+        let packet = match step {
+            Step::Continue(data) => auth_packet(ReasonCode::ContinueAuthentication, &renewal.method, Some(data)),
+            Step::Done(identity, data) if identity.user == self.client.info.identity.user => {
+                renewal.exchange = None;
+                self.credentials_expire = self.client.info.proof_ends(identity.expires);
+                auth_packet(ReasonCode::Success, &renewal.method, data)
+            }
+            // [MQTT-4.12.1-2]: a client that fails, or proves to be another user, is disconnected.
+            _ => return Err(DisconnectCause::Violation(ReasonCode::NotAuthorized, "re-authentication failed")),
+        };
+        let mut state = self.client.lock();
+        state.packet(&packet);
+        self.client.schedule(&mut state);
+        Ok(())
+    }
+
+    /// Whether the client's credentials have expired at `now`.
+    pub(crate) fn credentials_expired(&self, now: Wall) -> bool {
+        self.credentials_expire.is_some_and(|at| at <= now)
+    }
+}
+
+pub(crate) fn auth_packet(reason: ReasonCode, method: &str, data: Option<Vec<u8>>) -> Vec<u8> {
+    let properties = AuthProperties {
+        authentication_method: Some(method.to_owned()),
+        authentication_data: data,
+        ..AuthProperties::default()
+    };
+    let mut bytes = Vec::new();
+    encode(&Packet::Auth(Auth { reason, properties }), Version::V5, &mut bytes);
+    bytes
+}

@@ -1,0 +1,97 @@
+//! How messages for a bridge of our own differ from those for other subscribers: in its queue, and when they are retained.
+
+use crate::outbound::subscriber::Subscriber;
+use nightjar_base::Wall;
+use nightjar_mqtt::property::append_user;
+use nightjar_mqtt::{Message, QoS, SubscriptionOptions, topic};
+use nightjar_policy::{is_bridge, overlaps};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// How the queue of a bridge differs from others.
+#[derive(Debug, Default)]
+pub(crate) struct BridgeQueuePolicy {
+    /// Milliseconds after which a queued message is dropped; 0 for never.
+    max_age: AtomicU64,
+    /// Whether QoS 0 waits too: 1 or 0.
+    qos0: AtomicU64,
+    /// Messages that were dropped because it was full.
+    overflowed: AtomicU64,
+}
+
+impl BridgeQueuePolicy {
+    pub(crate) fn keeps_qos0(&self) -> bool {
+        self.qos0.load(Ordering::Relaxed) != 0
+    }
+
+    /// When a message that is queued at `now` is too old.
+    pub(crate) fn too_old(&self, now: Wall) -> Option<Wall> {
+        let age = self.max_age.load(Ordering::Relaxed);
+        (age > 0).then(|| Wall(now.0.saturating_add(age)))
+    }
+
+    pub(crate) fn note_overflow(&self) {
+        self.overflowed.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn overflowed(&self) -> u64 {
+        self.overflowed.load(Ordering::Relaxed)
+    }
+}
+
+/// The subscription identifier with which a bridge of our own gets a message that was retained before, and the one if several
+/// of its filters bring it. Its other messages have none.
+pub const REPLAYED_IDENTIFIER: u32 = 1;
+
+/// See [`REPLAYED_IDENTIFIER`].
+pub const OVERLAPPING_IDENTIFIER: u32 = 2;
+
+/// The filters that overlap the one whose retained messages a bridge of our own gets, with their QoS. `None` for other clients.
+#[derive(Debug, Default)]
+pub(crate) struct OverlappingRules(Option<Vec<(Arc<str>, QoS)>>);
+
+impl OverlappingRules {
+    /// The options of a retained message on `name`. Each copy has the highest QoS, since the bridge sends only the first.
+    pub(crate) fn options(&self, options: SubscriptionOptions, name: &str) -> SubscriptionOptions {
+        let Some(others) = &self.0 else { return options };
+        let best = others.iter().filter(|(filter, _)| topic::matches(filter, name)).map(|(_, qos)| *qos).max();
+        let identifier = Some(if best.is_some() { OVERLAPPING_IDENTIFIER } else { REPLAYED_IDENTIFIER });
+        SubscriptionOptions { qos: options.qos.max(best.unwrap_or_default()), identifier, ..options }
+    }
+}
+
+impl Subscriber {
+    /// What overlaps `filter`, if this is a bridge of our own.
+    pub(crate) fn overlapping_rules(&self, filter: &str) -> OverlappingRules {
+        if !is_bridge(&self.client_id) {
+            return OverlappingRules::default();
+        }
+        let filters = self.filters();
+        let others = filters.iter().filter(|(other, _)| &***other != filter && overlaps(other, filter));
+        OverlappingRules(Some(others.map(|(other, options)| (Arc::clone(other), options.qos)).collect()))
+    }
+
+    pub(crate) fn set_bridge_queue_policy(&self, max_age: u64, queue_qos0: bool) {
+        let policy = self.bridge_queue_policy_or_default();
+        self.set_bridge_connection(true);
+        policy.max_age.store(max_age, Ordering::Relaxed);
+        policy.qos0.store(queue_qos0.into(), Ordering::Relaxed);
+    }
+}
+
+/// The user property with a message's own expiry time (Unix ms, empty if none). In a bridge's queue, the message's
+/// expiry is replaced by the queue's age limit. The bridge removes the property again.
+pub const ORIGINAL_EXPIRY_PROPERTY: &str = "nightjar-expires";
+
+/// `message` with `too_old` as its expiry time, for a queue with an age limit.
+pub(crate) fn with_queue_age(message: &Arc<Message>, too_old: Wall) -> Arc<Message> {
+    if message.expires.is_some_and(|expires| expires <= too_old) {
+        return Arc::clone(message);
+    }
+    let own = message.expires.map(|expires| expires.0.to_string()).unwrap_or_default();
+    let mut properties = message.properties().to_vec();
+    append_user(ORIGINAL_EXPIRY_PROPERTY, &own, &mut properties);
+    let mut queued = Message::new(message.topic(), &properties, message.payload());
+    (queued.qos, queued.retain, queued.expires) = (message.qos, message.retain, Some(too_old));
+    Arc::new(queued)
+}

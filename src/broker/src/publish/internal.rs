@@ -1,0 +1,80 @@
+//! Messages that no client has sent: those of the broker itself, of bridges, and of operators.
+
+use crate::message::MessageView;
+use crate::publish::Outcome;
+use crate::topics::BY_API;
+use crate::{Broker, Handle};
+use nightjar_base::{ShardId, Wall};
+use nightjar_mqtt::{Message, ReasonCode};
+use nightjar_proposals::Publication;
+use nightjar_shard::Op;
+use std::sync::Arc;
+
+/// The options of a message that the broker itself publishes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct InternalPublish {
+    /// Identifies the publication if it may be published again through another node.
+    pub(crate) publication: Option<Publication>,
+    /// Skips full queues instead of refusing the message.
+    pub(crate) skip_full_queues: bool,
+}
+
+impl Broker {
+    /// Publishes a message of the broker itself, and appends its operations.
+    pub(crate) fn publish_message(
+        &self,
+        message: &Arc<Message>,
+        options: InternalPublish,
+        ops: &mut Vec<(ShardId, Op)>,
+        now: Wall,
+    ) -> Outcome {
+        let message = &self.stamped(message);
+        let mut source = MessageView::of_message(message, now);
+        (source.publication, source.skip_full_queues) = (options.publication, options.skip_full_queues);
+        let route = self.route(message.topic(), 0);
+        let admitted = match self.admit(&source, &route) {
+            Ok(admitted) => admitted,
+            Err(limit) => return Outcome::Refused(limit),
+        };
+        if !message.retain {
+            return self.deliver_admitted(&source, &route, admitted, ops, now);
+        }
+        match self.admit_retained(&source) {
+            Ok(()) => self.deliver_retained(&source, &route, admitted, ops, now).0,
+            Err(_) if source.skip_full_queues => self.deliver_on_newest_route(&source, &route, admitted, ops, now),
+            Err(limit) => {
+                self.withdraw(admitted);
+                Outcome::Refused(limit)
+            }
+        }
+    }
+}
+
+impl Handle {
+    /// Publishes `message` and waits until that is as durable as a PUBACK would say. The reason code is PUBACK's.
+    pub async fn publish(&self, message: Message) -> ReasonCode {
+        self.publish_with(message, InternalPublish::default()).await
+    }
+
+    pub(crate) async fn publish_with(&self, message: Message, options: InternalPublish) -> ReasonCode {
+        // If it changes, the cluster has fenced this process meanwhile, and dropped what was not committed.
+        let incarnation = self.broker.cluster.incarnation();
+        let (message, now) = (Arc::new(message), self.broker.clock.now());
+        let mut ops = Vec::new();
+        let outcome = self.broker.publish_message(&message, options, &mut ops, now);
+        if !matches!(outcome, Outcome::Refused(_)) {
+            self.broker.topics.published_inside(&message, BY_API, now);
+        }
+        crate::outbound::flush::flush();
+        let position =
+            if ops.is_empty() { self.broker.store.submitted() } else { self.broker.store.submit(&mut ops, None) };
+        if message.retain || outcome == Outcome::Matched {
+            self.broker.store.wait(position).await;
+        }
+        if incarnation == self.broker.cluster.incarnation() {
+            outcome.reason().code
+        } else {
+            ReasonCode::UnspecifiedError
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! The topics under `$SYS`: which of them are the broker's own, and what it keeps of them in memory. `sys` and `presence`
+//! publish there.
+
+use nightjar_mqtt::{Message, topic};
+use nightjar_policy::bridge_of;
+use nightjar_shard::Stored;
+use parking_lot::RwLock;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// The beginning of the topics that tell whether a client is connected.
+pub(crate) const PRESENCE_PREFIX: &str = "$SYS/broker/connection/client/";
+
+/// Whether clients may not publish on `topic`: `$SYS`, except the states of bridges that connect here, as in mosquitto.
+pub(crate) fn is_reserved_topic(topic: &str) -> bool {
+    (topic == "$SYS" || topic.starts_with("$SYS/")) && bridge_of(topic).is_none()
+}
+
+/// Whether it is the topic of a client. One node publishes it for all.
+pub(crate) fn is_presence(topic: &str) -> bool {
+    topic.starts_with(PRESENCE_PREFIX)
+}
+
+/// The present values.
+#[derive(Default)]
+pub(crate) struct SysTopics(RwLock<BTreeMap<Arc<str>, Arc<Message>>>);
+
+impl SysTopics {
+    /// The values whose topics match `filter`.
+    pub(crate) fn matching(&self, filter: &str) -> Vec<Arc<Message>> {
+        let values = self.0.read();
+        values.iter().filter(|(name, _)| topic::matches(filter, name)).map(|(_, value)| Arc::clone(value)).collect()
+    }
+
+    /// Sets a value. Returns the message to publish if it has changed.
+    pub(crate) fn set(&self, name: &str, value: &str) -> Option<Arc<Message>> {
+        let mut values = self.0.write();
+        if values.get(name).is_some_and(|old| old.payload() == value.as_bytes()) {
+            return None;
+        }
+        let mut message = Message::new(name, &[], value.as_bytes());
+        message.retain = true;
+        let message = Arc::new(message);
+        values.insert(name.into(), Arc::clone(&message));
+        Some(message)
+    }
+
+    /// How many there are.
+    pub(crate) fn len(&self) -> usize {
+        self.0.read().len()
+    }
+}
+
+/// How many topics tell the presence of clients, and their bytes, as far as this node knows.
+#[derive(Default)]
+pub(crate) struct PresenceTopics {
+    topics: AtomicU64,
+    bytes: AtomicU64,
+}
+
+impl PresenceTopics {
+    /// The limits of the store, with room for these topics beside them.
+    pub(crate) fn beside(&self, most: Stored) -> Stored {
+        let retained = most.retained.saturating_add(self.topics.load(Ordering::Relaxed));
+        Stored {
+            retained,
+            retained_bytes: most.retained_bytes.saturating_add(self.bytes.load(Ordering::Relaxed)),
+            ..most
+        }
+    }
+
+    /// Counts a message that takes the place of one with so many bytes. Only one thread does.
+    pub(crate) fn replace(&self, before: Option<usize>, now: Option<usize>) {
+        let change = |counter: &AtomicU64, of: fn(usize) -> usize| {
+            let rest = counter.load(Ordering::Relaxed).saturating_sub(before.map_or(0, of) as u64);
+            counter.store(rest + now.map_or(0, of) as u64, Ordering::Relaxed);
+        };
+        change(&self.topics, |_| 1);
+        change(&self.bytes, |bytes| bytes);
+    }
+
+    /// They were counted anew.
+    pub(crate) fn set(&self, topics: u64, bytes: u64) {
+        self.topics.store(topics, Ordering::Relaxed);
+        self.bytes.store(bytes, Ordering::Relaxed);
+    }
+}
