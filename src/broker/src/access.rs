@@ -1,9 +1,9 @@
 //! Authentication and access rules. A reload replaces them as a whole.
 
-use crate::Broker;
 use crate::listener::{Ingress, Listener};
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::subscriber::Subscriber;
+use crate::{Broker, routes};
 use nightjar_auth::{AllowedMethods, Auth, Denied, Identity};
 use nightjar_base::ClientId;
 use nightjar_dynsec::{Directory, KeptOut};
@@ -149,7 +149,7 @@ impl Broker {
     pub fn replace_access(&self, access: Access) {
         access.auth.use_directory(self.dynsec.directory.clone());
         self.access.store(Arc::new(access));
-        self.all_subscribers().iter().for_each(|subscriber| self.hold_to_access(subscriber));
+        routes::all_subscribers(self).iter().for_each(|subscriber| self.hold_to_access(subscriber));
         self.rights_changed();
     }
 
@@ -264,17 +264,6 @@ impl MayPublish {
     fn bit(qos: QoS, retain: bool) -> u8 {
         qos as u8 * 2 + u8::from(retain)
     }
-}
-
-/// Whether to route messages on `topic` to `subscriber`. The credentials of an absent owner may grant more than the
-/// rules, which is unknown until it connects. So the message is queued, and the right is checked again when it is sent.
-pub(crate) fn is_for(subscriber: &Subscriber, topic: &str) -> bool {
-    may_receive(subscriber, topic) || subscriber.may_have_more_rights()
-}
-
-/// Whether `subscriber` may receive messages on `topic`.
-pub(crate) fn may_receive(subscriber: &Subscriber, topic: &str) -> bool {
-    subscriber.may_receive(topic)
 }
 
 /// Whether a session of `owner` belongs to another user than `user`. A session that an anonymous client left behind

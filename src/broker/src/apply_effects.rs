@@ -7,7 +7,7 @@ use crate::outbound::flush;
 use crate::outbound::local_group::LocalGroup;
 use crate::outbound::send_state::OfferResult;
 use crate::outbound::subscriber::Subscriber;
-use crate::{Broker, stats};
+use crate::{Broker, routes, stats};
 use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall};
 use nightjar_mqtt::topic::is_shared;
 use nightjar_mqtt::{PacketType, ReasonCode, SubscriptionOptions};
@@ -42,14 +42,14 @@ impl EffectApplier {
 
     fn subscriber(&mut self, shard: ShardId, session: SessionId) -> Option<&Arc<Subscriber>> {
         if !matches!(&self.last, Some((s, id, _)) if (*s, *id) == (shard, session)) {
-            let subscriber = self.broker.subscriber(shard, session)?;
+            let subscriber = self.broker.routes.subscriber(shard, session)?;
             self.last = Some((shard, session, subscriber));
         }
         self.last.as_ref().map(|(_, _, subscriber)| subscriber)
     }
 
     fn queued(&mut self, shard: ShardId, session: SessionId, entry: &Entry, now: Wall) {
-        let now = self.broker.now_for(entry.message.expires, now);
+        let now = self.broker.time.now_for(entry.message.expires, now);
         let Some(subscriber) = self.subscriber(shard, session) else { return };
         let offered = subscriber.client().as_ref().map(|client| offer_live(client, entry, now));
         let client = if offered == Some(OfferResult::Taken) { subscriber.client().clone() } else { None };
@@ -111,15 +111,16 @@ impl EffectApplier {
 
     /// A subscription of a persistent session, made by a connection of whichever node.
     fn subscribed(&mut self, shard: ShardId, session: SessionId, filter: &str, options: SubscriptionOptions) {
-        let subscriber = self.broker.subscriber(shard, session).or_else(|| {
+        let subscriber = self.broker.routes.subscriber(shard, session).or_else(|| {
             let store = self.broker.store.lock(shard);
             let session = store.session(session)?;
-            let subscriber = self.broker.add_subscriber(shard, session.id(), session.client_id(), session.user());
+            let subscriber =
+                routes::add_subscriber(&self.broker, shard, session.id(), session.client_id(), session.user());
             subscriber.set_remote_incarnation(self.broker.cluster.elsewhere(session));
             Some(subscriber)
         });
         if let Some(subscriber) = subscriber {
-            self.broker.add_route(&subscriber, filter, options);
+            routes::add(&self.broker, &subscriber, filter, options);
         }
         if is_shared(filter) {
             // What waits in memory here moves to the store, before other nodes put newer messages there.
@@ -204,7 +205,7 @@ impl EffectHandler for EffectApplier {
                     self.overflowed.remove(&(shard, session));
                     let shares = subscriptions.iter().filter(|filter| is_shared(filter));
                     self.broker.session_ended((shard, session), shares, &mut self.done);
-                    self.broker.remove_subscriber(shard, session, &subscriptions);
+                    routes::remove_subscriber(&self.broker, shard, session, &subscriptions);
                 }
                 Effect::Attached { session, client_id, incarnation, epoch, present } => {
                     let client_id = &client_id;
@@ -224,8 +225,8 @@ impl EffectHandler for EffectApplier {
                 }
                 Effect::Subscribed { session, filter, options } => self.subscribed(shard, session, &filter, options),
                 Effect::Unsubscribed { session, filter } => {
-                    if let Some(subscriber) = self.broker.subscriber(shard, session) {
-                        self.broker.remove_route(&subscriber, &filter);
+                    if let Some(subscriber) = self.broker.routes.subscriber(shard, session) {
+                        routes::remove(&self.broker, &subscriber, &filter);
                     }
                 }
                 Effect::UsersChanged(applied) => self.broker.users_changed(*applied),

@@ -29,9 +29,11 @@ mod cluster;
 mod connect;
 mod connection;
 mod disconnect;
+mod drain;
 mod drop_reason;
 mod dynsec;
 mod handle;
+mod ids;
 mod incidents;
 pub mod inspect;
 mod limits;
@@ -44,6 +46,7 @@ mod presence;
 mod publish;
 mod refusal;
 mod registry;
+mod routes;
 mod session;
 mod shared_subscription;
 mod stats;
@@ -52,6 +55,7 @@ mod sys_topics;
 mod time;
 mod topics;
 mod trace;
+mod users;
 
 pub use crate::access::{Access, DeniedPublish, ForeignSession};
 pub use crate::cluster::api::{BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, SubscriptionScope};
@@ -60,6 +64,7 @@ pub use crate::connect::accept::{AdoptedSocket, Worker};
 pub use crate::drop_reason::DropReason;
 pub use crate::dynsec::requests::Origin;
 pub use crate::handle::Handle;
+pub use crate::ids::LASTING;
 pub use crate::limits::Limits;
 pub use crate::limits::quotas::{RateLimit, Rates};
 pub use crate::listener::{Listener, ListenerSettings};
@@ -81,25 +86,18 @@ pub use nightjar_policy::{
 pub use nightjar_proposals::{Forwarded, Publication};
 
 use crate::cluster::Cluster;
-use crate::limits::quotas::QuotaTable;
-use crate::outbound::subscriber::Subscriber;
+use crate::ids::Ids;
+use crate::limits::counts::ConnectionCounts;
+use crate::outbound::bridge_queue::ExpectedBridges;
 use crate::registry::Registry;
+use crate::routes::Routes;
+use crate::time::steps::TrustedTime;
 use arc_swap::ArcSwap;
-use nightjar_base::{ClientId, SessionId, ShardId};
-use nightjar_mqtt::{SubscriptionOptions, topic};
+use nightjar_base::ShardId;
 use nightjar_platform::clock::Clock;
 use nightjar_platform::entropy;
-use nightjar_router::Router;
 use nightjar_store::Store;
-use parking_lot::{Mutex, RwLock};
-use std::collections::HashMap;
-use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-
-/// The part of a broker's id that stays when a standalone node becomes a cluster, and when a cluster is recovered as
-/// another one. Remotes recognize our bridges by it, and keep their sessions.
-pub const LASTING: u64 = 0xffff_ffff_0000_0000;
 
 /// What all connections of a node share: the store, the router, the registry of clients, limits and access rules.
 ///
@@ -108,30 +106,24 @@ pub const LASTING: u64 = 0xffff_ffff_0000_0000;
 pub struct Broker {
     pub(crate) store: Store,
     pub(crate) clock: Clock,
-    clock_steps: Mutex<crate::time::steps::ClockSteps>,
+    pub(crate) time: TrustedTime,
     pub(crate) limits: ArcSwap<Limits>,
     pub(crate) access: ArcSwap<Access>,
-    pub(crate) dynsec: crate::dynsec::DynamicSecurity,
+    pub(crate) dynsec: crate::users::DynamicSecurity,
     pub(crate) pressure: crate::limits::overload::Pressure,
     half_sent: crate::limits::half_sent::HalfSent,
     unfinished: Arc<crate::connection::unfinished::UnfinishedPackets>,
-    pub(crate) addresses: Arc<QuotaTable<IpAddr>>,
-    pub(crate) users: Arc<QuotaTable<Arc<str>>>,
-    pub(crate) router: RwLock<Router<Arc<Subscriber>>>,
-    /// Counts changes of the router, so that cached routes can be checked.
-    route_version: AtomicU64,
+    pub(crate) counts: ConnectionCounts,
+    pub(crate) routes: Routes,
     pub(crate) registry: Registry,
     pub(crate) listeners: crate::listener::OpenListeners,
     pub(crate) loops: crate::loops::LoopDetection,
-    /// Read while a retained message is submitted and delivered. Who writes it knows that none is half delivered.
-    pub(crate) retained_deliveries: RwLock<()>,
+
     /// The shared subscriptions that have members here.
     pub(crate) groups: crate::outbound::local_group::LocalGroups,
-    /// The subscribers of persistent sessions, by shard.
-    subscribers: Vec<Mutex<HashMap<SessionId, Arc<Subscriber>>>>,
+
     renewals: crate::session::owner::Renewals,
-    next_id: AtomicU64,
-    next_connection_epoch: AtomicU64,
+    pub(crate) ids: Ids,
     backlog_reader: Arc<crate::outbound::backlog::BacklogReader>,
     pub(crate) counters: stats::CounterRegistry,
     pub(crate) sys: sys_topics::SysTopics,
@@ -140,15 +132,9 @@ pub struct Broker {
     pub(crate) topics: topics::Topics,
     pub(crate) presence: presence::Presence,
     pub(crate) cluster: Cluster,
-    /// Bridges of our own by the client identifiers of their sessions: for how long a message waits, and whether QoS 0 does.
-    expected_bridges: Mutex<HashMap<ClientId, (u64, bool)>>,
-    drain_state: crate::cluster::drain::DrainState,
+    pub(crate) expected_bridges: ExpectedBridges,
+    drain: drain::Drain,
     replaced_shards: crate::cluster::shard_replacement::ReplacedShards,
-    stopping: AtomicBool,
-    /// Sockets that have not been let in yet.
-    half_open: AtomicUsize,
-    /// Half-open connections that wait only because the disk is full.
-    waiting_for_disk: AtomicUsize,
 }
 
 impl Broker {
@@ -161,15 +147,15 @@ impl Broker {
         access: Access,
         cluster: Option<Arc<dyn ClusterHandle>>,
     ) -> Arc<Self> {
-        let subscribers = (0..store.shard_count()).map(|_| Mutex::default()).collect();
-        let dynsec = crate::dynsec::DynamicSecurity::new(&store, clock.now());
+        let routes = Routes::new(store.shard_count());
+        let dynsec = crate::users::DynamicSecurity::new(&store, clock.now());
         access.auth.use_directory(dynsec.directory.clone());
         // Epochs grow over restarts too, so that nothing of an earlier process can pass for the present connection.
         // In a cluster nothing but chance keeps those of two processes apart.
         let first_epoch = if cluster.is_some() { entropy::u64() } else { clock.now().0 << 16 };
         let broker = Arc::new(Self {
             store,
-            clock_steps: Mutex::new(crate::time::steps::ClockSteps::new(clock.now(), clock.tick())),
+            time: TrustedTime::new(clock.clone()),
             clock,
             limits: ArcSwap::from_pointee(limits),
             access: ArcSwap::from_pointee(access),
@@ -177,19 +163,15 @@ impl Broker {
             pressure: crate::limits::overload::Pressure::default(),
             half_sent: crate::limits::half_sent::HalfSent::default(),
             unfinished: Arc::default(),
-            addresses: Arc::default(),
-            users: Arc::default(),
-            router: RwLock::new(Router::new()),
-            route_version: AtomicU64::new(1),
+            counts: ConnectionCounts::default(),
+            routes,
             registry: Registry::new(),
             listeners: crate::listener::OpenListeners::default(),
             groups: crate::outbound::local_group::LocalGroups::default(),
             loops: crate::loops::LoopDetection::new(first_epoch),
-            retained_deliveries: RwLock::default(),
-            subscribers,
+
             renewals: crate::session::owner::Renewals::default(),
-            next_id: AtomicU64::new(1),
-            next_connection_epoch: AtomicU64::new(first_epoch),
+            ids: Ids::new(first_epoch),
             backlog_reader: Arc::default(),
             counters: stats::CounterRegistry::default(),
             sys: sys_topics::SysTopics::default(),
@@ -198,12 +180,9 @@ impl Broker {
             topics: topics::Topics::default(),
             presence: presence::Presence::default(),
             cluster: Cluster::new(cluster),
-            expected_bridges: Mutex::default(),
-            drain_state: crate::cluster::drain::DrainState::default(),
+            expected_bridges: ExpectedBridges::default(),
+            drain: drain::Drain::default(),
             replaced_shards: crate::cluster::shard_replacement::ReplacedShards::default(),
-            stopping: AtomicBool::new(false),
-            half_open: AtomicUsize::new(0),
-            waiting_for_disk: AtomicUsize::new(0),
         });
         (0..broker.store.shard_count()).for_each(|shard| broker.load_sessions(ShardId(shard)));
         broker
@@ -216,132 +195,33 @@ impl Broker {
             .sessions()
             .filter(|session| self.cluster.is_standalone() || crate::cluster::takeover::is_persistent(session))
         {
-            let subscriber = self.add_subscriber(shard, session.id(), session.client_id(), session.user());
+            let subscriber = routes::add_subscriber(self, shard, session.id(), session.client_id(), session.user());
             subscriber.record_first_unsent(self.first_certainly_unsent(session));
             subscriber.set_remote_incarnation(self.cluster.elsewhere(session));
             for (filter, subscribed) in session.subscriptions() {
-                self.add_route(&subscriber, filter, subscribed.options);
-            }
-        }
-    }
-
-    /// The subscriber of a persistent session; made if there is none yet.
-    pub(crate) fn add_subscriber(
-        &self,
-        shard: ShardId,
-        session: SessionId,
-        client_id: &Arc<str>,
-        user: Option<&Arc<str>>,
-    ) -> Arc<Subscriber> {
-        let mut sessions = self.subscribers[usize::from(shard.0)].lock();
-        let make = || {
-            let access = self.access.load();
-            let rights = access.rights_of_absent(client_id, user.map(|user| &**user));
-            let granted = access.may_be_granted_more(user.map(|user| &**user));
-            let place = Some((shard, session));
-            let new = Subscriber::new(self.new_id(), Arc::clone(client_id), place, user.cloned(), rights, granted);
-            self.apply_queue_policy(&new);
-            Arc::new(new)
-        };
-        let subscriber = Arc::clone(sessions.entry(session).or_insert_with(make));
-        drop(sessions);
-        self.dynsec.note_owner(user, &subscriber);
-        subscriber
-    }
-
-    /// The subscriber of a persistent session.
-    pub(crate) fn subscriber(&self, shard: ShardId, session: SessionId) -> Option<Arc<Subscriber>> {
-        self.subscribers[usize::from(shard.0)].lock().get(&session).cloned()
-    }
-
-    /// Removes the subscriber of a session that has ended, and its routes.
-    pub(crate) fn remove_subscriber(&self, shard: ShardId, session: SessionId, filters: &[Arc<str>]) {
-        let removed = self.subscribers[usize::from(shard.0)].lock().remove(&session);
-        if let Some(subscriber) = removed {
-            // The newest subscriptions of its connection may not be in the store yet.
-            let own = std::mem::take(&mut *subscriber.filters());
-            for filter in filters.iter().chain(own.keys()) {
-                self.remove_route(&subscriber, filter);
-            }
-        }
-    }
-
-    /// Adds a route from `filter` (as sent, `$share/…/` included) to `subscriber`.
-    pub(crate) fn add_route(&self, subscriber: &Arc<Subscriber>, filter: &str, options: SubscriptionOptions) {
-        // Only filters that passed this check are ever stored.
-        let Ok(parsed) = topic::parse_filter(filter) else { return };
-        if self.dynsec.directory.is_on() && self.mutes(subscriber, filter) {
-            return;
-        }
-        let is_new = self.router.write().subscribe(parsed.filter, parsed.share, subscriber.id, subscriber, options);
-        self.route_version.fetch_add(1, Ordering::SeqCst);
-        // Every node routes to persistent sessions by its own store.
-        if is_new && subscriber.session.is_none() {
-            self.cluster.route_added(filter);
-        }
-    }
-
-    /// Takes back [`Self::add_route`].
-    pub(crate) fn remove_route(&self, subscriber: &Arc<Subscriber>, filter: &str) {
-        let Ok(parsed) = topic::parse_filter(filter) else { return };
-        if self.router.write().unsubscribe(parsed.filter, parsed.share, subscriber.id) {
-            self.route_version.fetch_add(1, Ordering::SeqCst);
-            if subscriber.session.is_none() {
-                self.cluster.route_removed(filter);
+                routes::add(self, &subscriber, filter, subscribed.options);
             }
         }
     }
 
     /// Invalidates cached routes after a change other than of subscriptions.
     pub fn routes_changed(&self) {
-        self.route_version.fetch_add(1, Ordering::SeqCst);
+        self.routes.changed();
     }
 
     /// Replaces the limits of the node; those of listeners are replaced with their settings.
     pub fn replace_limits(&self, limits: Limits) {
         let before = self.limits.swap(Arc::new(limits));
-        self.routes_changed();
+        self.routes.changed();
         if before.queue != self.limits.load().queue && self.cluster.has_group_queues() {
             let leads = |shard: &ShardId| self.cluster.leads(*shard);
             (0..self.store.shard_count()).map(ShardId).filter(leads).for_each(|shard| self.update_limits(shard));
         }
     }
 
-    /// The count of changes to the routes.
-    #[inline]
-    pub(crate) fn route_version(&self) -> u64 {
-        self.route_version.load(Ordering::SeqCst)
-    }
-
-    /// A new number for a subscriber, never reused in this process.
-    pub(crate) fn new_id(&self) -> u64 {
-        self.next_id.fetch_add(1, Ordering::Relaxed)
-    }
-
-    /// An epoch for a new connection.
-    pub(crate) fn new_connection_epoch(&self) -> u64 {
-        self.next_connection_epoch.fetch_add(1, Ordering::Relaxed)
-    }
-
-    /// The id of this broker, or of its cluster: no other broker has it. Its [`LASTING`] part is that of the first
-    /// node.
-    pub(crate) fn broker_id(&self) -> u64 {
-        self.cluster.id().unwrap_or(self.store.node())
-    }
-
-    /// The id in hexadecimal, as others see it.
-    pub(crate) fn broker_id_hex(&self) -> String {
-        format!("{:016x}", self.broker_id())
-    }
-
-    /// Whether the broker is being stopped.
-    pub(crate) fn is_stopping(&self) -> bool {
-        self.stopping.load(Ordering::Acquire)
-    }
-
     /// Tells every client that the broker stops, as [MQTT-3.1.4-2] does, and lets no new one in.
     pub fn begin_stop(&self) {
-        self.stopping.store(true, Ordering::Release);
+        self.drain.stop();
         for client in self.registry.clients() {
             client.close(crate::outbound::client::CloseReason::ShuttingDown);
         }
@@ -351,6 +231,53 @@ impl Broker {
     #[must_use]
     pub fn connected(&self) -> usize {
         self.registry.connected()
+    }
+
+    /// The number of clients that are connected.
+    pub fn client_count(&self) -> u32 {
+        u32::try_from(self.registry.connected()).unwrap_or(u32::MAX)
+    }
+
+    /// Takes the present time of the clock as that of the cluster.
+    pub fn adopt_time(&self, untrusted_ms: u64) {
+        self.time.adopt(untrusted_ms);
+    }
+
+    /// By how many milliseconds the clock was set forward and is not trusted yet.
+    #[must_use]
+    pub fn untrusted_time(&self) -> u64 {
+        self.time.untrusted()
+    }
+
+    /// Sets `host:port` of the other nodes for clients that have to go, as far as known.
+    pub fn set_other_nodes(&self, other_nodes: Vec<Arc<str>>) {
+        self.drain.set_other_nodes(other_nodes);
+    }
+
+    /// Starts draining: no client is let in, and [`disconnect_clients`](Self::disconnect_clients) moves the present
+    /// ones.
+    pub fn start_drain(&self, other_nodes: Vec<Arc<str>>) {
+        self.drain.start(other_nodes);
+    }
+
+    /// Clients are let in again, and stay.
+    pub fn end_drain(&self) {
+        self.drain.end();
+    }
+
+    /// Whether the node is being drained, and no client is left.
+    pub fn is_emptied(&self) -> bool {
+        self.drain.is_emptied(&self.registry)
+    }
+
+    /// Tells up to `most` clients to use another node.
+    pub fn disconnect_clients(&self, most: usize) {
+        self.drain.disconnect_clients(&self.registry, most);
+    }
+
+    /// Sends clients to other nodes, because this one cannot acknowledge.
+    pub fn send_elsewhere(&self, others_serve: bool) {
+        drain::send_elsewhere(self, others_serve);
     }
 }
 

@@ -7,7 +7,7 @@ use crate::Broker;
 use crate::cluster::api::ClusterCounts;
 use crate::message::MessageView;
 use crate::outbound::flush;
-use crate::publish::Route;
+use crate::routes::route::Route;
 use crate::stats::Totals;
 use nightjar_base::{ShardId, Tick};
 use nightjar_platform::task;
@@ -117,7 +117,7 @@ impl Broker {
 
     fn publish_store(&self, stored: &Stored) {
         let (subscriptions, shared) = {
-            let router = self.router.read();
+            let router = self.routes.router();
             (router.len(), router.shared_len())
         };
         let sys = self.sys.len();

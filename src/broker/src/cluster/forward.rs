@@ -8,8 +8,8 @@ use crate::cluster::forward_targets::{ForwardTargets, HANDED_OVER};
 use crate::drop_reason::DropReason;
 use crate::message::MessageView;
 use crate::outbound::subscriber::Subscriber;
-use crate::publish::Route;
 use crate::publish::queued::QueuedDeliveries;
+use crate::routes::route::Route;
 use crate::shared_subscription::choose_member::{GroupOffer, Origin, forwarded_to};
 use crate::sys_topics::{is_presence, is_reserved_topic};
 use crate::{Broker, stats};
@@ -81,7 +81,7 @@ impl Broker {
     pub fn deliver_forwarded(&self, forwarded: &Forwarded, now: Wall) {
         let Forwarded { message, plain, groups, hops, publication } = forwarded;
         // The node that has passed a message on has decided that it is no repetition.
-        if message.is_expired(self.now_for(message.expires, now))
+        if message.is_expired(self.time.now_for(message.expires, now))
             || (*hops == 0 && !self.cluster.recent_publications.admit(*publication))
         {
             return;
@@ -145,7 +145,7 @@ impl Broker {
             None => match next_node() {
                 Some(incarnation) => queued.forward_targets.add(incarnation, Some(share)),
                 // The last member has left.
-                None if remote_members.is_empty() && self.members_of(share).is_none() => {}
+                None if remote_members.is_empty() && self.routes.members_of(share).is_none() => {}
                 None => self.incidents.dropped_for_share(share, DropReason::Denied, source.parts().topic),
             },
         }

@@ -5,8 +5,8 @@
 //! ```
 //! A message that is routed in between still reaches every session that had subscribed before.
 
-use crate::Broker;
 use crate::outbound::client::CloseReason;
+use crate::{Broker, routes};
 use nightjar_base::{SessionId, ShardId};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -28,7 +28,7 @@ impl Broker {
             store.sessions().map(|session| (session.id(), filters(session))).collect()
         };
         for (session, filters) in &mut sessions {
-            let Some(subscriber) = self.subscriber(shard, *session) else { continue };
+            let Some(subscriber) = self.routes.subscriber(shard, *session) else { continue };
             // The newest subscriptions of its connection may not be in the store yet.
             filters.extend(subscriber.filters().keys().cloned());
             if let Some(client) = &*subscriber.client() {
@@ -64,9 +64,9 @@ impl Broker {
                 now.is_some()
             };
             if !is_there {
-                self.remove_subscriber(shard, session, &filters);
-            } else if let Some(subscriber) = self.subscriber(shard, session) {
-                filters.iter().for_each(|filter| self.remove_route(&subscriber, filter));
+                routes::remove_subscriber(self, shard, session, &filters);
+            } else if let Some(subscriber) = self.routes.subscriber(shard, session) {
+                filters.iter().for_each(|filter| routes::remove(self, &subscriber, filter));
             }
         }
     }

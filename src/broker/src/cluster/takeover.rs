@@ -7,12 +7,12 @@
 //! No operation takes a session from another process. So the process that has it knows that nothing of earlier
 //! connections is in flight, even if its own operation was applied late.
 
-use crate::Broker;
 use crate::cluster::pending_attaches::AttachOutcome;
 use crate::outbound::client::CloseReason;
 use crate::outbound::subscriber::Subscriber;
 use crate::refusal::ConnectError;
 use crate::session::SessionBinding;
+use crate::{Broker, routes};
 use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall};
 use nightjar_mqtt::ReasonCode;
 use nightjar_platform::task;
@@ -84,7 +84,7 @@ impl Broker {
     pub(crate) fn attach_op(&self, attaching: AttachRequest) -> Op {
         let AttachRequest { client_id, user, clean_start, expiry, epoch, will, limits, takes_foreign } = attaching;
         // For whether there is a session to resume.
-        let now = self.steps().expired_before();
+        let now = self.time.steps().expired_before();
         if self.cluster.is_standalone() {
             return Op::Attach { client_id, user, clean_start, expiry, epoch, will, limits, now };
         }
@@ -169,13 +169,7 @@ impl Broker {
         let is_at = |session: &Session| self.cluster.is_at(session, of.epoch);
         self.cluster.is_standalone()
             || (self.store.lock(of.shard).session(of.session).is_some_and(is_at)
-                && (subscriber.session.is_none() || self.is_kept(subscriber)))
-    }
-
-    /// Whether the routes of the session lead to this subscriber.
-    pub(crate) fn is_kept(&self, subscriber: &Subscriber) -> bool {
-        let kept = subscriber.session.and_then(|(shard, session)| self.subscriber(shard, session));
-        kept.is_some_and(|kept| kept.id == subscriber.id)
+                && (subscriber.session.is_none() || self.routes.is_kept(subscriber)))
     }
 
     /// A connection, of any node, was attached to its session.
@@ -185,10 +179,10 @@ impl Broker {
         if is_here && !self.cluster.is_standalone() {
             self.cluster.pending_attaches.note(epoch, AttachOutcome::Attached { present });
         }
-        let subscriber = self.subscriber(shard, session).or_else(|| {
+        let subscriber = self.routes.subscriber(shard, session).or_else(|| {
             let store = (!is_here).then(|| self.store.lock(shard))?;
             let session = store.session(session).filter(|session| is_persistent(session))?;
-            Some(self.add_subscriber(shard, session.id(), client_id, session.user()))
+            Some(routes::add_subscriber(self, shard, session.id(), client_id, session.user()))
         });
         if let Some(subscriber) = subscriber {
             subscriber.set_remote_incarnation((!is_here).then_some(IncarnationId(incarnation)));
@@ -205,7 +199,7 @@ impl Broker {
 
     /// A session's connection at `incarnation` is over.
     pub(crate) fn detached(&self, shard: ShardId, session: SessionId, incarnation: u64) {
-        if let Some(subscriber) = self.subscriber(shard, session)
+        if let Some(subscriber) = self.routes.subscriber(shard, session)
             && subscriber.remote_incarnation() == Some(IncarnationId(incarnation))
         {
             subscriber.set_remote_incarnation(None);

@@ -88,7 +88,7 @@ impl Worker {
                 admit(&broker, &inbox, &listener, socket);
             };
             let mut moved = std::pin::pin!(moved);
-            while !broker.is_stopping() {
+            while !broker.drain.is_stopping() {
                 let accepted = tokio::select! {
                     biased;
                     () = listener.closed() => return,
@@ -141,10 +141,11 @@ impl Worker {
 /// Lets a socket in, or closes it if there are too many.
 fn admit(broker: &Arc<Broker>, inbox: &Arc<FlushInbox>, listener: &Arc<Listener>, socket: NewSocket) {
     let (limits, now) = (broker.limits.load(), broker.clock.tick());
-    let half_open = broker.half_open.load(Ordering::Relaxed);
-    let place = if half_open.saturating_sub(broker.waiting_for_disk.load(Ordering::Relaxed)) >= limits.half_open {
+    let half_open = broker.counts.half_open.load(Ordering::Relaxed);
+    let place = if half_open.saturating_sub(broker.counts.waiting_for_disk.load(Ordering::Relaxed)) >= limits.half_open
+    {
         Err("too many connections without CONNECT")
-    } else if broker.connected().saturating_add(half_open) >= limits.max_sockets {
+    } else if broker.registry.connected().saturating_add(half_open) >= limits.max_sockets {
         if let Some(held_back) = NO_FILES.admit(now) {
             tracing::warn!(
                 connections = limits.max_sockets,
@@ -223,7 +224,7 @@ async fn enter(
     remote: &mut nightjar_transport::ClientAddress,
 ) -> Result<(Connection, Places), ConnectRefused> {
     let settings = listener.settings().clone();
-    let half_open = Counted::new(&broker.half_open);
+    let half_open = Counted::new(&broker.counts.half_open);
     let direct = *remote;
     // The listener may have moved since the socket was accepted.
     let is_by_network = !direct.is_local() && (!settings.address.is_local() || !socket.has_local_end());

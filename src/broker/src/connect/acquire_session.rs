@@ -12,7 +12,7 @@ use crate::outbound::retained_replay::RetainedReplay;
 use crate::outbound::subscriber::{Filters, Subscriber};
 use crate::refusal::ConnectError;
 use crate::session::SessionBinding;
-use crate::{Broker, stats};
+use crate::{Broker, routes, stats};
 use nightjar_base::{ClientId, IncarnationId};
 use nightjar_mqtt::{Connect, ReasonCode};
 use nightjar_platform::task;
@@ -166,7 +166,7 @@ impl Broker {
             let session = existing.and_then(|id| store.session(id)).filter(|session| !session.attached());
             session.map_or(0, Session::in_flight_end)
         };
-        let epoch = self.new_connection_epoch();
+        let epoch = self.ids.new_connection_epoch();
         let attach = AttachRequest {
             client_id: Arc::clone(client_id),
             user: client.owner().cloned(),
@@ -211,7 +211,7 @@ impl Broker {
             return Ok(Some(self.transient(client_id, Some(binding))));
         }
         let subscriptions = || session.subscriptions();
-        let subscriber = self.add_subscriber(shard, id, client_id, client.owner());
+        let subscriber = routes::add_subscriber(self, shard, id, client_id, client.owner());
         // Another node may have sent some of its queue.
         subscriber.record_first_unsent(session.first_unsent());
         let start = SessionStart {
@@ -304,7 +304,7 @@ impl Broker {
             let mut waits = None;
             while self.store.is_writable() || !socket.has_ended() {
                 waits = (!self.store.is_writable())
-                    .then(|| waits.take().unwrap_or_else(|| Counted::new(&self.waiting_for_disk)));
+                    .then(|| waits.take().unwrap_or_else(|| Counted::new(&self.counts.waiting_for_disk)));
                 task::sleep(FULL_DISK_POLL_INTERVAL).await;
             }
         };
@@ -328,7 +328,7 @@ impl Broker {
             binding,
             present: false,
             subscriber: Arc::new(Subscriber::new(
-                self.new_id(),
+                self.ids.new_id(),
                 Arc::clone(client_id),
                 None,
                 None,

@@ -139,7 +139,7 @@ impl Broker {
                 ));
             }
         }
-        if self.is_stopping() {
+        if self.drain.is_stopping() {
             return Err(ConnectError::new(ReasonCode::ServerUnavailable, "the broker stops"));
         }
         // A bridge has no such limit, since it takes messages away.

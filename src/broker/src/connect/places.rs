@@ -4,13 +4,11 @@
 //! the place of that one, which is about to end [MQTT-3.1.4-3]. Half-open connections have as many places again.
 
 use crate::connect::acquire_session::AuthenticatedClient;
-use crate::limits::Limits;
 use crate::limits::quotas::{QuotaExceeded, QuotaGuard, QuotaLimits, RateLimit, UserQuota};
 use crate::listener::{Arrival, ConnectionPermit, Ingress};
 use crate::outbound::client::ClientHandle;
 use crate::refusal::{ConnectError, ConnectRefused};
 use crate::{Broker, stats};
-use nightjar_auth::Identity;
 use nightjar_mqtt::ReasonCode;
 use nightjar_platform::net::network;
 use nightjar_transport::ClientAddress;
@@ -38,7 +36,7 @@ impl Broker {
             rate: RateLimit::default(),
         };
         let Some(address) = remote.ip().map(network).filter(|_| !bounds.is_unlimited()) else { return Ok(None) };
-        match self.addresses.arrive(address, &bounds, self.clock.tick()) {
+        match self.counts.addresses.arrive(address, &bounds, self.clock.tick()) {
             Ok(place) => Ok(Some(Box::new(place))),
             Err(why) => {
                 stats::add(|s| &s.refused_address, 1);
@@ -60,7 +58,9 @@ impl Broker {
     ) -> Result<(Places, UserQuota), ConnectError> {
         let AuthenticatedClient { ingress, limits, authenticated, .. } = client;
         let identity = &authenticated.identity;
-        if old.is_none() && self.connected().saturating_sub(self.loops.own_connected()) >= limits.max_connections {
+        if old.is_none()
+            && self.registry.connected().saturating_sub(self.loops.own_connected()) >= limits.max_connections
+        {
             return Err(ConnectError::new(ReasonCode::ServerBusy, "too many connections"));
         }
         let old = old.map(|old| &old.info);
@@ -76,27 +76,13 @@ impl Broker {
             })?;
         }
         let same_user = old.is_some_and(|old| old.identity.owner() == identity.owner());
-        let user_quota = self.count_user(identity, limits, limits.connections_per_user, same_user).map_err(|_| {
-            stats::add(|s| &s.refused_user, 1);
-            ConnectError::new(ReasonCode::QuotaExceeded, "too many connections of this user")
-        })?;
+        let user_quota = self
+            .counts
+            .count_user(identity, limits, limits.connections_per_user, same_user, &self.clock)
+            .map_err(|_| {
+                stats::add(|s| &s.refused_user, 1);
+                ConnectError::new(ReasonCode::QuotaExceeded, "too many connections of this user")
+            })?;
         Ok((Places { _listener: listener, _address: address }, user_quota))
-    }
-
-    /// Counts a client that came in before its user was counted.
-    pub(crate) fn count_late(&self, identity: &Identity, limits: &Limits) -> UserQuota {
-        self.count_user(identity, limits, usize::MAX, false).ok().flatten()
-    }
-
-    fn count_user(
-        &self,
-        identity: &Identity,
-        limits: &Limits,
-        connections: usize,
-        replaces: bool,
-    ) -> Result<UserQuota, QuotaExceeded> {
-        let bounds = QuotaLimits { connections, arrivals: 0, rate: limits.user_rate };
-        let Some(user) = identity.owner().filter(|_| !bounds.is_unlimited()) else { return Ok(None) };
-        self.users.enter(Arc::clone(user), &bounds, replaces, self.clock.tick()).map(Some)
     }
 }

@@ -21,12 +21,12 @@ use crate::outbound::backlog;
 use crate::outbound::client::{ClientHandle, CloseReason, ConnectionInfo};
 use crate::outbound::flush::FlushInbox;
 use crate::outbound::retained_replay::RetainedReplay;
-use crate::publish::RouteCache;
 use crate::refusal::{ConnectError, ConnectRefused, client_maximum, send_connack};
 use crate::registry::ClientLock;
+use crate::routes::route::RouteCache;
 use crate::session::SessionBinding;
 use crate::session::will::interval_as_expiry;
-use crate::{Broker, stats, trace};
+use crate::{Broker, drain, ids, stats, trace};
 use nightjar_auth::shown_user;
 use nightjar_base::ClientId;
 use nightjar_flow::{Inbound, Liveness, Outbound};
@@ -49,8 +49,8 @@ impl Broker {
         mut request: ConnectRequest,
         arrival: (Arrival, AddressPlace),
     ) -> Result<(Connection, Places), ConnectRefused> {
-        if let Some(why) = self.sends_elsewhere().filter(|_| !ingress.listener.settings().bridge) {
-            return Err(self.refuse_for_another(&socket, &request.connect, why).await);
+        if let Some(why) = drain::why_elsewhere(self).filter(|_| !ingress.listener.settings().bridge) {
+            return Err(self.drain.refuse_for_another(&socket, &request.connect, why).await);
         }
         let (limits, access) = (ingress.listener.limits(), self.access.load_full());
         let checked = self.check_connect(&request.connect, &limits);
@@ -119,7 +119,7 @@ impl Broker {
             old.close(CloseReason::TakenOver);
             old.wait_closed().await;
         }
-        if self.is_stopping() {
+        if self.drain.is_stopping() {
             let refused = ConnectError::new(ReasonCode::ServerUnavailable, "the broker stops");
             return Err(refuse(&client.socket, connect, refused).await);
         }
@@ -194,7 +194,7 @@ impl Broker {
         let connection_id = start.subscriber.id;
         let client_id = Arc::clone(&start.subscriber.client_id);
         // A persistent session's subscriber outlives connections, so each connection gets a number of its own.
-        let connection_id = if session.is_some() { self.new_id() } else { connection_id };
+        let connection_id = if session.is_some() { self.ids.new_id() } else { connection_id };
         let keep_alive = limits.keep_alive(connect);
         let identity = Arc::clone(&authenticated.identity);
         let info = ConnectionInfo {
@@ -228,7 +228,7 @@ impl Broker {
         connack.properties.authentication_method = authenticated.method.clone();
         if is_nightjar(connect) {
             let clock = self.loops.clock(self.clock.now());
-            let told = [(BRIDGE_PROPERTY.to_owned(), self.broker_id_hex()), (CLOCK_PROPERTY.to_owned(), clock)];
+            let told = [(BRIDGE_PROPERTY.to_owned(), ids::broker_id_hex(self)), (CLOCK_PROPERTY.to_owned(), clock)];
             connack.properties.user_properties.extend(told);
         }
         connack.properties.authentication_data = authenticated.data;
@@ -279,7 +279,7 @@ impl Broker {
         self.catch_up(&client, &start.subscriber, &access);
         let unusable = client.lock().close;
         // The broker may have begun to stop before this connection was registered.
-        let stopping = self.is_stopping().then_some(CloseReason::ShuttingDown);
+        let stopping = self.drain.is_stopping().then_some(CloseReason::ShuttingDown);
         // So may a connection of another node.
         let ours = |of: &SessionBinding| self.still_owns(of, &start.subscriber);
         let lost = start.binding.as_ref().is_some_and(|of| !ours(of)).then_some(CloseReason::TakenOver);
@@ -288,7 +288,7 @@ impl Broker {
         }
         if session.is_some() && !start.subscriber.rights().is_open() {
             // While it was away its rights were not asked for.
-            self.routes_changed();
+            self.routes.changed();
         }
         if session.is_some() {
             backlog::read_next_page(self, &client);
@@ -304,7 +304,7 @@ impl Broker {
             self.loops.bridge_connected(&client.client_id, start.subscriber.id, own);
         }
         if start.subscriber.set_bridge_connection(is_bridge_connection) {
-            self.routes_changed();
+            self.routes.changed();
         }
         Connection {
             broker: Arc::clone(self),

@@ -6,7 +6,7 @@ use crate::outbound::client::CloseReason;
 use crate::outbound::subscriber::{Filters, Subscriber};
 use crate::session::SessionBinding;
 use crate::session::will::DueWill;
-use crate::{Broker, stats};
+use crate::{Broker, routes, stats};
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_policy::is_bridge;
 use nightjar_shard::{FIRST_UNSENT_IS_EXACT, Op, Will};
@@ -21,7 +21,7 @@ impl Connection {
         if self.is_bridge_connection {
             let own = self.client.info.ingress.listener.settings().bridge;
             self.broker.loops.bridge_disconnected(&self.client.client_id, self.subscriber.id, own);
-            self.broker.routes_changed();
+            self.broker.routes.changed();
         }
         let (shared, sent, is_exact, drops) = {
             let mut state = self.client.lock();
@@ -43,7 +43,7 @@ impl Connection {
             self.broker.follow_login(&self.subscriber, false);
         }
         if self.subscriber.session.is_some() && !self.subscriber.rights().is_open() {
-            self.broker.routes_changed();
+            self.broker.routes.changed();
         }
         self.broker.drop_routes(&self.subscriber, &filters);
         let now = self.broker.clock.now();
@@ -123,15 +123,18 @@ impl Broker {
     /// Removes the routes of a connection that has ended, unless its session keeps them, or a new one is about to come.
     fn drop_routes(&self, subscriber: &Arc<Subscriber>, filters: &Filters) {
         let is_replaced = |(shard, _)| self.is_being_replaced(shard);
-        if (self.cluster.is_standalone() || subscriber.session.is_some_and(is_replaced)) && self.is_kept(subscriber) {
+        if (self.cluster.is_standalone() || subscriber.session.is_some_and(is_replaced))
+            && self.routes.is_kept(subscriber)
+        {
             return;
         }
         let store = subscriber.session.map(|(shard, id)| (self.store.lock(shard), id));
         // The session may have ended, or its shard may have been replaced, in the meantime.
-        let session = store.as_ref().filter(|_| self.is_kept(subscriber)).and_then(|(store, id)| store.session(*id));
+        let session =
+            store.as_ref().filter(|_| self.routes.is_kept(subscriber)).and_then(|(store, id)| store.session(*id));
         // In a cluster, a subscription that is not applied yet may never be. If it is, its route is added then.
         let stays = |filter| session.is_some_and(|of| of.subscription(filter).is_some());
-        filters.keys().filter(|filter| !stays(filter)).for_each(|filter| self.remove_route(subscriber, filter));
+        filters.keys().filter(|filter| !stays(filter)).for_each(|filter| routes::remove(self, subscriber, filter));
     }
 
     /// Submits `ops`, and then `last`, which says that a connection has ended.
@@ -171,7 +174,7 @@ impl Broker {
         let due = {
             let store = self.store.lock(shard);
             let fires = |session: &&nightjar_shard::Session| {
-                !session.attached() && session.owes_will(resumes, self.now_for(session.will_due(), now))
+                !session.attached() && session.owes_will(resumes, self.time.now_for(session.will_due(), now))
             };
             let session = store.session(session).filter(fires);
             session.and_then(|session| {

@@ -32,7 +32,7 @@ use crate::outbound::retained_replay::RetainedReplay;
 use crate::outbound::send_state::PendingAck;
 use crate::outbound::subscriber::Subscriber;
 use crate::outbound::{backlog, send_state};
-use crate::publish::RouteCache;
+use crate::routes::route::RouteCache;
 use crate::session::SessionBinding;
 use crate::{Broker, trace};
 use nightjar_base::{Position, ShardId, Wall};
@@ -136,7 +136,7 @@ pub(crate) struct Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         if !self.finished {
-            let end = if self.broker.is_stopping() {
+            let end = if self.broker.drain.is_stopping() {
                 DisconnectCause::Told(CloseReason::ShuttingDown)
             } else {
                 DisconnectCause::Panicked
@@ -324,7 +324,7 @@ impl Connection {
     /// Tells a v5 client why, and gives the last bytes a chance to leave.
     async fn send_disconnect(&mut self, end: &DisconnectCause) {
         let moves = matches!(end, DisconnectCause::Told(CloseReason::Moved | CloseReason::CutOff));
-        let moved = moves.then(|| self.broker.use_another_server());
+        let moved = moves.then(|| self.broker.drain.use_another_server());
         {
             let mut state = self.client.lock();
             if let Some(packet) = moved.filter(|packet| self.client.version == Version::V5 && state.takes(packet.len()))

@@ -208,7 +208,7 @@ impl Connection {
     /// Reloads routes, rights and limits if they have changed.
     #[inline]
     pub(super) fn refresh_routes(&mut self) {
-        if self.routes.update_version(self.broker.route_version()) {
+        if self.routes.update_version(self.broker.routes.version()) {
             self.refresh_limits();
         }
     }
@@ -293,7 +293,10 @@ impl Connection {
         match &self.user_quota {
             Some(quota) => quota.set_rate(limits.user_rate),
             // Users were not counted when this client connected. Count it now, even if there are too many.
-            None => self.user_quota = self.broker.count_late(&self.client.info.identity, limits).map(Box::new),
+            None => {
+                let quota = self.broker.counts.count_late(&self.client.info.identity, limits, &self.broker.clock);
+                self.user_quota = quota.map(Box::new);
+            }
         }
         let user = self.user_quota.as_ref().map(|quota| (limits.user_rate, &quota.rates));
         self.throttle = Throttle::new(limits.rate, user);

@@ -12,7 +12,7 @@ use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::retained_replay::RetainedReplay;
 use crate::outbound::send_state::{AckReason, PendingAck};
 use crate::session::bridge::RETAINED_WITHIN_PROPERTY;
-use crate::{Broker, SubscriptionScope, stats};
+use crate::{Broker, SubscriptionScope, routes, stats};
 use nightjar_base::{Position, ShardId, Wall};
 use nightjar_mqtt::property::AckProperties;
 use nightjar_mqtt::{
@@ -85,7 +85,7 @@ impl Connection {
         let broker = Arc::clone(&self.broker);
         // Meanwhile no message is retained and not delivered yet. So each reaches the client once: live, or among the
         // retained ones.
-        let between_deliveries = broker.retained_deliveries.write();
+        let between_deliveries = broker.routes.retained_deliveries.write();
         self.client.lock().awaits_replays = true;
         let retained_until = RetainedReplay::ceilings(&broker);
         for ((filter, _), answer) in subscribe.filters.iter().zip(answers) {
@@ -161,7 +161,7 @@ impl Connection {
             };
         let is_known = known.is_some();
         let filter: Arc<str> = known.unwrap_or_else(|| filter.into());
-        self.broker.add_route(&self.subscriber, &filter, options);
+        routes::add(&self.broker, &self.subscriber, &filter, options);
         self.needs_barrier |= !self.broker.cluster.is_standalone();
         self.subscriber.filters().insert(Arc::clone(&filter), options);
         if topic::is_shared(&filter) {
@@ -180,7 +180,7 @@ impl Connection {
             let is_of_node = self.limits.max_subscriptions == node.max_subscriptions;
             return Some(if is_of_node { LimitReached::Subscriptions } else { LimitReached::ListenerSubscriptions });
         }
-        if total != usize::MAX && self.broker.router.read().len() >= total {
+        if total != usize::MAX && self.broker.routes.router().len() >= total {
             return Some(LimitReached::SubscriptionsTotal);
         }
         (!self.broker.has_memory_for(Lasting::Subscription, filter.len() + SUBSCRIPTION_BYTES))
@@ -257,7 +257,7 @@ impl Connection {
             }
             let known = self.subscriber.filters().remove_entry(&**filter);
             if let Some((filter, _)) = known {
-                self.broker.remove_route(&self.subscriber, &filter);
+                routes::remove(&self.broker, &self.subscriber, &filter);
                 if topic::is_shared(&filter) {
                     self.broker.leave_group(&filter, &self.client, &mut self.ops);
                 }

@@ -104,7 +104,7 @@ impl Broker {
     /// Those at this node who have subscribed to the answers of `endpoint`, and may have them.
     fn listeners_of(&self, endpoint: Endpoint) -> Vec<Recipient<Arc<Subscriber>>> {
         let topic = endpoint.response_topic();
-        let mut receivers = self.router.read().plan(topic, 0).receivers;
+        let mut receivers = self.routes.router().plan(topic, 0).receivers;
         receivers.retain(|receiver| {
             receiver.handle.rights().allows_by_name(Act::Receive, topic) && !receiver.handle.is_bridge_connection()
         });

@@ -5,17 +5,15 @@
 //!
 //! A change that concerns few sessions is followed as a part of being applied. For many the log cannot wait: a task does it.
 
-use crate::Broker;
-use crate::dynsec::SHARD;
 use crate::outbound::client::CloseReason;
 use crate::outbound::subscriber::Subscriber;
-use nightjar_base::{ShardId, Wall};
+use crate::users::SHARD;
+use crate::{Broker, routes};
+use nightjar_base::ShardId;
 use nightjar_dynsec::Concerned;
 use nightjar_platform::task;
-use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
 
 /// So many sessions are seen to while the log waits.
 const MAX_AT_ONCE: usize = 256;
@@ -25,36 +23,6 @@ const MAX_LISTED: usize = 10_000;
 const AT_A_TIME: usize = 64;
 /// How often to look for users whose end has come.
 const PERIOD: Duration = Duration::from_millis(200);
-
-/// The changes that the task has still to follow.
-pub(super) struct Backlog {
-    /// Whom they concern, and how many there have ever been.
-    waiting: Mutex<(Concerned, u64)>,
-    /// How many it has followed.
-    followed: watch::Sender<u64>,
-    changed: Notify,
-    /// No session had rights before this time.
-    since: Wall,
-}
-
-impl Backlog {
-    pub(super) fn new(since: Wall) -> Self {
-        Self { waiting: Mutex::default(), followed: watch::Sender::new(0), changed: Notify::new(), since }
-    }
-
-    fn add(&self, concerned: Concerned) {
-        let (all, count) = &mut *self.waiting.lock();
-        all.merge(concerned);
-        *count += 1;
-    }
-
-    /// Waits until all changes so far have been followed.
-    pub(super) async fn followed(&self) {
-        let wanted = self.waiting.lock().1;
-        // The sender is here, so this cannot fail.
-        let _ = self.followed.subscribe().wait_for(|followed| *followed >= wanted).await;
-    }
-}
 
 /// The task that sees to those whom large changes concern, and to what time brings about.
 pub(crate) async fn run(broker: Arc<Broker>) {
@@ -96,13 +64,13 @@ impl Broker {
             None => self.dynsec.backlog.add(concerned),
         }
         // The routes of publishers that are not concerned may lack the check of rights.
-        self.routes_changed();
+        self.routes.changed();
         self.dynsec.backlog.changed.notify_one();
     }
 
     /// A snapshot of another node has replaced a shard. Its sessions may have other owners and logins now.
     pub(crate) fn follow_replaced(&self, shard: ShardId) {
-        let all: Vec<_> = self.subscribers[usize::from(shard.0)].lock().values().cloned().collect();
+        let all: Vec<_> = self.routes.of_shard(shard).values().cloned().collect();
         all.iter().for_each(|subscriber| self.follow_login(subscriber, false));
         if shard == SHARD && self.dynsec.directory.has_been_on() {
             self.follow(Concerned::everyone());
@@ -121,8 +89,8 @@ impl Broker {
     fn few_concerned(&self, concerned: &Concerned) -> Option<Vec<Arc<Subscriber>>> {
         let users = concerned.users(&self.dynsec.directory.read(), MAX_AT_ONCE);
         let Some(users) = users else {
-            let stored: usize = self.subscribers.iter().map(|sessions| sessions.lock().len()).sum();
-            return (stored + self.connected() <= MAX_AT_ONCE).then(|| self.all_subscribers());
+            let stored = self.routes.persistent_count();
+            return (stored + self.registry.connected() <= MAX_AT_ONCE).then(|| routes::all_subscribers(self));
         };
         let few = self.dynsec.owners.of_users(&users, MAX_AT_ONCE + 1);
         (few.len() <= MAX_AT_ONCE).then_some(few)
@@ -132,7 +100,7 @@ impl Broker {
         let users = concerned.users(&self.dynsec.directory.read(), MAX_LISTED);
         let subscribers = match users {
             Some(users) => self.dynsec.owners.of_users(&users, usize::MAX),
-            None => self.all_subscribers(),
+            None => routes::all_subscribers(self),
         };
         for some in subscribers.chunks(AT_A_TIME) {
             for subscriber in some {
@@ -146,7 +114,7 @@ impl Broker {
     /// What was decided by the old rights of sessions is decided again.
     pub(crate) fn rights_changed(&self) {
         self.groups.look_again();
-        self.routes_changed();
+        self.routes.changed();
     }
 
     /// Gives a session the rights of its owner, and ends its connection if that is due. Returns whether it is concerned.

@@ -4,7 +4,7 @@
 //! its shard has ended them all. After a crash the next leader goes on.
 
 use crate::Broker;
-use crate::dynsec::SHARD;
+use crate::users::SHARD;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_dynsec::{Command, Id};
 use nightjar_platform::task;

@@ -1,7 +1,8 @@
 //! Serves requests to change or to tell about users, groups and roles, wherever they come from.
 
-use crate::dynsec::{SHARD, audit};
+use crate::dynsec::audit;
 use crate::outbound::client::ClientHandle;
+use crate::users::SHARD;
 use crate::{Broker, Handle, SubscriptionScope, stats};
 use nightjar_auth::check_hashes;
 use nightjar_dynsec::{

@@ -1,20 +1,7 @@
 //! Where users are connected, at all nodes.
 
-use super::DynamicSecurity;
 use crate::{Broker, Handle};
 use nightjar_dynsec::{UserConnections, UserRange};
-
-impl DynamicSecurity {
-    /// The user and the address of each connection that these users have to this node.
-    fn connections_here(&self, users: UserRange) -> Vec<(String, String)> {
-        let sessions = self.owners.of(users.clone(), usize::MAX).into_iter();
-        let connections = sessions.filter_map(|of| {
-            let user = of.user().filter(|user| users.contains(user))?;
-            Some((user.to_string(), of.client().as_ref()?.info.ingress.client_address.to_string()))
-        });
-        connections.collect()
-    }
-}
 
 impl Broker {
     /// Where these users are connected.

@@ -1,7 +1,6 @@
 //! Would this client receive a message on that topic, and why: each thing that stands between them, in order.
 
 use crate::Handle;
-use crate::access::may_receive;
 use crate::inspect::DroppedRun;
 use crate::inspect::queues::Queue;
 use crate::outbound::client::ClientHandle;
@@ -117,7 +116,7 @@ impl Handle {
             steps.add("subscription", false, format!("none of its {} subscriptions matches", all.len()));
             return None;
         }
-        if matching.iter().all(|one| self.broker.mutes(subscriber, &one.filter)) {
+        if matching.iter().all(|one| subscriber.mutes(&one.filter)) {
             let filters: Vec<&str> = matching.iter().map(|one| &*one.filter).collect();
             let action = Action::Subscribe { qos: QoS::AtMostOnce, shared: matching[0].share.is_some() };
             let why = subscriber.rights().explain(action, filters[0]).why;
@@ -187,7 +186,7 @@ fn rights_step(subscriber: &Subscriber, name: &str, steps: &mut Steps) {
     if !verdict.allowed && subscriber.may_have_more_rights() {
         return steps.add("rights", None, format!("only if its credentials allow it; {rule}{}", verdict.why));
     }
-    steps.add("rights", may_receive(subscriber, name), format!("{rule}{}", verdict.why));
+    steps.add("rights", subscriber.may_receive(name), format!("{rule}{}", verdict.why));
 }
 
 fn connection_steps(client: &ClientHandle, queue: Option<Queue>, qos: QoS, steps: &mut Steps) {

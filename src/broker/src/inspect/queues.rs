@@ -136,7 +136,7 @@ impl Handle {
             }
             found.extend(store.groups().filter_map(|(share, queue)| Queue::stored(queue).if_full(share)));
         }
-        let all: Vec<SessionId> = self.broker.subscribers[usize::from(shard.0)].lock().keys().copied().collect();
+        let all: Vec<SessionId> = self.broker.routes.of_shard(shard).keys().copied().collect();
         for some in all.chunks(AT_A_TIME) {
             if found.len() >= ENOUGH {
                 return;
@@ -155,7 +155,7 @@ impl Handle {
         let (queued, retained) = ((stored.queued, stored.queued_bytes), (stored.retained, stored.retained_bytes));
         let no_queue = "messages of QoS 1 and 2 for persistent sessions are refused";
         let no_topic = "new retained topics are refused";
-        let subscriptions = broker.router.read().len();
+        let subscriptions = broker.routes.router().len();
         [
             (LimitReached::Disk, broker.pressure.disk(), "messages that would be stored are refused", false),
             (LimitReached::QueuedMessagesTotal, is_full(queued, (most.queued, u64::MAX)), no_queue, true),

@@ -137,7 +137,7 @@ impl Handle {
             }
         });
         let absent = || {
-            let session = self.broker.persistent().find(|subscriber| topics.hash(&subscriber.client_id) == hash);
+            let session = self.broker.routes.persistent().find(|subscriber| topics.hash(&subscriber.client_id) == hash);
             session.map(|subscriber| subscriber.client_id.to_string())
         };
         found.or_else(absent).or_else(|| {

@@ -106,7 +106,7 @@ impl Handle {
             })?;
             let is_there = |found: &&RetainedMessage| {
                 let message = &found.message;
-                !message.is_expired(self.broker.now_for(message.expires, now))
+                !message.is_expired(self.broker.time.now_for(message.expires, now))
             };
             items.extend(page.iter().filter(is_there).map(RetainedSummary::new));
             match looked {
@@ -172,7 +172,8 @@ impl Handle {
         let store = &self.broker.store;
         let now = self.broker.clock.now();
         let found = store.read(store.shard_of(topic), |shard, tables| shard.retained(tables, topic))?;
-        let Some((before, _)) = found.filter(|(of, _)| !of.is_expired(self.broker.now_for(of.expires, now))) else {
+        let Some((before, _)) = found.filter(|(of, _)| !of.is_expired(self.broker.time.now_for(of.expires, now)))
+        else {
             return Ok(None);
         };
         let mut message = Message::new(topic, before.properties(), payload);
@@ -188,7 +189,7 @@ impl Handle {
         let store = &self.broker.store;
         let now = self.broker.clock.now();
         let found = store.read(store.shard_of(topic), |shard, tables| shard.retained(tables, topic))?;
-        let found = found.filter(|(message, _)| !message.is_expired(self.broker.now_for(message.expires, now)));
+        let found = found.filter(|(message, _)| !message.is_expired(self.broker.time.now_for(message.expires, now)));
         Ok(found.map(|(message, _)| {
             let mut detail = RetainedDetail {
                 topic: topic.to_owned(),

@@ -1,10 +1,10 @@
 //! Persistent sessions, with and without a connection.
 
+use crate::Handle;
 use crate::inspect::page::Paging;
 use crate::inspect::{Order, Page, SortValue, Sorting, SubscriptionOfClient, Time};
 use crate::outbound::client::CloseReason;
 use crate::outbound::subscriber::Subscriber;
-use crate::{Broker, Handle};
 use nightjar_auth::shown_user;
 use nightjar_base::ClientId;
 use nightjar_shard::{NEVER, Op, Will};
@@ -85,28 +85,12 @@ impl WillSummary {
     }
 }
 
-impl Broker {
-    /// The subscribers of all persistent sessions, shard by shard. One that is added meanwhile may be left out.
-    pub(super) fn persistent(&self) -> impl Iterator<Item = Arc<Subscriber>> {
-        self.subscribers.iter().flat_map(|shard| shard.lock().values().cloned().collect::<Vec<_>>())
-    }
-
-    /// The same, and those of connected clients without one.
-    pub(crate) fn all_subscribers(&self) -> Vec<Arc<Subscriber>> {
-        let mut found: Vec<_> = self.persistent().collect();
-        self.registry.for_each(|client| {
-            found.extend(client.subscriber.upgrade().filter(|subscriber| subscriber.session.is_none()));
-        });
-        found
-    }
-}
-
 impl Handle {
     /// Persistent sessions, sorted by client identifier.
     #[must_use]
     pub fn sessions(&self, cursor: Option<&str>, limit: usize) -> Page<SessionSummary> {
         let mut paging = Paging::new(cursor, limit);
-        for subscriber in self.broker.persistent() {
+        for subscriber in self.broker.routes.persistent() {
             if paging.wants(&subscriber.client_id) {
                 paging.offer(&Arc::clone(&subscriber.client_id), subscriber);
             }
@@ -132,7 +116,7 @@ impl Handle {
         limit: usize,
     ) -> Page<SessionSummary> {
         let mut sorting = Sorting::new(order, cursor, limit);
-        let all = self.broker.persistent();
+        let all = self.broker.routes.persistent();
         for subscriber in all.filter(|of| part.is_none_or(|part| of.client_id.contains(part))) {
             let Some(value) = self.session_sort_value(&subscriber, &order.column) else { continue };
             sorting.offer(value, subscriber.client_id.to_string(), || Arc::clone(&subscriber));
@@ -169,7 +153,7 @@ impl Handle {
     pub fn session(&self, client_id: &str) -> Option<SessionDetail> {
         let shard = self.broker.store.shard_of(client_id);
         let id = self.broker.store.lock(shard).session_id_by_client(client_id)?;
-        self.session_detail(&*self.broker.subscriber(shard, id)?)
+        self.session_detail(&*self.broker.routes.subscriber(shard, id)?)
     }
 
     fn session_detail(&self, subscriber: &Subscriber) -> Option<SessionDetail> {

@@ -1,7 +1,8 @@
 //! Figures of the whole broker.
 
-use super::Time;
-use crate::{Handle, LASTING, Totals};
+use crate::ids::LASTING;
+use crate::inspect::Time;
+use crate::{Handle, Totals, ids};
 use nightjar_base::{Tick, Wall};
 use nightjar_store::{Durability, Health, Stats};
 use serde::Serialize;
@@ -128,7 +129,7 @@ impl Handle {
         let broker = &*self.broker;
         let stored = broker.stored();
         let (subscriptions, shared_subscriptions) = {
-            let router = broker.router.read();
+            let router = broker.routes.router();
             (router.len(), router.shared_len())
         };
         let (resident_bytes, maximum_bytes) = nightjar_platform::memory::resident_bytes();
@@ -140,7 +141,7 @@ impl Handle {
                 maximum: broker.registry.maximum(),
                 sessions: stored.sessions,
                 disconnected: stored.sessions.saturating_sub(stored.attached),
-                half_open: broker.half_open.load(Ordering::Relaxed),
+                half_open: broker.counts.half_open.load(Ordering::Relaxed),
             },
             subscriptions,
             shared_subscriptions,
@@ -181,19 +182,19 @@ impl Handle {
     /// Whether the broker is being stopped.
     #[must_use]
     pub fn is_stopping(&self) -> bool {
-        self.broker.is_stopping()
+        self.broker.drain.is_stopping()
     }
 
     /// The node's id, in hexadecimal.
     #[must_use]
     pub fn broker_id_hex(&self) -> String {
-        self.broker.broker_id_hex()
+        ids::broker_id_hex(&self.broker)
     }
 
     /// The part of it that stays when the node becomes a cluster, see [`LASTING`].
     #[must_use]
     pub fn lasting_id(&self) -> String {
-        format!("{:08x}", (self.broker.broker_id() & LASTING) >> LASTING.trailing_zeros())
+        format!("{:08x}", (ids::broker_id(&self.broker) & LASTING) >> LASTING.trailing_zeros())
     }
 
     /// The data folder.

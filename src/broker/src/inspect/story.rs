@@ -3,13 +3,13 @@
 //! What holds now is told by one node: the one that the client is connected to, or else the one that was asked. What
 //! happened is told by each node that it happened at.
 
-use crate::Handle;
 use crate::incidents::{Kind, Run};
 use crate::inspect::queues::{Queue, queue_settings};
 use crate::inspect::{ClientFilter, SubscriptionOfClient, Time, Unnamed};
 use crate::names::{is_cut, messages, named, short};
 use crate::outbound::client::ClientHandle;
 use crate::outbound::subscriber::Subscriber;
+use crate::{Handle, routes};
 use nightjar_auth::shown_user;
 use nightjar_base::Wall;
 use nightjar_mqtt::{QoS, topic};
@@ -142,7 +142,7 @@ impl Handle {
 
     fn client_story(&self, client_id: &str) -> Story {
         // Alerts and events have a long identifier as it is kept.
-        let whole = || self.broker.all_subscribers().into_iter().find(|of| short(&of.client_id) == client_id);
+        let whole = || routes::all_subscribers(&self.broker).into_iter().find(|of| short(&of.client_id) == client_id);
         let subscriber = self.subscriber_of(client_id).or_else(|| is_cut(client_id).then(whole)?);
         let client = subscriber.as_ref().and_then(|subscriber| subscriber.client().clone());
         let mut story = Story { is_here: client.is_some(), is_known: subscriber.is_some(), ..Story::default() };

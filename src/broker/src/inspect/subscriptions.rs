@@ -1,9 +1,9 @@
 //! Subscriptions and their clients.
 
-use crate::Handle;
 use crate::inspect::page::Paging;
 use crate::inspect::{Order, Page, SortValue, Sorting};
 use crate::outbound::subscriber::Subscriber;
+use crate::{Handle, routes};
 use nightjar_mqtt::{RetainHandling, SubscriptionOptions, topic};
 use serde::Serialize;
 use std::sync::Arc;
@@ -167,7 +167,7 @@ impl Handle {
             return self.subscriber_of(client).into_iter().collect();
         }
         if let Some(topic) = topic {
-            let plan = broker.router.read().plan(topic, 0);
+            let plan = broker.routes.router().plan(topic, 0);
             let members = plan.groups.iter().flat_map(|group| group.members.iter());
             let mut found: Vec<Arc<Subscriber>> =
                 plan.receivers.iter().chain(members).map(|receiver| Arc::clone(&receiver.handle)).collect();
@@ -175,7 +175,7 @@ impl Handle {
             found.dedup_by_key(|subscriber| subscriber.id);
             return found;
         }
-        broker.all_subscribers()
+        routes::all_subscribers(broker)
     }
 
     /// The subscriber of a client, connected or not.
@@ -186,7 +186,7 @@ impl Handle {
         }
         let shard = broker.store.shard_of(client);
         let session = broker.store.lock(shard).session_id_by_client(client)?;
-        broker.subscriber(shard, session)
+        broker.routes.subscriber(shard, session)
     }
 
     /// The subscriptions of one subscriber, sorted by filter.

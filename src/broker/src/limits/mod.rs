@@ -1,5 +1,6 @@
 //! The limits of connections and sessions, from the checked configuration.
 
+pub(crate) mod counts;
 pub(crate) mod half_sent;
 pub(crate) mod overload;
 pub(crate) mod quotas;

@@ -10,9 +10,9 @@ pub(crate) mod reverse_bridges;
 use crate::drop_reason::DropReason;
 use crate::loops::reverse_bridges::ReverseBridges;
 use crate::outbound::subscriber::Subscriber;
-use crate::publish::Route;
+use crate::routes::route::Route;
 use crate::sys_topics::is_reserved_topic;
-use crate::{Broker, Handle, stats};
+use crate::{Broker, Handle, ids, stats};
 use nightjar_base::{ClientId, Tick, Wall};
 use nightjar_mqtt::property::{Forwarded, append_user, forwarded_in};
 use nightjar_mqtt::{Connect, Message, PublishRef, QoS, without_user};
@@ -231,7 +231,7 @@ impl Handle {
 
     /// A remote has told the highest number of its stamps, by [`CLOCK_PROPERTY`].
     pub fn observe_clock(&self, told: &str) {
-        let (node, now) = (self.broker.broker_id(), self.broker.clock.now());
+        let (node, now) = (ids::broker_id(&self.broker), self.broker.clock.now());
         let number = u64::from_str_radix(told, 16).unwrap_or_default();
         let stamp = Stamp { node, number, hops: 0, payload_hash: 0, is_timed: true };
         if stamp.published(now).is_some() {
@@ -275,7 +275,7 @@ impl Broker {
 
     /// When a message was published that was retained here `at` this time. Without a stamp it is a client's of this broker.
     pub(crate) fn published(&self, message: &Message, at: Wall, now: Wall) -> Option<Published> {
-        let of_client = || Stamp::of_retained(self.broker_id(), at, message.topic(), message.payload());
+        let of_client = || Stamp::of_retained(ids::broker_id(self), at, message.topic(), message.payload());
         stamp_of(message).unwrap_or_else(of_client).published(now)
     }
 
@@ -284,7 +284,7 @@ impl Broker {
         if stamp_of(message).is_some() || is_reserved_topic(message.topic()) {
             return Arc::clone(message);
         }
-        let stamp = Stamp::of_retained(self.broker_id(), at, message.topic(), message.payload());
+        let stamp = Stamp::of_retained(ids::broker_id(self), at, message.topic(), message.payload());
         with_stamp(message, &stamp)
     }
 
@@ -293,7 +293,7 @@ impl Broker {
         if self.loops.bridge_count() == 0 || is_reserved_topic(message.topic()) {
             return Arc::clone(message);
         }
-        with_stamp(message, &self.loops.stamp(self.broker_id(), message.payload(), message.qos, self.clock.now()))
+        with_stamp(message, &self.loops.stamp(ids::broker_id(self), message.payload(), message.qos, self.clock.now()))
     }
 }
 
@@ -335,12 +335,12 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &PublishRef<'_>
     let stamp = stamp.filter(|stamp| stamp.payload_hash == Stamp::hash_payload(publish.payload));
     let quality = Quality::new(publish.qos, publish.retain).with_stamp(stamp.as_ref());
     if from.is_bridge_connection && loops.reverse_bridges.record_arrival(from.subscriber.id, content) {
-        broker.routes_changed();
+        broker.routes.changed();
     }
     let known = match &stamp {
         Some(stamp) => {
             // A message of this node's own has come back.
-            stamp.node == broker.broker_id() || u64::from(stamp.hops) >= loops.hops.load(Ordering::Relaxed) || {
+            stamp.node == ids::broker_id(broker) || u64::from(stamp.hops) >= loops.hops.load(Ordering::Relaxed) || {
                 let way = Way { bridge: from.subscriber.id, connection: from.since.0 };
                 loops.guard.lock().is_duplicate(stamp, topic, way, quality)
             }
@@ -362,7 +362,7 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &PublishRef<'_>
             if is_timed && publish.retain && !loops.guard.lock().knows_value(topic) {
                 broker.observe_retained(topic, from.now);
             }
-            Stamp { is_timed, ..loops.stamp(broker.broker_id(), publish.payload, publish.qos, from.now) }
+            Stamp { is_timed, ..loops.stamp(ids::broker_id(broker), publish.payload, publish.qos, from.now) }
         }
         None => return LoopVerdict::Plain,
     };

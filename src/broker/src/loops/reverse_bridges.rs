@@ -6,7 +6,7 @@
 
 use crate::Handle;
 use crate::outbound::subscriber::Subscriber;
-use crate::publish::Route;
+use crate::routes::route::Route;
 use nightjar_base::{ClientId, Tick, fnv1a};
 use nightjar_mqtt::{PublishRef, QoS, topic};
 use nightjar_router::{Recipient, Recipients};
@@ -199,7 +199,7 @@ impl Handle {
         if !has_changed {
             return;
         }
-        self.broker.routes_changed();
+        self.broker.routes.changed();
         if is_connected {
             loops.guard.lock().confirm_loop(self.broker.clock.tick());
             tracing::warn!(

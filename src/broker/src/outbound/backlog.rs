@@ -209,7 +209,7 @@ fn send_page(
     let mut state = client.lock();
     let mut whole = true;
     for entry in page {
-        match state.offer_entry(entry, broker.now_for(entry.message.expires, now)) {
+        match state.offer_entry(entry, broker.time.now_for(entry.message.expires, now)) {
             OfferResult::Sent => {}
             OfferResult::Done => done.push(entry.sequence),
             OfferResult::Later => {

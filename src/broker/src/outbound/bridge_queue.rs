@@ -1,10 +1,12 @@
 //! How messages for a bridge of our own differ from those for other subscribers: in its queue, and when they are retained.
 
 use crate::outbound::subscriber::Subscriber;
-use nightjar_base::Wall;
+use nightjar_base::{ClientId, Wall};
 use nightjar_mqtt::property::append_user;
 use nightjar_mqtt::{Message, QoS, SubscriptionOptions, topic};
 use nightjar_policy::{is_bridge, overlaps};
+use parking_lot::Mutex;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -94,4 +96,24 @@ pub(crate) fn with_queue_age(message: &Arc<Message>, too_old: Wall) -> Arc<Messa
     let mut queued = Message::new(message.topic(), &properties, message.payload());
     (queued.qos, queued.retain, queued.expires) = (message.qos, message.retain, Some(too_old));
     Arc::new(queued)
+}
+
+/// Bridges of our own by the client identifiers of their sessions: for how long a message waits, and whether QoS 0 does.
+#[derive(Default)]
+pub(crate) struct ExpectedBridges(Mutex<HashMap<ClientId, (u64, bool)>>);
+
+impl ExpectedBridges {
+    pub(crate) fn expect(&self, client_id: ClientId, max_age: u64, queue_qos0: bool) {
+        self.0.lock().insert(client_id, (max_age, queue_qos0));
+    }
+
+    /// Keeps the queue of a bridge of our own as that wants it.
+    pub(crate) fn apply_queue_policy(&self, subscriber: &Subscriber) {
+        if !is_bridge(&subscriber.client_id) {
+            return;
+        }
+        if let Some((max_age, queue_qos0)) = self.0.lock().get(&subscriber.client_id) {
+            subscriber.set_bridge_queue_policy(*max_age, *queue_qos0);
+        }
+    }
 }

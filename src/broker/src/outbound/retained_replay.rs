@@ -170,7 +170,7 @@ impl RetainedReplay {
         if self.ceilings.is_empty() {
             self.ceilings = Self::ceilings(broker);
             // What is retained by now has reached its receivers after this, so that it is known what went to the client.
-            drop(broker.retained_deliveries.write());
+            drop(broker.routes.retained_deliveries.write());
         }
         if let Some(after) = &self.after {
             self.shard = broker.store.shard_of(after).0;
@@ -274,7 +274,7 @@ impl RetainedReplay {
         let mut complete = true;
         for RetainedMessage { message, present_since_index, at } in page {
             let mut message = state.newest_retained(message);
-            let now = broker.now_for(message.expires, now);
+            let now = broker.time.now_for(message.expires, now);
             let options = overlaps.options(self.options, message.topic());
             let qos = message.qos.min(options.qos);
             let qos = subscriber.as_ref().map_or(qos, |subscriber| subscriber.copy_qos(qos, true));

@@ -244,4 +244,16 @@ impl Subscriber {
     pub(crate) fn record_first_unsent(&self, first_unsent: u64) {
         self.first_unsent.fetch_max(first_unsent, Ordering::Relaxed);
     }
+
+    /// Whether a subscription brings nothing, since it is not allowed any more. What a token allows is unknown while its owner
+    /// is not here.
+    pub(crate) fn mutes(&self, filter: &str) -> bool {
+        self.rights().mutes(filter) && !self.may_have_more_rights()
+    }
+
+    /// Whether to route messages on `topic` to it. The credentials of an absent owner may grant more than the
+    /// rules, which is unknown until it connects. So the message is queued, and the right is checked again when it is sent.
+    pub(crate) fn is_for(&self, topic: &str) -> bool {
+        self.may_receive(topic) || self.may_have_more_rights()
+    }
 }

@@ -9,7 +9,7 @@ use crate::limits::reached::LimitReached;
 use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::drops::Drops;
-use crate::publish::Route;
+use crate::routes::route::Route;
 use crate::sys_topics::is_presence;
 use crate::{Broker, stats};
 use nightjar_base::ShardId;

@@ -7,10 +7,8 @@
 pub(crate) mod admission;
 pub(crate) mod internal;
 pub(crate) mod queued;
-pub(crate) mod route;
 
-pub(crate) use route::{Route, RouteCache};
-
+use crate::Broker;
 use crate::access::MayPublish;
 use crate::limits::reached::LimitReached;
 use crate::message::MessageView;
@@ -20,8 +18,8 @@ use crate::outbound::send_state::{AckReason, DeliveryOptions};
 use crate::outbound::subscriber::Subscriber;
 use crate::publish::admission::Admitted;
 use crate::publish::queued::QueuedDeliveries;
+use crate::routes::route::Route;
 use crate::sys_topics::is_reserved_topic;
-use crate::{Broker, access};
 use nightjar_base::{Position, SessionId, ShardId, Wall};
 use nightjar_mqtt::{QoS, ReasonCode};
 use nightjar_policy::Policy;
@@ -57,8 +55,8 @@ impl Broker {
     /// The route of `topic` for messages of `publisher` (a subscriber's id, or 0).
     pub(crate) fn route(&self, topic: &str, publisher: u64) -> Route {
         // Before the plan is drawn: it may be newer than that, never older.
-        let version = self.route_version();
-        let mut plan = self.router.read().plan(topic, publisher);
+        let version = self.routes.version();
+        let mut plan = self.routes.router().plan(topic, publisher);
         if !matches!(self.access.load().policy, Policy::Open) || self.dynsec.directory.is_on() {
             remove_unauthorized(&mut plan, topic);
         }
@@ -265,7 +263,7 @@ impl Broker {
         ops: &mut Vec<(ShardId, Op)>,
         now: Wall,
     ) -> (Outcome, Position) {
-        let _delivering = self.retained_deliveries.read();
+        let _delivering = self.routes.retained_deliveries.read();
         let mut retained = Vec::with_capacity(1);
         self.retain(source, &mut retained, now);
         let position = self.store.submit(&mut retained, None);
@@ -281,7 +279,7 @@ impl Broker {
         ops: &mut Vec<(ShardId, Op)>,
         now: Wall,
     ) -> Outcome {
-        if route.version == self.route_version() {
+        if route.version == self.routes.version() {
             return self.deliver_admitted(source, route, admitted, ops, now);
         }
         self.withdraw(admitted);
@@ -294,7 +292,7 @@ impl Broker {
 
 /// Removes recipients without the right to receive messages on `topic`.
 pub(crate) fn remove_unauthorized(plan: &mut Recipients<Arc<Subscriber>>, topic: &str) {
-    let permitted = |receiver: &Recipient<Arc<Subscriber>>| access::is_for(&receiver.handle, topic);
+    let permitted = |receiver: &Recipient<Arc<Subscriber>>| receiver.handle.is_for(topic);
     plan.receivers.retain(permitted);
     for group in &mut plan.groups {
         if !group.members.iter().all(permitted) {

@@ -6,12 +6,12 @@ use crate::loops::with_stamp;
 use crate::outbound::flush;
 use crate::outbound::subscriber::Subscriber;
 use crate::refusal::ConnectError;
-use crate::{Broker, Handle};
+use crate::{Broker, Handle, ids, routes};
 use nightjar_auth::Identity;
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_flow::sequence_of;
 use nightjar_mqtt::{Message, QoS, RetainHandling, SubscriptionOptions};
-use nightjar_policy::{Published, Stamp, is_bridge};
+use nightjar_policy::{Published, Stamp};
 use nightjar_shard::{NEVER, Op, QueueLimits, RetainedMessage, Session, Subscription, Target};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -77,7 +77,7 @@ impl Handle {
     /// The id in the stamps of this broker's messages.
     #[must_use]
     pub fn broker_id(&self) -> u64 {
-        self.broker.broker_id()
+        ids::broker_id(&self.broker)
     }
 
     /// Creates or updates the session as `wanted`, durably, before any connection has it. Closes a present connection.
@@ -93,7 +93,7 @@ impl Handle {
             tracing::warn!(client = %client_id, why, "a bridge's session cannot be had");
         }
         let shard = broker.store.shard_of(&client_id);
-        let epoch = broker.new_connection_epoch();
+        let epoch = broker.ids.new_connection_epoch();
         let attach = AttachRequest {
             client_id: Arc::clone(&client_id),
             user: wanted.identity.owner().cloned(),
@@ -110,13 +110,13 @@ impl Handle {
         let Some(id) = broker.store.lock(shard).session_id_by_client(&client_id) else {
             return BridgeSessionState::default();
         };
-        let subscriber = broker.add_subscriber(shard, id, &client_id, wanted.identity.owner());
+        let subscriber = routes::add_subscriber(broker, shard, id, &client_id, wanted.identity.owner());
         subscriber.set_owner(&wanted.identity, broker.access.load().rights(&client_id, &wanted.identity));
         subscriber.set_bridge_queue_policy(wanted.max_age, wanted.queue_qos0);
         let mut ops = broker.resubscribe(shard, id, &subscriber, &wanted.filters);
         let now = broker.clock.now();
         ops.push((shard, Op::Detach { session: id, epoch, expiry: None, discard_will: true, first_unsent: 0, now }));
-        broker.routes_changed();
+        broker.routes.changed();
         let position = broker.store.submit(&mut ops, None);
         flush::flush();
         broker.store.wait(position).await;
@@ -132,12 +132,12 @@ impl Handle {
     /// as it wants.
     pub fn expect_bridge(&self, wanted: &BridgeSession) {
         let client_id: ClientId = wanted.client_id.as_str().into();
-        self.broker.expected_bridges.lock().insert(Arc::clone(&client_id), (wanted.max_age, wanted.queue_qos0));
+        self.broker.expected_bridges.expect(Arc::clone(&client_id), wanted.max_age, wanted.queue_qos0);
         let shard = self.broker.store.shard_of(&client_id);
         let session = self.broker.store.lock(shard).session_id_by_client(&client_id);
-        if let Some(subscriber) = session.and_then(|session| self.broker.subscriber(shard, session)) {
-            self.broker.apply_queue_policy(&subscriber);
-            self.broker.routes_changed();
+        if let Some(subscriber) = session.and_then(|session| self.broker.routes.subscriber(shard, session)) {
+            self.broker.expected_bridges.apply_queue_policy(&subscriber);
+            self.broker.routes.changed();
         }
     }
 
@@ -177,7 +177,7 @@ impl Handle {
             };
             (Some(session.id()), queue)
         });
-        let subscriber = id.and_then(|id| self.broker.subscriber(self.broker.store.shard_of(client_id), id));
+        let subscriber = id.and_then(|id| self.broker.routes.subscriber(self.broker.store.shard_of(client_id), id));
         if let Some(policy) = subscriber.as_ref().and_then(|subscriber| subscriber.bridge_queue_policy()) {
             queue.overflowed = policy.overflowed();
         }
@@ -282,18 +282,8 @@ impl Broker {
         });
         read.ok()?;
         let RetainedMessage { message, at, .. } = found.pop()?;
-        let is_there = !message.is_expired(self.now_for(message.expires, self.clock.now()));
+        let is_there = !message.is_expired(self.time.now_for(message.expires, self.clock.now()));
         is_there.then_some((message, at))
-    }
-
-    /// Keeps the queue of a bridge of our own as that wants it.
-    pub(crate) fn apply_queue_policy(&self, subscriber: &Subscriber) {
-        if !is_bridge(&subscriber.client_id) {
-            return;
-        }
-        if let Some((max_age, queue_qos0)) = self.expected_bridges.lock().get(&subscriber.client_id) {
-            subscriber.set_bridge_queue_policy(*max_age, *queue_qos0);
-        }
     }
 
     /// Changes the subscriptions of a session without a connection to `wanted`, and returns the operations. The
@@ -317,7 +307,7 @@ impl Broker {
             // The route may be missing even if the subscription exists: the session may have been removed and made
             // again.
             let filter: Arc<str> = filter.as_str().into();
-            self.add_route(subscriber, &filter, options);
+            routes::add(self, subscriber, &filter, options);
             let same = |known: SubscriptionOptions| {
                 let known = SubscriptionOptions { retain_handling: options.retain_handling, ..known };
                 known == options
@@ -331,7 +321,7 @@ impl Broker {
             ops.push((shard, Op::Subscribe { session, subscriptions, now: self.clock.now() }));
         }
         let removed: Vec<Arc<str>> = known.into_keys().collect();
-        removed.iter().for_each(|filter| self.remove_route(subscriber, filter));
+        removed.iter().for_each(|filter| routes::remove(self, subscriber, filter));
         if !removed.is_empty() {
             ops.push((shard, Op::Unsubscribe { session, filters: removed }));
         }

@@ -43,7 +43,7 @@ pub(crate) async fn run(broker: Arc<Broker>) {
         turns += 1;
         broker.hand_out_all();
         flush::flush();
-        let steps = broker.steps();
+        let steps = broker.time.steps();
         for shard in 0..broker.store.shard_count() {
             let shard = ShardId(shard);
             if !broker.is_due(shard, &steps) || !broker.is_current_leader(shard).await {
@@ -138,7 +138,7 @@ impl Broker {
             }
             Due::Expired { session, client_id, expires } => self.expire(shard, session, &client_id, expires).await,
             Due::Messages { session } if self.cluster.has_group_queues() => {
-                let now = self.steps().expired_before();
+                let now = self.time.steps().expired_before();
                 self.store.submit(&mut vec![(shard, Op::DropExpired { session, now })], None);
             }
             Due::Messages { .. } => {}
@@ -198,7 +198,7 @@ pub(crate) mod tests {
     /// Connects and disconnects a client. Its session expires after `expiry` seconds, and its will is due after half of
     /// them.
     pub(crate) fn leave(broker: &Broker, client_id: &str, expiry: u32) {
-        let (shard, now, epoch) = (ShardId(0), broker.clock.now(), broker.new_connection_epoch());
+        let (shard, now, epoch) = (ShardId(0), broker.clock.now(), broker.ids.new_connection_epoch());
         let will = Will { delay: expiry / 2, message: Arc::new(Message::new("gone", &[], client_id.as_bytes())) };
         let (limits, client_id) = (broker.limits.load().queue(), client_id.into());
         let attach =
@@ -214,7 +214,7 @@ pub(crate) mod tests {
     /// The passed deadlines, as text.
     fn due(broker: &Broker) -> Vec<String> {
         let mut due = Vec::new();
-        broker.take_due(ShardId(0), &broker.steps(), &mut due);
+        broker.take_due(ShardId(0), &broker.time.steps(), &mut due);
         let told = |due| match due {
             Due::Will { client_id, .. } => format!("will of {client_id}"),
             Due::Expired { client_id, .. } => format!("end of {client_id}"),

@@ -3,10 +3,10 @@
 //! While its client is connected to this node, all three follow from the login; otherwise from the stored session, the same on
 //! every node. Whatever may change them ends in [`Broker::renew_rights`].
 
-use crate::Broker;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::send_state::MutedFilters;
 use crate::outbound::subscriber::Subscriber;
+use crate::{Broker, routes};
 use nightjar_mqtt::SubscriptionOptions;
 use nightjar_policy::Rights;
 use parking_lot::Mutex;
@@ -66,15 +66,9 @@ impl Broker {
             let was_open = subscriber.rights().is_open();
             self.renew_rights(subscriber);
             if !was_open || !subscriber.rights().is_open() {
-                self.routes_changed();
+                self.routes.changed();
             }
         }
-    }
-
-    /// Whether a subscription brings nothing, since it is not allowed any more. What a token allows is unknown while its owner
-    /// is not here.
-    pub(crate) fn mutes(&self, subscriber: &Subscriber, filter: &str) -> bool {
-        subscriber.rights().mutes(filter) && !subscriber.may_have_more_rights()
     }
 
     /// The subscriptions of a connected session, if `rights` mute any.
@@ -90,9 +84,9 @@ impl Broker {
 
     /// Removes the routes of subscriptions that are not allowed any more, and adds those of others.
     fn correct_routes(&self, subscriber: &Arc<Subscriber>) {
-        let correct = |filter: &str, options: SubscriptionOptions| match self.mutes(subscriber, filter) {
-            true => self.remove_route(subscriber, filter),
-            false => self.add_route(subscriber, filter, options),
+        let correct = |filter: &str, options: SubscriptionOptions| match subscriber.mutes(filter) {
+            true => routes::remove(self, subscriber, filter),
+            false => routes::add(self, subscriber, filter, options),
         };
         // UNSUBSCRIBE removes a filter here first and its route then, so none comes back.
         subscriber.filters().iter().for_each(|(filter, options)| correct(filter, *options));
@@ -100,9 +94,9 @@ impl Broker {
         // A client that comes back meanwhile is not read before its own renewal, which waits for this one.
         let is_away = subscriber.client().is_none();
         let store = self.store.lock(shard);
-        let stored = store.session(session).filter(|_| self.is_kept(subscriber));
+        let stored = store.session(session).filter(|_| self.routes.is_kept(subscriber));
         for (filter, of) in stored.into_iter().flat_map(|session| session.subscriptions()) {
-            if is_away || self.mutes(subscriber, filter) {
+            if is_away || subscriber.mutes(filter) {
                 correct(filter, of.options);
             }
         }

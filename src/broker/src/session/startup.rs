@@ -76,7 +76,7 @@ impl Broker {
     /// Drops the waiting messages that have expired while the broker was down. A client that came before the first tick
     /// would get those of QoS 2 that it may have been sent.
     async fn drop_expired(&self, shard: ShardId) {
-        let now = self.steps().expired_before();
+        let now = self.time.steps().expired_before();
         let op = |session: &Session| (shard, Op::DropExpired { session: session.id(), now });
         let has_some = |session: &&Session| session.may_have_expired_messages(now);
         let mut ops: Vec<_> = self.store.lock(shard).sessions().filter(has_some).map(op).collect();

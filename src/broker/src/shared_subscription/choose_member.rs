@@ -16,7 +16,7 @@ use crate::outbound::subscriber::Subscriber;
 use crate::publish::queued::QueuedDeliveries;
 use crate::publish::remove_unauthorized;
 use nightjar_base::{IncarnationId, SessionId, ShardId, Wall};
-use nightjar_mqtt::{Message, QoS, topic};
+use nightjar_mqtt::{Message, QoS};
 use nightjar_proposals::Publication;
 use nightjar_router::{Recipient, SharedRecipients};
 use nightjar_shard::{Entry, GroupTarget, Holder, Op, Overflow, QueueKey, QueueLimits, QueueOwner, Session};
@@ -126,12 +126,6 @@ impl Broker {
         Holder { incarnation, connection, session, packet_id, qos, left: false }
     }
 
-    /// All members of a group, whatever they may receive.
-    pub(crate) fn members_of(&self, share: &str) -> Option<GroupMembers> {
-        let parsed = topic::parse_filter(share).ok()?;
-        self.router.read().group(parsed.filter, parsed.share?)
-    }
-
     /// The room for new messages in a group's queue in the store; `None` if it has none. Each persistent member adds the
     /// room of its own queue. After the last one has left, the queue stays until it is empty, with the room that a group
     /// has in memory.
@@ -140,7 +134,7 @@ impl Broker {
     ///
     /// Whoever asks is about to put messages there. So those that still wait in memory go there first.
     pub(crate) fn group_queue(&self, share: &str) -> Option<QueueLimits> {
-        let limits = self.group_queue_with(share, self.members_of(share).as_ref())?;
+        let limits = self.group_queue_with(share, self.routes.members_of(share).as_ref())?;
         self.groups.get(share).iter().for_each(|group| self.move_to_store(group));
         Some(limits)
     }
@@ -335,11 +329,11 @@ impl Broker {
         now: Wall,
     ) -> bool {
         let SharedInFlight { message, qos, share } = of_group;
-        if message.is_expired(self.now_for(message.expires, now)) {
+        if message.is_expired(self.time.now_for(message.expires, now)) {
             self.incidents.dropped_for_share(share, DropReason::Expired, message.topic_bytes());
             return true;
         }
-        let mut plan = self.router.read().plan(message.topic(), 0);
+        let mut plan = self.routes.router().plan(message.topic(), 0);
         remove_unauthorized(&mut plan, message.topic());
         let remote_routes = self.cluster.remote_routes(message.topic());
         let remote_members = remote_routes.as_ref().map_or(&[][..], |routes| routes.group(share));
@@ -391,7 +385,7 @@ impl Broker {
         if !self.store.lock(shard).session(session).is_some_and(Session::may_have_shared) {
             return;
         }
-        let subscriber = self.subscriber(shard, session);
+        let subscriber = self.routes.subscriber(shard, session);
         let (leaver, sent) = subscriber.map_or((0, 0), |subscriber| (subscriber.id, subscriber.first_unsent()));
         // A QoS 2 message that was sent stays with the client that was sent it [MQTT-4.8.2-5].
         let stays = |entry: &&Entry| entry.pubrec_received || (entry.qos == QoS::ExactlyOnce && entry.sequence < sent);

@@ -34,7 +34,7 @@ impl Broker {
             return;
         }
         for found in led.into_iter().flat_map(|shard| self.find_groups(shard)) {
-            let members = self.members_of(&found.share);
+            let members = self.routes.members_of(&found.share);
             let mut ops = Vec::new();
             for session in &found.holders {
                 if self.store.lock(session.0).session(session.1).is_none() {

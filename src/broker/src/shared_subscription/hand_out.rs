@@ -3,6 +3,7 @@
 //! That happens in rounds: the next begins when it is known who holds the messages of the last. Messages on disk are
 //! read by the backlog reader, so that no event loop waits for them.
 
+use crate::Broker;
 use crate::drop_reason::DropReason;
 use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
@@ -11,7 +12,6 @@ use crate::outbound::local_group::{GroupMembers, LocalGroup, Member, Round, Wait
 use crate::outbound::send_state::{DeliveryOptions, HeldMessage, Readiness, SendState};
 use crate::outbound::{backlog, flush};
 use crate::shared_subscription::choose_member::{MAX_MEMBERS_TRIED, fits};
-use crate::{Broker, access};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_shard::{Entry, Op, Session};
@@ -54,7 +54,7 @@ impl Broker {
     /// Hands out waiting messages of a group to local members with room.
     pub(crate) fn hand_out(&self, group: &Arc<LocalGroup>) {
         self.end_transits(group);
-        let Some(members) = self.members_of(&group.share) else { return self.hand_over(group) };
+        let Some(members) = self.routes.members_of(&group.share) else { return self.hand_over(group) };
         if !self.waits_in_store(group, &members) {
             return self.hand_out_from_memory(group, &members);
         }
@@ -86,7 +86,7 @@ impl Broker {
     /// Goes on with a round, and reads messages on disk for it. Called by the backlog reader.
     pub(crate) fn hand_out_from_disk(&self, group: &Arc<LocalGroup>) {
         group.round.lock().is_outdated = false;
-        match self.members_of(&group.share) {
+        match self.routes.members_of(&group.share) {
             Some(members) => self.begin_round(group, &members, true),
             None => group.round.lock().is_open = false,
         }
@@ -109,7 +109,7 @@ impl Broker {
         };
         if round.set_in_store(in_store) && in_store && !has_persistent {
             // No subscription has changed, and publishers must know of the queue.
-            self.routes_changed();
+            self.routes.changed();
         }
         in_store
     }
@@ -141,7 +141,7 @@ impl Broker {
                 };
                 let Some(waiting) = kept.take_from(&mut next, may_have) else { break };
                 is_served = true;
-                let now = self.now_for(waiting.message.expires, self.clock.now());
+                let now = self.time.now_for(waiting.message.expires, self.clock.now());
                 if waiting.message.is_expired(now) {
                     state.drops.note(DropReason::Expired, waiting.message.topic_bytes());
                     continue;
@@ -311,7 +311,7 @@ impl Broker {
                     let of = &ready[at % count];
                     let may_have = of.has_room()
                         && of.next <= entry.sequence
-                        && access::may_receive(&of.member.handle, entry.message.topic());
+                        && of.member.handle.may_receive(entry.message.topic());
                     let fits = may_have && fits(&of.client.lock(), of.member, &entry.message);
                     is_too_large |= may_have && !fits;
                     fits

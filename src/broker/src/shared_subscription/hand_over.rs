@@ -41,7 +41,7 @@ impl Broker {
     /// Takes all messages out of a queue. Those that have expired are dropped.
     fn take_all(&self, group: &LocalGroup, kept: &mut TransientQueue, now: Wall) -> Vec<TransientMessage> {
         let is_alive = |TransientMessage { message, .. }: &TransientMessage| {
-            let is_expired = message.is_expired(self.now_for(message.expires, now));
+            let is_expired = message.is_expired(self.time.now_for(message.expires, now));
             if is_expired {
                 self.incidents.dropped_for_share(&group.share, DropReason::Expired, message.topic_bytes());
             }
@@ -78,7 +78,7 @@ impl Broker {
         if !group.has(Waiting::Memory) {
             return;
         }
-        let members = self.members_of(&group.share);
+        let members = self.routes.members_of(&group.share);
         if self.group_queue_with(&group.share, members.as_ref()).is_some() {
             return self.move_to_store(group);
         }

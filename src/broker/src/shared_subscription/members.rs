@@ -199,7 +199,7 @@ impl Broker {
     ) {
         let (shard, session) = queue;
         let sequence = message.entry.sequence;
-        let now = self.now_for(message.entry.message.expires, self.clock.now());
+        let now = self.time.now_for(message.entry.message.expires, self.clock.now());
         let client = self.groups.member(message.holder.connection);
         let options = client.as_ref().and_then(|client| client.subscriber.upgrade()?.filters().get(&**share).copied());
         // A message that was sent is completed, even if the client has unsubscribed since.

@@ -58,7 +58,9 @@ impl Broker {
         let Some(session) = holder.session else { return };
         round.transits.sessions.entry(session).or_default().unsent.insert(sequence);
         round.transits.given_back += 1;
-        if let Some(client) = self.subscriber(session.0, session.1).and_then(|subscriber| subscriber.client().clone()) {
+        if let Some(client) =
+            self.routes.subscriber(session.0, session.1).and_then(|subscriber| subscriber.client().clone())
+        {
             let mut state = client.lock();
             state.out.cancel_reserved(group.number);
             // Another message may have waited for a place.
@@ -75,7 +77,7 @@ impl Broker {
             round.roster.look_again();
             self.begin_transit(&group, &mut round, Vec::new(), Transit::default());
         }
-        self.routes_changed();
+        self.routes.changed();
     }
 
     /// Ends the transits that are applied.

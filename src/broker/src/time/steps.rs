@@ -1,8 +1,9 @@
 //! Which deadlines have passed. Deadlines that outlive a process are in wall-clock time, which may be set. A deadline
 //! that the clock has only jumped over has not passed.
 
-use crate::Broker;
 use nightjar_base::{Tick, Wall, millis};
+use nightjar_platform::clock::Clock;
+use parking_lot::Mutex;
 use std::time::Duration;
 
 /// By how much the wall clock may get ahead of the monotonic one between two readings without counting as set, in
@@ -60,23 +61,32 @@ impl ClockSteps {
     }
 }
 
-impl Broker {
+/// The clock of a node, and how far it can be trusted.
+pub(crate) struct TrustedTime {
+    clock: Clock,
+    steps: Mutex<ClockSteps>,
+}
+
+impl TrustedTime {
+    pub(crate) fn new(clock: Clock) -> Self {
+        Self { steps: Mutex::new(ClockSteps::new(clock.now(), clock.tick())), clock }
+    }
+
     /// Takes the present time of the clock as that of the cluster. It was not set: this process has only learned the time, which
     /// others have set forward by `untrusted_ms` lately.
-    pub fn adopt_time(&self, untrusted_ms: u64) {
+    pub(crate) fn adopt(&self, untrusted_ms: u64) {
         let steps = ClockSteps::new(self.clock.now(), self.clock.tick());
-        *self.clock_steps.lock() = ClockSteps { ahead: untrusted_ms, ..steps };
+        *self.steps.lock() = ClockSteps { ahead: untrusted_ms, ..steps };
     }
 
     /// By how many milliseconds the clock was set forward and is not trusted yet.
-    #[must_use]
-    pub fn untrusted_time(&self) -> u64 {
+    pub(crate) fn untrusted(&self) -> u64 {
         self.steps().ahead
     }
 
     /// How the clocks stand.
     pub(crate) fn steps(&self) -> ClockSteps {
-        let mut steps = self.clock_steps.lock();
+        let mut steps = self.steps.lock();
         if let Some(forward) = steps.observe(self.clock.now(), self.clock.tick()) {
             let (seconds, minutes) = (forward / 1000, BELIEVED_AFTER.as_secs() / 60);
             tracing::warn!(

@@ -339,7 +339,7 @@ impl SendState {
         let (wall, mut grown) = (broker.clock.now(), false);
         while self.has_room() {
             let Some(waiting) = self.next_waiting() else { break };
-            let now = broker.now_for(waiting.message.expires, wall);
+            let now = broker.time.now_for(waiting.message.expires, wall);
             if waiting.message.is_expired(now) {
                 self.dropped(DropReason::Expired, waiting.message.topic_bytes());
                 continue;

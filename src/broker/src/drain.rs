@@ -5,6 +5,7 @@
 
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::refusal::{ConnectRefused, client_maximum, send_connack};
+use crate::registry::Registry;
 use crate::{Broker, stats};
 use nightjar_mqtt::property::DisconnectProperties;
 use nightjar_mqtt::{ConnAck, Connect, Disconnect, Packet, ReasonCode, Version, encode};
@@ -13,10 +14,11 @@ use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
-/// Whether the node is being drained, and the addresses for clients that have to go.
+/// Whether the node is being drained or stopped, and the addresses for clients that have to go.
 #[derive(Default)]
-pub(crate) struct DrainState {
+pub(crate) struct Drain {
     on: AtomicBool,
+    stopping: AtomicBool,
     /// `host:port` of other nodes, as clients reach them.
     other_nodes: Mutex<Vec<Arc<str>>>,
     next_index: AtomicUsize,
@@ -24,50 +26,47 @@ pub(crate) struct DrainState {
     next: Mutex<Vec<Weak<ClientHandle>>>,
 }
 
-impl DrainState {
+impl Drain {
     /// The address of another node, in rotation.
     fn next_address(&self) -> Option<Arc<str>> {
         let other_nodes = self.other_nodes.lock();
         let index = self.next_index.fetch_add(1, Ordering::Relaxed);
         other_nodes.get(index % other_nodes.len().max(1)).cloned()
     }
-}
 
-impl Broker {
     /// Sets `host:port` of the other nodes for clients that have to go, as far as known.
-    pub fn set_other_nodes(&self, other_nodes: Vec<Arc<str>>) {
-        *self.drain_state.other_nodes.lock() = other_nodes;
+    pub(crate) fn set_other_nodes(&self, other_nodes: Vec<Arc<str>>) {
+        *self.other_nodes.lock() = other_nodes;
     }
 
     /// Starts draining: no client is let in, and [`disconnect_clients`](Self::disconnect_clients) moves the present
     /// ones. `other_nodes` is `host:port` of the nodes for them, as far as known.
-    pub fn start_drain(&self, other_nodes: Vec<Arc<str>>) {
+    pub(crate) fn start(&self, other_nodes: Vec<Arc<str>>) {
         self.set_other_nodes(other_nodes);
-        self.drain_state.on.store(true, Ordering::Release);
+        self.on.store(true, Ordering::Release);
     }
 
     /// Clients are let in again, and stay.
-    pub fn end_drain(&self) {
-        self.drain_state.on.store(false, Ordering::Release);
-        self.drain_state.next.lock().clear();
+    pub(crate) fn end(&self) {
+        self.on.store(false, Ordering::Release);
+        self.next.lock().clear();
     }
 
     /// Whether the node is being drained.
     pub(crate) fn is_draining(&self) -> bool {
-        self.drain_state.on.load(Ordering::Acquire)
+        self.on.load(Ordering::Acquire)
     }
 
     /// Whether the node is being drained, and no client is left.
-    pub fn is_emptied(&self) -> bool {
-        self.is_draining()
-            && self.registry.clients().iter().all(|client| client.info.ingress.listener.settings().bridge)
+    pub(crate) fn is_emptied(&self, registry: &Registry) -> bool {
+        self.is_draining() && registry.clients().iter().all(|client| client.info.ingress.listener.settings().bridge)
     }
 
     /// Tells up to `most` clients to use another node.
-    pub fn disconnect_clients(&self, most: usize) {
-        let mut next = self.drain_state.next.lock();
+    pub(crate) fn disconnect_clients(&self, registry: &Registry, most: usize) {
+        let mut next = self.next.lock();
         if next.is_empty() {
-            let clients = self.registry.clients();
+            let clients = registry.clients();
             let movable = clients.iter().filter(|client| !client.info.ingress.listener.settings().bridge);
             next.extend(movable.map(Arc::downgrade));
         }
@@ -75,30 +74,6 @@ impl Broker {
         for client in next.drain(from..).filter_map(|client| client.upgrade()) {
             client.close(CloseReason::Moved);
         }
-    }
-
-    /// The number of clients that are connected.
-    pub fn client_count(&self) -> u32 {
-        u32::try_from(self.registry.connected()).unwrap_or(u32::MAX)
-    }
-
-    /// Sends clients to other nodes, because this one cannot acknowledge. If `others_serve`, all of them; otherwise those that
-    /// wait for an acknowledgement or are owed messages. The rest may be better served here than anywhere.
-    pub fn send_elsewhere(&self, others_serve: bool) {
-        for client in self.registry.clients() {
-            let is_own_bridge = client.info.ingress.listener.settings().bridge;
-            if client.lock().has_pending() || (!is_own_bridge && (others_serve || client.is_owed_messages())) {
-                client.close(CloseReason::CutOff);
-            }
-        }
-    }
-
-    /// Why a client that connects should use another node, if it should.
-    pub(crate) fn sends_elsewhere(&self) -> Option<&'static str> {
-        if self.is_draining() {
-            return Some("this node is being drained");
-        }
-        self.cluster.has_lost_quorum().then_some("this node cannot acknowledge for now")
     }
 
     /// Refuses a client that should use another node.
@@ -112,7 +87,7 @@ impl Broker {
         let (version, maximum) = (connect.version, client_maximum(connect));
         let mut connack = ConnAck::new(false, ReasonCode::UseAnotherServer);
         if version == Version::V5 {
-            connack.properties.server_reference = self.drain_state.next_address().map(|another| another.to_string());
+            connack.properties.server_reference = self.next_address().map(|another| another.to_string());
             let mut bytes = Vec::new();
             encode(&Packet::ConnAck(Box::new(connack.clone())), version, &mut bytes);
             if bytes.len() > maximum {
@@ -125,13 +100,42 @@ impl Broker {
 
     /// The DISCONNECT that tells a v5 client to use another node.
     pub(crate) fn use_another_server(&self) -> Vec<u8> {
-        let server_reference = self.drain_state.next_address().map(|another| another.to_string());
+        let server_reference = self.next_address().map(|another| another.to_string());
         let properties = DisconnectProperties { server_reference, ..DisconnectProperties::default() };
         let mut bytes = Vec::new();
         let packet = Packet::Disconnect(Disconnect { reason: ReasonCode::UseAnotherServer, properties });
         encode(&packet, Version::V5, &mut bytes);
         bytes
     }
+
+    /// Whether the broker is being stopped.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Acquire)
+    }
+
+    /// The broker stops: no client is let in any more.
+    pub(crate) fn stop(&self) {
+        self.stopping.store(true, Ordering::Release);
+    }
+}
+
+/// Sends clients to other nodes, because this one cannot acknowledge. If `others_serve`, all of them; otherwise those that
+/// wait for an acknowledgement or are owed messages. The rest may be better served here than anywhere.
+pub(crate) fn send_elsewhere(broker: &Broker, others_serve: bool) {
+    for client in broker.registry.clients() {
+        let is_own_bridge = client.info.ingress.listener.settings().bridge;
+        if client.lock().has_pending() || (!is_own_bridge && (others_serve || client.is_owed_messages())) {
+            client.close(CloseReason::CutOff);
+        }
+    }
+}
+
+/// Why a client that connects should use another node, if it should.
+pub(crate) fn why_elsewhere(broker: &Broker) -> Option<&'static str> {
+    if broker.drain.is_draining() {
+        return Some("this node is being drained");
+    }
+    broker.cluster.has_lost_quorum().then_some("this node cannot acknowledge for now")
 }
 
 #[cfg(test)]
@@ -140,10 +144,10 @@ mod tests {
 
     #[test]
     fn each_node_has_its_turn() {
-        let drain_state = DrainState::default();
-        assert_eq!(drain_state.next_address(), None);
-        *drain_state.other_nodes.lock() = vec!["a:1".into(), "b:1".into()];
-        let turns: Vec<_> = (0..4).filter_map(|_| drain_state.next_address()).collect();
+        let drain = Drain::default();
+        assert_eq!(drain.next_address(), None);
+        *drain.other_nodes.lock() = vec!["a:1".into(), "b:1".into()];
+        let turns: Vec<_> = (0..4).filter_map(|_| drain.next_address()).collect();
         assert_eq!(turns[0], turns[2]);
         assert_eq!(turns[1], turns[3]);
         assert_ne!(turns[0], turns[1]);

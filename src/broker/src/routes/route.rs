@@ -20,25 +20,25 @@ const CACHED_TOPICS: u32 = 256 * 1024;
 /// A topic and its recipients.
 pub(crate) struct Route {
     /// The count of changes to the routes when it was drawn, and for whom.
-    pub(super) version: u64,
-    pub(super) publisher: u64,
+    pub(crate) version: u64,
+    pub(crate) publisher: u64,
     pub(crate) topic: Arc<str>,
     /// The topic and its publisher as [`Topics`](crate::topics::Topics) remembers them.
     pub(crate) source: Source,
-    pub(super) plan: Recipients<Arc<Subscriber>>,
+    pub(crate) plan: Recipients<Arc<Subscriber>>,
     /// Clients may not publish here.
     pub(crate) is_reserved_topic: bool,
     /// The rights of the publisher on this topic.
     pub(crate) may_publish: MayPublish,
     /// The room in the queue of each group of the plan, if that is in the store.
     pub(crate) group_queues: Vec<Option<QueueLimits>>,
-    pub(super) queue_qos0: bool,
+    pub(crate) queue_qos0: bool,
     /// Whether places in queues can be reserved: all nodes of a cluster must know the operation.
-    pub(super) may_reserve: bool,
+    pub(crate) may_reserve: bool,
     /// Whether the digest of a QoS 2 message can be stored with its packet identifier.
     pub(crate) has_digests: bool,
     /// Whether a limit may leave no room for a message, so that the publisher must be told.
-    pub(super) may_refuse: bool,
+    pub(crate) may_refuse: bool,
     /// Whether a bridge is among the recipients.
     pub(crate) has_bridge_receiver: bool,
     /// Other nodes with transient subscribers, if there are any.
@@ -58,13 +58,13 @@ impl Route {
     }
 
     /// Whether a recipient has a queue in the store.
-    pub(super) fn has_queues(&self) -> bool {
+    pub(crate) fn has_queues(&self) -> bool {
         let has_session = |receiver: &Recipient<Arc<Subscriber>>| receiver.handle.session.is_some();
         self.plan.receivers.iter().any(has_session)
             || self.plan.groups.iter().any(|group| group.members.iter().any(has_session))
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.plan.is_empty() && self.remote_routes.is_none()
     }
 }

@@ -1,0 +1,41 @@
+//! The connections that count against limits, beside those of each listener.
+
+use crate::limits::Limits;
+use crate::limits::quotas::{QuotaExceeded, QuotaLimits, QuotaTable, UserQuota};
+use nightjar_auth::Identity;
+use nightjar_platform::clock::Clock;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+
+/// Connections by address and by user, and those that have not been let in yet.
+#[derive(Default)]
+pub(crate) struct ConnectionCounts {
+    pub(crate) addresses: Arc<QuotaTable<IpAddr>>,
+    users: Arc<QuotaTable<Arc<str>>>,
+    /// Sockets that have not been let in yet.
+    pub(crate) half_open: AtomicUsize,
+    /// Half-open connections that wait only because the disk is full.
+    pub(crate) waiting_for_disk: AtomicUsize,
+}
+
+impl ConnectionCounts {
+    /// Counts a client of a user, if users are counted. With `replaces` it takes over the place of another connection.
+    pub(crate) fn count_user(
+        &self,
+        identity: &Identity,
+        limits: &Limits,
+        connections: usize,
+        replaces: bool,
+        clock: &Clock,
+    ) -> Result<UserQuota, QuotaExceeded> {
+        let bounds = QuotaLimits { connections, arrivals: 0, rate: limits.user_rate };
+        let Some(user) = identity.owner().filter(|_| !bounds.is_unlimited()) else { return Ok(None) };
+        self.users.enter(Arc::clone(user), &bounds, replaces, clock.tick()).map(Some)
+    }
+
+    /// Counts a client that came in before its user was counted.
+    pub(crate) fn count_late(&self, identity: &Identity, limits: &Limits, clock: &Clock) -> UserQuota {
+        self.count_user(identity, limits, usize::MAX, false, clock).ok().flatten()
+    }
+}

@@ -1,0 +1,157 @@
+//! Which subscriptions there are, and whose they are. `route` has the recipients of one topic.
+
+pub(crate) mod route;
+
+use crate::Broker;
+use crate::outbound::local_group::GroupMembers;
+use crate::outbound::subscriber::Subscriber;
+use nightjar_base::{SessionId, ShardId};
+use nightjar_mqtt::{SubscriptionOptions, topic};
+use nightjar_router::Router;
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// The subscriptions of this node's connections and of all persistent sessions.
+pub(crate) struct Routes {
+    router: RwLock<Router<Arc<Subscriber>>>,
+    /// Counts changes of the router, so that cached routes can be checked.
+    version: AtomicU64,
+    /// The subscribers of persistent sessions, by shard.
+    subscribers: Vec<Mutex<HashMap<SessionId, Arc<Subscriber>>>>,
+    /// Read while a retained message is submitted and delivered. Who writes it knows that none is half delivered.
+    pub(crate) retained_deliveries: RwLock<()>,
+}
+
+impl Routes {
+    pub(crate) fn new(shards: u16) -> Self {
+        let subscribers = (0..shards).map(|_| Mutex::default()).collect();
+        Self {
+            router: RwLock::new(Router::new()),
+            version: AtomicU64::new(1),
+            subscribers,
+            retained_deliveries: RwLock::default(),
+        }
+    }
+
+    /// The router, to be read.
+    pub(crate) fn router(&self) -> RwLockReadGuard<'_, Router<Arc<Subscriber>>> {
+        self.router.read()
+    }
+
+    /// Invalidates cached routes.
+    pub(crate) fn changed(&self) {
+        self.version.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// The subscribers of the persistent sessions of `shard`.
+    pub(crate) fn of_shard(&self, shard: ShardId) -> MutexGuard<'_, HashMap<SessionId, Arc<Subscriber>>> {
+        self.subscribers[usize::from(shard.0)].lock()
+    }
+
+    /// How many persistent sessions have a subscriber.
+    pub(crate) fn persistent_count(&self) -> usize {
+        self.subscribers.iter().map(|sessions| sessions.lock().len()).sum()
+    }
+
+    /// The count of changes to the routes.
+    #[inline]
+    pub(crate) fn version(&self) -> u64 {
+        self.version.load(Ordering::SeqCst)
+    }
+
+    /// The subscriber of a persistent session.
+    pub(crate) fn subscriber(&self, shard: ShardId, session: SessionId) -> Option<Arc<Subscriber>> {
+        self.of_shard(shard).get(&session).cloned()
+    }
+
+    /// Whether the routes of the session lead to this subscriber.
+    pub(crate) fn is_kept(&self, subscriber: &Subscriber) -> bool {
+        let kept = subscriber.session.and_then(|(shard, session)| self.subscriber(shard, session));
+        kept.is_some_and(|kept| kept.id == subscriber.id)
+    }
+
+    /// The subscribers of all persistent sessions, shard by shard. One that is added meanwhile may be left out.
+    pub(crate) fn persistent(&self) -> impl Iterator<Item = Arc<Subscriber>> {
+        self.subscribers.iter().flat_map(|shard| shard.lock().values().cloned().collect::<Vec<_>>())
+    }
+
+    /// All members of a group, whatever they may receive.
+    pub(crate) fn members_of(&self, share: &str) -> Option<GroupMembers> {
+        let parsed = topic::parse_filter(share).ok()?;
+        self.router().group(parsed.filter, parsed.share?)
+    }
+}
+
+/// The subscriber of a persistent session; made if there is none yet.
+pub(crate) fn add_subscriber(
+    broker: &Broker,
+    shard: ShardId,
+    session: SessionId,
+    client_id: &Arc<str>,
+    user: Option<&Arc<str>>,
+) -> Arc<Subscriber> {
+    let mut sessions = broker.routes.of_shard(shard);
+    let make = || {
+        let access = broker.access.load();
+        let rights = access.rights_of_absent(client_id, user.map(|user| &**user));
+        let granted = access.may_be_granted_more(user.map(|user| &**user));
+        let place = Some((shard, session));
+        let new = Subscriber::new(broker.ids.new_id(), Arc::clone(client_id), place, user.cloned(), rights, granted);
+        broker.expected_bridges.apply_queue_policy(&new);
+        Arc::new(new)
+    };
+    let subscriber = Arc::clone(sessions.entry(session).or_insert_with(make));
+    drop(sessions);
+    broker.dynsec.note_owner(user, &subscriber);
+    subscriber
+}
+
+/// Removes the subscriber of a session that has ended, and its routes.
+pub(crate) fn remove_subscriber(broker: &Broker, shard: ShardId, session: SessionId, filters: &[Arc<str>]) {
+    let removed = broker.routes.of_shard(shard).remove(&session);
+    if let Some(subscriber) = removed {
+        // The newest subscriptions of its connection may not be in the store yet.
+        let own = std::mem::take(&mut *subscriber.filters());
+        for filter in filters.iter().chain(own.keys()) {
+            remove(broker, &subscriber, filter);
+        }
+    }
+}
+
+/// Adds a route from `filter` (as sent, `$share/…/` included) to `subscriber`.
+pub(crate) fn add(broker: &Broker, subscriber: &Arc<Subscriber>, filter: &str, options: SubscriptionOptions) {
+    // Only filters that passed this check are ever stored.
+    let Ok(parsed) = topic::parse_filter(filter) else { return };
+    if broker.dynsec.directory.is_on() && subscriber.mutes(filter) {
+        return;
+    }
+    let is_new =
+        broker.routes.router.write().subscribe(parsed.filter, parsed.share, subscriber.id, subscriber, options);
+    broker.routes.changed();
+    // Every node routes to persistent sessions by its own store.
+    if is_new && subscriber.session.is_none() {
+        broker.cluster.route_added(filter);
+    }
+}
+
+/// Takes back [`add`](crate::routes::add).
+pub(crate) fn remove(broker: &Broker, subscriber: &Arc<Subscriber>, filter: &str) {
+    let Ok(parsed) = topic::parse_filter(filter) else { return };
+    if broker.routes.router.write().unsubscribe(parsed.filter, parsed.share, subscriber.id) {
+        broker.routes.changed();
+        if subscriber.session.is_none() {
+            broker.cluster.route_removed(filter);
+        }
+    }
+}
+
+/// The subscribers of all persistent sessions, and those of connected clients without one.
+pub(crate) fn all_subscribers(broker: &Broker) -> Vec<Arc<Subscriber>> {
+    let mut found: Vec<_> = broker.routes.persistent().collect();
+    broker.registry.for_each(|client| {
+        found.extend(client.subscriber.upgrade().filter(|subscriber| subscriber.session.is_none()));
+    });
+    found
+}
