@@ -1,12 +1,9 @@
 //! Authentication and access rules. A reload replaces them as a whole.
 
-use crate::listener::{Ingress, Listener};
-use crate::outbound::client::{ClientHandle, CloseReason};
-use crate::outbound::subscriber::Subscriber;
-use crate::{Broker, routes};
+use crate::listener::Ingress;
 use nightjar_auth::{AllowedMethods, Auth, Denied, Identity};
 use nightjar_base::ClientId;
-use nightjar_dynsec::{Directory, KeptOut};
+use nightjar_dynsec::Directory;
 use nightjar_mqtt::{Message, QoS};
 use nightjar_policy::{Policy, Rights, Subject, is_bridge};
 use std::sync::Arc;
@@ -141,83 +138,14 @@ impl Access {
     pub(crate) fn refuses_wills(&self) -> bool {
         !matches!(self.policy, Policy::Mosquitto(_))
     }
-}
-
-impl Broker {
-    /// Replaces authentication and access rules, for connected clients too. Clients whose credentials are no longer
-    /// valid are disconnected.
-    pub fn replace_access(&self, access: Access) {
-        access.auth.use_directory(self.dynsec.directory.clone());
-        self.access.store(Arc::new(access));
-        routes::all_subscribers(self).iter().for_each(|subscriber| self.hold_to_access(subscriber));
-        self.rights_changed();
-    }
-
-    /// Gives a session its present rights, and disconnects its client if that could not log in any more.
-    pub(crate) fn hold_to_access(&self, subscriber: &Arc<Subscriber>) {
-        let client = subscriber.client().clone();
-        if let Some(client) = client {
-            match self.access.load().check_again(&client.info.identity, &client.client_id, &client.info.ingress) {
-                Ok(()) => {}
-                Err(Denied::KeptOut(KeptOut::Ended(_))) => self.dynsec.put_out(&client, CloseReason::Expired),
-                Err(_) => self.dynsec.put_out(&client, CloseReason::Revoked),
-            }
-        }
-        self.renew_rights(subscriber);
-    }
-
-    /// Applies what has changed while this client connected with `used`.
-    pub(crate) fn catch_up(&self, client: &ClientHandle, subscriber: &Arc<Subscriber>, used: &Arc<Access>) {
-        let is_reloaded = !Arc::ptr_eq(&self.access.load(), used);
-        // Meanwhile the session may have been treated as one without a connection.
-        if is_reloaded || !subscriber.has_rights_of_login() || self.dynsec.directory.has_been_on() {
-            self.hold_to_access(subscriber);
-        }
-        self.hold_to_listener(client);
-    }
-
-    /// The present authentication and access rules.
-    #[must_use]
-    pub fn access(&self) -> Arc<Access> {
-        self.access.load_full()
-    }
-
-    /// Disconnects clients whose certificates are no longer accepted, and those of closed listeners that no other would let in.
-    pub fn drop_revoked(&self) {
-        self.registry.clients().iter().for_each(|client| self.hold_to_listener(client));
-    }
-
-    /// Makes a listener known before a thread accepts for it, so that the clients of one that it replaces can stay.
-    pub fn note_listener(&self, listener: &Arc<Listener>) {
-        self.listeners.opened(listener);
-    }
-
-    /// A listener that is closed has no rules that a reload could change, so its clients are held to those of the others.
-    fn hold_to_listener(&self, client: &ClientHandle) {
-        let own = &client.info.ingress;
-        let would_let_in = |listener: Arc<Listener>| {
-            let ingress = Ingress { listener, ..own.clone() };
-            passes_tls(client, &ingress.listener)
-                && !ingress.is_left_behind()
-                && self.access.load().check_again(&client.info.identity, &client.client_id, &ingress).is_ok()
-        };
-        let stays = match own.listener.is_closed() {
-            true => self.listeners.all().into_iter().any(would_let_in),
-            false => own.listener.tls().is_none() || passes_tls(client, &own.listener),
-        };
-        if !stays {
-            client.close(CloseReason::Revoked);
-        }
-    }
 
     /// Whether the will of a session without a connection may still be published. The right to it was checked at
     /// CONNECT, and may have been withdrawn since.
-    pub(crate) fn will_is_allowed(&self, client_id: &ClientId, user: Option<&str>, will: &Message) -> bool {
-        let access = self.access.load();
-        if access.auth.directory().is_some() && !access.may_be_granted_more(user) {
-            return access.rights_of_absent(client_id, user).publish(will.topic(), will.qos, will.retain);
+    pub(crate) fn allows_will(&self, client_id: &ClientId, user: Option<&str>, will: &Message) -> bool {
+        if self.auth.directory().is_some() && !self.may_be_granted_more(user) {
+            return self.rights_of_absent(client_id, user).publish(will.topic(), will.qos, will.retain);
         }
-        let is_denied = |client: &Subject<'_>| access.policy.withdraws(client, will.topic(), will.qos, will.retain);
+        let is_denied = |client: &Subject<'_>| self.policy.withdraws(client, will.topic(), will.qos, will.retain);
         !absent(client_id, user).is_some_and(|client| is_denied(&client))
     }
 }
@@ -226,14 +154,6 @@ impl Broker {
 fn absent<'a>(client_id: &'a str, user: Option<&'a str>) -> Option<Subject<'a>> {
     let is_free = user.is_none() && is_bridge(client_id);
     (!is_free).then(|| Subject { user, client_id, ..Subject::default() })
-}
-
-/// Whether a listener accepts the certificate that a client has come with, or that it has none.
-fn passes_tls(client: &ClientHandle, listener: &Listener) -> bool {
-    match client.info.tls.as_ref().and_then(|tls| tls.certificate.as_ref()) {
-        Some(certificate) => listener.tls().is_some_and(|tls| tls.still_accepts(certificate)),
-        None => listener.tls().is_none_or(|tls| !tls.requires_certificate()),
-    }
 }
 
 /// The rights of one publisher on one topic: a bit for each QoS, with and without the retain flag.

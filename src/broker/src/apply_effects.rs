@@ -5,9 +5,9 @@ use crate::drop_reason::DropReason;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::flush;
 use crate::outbound::local_group::LocalGroup;
-use crate::outbound::send_state::OfferResult;
+use crate::outbound::send_state::{OfferResult, queue_entries};
 use crate::outbound::subscriber::Subscriber;
-use crate::{Broker, routes, stats};
+use crate::{Broker, groups, routes, stats};
 use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall};
 use nightjar_mqtt::topic::is_shared;
 use nightjar_mqtt::{PacketType, ReasonCode, SubscriptionOptions};
@@ -58,7 +58,7 @@ impl EffectApplier {
             self.done.push((shard, Op::RemoveEntries { session, sequences }));
         }
         if let Some(client) = client {
-            self.broker.rename_next(&client, &mut client.lock());
+            queue_entries::rename_next(&self.broker, &client, &mut client.lock());
         }
     }
 
@@ -184,11 +184,11 @@ impl EffectHandler for EffectApplier {
                 }
                 Effect::Dropped { session, reason, .. } => self.overflowed(shard, session, reason),
                 Effect::QueuedForGroup(queued) => {
-                    let group = self.broker.on_queued_for_group(shard, *queued, &mut self.done);
+                    let group = groups::on_queued(&self.broker, shard, *queued, &mut self.done);
                     self.hand_out(group);
                 }
                 Effect::Taken(taken) => {
-                    let group = self.broker.on_take_result(shard, &taken, &mut self.done);
+                    let group = groups::on_take_result(&self.broker, shard, &taken, &mut self.done);
                     self.hand_out(group);
                 }
                 Effect::Returned { share, .. } => {
@@ -197,14 +197,14 @@ impl EffectHandler for EffectApplier {
                     self.hand_out(group);
                 }
                 Effect::Ended { client_id, .. } if client_id.starts_with('\0') => {
-                    self.broker.group_queue_ended(client_id.trim_start_matches('\0'));
+                    groups::queue_ended(&self.broker, client_id.trim_start_matches('\0'));
                 }
                 Effect::Ended { session, client_id, subscriptions } => {
                     self.presence_changed(&client_id);
                     self.last = None;
                     self.overflowed.remove(&(shard, session));
                     let shares = subscriptions.iter().filter(|filter| is_shared(filter));
-                    self.broker.session_ended((shard, session), shares, &mut self.done);
+                    groups::session_ended(&self.broker, (shard, session), shares, &mut self.done);
                     routes::remove_subscriber(&self.broker, shard, session, &subscriptions);
                 }
                 Effect::Attached { session, client_id, incarnation, epoch, present } => {
@@ -249,12 +249,12 @@ impl EffectHandler for EffectApplier {
     fn replaced(&mut self, shard: ShardId) {
         self.broker.shard_replaced(shard);
         self.broker.follow_replaced(shard);
-        self.broker.groups_replaced(shard, &mut self.done);
+        groups::shard_replaced(&self.broker, shard, &mut self.done);
     }
 
     fn applied(&mut self, _position: Position) {
         self.last = None;
-        std::mem::take(&mut self.waiting).iter().for_each(|group| self.broker.hand_out(group));
+        std::mem::take(&mut self.waiting).iter().for_each(|group| groups::hand_out(&self.broker, group));
         for ((shard, session, reason), count) in std::mem::take(&mut self.lost) {
             if let Some(name) = self.queue_name(shard, session) {
                 self.broker.incidents.dropped_from_store(&name, reason, count, self.broker.clock.now());

@@ -25,13 +25,16 @@
 
 mod access;
 mod apply_effects;
+mod backlog_reader;
 mod cluster;
 mod connect;
 mod connection;
+mod deliver;
 mod disconnect;
 mod drain;
 mod drop_reason;
 mod dynsec;
+mod groups;
 mod handle;
 mod ids;
 mod incidents;
@@ -46,9 +49,10 @@ mod presence;
 mod publish;
 mod refusal;
 mod registry;
+mod retained;
+mod rights;
 mod routes;
 mod session;
-mod shared_subscription;
 mod stats;
 mod sys;
 mod sys_topics;
@@ -58,9 +62,11 @@ mod trace;
 mod users;
 
 pub use crate::access::{Access, DeniedPublish, ForeignSession};
+#[cfg(feature = "simulation")]
+pub use crate::backlog_reader::run_once as read_backlog_once;
 pub use crate::cluster::api::{BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, SubscriptionScope};
-pub use crate::cluster::forward::count_dropped;
 pub use crate::connect::accept::{AdoptedSocket, Worker};
+pub use crate::deliver::forward::count_dropped;
 pub use crate::drop_reason::DropReason;
 pub use crate::dynsec::requests::Origin;
 pub use crate::handle::Handle;
@@ -71,8 +77,6 @@ pub use crate::listener::{Listener, ListenerSettings};
 pub use crate::loops::BRIDGE_PROPERTY;
 pub use crate::loops::reverse_bridges::OtherWay;
 pub use crate::loops::{CLOCK_PROPERTY, LoopDrops, STAMP_PROPERTY};
-#[cfg(feature = "simulation")]
-pub use crate::outbound::backlog::run_once as read_backlog_once;
 pub use crate::outbound::bridge_queue::{ORIGINAL_EXPIRY_PROPERTY, OVERLAPPING_IDENTIFIER, REPLAYED_IDENTIFIER};
 pub use crate::outbound::flush::flush as flush_outboxes;
 pub use crate::session::bridge::{
@@ -89,11 +93,12 @@ use crate::cluster::Cluster;
 use crate::ids::Ids;
 use crate::limits::counts::ConnectionCounts;
 use crate::outbound::bridge_queue::ExpectedBridges;
+use crate::publish::forwarded;
 use crate::registry::Registry;
 use crate::routes::Routes;
 use crate::time::steps::TrustedTime;
 use arc_swap::ArcSwap;
-use nightjar_base::ShardId;
+use nightjar_base::{ShardId, Wall};
 use nightjar_platform::clock::Clock;
 use nightjar_platform::entropy;
 use nightjar_store::Store;
@@ -122,9 +127,9 @@ pub struct Broker {
     /// The shared subscriptions that have members here.
     pub(crate) groups: crate::outbound::local_group::LocalGroups,
 
-    renewals: crate::session::owner::Renewals,
+    renewals: crate::rights::Renewals,
     pub(crate) ids: Ids,
-    backlog_reader: Arc<crate::outbound::backlog::BacklogReader>,
+    backlog_reader: Arc<crate::outbound::lanes::BacklogReader>,
     pub(crate) counters: stats::CounterRegistry,
     pub(crate) sys: sys_topics::SysTopics,
     pub(crate) presence_topics: sys_topics::PresenceTopics,
@@ -170,7 +175,7 @@ impl Broker {
             groups: crate::outbound::local_group::LocalGroups::default(),
             loops: crate::loops::LoopDetection::new(first_epoch),
 
-            renewals: crate::session::owner::Renewals::default(),
+            renewals: crate::rights::Renewals::default(),
             ids: Ids::new(first_epoch),
             backlog_reader: Arc::default(),
             counters: stats::CounterRegistry::default(),
@@ -278,6 +283,33 @@ impl Broker {
     /// Sends clients to other nodes, because this one cannot acknowledge.
     pub fn send_elsewhere(&self, others_serve: bool) {
         drain::send_elsewhere(self, others_serve);
+    }
+
+    /// The present authentication and access rules.
+    #[must_use]
+    pub fn access(&self) -> Arc<Access> {
+        self.access.load_full()
+    }
+
+    /// Makes a listener known before a thread accepts for it, so that the clients of one that it replaces can stay.
+    pub fn note_listener(&self, listener: &Arc<Listener>) {
+        self.listeners.opened(listener);
+    }
+
+    /// Replaces authentication and access rules, for connected clients too.
+    pub fn replace_access(&self, access: Access) {
+        rights::replace_access(self, access);
+    }
+
+    /// Disconnects clients whose certificates are no longer accepted, and those of closed listeners that no other would
+    /// let in.
+    pub fn drop_revoked(&self) {
+        rights::drop_revoked(self);
+    }
+
+    /// Delivers a message that another node has forwarded to the connections of this one.
+    pub fn deliver_forwarded(&self, forwarded: &Forwarded, now: Wall) {
+        forwarded::deliver(self, forwarded, now);
     }
 }
 

@@ -7,12 +7,14 @@
 //! limits of retained messages are for those of clients, so these are counted apart.
 
 use crate::disconnect::DisconnectCause;
+use crate::limits::overload;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::flush;
+use crate::publish::internal;
 use crate::publish::internal::InternalPublish;
 use crate::sys_topics::{PRESENCE_PREFIX, is_presence};
 use crate::time::timestamp::Time;
-use crate::{Broker, Handle};
+use crate::{Broker, Handle, retained};
 use nightjar_base::{ClientId, ShardId, Tick, Wall};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_platform::clock::Clock;
@@ -211,7 +213,7 @@ impl Broker {
                 Step::Sweep => self.sweep_presence(),
                 Step::Count => self.count_presence(),
             }
-            while self.holds_publishers_back() && !self.presence.is_stopped() {
+            while overload::holds_publishers_back(self) && !self.presence.is_stopped() {
                 std::thread::sleep(STORE_PAUSE);
             }
         }
@@ -240,7 +242,7 @@ impl Broker {
     fn tell(&self, change: &Change) {
         let Change { client_id, end, .. } = change;
         let Some(state) = topic_of(client_id, STATE) else { return };
-        let told = self.retained_message(&state).map(|(message, _)| message.payload() == b"1");
+        let told = retained::message(self, &state).map(|(message, _)| message.payload() == b"1");
         let was_absent = told == Some(false);
         match (self.whereabouts(client_id), end) {
             (Whereabouts::Elsewhere, _) => return,
@@ -284,11 +286,11 @@ impl Broker {
             message.expires = (!is_connected).then(|| self.clock.now().plus_seconds(KEPT_SECONDS));
             let (mut ops, now) = (Vec::new(), self.clock.now());
             if self.limits_retained() {
-                let before = self.retained_message(&topic).map(|(before, _)| before.size());
+                let before = retained::message(self, &topic).map(|(before, _)| before.size());
                 self.presence_topics.replace(before, is_kept.then(|| message.size()));
             }
             let options = InternalPublish { publication: None, skip_full_queues: true };
-            self.publish_message(&Arc::new(message), options, &mut ops, now);
+            internal::publish(self, &Arc::new(message), options, &mut ops, now);
             if !ops.is_empty() {
                 self.store.submit(&mut ops, None);
             }

@@ -3,12 +3,12 @@
 //! The values are retained but not durable: they live here, not in the store, and only filters that begin with `$SYS`
 //! get them [MQTT-4.7.2-1].
 
-use crate::Broker;
 use crate::cluster::api::ClusterCounts;
 use crate::message::MessageView;
 use crate::outbound::flush;
 use crate::routes::route::Route;
 use crate::stats::Totals;
+use crate::{Broker, publish};
 use nightjar_base::{ShardId, Tick};
 use nightjar_platform::task;
 use std::sync::Arc;
@@ -142,9 +142,9 @@ impl Broker {
         let now = self.clock.now();
         let mut source = MessageView::of_message(&message, now);
         source.retain = true;
-        let route: Route = self.route(message.topic(), 0);
+        let route: Route = publish::find_route(self, message.topic(), 0);
         let mut ops = Vec::new();
-        self.deliver(&source, &route, &mut ops, now);
+        publish::deliver(self, &source, &route, &mut ops, now);
         // At QoS 0 there is nothing durable, unless the operator wants QoS 0 kept for absent sessions.
         if !ops.is_empty() {
             self.store.submit(&mut ops, None);

@@ -8,7 +8,6 @@
 //! | `forward_targets` | the other processes that get one message |
 
 pub(crate) mod api;
-pub(crate) mod forward;
 pub(crate) mod forward_targets;
 pub(crate) mod pending_attaches;
 pub(crate) mod recent_publications;

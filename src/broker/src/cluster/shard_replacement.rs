@@ -76,6 +76,7 @@ impl Broker {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::publish;
     use crate::session::expiry::tests::{broker, leave};
     use nightjar_mqtt::SubscriptionOptions;
     use nightjar_shard::{Op, Subscription};
@@ -93,7 +94,7 @@ mod tests {
         let position = broker.store.submit(&mut vec![(shard, subscribe)], None);
         assert!(broker.store.wait_blocking(position, Duration::from_secs(30)));
         broker.load_sessions(shard);
-        let receivers = || broker.route("t", 0).plan().receivers.len();
+        let receivers = || publish::find_route(&broker, "t", 0).plan().receivers.len();
 
         for (is_in_snapshot, expected) in [(true, 1), (false, 0)] {
             broker.replace_shard(shard);

@@ -12,7 +12,7 @@ use crate::outbound::client::CloseReason;
 use crate::outbound::subscriber::Subscriber;
 use crate::refusal::ConnectError;
 use crate::session::SessionBinding;
-use crate::{Broker, routes};
+use crate::{Broker, rights, routes};
 use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall};
 use nightjar_mqtt::ReasonCode;
 use nightjar_platform::task;
@@ -186,7 +186,7 @@ impl Broker {
         });
         if let Some(subscriber) = subscriber {
             subscriber.set_remote_incarnation((!is_here).then_some(IncarnationId(incarnation)));
-            self.follow_login(&subscriber, is_here);
+            rights::follow_login(self, &subscriber, is_here);
         }
     }
 

@@ -46,7 +46,7 @@ impl Broker {
 
     /// The body of the backlog reader's thread. Returns when the broker stops.
     pub fn run_backlog_reader(&self) {
-        crate::outbound::backlog::run(self);
+        crate::backlog_reader::run(self);
     }
 
     /// Handles the effects of applied operations.

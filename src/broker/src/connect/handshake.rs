@@ -1,8 +1,8 @@
 //! From a new socket to an accepted CONNECT.
 
-use crate::limits::Limits;
 use crate::limits::half_sent::ArrivingShare;
 use crate::limits::overload::Lasting;
+use crate::limits::{Limits, overload};
 use crate::refusal::{ConnectError, ConnectRefused, send_connack};
 use crate::sys_topics::is_reserved_topic;
 use crate::{Broker, stats};
@@ -143,7 +143,7 @@ impl Broker {
             return Err(ConnectError::new(ReasonCode::ServerUnavailable, "the broker stops"));
         }
         // A bridge has no such limit, since it takes messages away.
-        if limits.memory_mark != u64::MAX && !self.has_memory_for(Lasting::Connection, CONNECTION_BYTES) {
+        if limits.memory_mark != u64::MAX && !overload::has_memory_for(self, Lasting::Connection, CONNECTION_BYTES) {
             return Err(ConnectError::new(ReasonCode::ServerBusy, "memory is above limits.memory_high_watermark"));
         }
         Ok(())

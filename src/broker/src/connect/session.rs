@@ -14,10 +14,10 @@ use crate::connection::Connection;
 use crate::connection::queued_jobs::QueuedJobs;
 use crate::connection::reauthentication::Reauthentication;
 use crate::connection::unfinished::UnfinishedPacket;
+use crate::deliver::backlog;
 use crate::limits::quotas::{Throttle, UserQuota};
 use crate::listener::{Arrival, Ingress};
 use crate::loops::{BRIDGE_PROPERTY, CLOCK_PROPERTY, connects_as_bridge, is_nightjar};
-use crate::outbound::backlog;
 use crate::outbound::client::{ClientHandle, CloseReason, ConnectionInfo};
 use crate::outbound::flush::FlushInbox;
 use crate::outbound::retained_replay::RetainedReplay;
@@ -26,7 +26,7 @@ use crate::registry::ClientLock;
 use crate::routes::route::RouteCache;
 use crate::session::SessionBinding;
 use crate::session::will::interval_as_expiry;
-use crate::{Broker, drain, ids, stats, trace};
+use crate::{Broker, drain, groups, ids, rights, stats, trace};
 use nightjar_auth::shown_user;
 use nightjar_base::ClientId;
 use nightjar_flow::{Inbound, Liveness, Outbound};
@@ -265,10 +265,10 @@ impl Broker {
         let shares: Vec<Arc<str>> = start.filters.keys().filter(|filter| is_shared(filter)).cloned().collect();
         self.presence.connected(&client);
         *start.subscriber.filters() = start.filters;
-        shares.iter().for_each(|share| self.join_group(share, &client));
+        shares.iter().for_each(|share| groups::join(self, share, &client));
         if let Some(session) = session {
             // Before any new message: the packet identifiers of these are in use.
-            self.resume_held(&client, session);
+            groups::resume_held(self, &client, session);
         }
         start.subscriber.connected(Arc::clone(&client));
         if session.is_some() && !client.lock().replays.is_empty() {
@@ -276,7 +276,7 @@ impl Broker {
             let ceilings = RetainedReplay::ceilings(self);
             client.lock().replays.iter_mut().for_each(|replay| replay.asked_at(&ceilings));
         }
-        self.catch_up(&client, &start.subscriber, &access);
+        rights::catch_up(self, &client, &start.subscriber, &access);
         let unusable = client.lock().close;
         // The broker may have begun to stop before this connection was registered.
         let stopping = self.drain.is_stopping().then_some(CloseReason::ShuttingDown);
@@ -293,7 +293,7 @@ impl Broker {
         if session.is_some() {
             backlog::read_next_page(self, &client);
         }
-        shares.iter().filter_map(|share| self.groups.get(share)).for_each(|group| self.hand_out(&group));
+        shares.iter().filter_map(|share| self.groups.get(share)).for_each(|group| groups::hand_out(self, &group));
         let now = self.clock.tick();
         let announced = if version == Version::V5 { limits.receive_maximum.into() } else { 65_535 };
         let alias_maximum = if version == Version::V5 { limits.topic_alias_maximum } else { 0 };

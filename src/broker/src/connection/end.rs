@@ -6,7 +6,7 @@ use crate::outbound::client::CloseReason;
 use crate::outbound::subscriber::{Filters, Subscriber};
 use crate::session::SessionBinding;
 use crate::session::will::DueWill;
-use crate::{Broker, routes, stats};
+use crate::{Broker, groups, rights, routes, stats};
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_policy::is_bridge;
 use nightjar_shard::{FIRST_UNSENT_IS_EXACT, Op, Will};
@@ -30,7 +30,7 @@ impl Connection {
             (state.finish(), sent, sent <= state.out.next().max(state.certainly_sent), drops)
         };
         // Before its routes go: with the last of them, what waits behind these is passed on.
-        self.broker.return_to_groups(shared);
+        groups::take_back(&self.broker, shared);
         self.broker.incidents.ended(&self.client, &end.describe(), &drops, self.broker.clock.now());
         let filters = self.subscriber.disconnected(&self.client, sent);
         // All nodes queue the same for it, and the others do not know what its credentials grant. One of them may even have let
@@ -40,7 +40,7 @@ impl Connection {
                 || !self.broker.still_owns(&of, &self.subscriber)
         };
         if !self.broker.cluster.is_standalone() && self.binding.filter(|of| of.queue).is_some_and(may_differ) {
-            self.broker.follow_login(&self.subscriber, false);
+            rights::follow_login(&self.broker, &self.subscriber, false);
         }
         if self.subscriber.session.is_some() && !self.subscriber.rights().is_open() {
             self.broker.routes.changed();
@@ -49,7 +49,7 @@ impl Connection {
         let now = self.broker.clock.now();
         let mut ops = std::mem::take(&mut self.ops);
         let goes_on = self.expiry > 0 && self.binding.is_some_and(|binding| binding.queue);
-        self.broker.leave_groups(&self.client, goes_on, &mut ops);
+        groups::leave_all(&self.broker, &self.client, goes_on, &mut ops);
         let mut last = Vec::new();
         if let Some(binding) = self.binding {
             // Not if it has not reached everything that an earlier one may have sent.
@@ -168,7 +168,7 @@ impl Broker {
         ops: &mut Vec<(ShardId, Op)>,
     ) {
         if !resumes {
-            self.redistribute_queue(shard, session, true).await;
+            groups::redistribute_queue(self, shard, session, true).await;
         }
         let now = self.clock.now();
         let due = {

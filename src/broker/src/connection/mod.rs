@@ -24,17 +24,18 @@ use crate::connection::queued_jobs::QueuedJobs;
 use crate::connection::reauthentication::Reauthentication;
 use crate::connection::subscribe::wait_for_barrier;
 use crate::connection::unfinished::UnfinishedPacket;
+use crate::deliver::backlog;
 use crate::disconnect::DisconnectCause;
 use crate::limits::Limits;
 use crate::limits::quotas::{QuotaGuard, Throttle};
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::retained_replay::RetainedReplay;
+use crate::outbound::send_state;
 use crate::outbound::send_state::PendingAck;
 use crate::outbound::subscriber::Subscriber;
-use crate::outbound::{backlog, send_state};
 use crate::routes::route::RouteCache;
 use crate::session::SessionBinding;
-use crate::{Broker, trace};
+use crate::{Broker, groups, trace};
 use nightjar_base::{Position, ShardId, Wall};
 use nightjar_flow::{Inbound, Liveness};
 use nightjar_mqtt::Version;
@@ -309,13 +310,13 @@ impl Connection {
     pub(crate) fn window_opened(&mut self) {
         let mut state = self.client.lock();
         state.note_completed();
-        if state.has_waiting() && state.send_queued(&self.broker) {
+        if state.has_waiting() && state.send_queued(&self.broker.time) {
             self.client.schedule(&mut state);
         }
         let needs_backlog = state.needs_backlog();
         let groups: Vec<_> = state.groups().iter().filter(|group| group.has_waiting()).cloned().collect();
         drop(state);
-        groups.iter().for_each(|group| self.broker.hand_out(group));
+        groups.iter().for_each(|group| groups::hand_out(&self.broker, group));
         if needs_backlog {
             backlog::read_next_page(&self.broker, &self.client);
         }

@@ -7,10 +7,10 @@ use crate::loops::{LoopVerdict, Sender};
 use crate::message::MessageView;
 use crate::outbound::client::CloseReason;
 use crate::outbound::send_state::{AckReason, PendingAck};
-use crate::publish::Outcome;
+use crate::publish::{Outcome, admission};
 use crate::routes::route::Route;
 use crate::topics::Seen;
-use crate::{loops, stats, trace};
+use crate::{groups, loops, publish, stats, trace};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_flow::{Acked, Arrival, SharedMessage, digest};
 use nightjar_mqtt::{
@@ -222,7 +222,7 @@ impl Connection {
         if !self.limits.takes_topic(name) {
             return Err(DisconnectCause::Violation(ReasonCode::TopicNameInvalid, "topic too long or too deep"));
         }
-        let mut route = self.broker.route(name, self.subscriber.id);
+        let mut route = publish::find_route(&self.broker, name, self.subscriber.id);
         route.may_publish = MayPublish::of(&self.subscriber.rights(), name);
         route.source = self.broker.topics.publisher(name, &self.client.client_id);
         let route = Arc::new(route);
@@ -270,27 +270,28 @@ impl Connection {
             source.publication = self.publication(publish, arrival, &source);
             source.queued_jobs = self.queued_jobs.shares();
             let admitted = if self.is_bridge_connection {
-                broker.admit_bridged(&mut source, route)
+                admission::admit_bridged(broker, &mut source, route)
             } else {
-                broker.admit(&source, route)
+                admission::admit(broker, &source, route)
             };
             if let Ok(admitted) = &admitted {
                 queued_jobs.extend(admitted.queued_groups().cloned());
             }
             match admitted {
                 Err(limit) => Outcome::Refused(limit),
-                Ok(admitted) if publish.retain && !is_outdated => match broker.admit_retained(&source) {
+                Ok(admitted) if publish.retain && !is_outdated => match admission::admit_retained(broker, &source) {
                     Ok(()) => {
-                        let (outcome, position) = broker.deliver_retained(&source, route, admitted, &mut self.ops, now);
+                        let (outcome, position) =
+                            publish::deliver_retained(broker, &source, route, admitted, &mut self.ops, now);
                         (self.waits_for, self.store_backpressure) = (Some(position), true);
                         outcome
                     }
                     Err(limit) => {
-                        broker.withdraw(admitted);
+                        admission::withdraw(broker, admitted);
                         Outcome::Refused(limit)
                     }
                 },
-                Ok(admitted) => broker.deliver_admitted(&source, route, admitted, &mut self.ops, now),
+                Ok(admitted) => publish::deliver_admitted(broker, &source, route, admitted, &mut self.ops, now),
             }
         };
         if outcome == Outcome::NoSubscribers {
@@ -401,7 +402,7 @@ impl Connection {
             (acked, state.take_full_mark())
         };
         if was_full {
-            self.broker.note_room(&self.client);
+            groups::note_room(&self.client);
         }
         self.record_ack(acked)
     }

@@ -4,10 +4,10 @@
 //! A publisher that is too fast is slowed in one way: its packets are held back, in order and up to a bound, until the
 //! store or its rate allows them. Its acknowledgements and pings overtake them.
 
-use crate::connection::Connection;
+use crate::connection::{Connection, unfinished};
 use crate::disconnect::DisconnectCause;
-use crate::limits::Limits;
 use crate::limits::quotas::Throttle;
+use crate::limits::{Limits, overload};
 use crate::outbound::client::CloseReason;
 use crate::stats;
 use nightjar_config::RatePolicy;
@@ -45,7 +45,7 @@ impl Connection {
     pub(super) fn poll_pause(&mut self, context: &mut Context<'_>) -> Poll<()> {
         loop {
             if self.store_backpressure && self.pause.is_none() {
-                self.store_backpressure = self.broker.holds_publishers_back();
+                self.store_backpressure = overload::holds_publishers_back(&self.broker);
                 if self.store_backpressure {
                     self.pause = Some(Box::pin(task::sleep(CONGESTION_PAUSE)));
                 }
@@ -114,7 +114,7 @@ impl Connection {
         // What a bridge brings is no client's.
         if self.limits.memory_mark != u64::MAX {
             let bytes = self.partial.len() + self.client.stream.unfinished();
-            self.broker.note_unfinished(&mut self.unfinished, &self.client, bytes);
+            unfinished::note(&self.broker, &mut self.unfinished, &self.client, bytes);
         }
     }
 

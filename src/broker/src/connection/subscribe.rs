@@ -4,15 +4,16 @@
 //! that is published after the SUBACK is delivered, and a crash in between leaves at worst an unused route.
 
 use crate::connection::{Ack, Connection};
+use crate::deliver::backlog;
 use crate::disconnect::DisconnectCause;
+use crate::limits::overload;
 use crate::limits::overload::Lasting;
 use crate::limits::reached::LimitReached;
-use crate::outbound::backlog;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::retained_replay::RetainedReplay;
 use crate::outbound::send_state::{AckReason, PendingAck};
 use crate::session::bridge::RETAINED_WITHIN_PROPERTY;
-use crate::{Broker, SubscriptionScope, routes, stats};
+use crate::{Broker, SubscriptionScope, groups, retained, routes, stats};
 use nightjar_base::{Position, ShardId, Wall};
 use nightjar_mqtt::property::AckProperties;
 use nightjar_mqtt::{
@@ -165,7 +166,7 @@ impl Connection {
         self.needs_barrier |= !self.broker.cluster.is_standalone();
         self.subscriber.filters().insert(Arc::clone(&filter), options);
         if topic::is_shared(&filter) {
-            self.broker.join_group(&filter, &self.client);
+            groups::join(&self.broker, &filter, &self.client);
             // Messages that wait for the group may be for this member.
             self.window_opened = true;
         }
@@ -183,7 +184,7 @@ impl Connection {
         if total != usize::MAX && self.broker.routes.router().len() >= total {
             return Some(LimitReached::SubscriptionsTotal);
         }
-        (!self.broker.has_memory_for(Lasting::Subscription, filter.len() + SUBSCRIPTION_BYTES))
+        (!overload::has_memory_for(&self.broker, Lasting::Subscription, filter.len() + SUBSCRIPTION_BYTES))
             .then_some(LimitReached::Memory)
     }
 
@@ -204,7 +205,7 @@ impl Connection {
         // In a cluster, other nodes may have acknowledged messages that are not here yet.
         if self.broker.cluster.is_standalone() {
             for grant in granted.iter_mut().filter(|grant| grant.replay) {
-                grant.replay = !self.broker.nothing_retained(&grant.filter);
+                grant.replay = !retained::none_for(&self.broker, &grant.filter);
             }
         }
         // A replay in progress for the same filter is replaced, also one of this packet.
@@ -259,7 +260,7 @@ impl Connection {
             if let Some((filter, _)) = known {
                 routes::remove(&self.broker, &self.subscriber, &filter);
                 if topic::is_shared(&filter) {
-                    self.broker.leave_group(&filter, &self.client, &mut self.ops);
+                    groups::leave(&self.broker, &filter, &self.client, &mut self.ops);
                 }
                 codes.push(ReasonCode::Success);
                 removed.push(filter);

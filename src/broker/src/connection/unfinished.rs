@@ -58,50 +58,48 @@ impl Drop for UnfinishedPacket {
     }
 }
 
-impl Broker {
-    /// Notes that `client` holds `bytes` of a packet of which more is to come. If all hold too much, connections are told to
-    /// end; this one may be among them.
-    #[inline]
-    pub(crate) fn note_unfinished(&self, packet: &mut UnfinishedPacket, client: &Arc<ClientHandle>, bytes: usize) {
-        let bytes = if bytes < SMALL_PACKET { 0 } else { bytes as u64 };
-        let before = packet.0.as_ref().map_or(0, |holder| holder.bytes.load(Ordering::Relaxed));
-        if bytes == before {
-            return;
-        }
-        let all = &self.unfinished;
-        let holder = packet.0.get_or_insert_with(|| {
-            let (id, client, (bytes, since)) = (client.id, Arc::downgrade(client), Default::default());
-            let holder = Arc::new(Holder { id, client, bytes, since, all: Arc::clone(all) });
-            all.holders.lock().insert(id, Arc::clone(&holder));
-            holder
-        });
-        if bytes > 0 && (before == 0 || bytes < before) {
-            holder.since.store(self.clock.tick().0, Ordering::Relaxed);
-        }
-        if holder.set(bytes) > self.limits.load().memory_mark / PART && bytes > before {
-            self.end_largest_unfinished();
-        }
+/// Notes that `client` holds `bytes` of a packet of which more is to come. If all hold too much, connections are told to
+/// end; this one may be among them.
+#[inline]
+pub(crate) fn note(broker: &Broker, packet: &mut UnfinishedPacket, client: &Arc<ClientHandle>, bytes: usize) {
+    let bytes = if bytes < SMALL_PACKET { 0 } else { bytes as u64 };
+    let before = packet.0.as_ref().map_or(0, |holder| holder.bytes.load(Ordering::Relaxed));
+    if bytes == before {
+        return;
     }
+    let all = &broker.unfinished;
+    let holder = packet.0.get_or_insert_with(|| {
+        let (id, client, (bytes, since)) = (client.id, Arc::downgrade(client), Default::default());
+        let holder = Arc::new(Holder { id, client, bytes, since, all: Arc::clone(all) });
+        all.holders.lock().insert(id, Arc::clone(&holder));
+        holder
+    });
+    if bytes > 0 && (before == 0 || bytes < before) {
+        holder.since.store(broker.clock.tick().0, Ordering::Relaxed);
+    }
+    if holder.set(bytes) > broker.limits.load().memory_mark / PART && bytes > before {
+        end_largest(broker);
+    }
+}
 
-    #[cold]
-    fn end_largest_unfinished(&self) {
-        let (limit, now) = (self.limits.load().memory_mark / PART, self.clock.tick());
-        // Locked to the end, so that two threads do not both make room.
-        let holders = self.unfinished.holders.lock();
-        let mut held: Vec<_> = holders.values().map(|of| (of.bytes.load(Ordering::Relaxed), of)).collect();
-        let mut total: u64 = held.iter().map(|(bytes, _)| bytes).sum();
-        if total <= limit {
-            return;
+#[cold]
+fn end_largest(broker: &Broker) {
+    let (limit, now) = (broker.limits.load().memory_mark / PART, broker.clock.tick());
+    // Locked to the end, so that two threads do not both make room.
+    let holders = broker.unfinished.holders.lock();
+    let mut held: Vec<_> = holders.values().map(|of| (of.bytes.load(Ordering::Relaxed), of)).collect();
+    let mut total: u64 = held.iter().map(|(bytes, _)| bytes).sum();
+    if total <= limit {
+        return;
+    }
+    let age = |holder: &Holder| now.since(Tick(holder.since.load(Ordering::Relaxed))) + 1;
+    held.sort_by_cached_key(|(bytes, holder)| Reverse(bytes.saturating_mul(age(holder))));
+    for (bytes, holder) in held {
+        if total <= limit - limit / ROOM {
+            break;
         }
-        let age = |holder: &Holder| now.since(Tick(holder.since.load(Ordering::Relaxed))) + 1;
-        held.sort_by_cached_key(|(bytes, holder)| Reverse(bytes.saturating_mul(age(holder))));
-        for (bytes, holder) in held {
-            if total <= limit - limit / ROOM {
-                break;
-            }
-            total -= bytes;
-            holder.set(0);
-            holder.client.upgrade().iter().for_each(|client| client.close(CloseReason::MemoryShort));
-        }
+        total -= bytes;
+        holder.set(0);
+        holder.client.upgrade().iter().for_each(|client| client.close(CloseReason::MemoryShort));
     }
 }

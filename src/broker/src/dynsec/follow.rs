@@ -8,7 +8,7 @@
 use crate::outbound::client::CloseReason;
 use crate::outbound::subscriber::Subscriber;
 use crate::users::SHARD;
-use crate::{Broker, routes};
+use crate::{Broker, rights, routes};
 use nightjar_base::ShardId;
 use nightjar_dynsec::Concerned;
 use nightjar_platform::task;
@@ -58,7 +58,7 @@ impl Broker {
         match self.few_concerned(&concerned) {
             Some(few) => {
                 if few.iter().filter(|subscriber| self.hold_to_roles(subscriber, &concerned)).count() > 0 {
-                    self.rights_changed();
+                    rights::changed(self);
                 }
             }
             None => self.dynsec.backlog.add(concerned),
@@ -71,7 +71,7 @@ impl Broker {
     /// A snapshot of another node has replaced a shard. Its sessions may have other owners and logins now.
     pub(crate) fn follow_replaced(&self, shard: ShardId) {
         let all: Vec<_> = self.routes.of_shard(shard).values().cloned().collect();
-        all.iter().for_each(|subscriber| self.follow_login(subscriber, false));
+        all.iter().for_each(|subscriber| rights::follow_login(self, subscriber, false));
         if shard == SHARD && self.dynsec.directory.has_been_on() {
             self.follow(Concerned::everyone());
         }
@@ -108,13 +108,7 @@ impl Broker {
             }
             task::yield_now().await;
         }
-        self.rights_changed();
-    }
-
-    /// What was decided by the old rights of sessions is decided again.
-    pub(crate) fn rights_changed(&self) {
-        self.groups.look_again();
-        self.routes.changed();
+        rights::changed(self);
     }
 
     /// Gives a session the rights of its owner, and ends its connection if that is due. Returns whether it is concerned.
@@ -129,7 +123,7 @@ impl Broker {
         if let Some(client) = client.filter(|client| has_changed && !is_ours(client.info.identity.method)) {
             self.dynsec.put_out(&client, CloseReason::RightsChanged);
         }
-        self.hold_to_access(subscriber);
+        rights::hold_to_access(self, subscriber);
         true
     }
 }

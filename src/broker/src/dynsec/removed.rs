@@ -3,8 +3,8 @@
 //! They are in other shards than the users. So the log keeps the name, and keeps everybody of that name out, until the leader of
 //! its shard has ended them all. After a crash the next leader goes on.
 
-use crate::Broker;
 use crate::users::SHARD;
+use crate::{Broker, groups};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_dynsec::{Command, Id};
 use nightjar_platform::task;
@@ -57,7 +57,7 @@ impl Broker {
         removed.retain(|user| still.binary_search(user).is_ok());
         let mut ops = Vec::new();
         for (shard, session) in sessions.into_iter().flat_map(|(_, sessions)| sessions) {
-            self.redistribute_queue(shard, session, true).await;
+            groups::redistribute_queue(self, shard, session, true).await;
             ops.push((shard, Op::End { session }));
         }
         let incarnation = self.cluster.incarnation();

@@ -2,6 +2,7 @@
 
 use crate::ids::LASTING;
 use crate::inspect::Time;
+use crate::limits::overload;
 use crate::{Handle, Totals, ids};
 use nightjar_base::{Tick, Wall};
 use nightjar_store::{Durability, Health, Stats};
@@ -176,7 +177,7 @@ impl Handle {
     /// Whether publishers have been held back for seconds, because the store or another node does not keep up.
     #[must_use]
     pub fn holds_publishers_back(&self) -> bool {
-        self.broker.has_held_publishers_back()
+        overload::has_held_publishers_back(&self.broker)
     }
 
     /// Whether the broker is being stopped.

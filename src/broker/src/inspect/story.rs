@@ -9,7 +9,7 @@ use crate::inspect::{ClientFilter, SubscriptionOfClient, Time, Unnamed};
 use crate::names::{is_cut, messages, named, short};
 use crate::outbound::client::ClientHandle;
 use crate::outbound::subscriber::Subscriber;
-use crate::{Handle, routes};
+use crate::{Handle, retained, routes};
 use nightjar_auth::shown_user;
 use nightjar_base::Wall;
 use nightjar_mqtt::{QoS, topic};
@@ -304,7 +304,7 @@ impl Handle {
             }
             Kind::ConnectRefused | Kind::Disconnected => false,
         });
-        if let Some((retained, _)) = self.broker.retained_message(name) {
+        if let Some((retained, _)) = retained::message(&self.broker, name) {
             let bytes = retained.payload().len();
             let text = format!("It has a retained message of {bytes} bytes: new subscribers get it.");
             story.state.push(Sentence::new("retained", None, text));

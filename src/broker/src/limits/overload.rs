@@ -3,6 +3,7 @@
 
 use crate::Broker;
 use nightjar_base::Tick;
+use nightjar_platform::clock::Clock;
 use nightjar_platform::memory;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -63,103 +64,90 @@ impl Pressure {
     pub(crate) fn disk(&self) -> bool {
         self.disk.load(Ordering::Relaxed)
     }
-}
-
-impl Broker {
-    /// Whether publishers of durable messages have to wait, for the store or for other nodes.
-    pub(crate) fn holds_publishers_back(&self) -> bool {
-        let is_held_back = self.store.congested() || self.cluster.is_behind();
-        if !is_held_back {
-            self.pressure.room_at.store(self.clock.tick().0, Ordering::Relaxed);
-        }
-        is_held_back
-    }
-
-    /// Whether publishers have been held back for so long that another node should have them.
-    pub(crate) fn has_held_publishers_back(&self) -> bool {
-        let room_at = Tick(self.pressure.room_at.load(Ordering::Relaxed));
-        self.clock.tick().since(room_at) >= HELD_BACK_AFTER_MS && self.holds_publishers_back()
-    }
-
-    /// Whether `bytes` more may be taken for `what`. Asked before they are.
-    pub(crate) fn has_memory_for(&self, what: Lasting, bytes: usize) -> bool {
-        let taken = self.pressure.taken.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
-        if taken >= MEASURED_EVERY {
-            self.check_memory();
-        }
-        !self.pressure.memory[what as usize].load(Ordering::Relaxed)
-    }
-
-    /// Checks memory, disk and store, and logs when memory or disk passes its mark. Called once a second.
-    pub(crate) fn check_watermarks(&self) {
-        self.holds_publishers_back();
-        self.check_memory();
-        if self.pressure.memory() {
-            self.backlog_reader.count_waiting();
-        }
-        self.check_disk();
-    }
-
-    pub(crate) fn check_memory(&self) {
-        self.pressure.taken.store(0, Ordering::Relaxed);
-        let (mark, (resident, _)) = (self.limits.load().memory_mark, memory::resident_bytes());
-        // Far above the mark, as below it, what was freed makes no difference.
-        let matters =
-            resident > Lasting::RetainedTopic.mark(mark) && resident <= mark.saturating_add(mark / FREED_PART);
-        let used = resident.saturating_sub(if matters { self.freed_bytes().min(mark / FREED_PART) } else { 0 });
-        for what in [Lasting::RetainedTopic, Lasting::Subscription, Lasting::Connection] {
-            let is_above = used > what.mark(mark);
-            if self.pressure.memory[what as usize].swap(is_above, Ordering::Relaxed) == is_above {
-                continue;
-            }
-            match (what, is_above) {
-                (Lasting::RetainedTopic, true) => {
-                    tracing::warn!(
-                        resident,
-                        mark,
-                        "memory is near limits.memory_high_watermark: no new retained topics"
-                    );
-                }
-                (Lasting::Connection, true) => tracing::warn!(
-                    resident,
-                    mark,
-                    "memory is above limits.memory_high_watermark: no new connections, subscriptions and retained topics"
-                ),
-                (Lasting::Connection, false) => {
-                    tracing::info!(resident, "memory is below limits.memory_high_watermark again")
-                }
-                (Lasting::RetainedTopic, false) => {
-                    tracing::info!(resident, "there is memory for new retained topics again")
-                }
-                (Lasting::Subscription, _) => {}
-            }
-        }
-    }
 
     /// What the allocator keeps for later, as it said a short while ago.
-    fn freed_bytes(&self) -> u64 {
-        let (begun, due) = (self.clock.micros(), &self.pressure.freed_due);
+    fn freed_bytes(&self, clock: &Clock) -> u64 {
+        let (begun, due) = (clock.micros(), &self.freed_due);
         let is_due = |at| (at <= begun).then_some(u64::MAX);
         if due.fetch_update(Ordering::Relaxed, Ordering::Relaxed, is_due).is_ok() {
-            self.pressure.freed.store(memory::freed_bytes(), Ordering::Relaxed);
-            let ended = self.clock.micros();
+            self.freed.store(memory::freed_bytes(), Ordering::Relaxed);
+            let ended = clock.micros();
             due.store(ended + FREED_PAUSE * ended.saturating_sub(begun), Ordering::Relaxed);
         }
-        self.pressure.freed.load(Ordering::Relaxed)
+        self.freed.load(Ordering::Relaxed)
     }
+}
 
-    fn check_disk(&self) {
-        let limits = self.limits.load();
-        let disk = limits.disk_mark > 0 && self.store.free_space().is_some_and(|free| free < limits.disk_mark);
-        if self.pressure.disk.swap(disk, Ordering::Relaxed) != disk {
-            if disk {
-                tracing::warn!(
-                    mark = limits.disk_mark,
-                    "free space is below limits.disk_low_watermark: no more messages are kept"
-                );
-            } else {
-                tracing::info!("free space is above limits.disk_low_watermark again");
+/// Whether publishers of durable messages have to wait, for the store or for other nodes.
+pub(crate) fn holds_publishers_back(broker: &Broker) -> bool {
+    let is_held_back = broker.store.congested() || broker.cluster.is_behind();
+    if !is_held_back {
+        broker.pressure.room_at.store(broker.clock.tick().0, Ordering::Relaxed);
+    }
+    is_held_back
+}
+
+/// Whether publishers have been held back for so long that another node should have them.
+pub(crate) fn has_held_publishers_back(broker: &Broker) -> bool {
+    let room_at = Tick(broker.pressure.room_at.load(Ordering::Relaxed));
+    broker.clock.tick().since(room_at) >= HELD_BACK_AFTER_MS && holds_publishers_back(broker)
+}
+
+/// Whether `bytes` more may be taken for `what`. Asked before they are.
+pub(crate) fn has_memory_for(broker: &Broker, what: Lasting, bytes: usize) -> bool {
+    let taken = broker.pressure.taken.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
+    if taken >= MEASURED_EVERY {
+        check_memory(broker);
+    }
+    !broker.pressure.memory[what as usize].load(Ordering::Relaxed)
+}
+
+pub(crate) fn check_memory(broker: &Broker) {
+    broker.pressure.taken.store(0, Ordering::Relaxed);
+    let (mark, (resident, _)) = (broker.limits.load().memory_mark, memory::resident_bytes());
+    // Far above the mark, as below it, what was freed makes no difference.
+    let matters = resident > Lasting::RetainedTopic.mark(mark) && resident <= mark.saturating_add(mark / FREED_PART);
+    let used = resident.saturating_sub(if matters {
+        broker.pressure.freed_bytes(&broker.clock).min(mark / FREED_PART)
+    } else {
+        0
+    });
+    for what in [Lasting::RetainedTopic, Lasting::Subscription, Lasting::Connection] {
+        let is_above = used > what.mark(mark);
+        if broker.pressure.memory[what as usize].swap(is_above, Ordering::Relaxed) == is_above {
+            continue;
+        }
+        match (what, is_above) {
+            (Lasting::RetainedTopic, true) => {
+                tracing::warn!(resident, mark, "memory is near limits.memory_high_watermark: no new retained topics");
             }
+            (Lasting::Connection, true) => tracing::warn!(
+                resident,
+                mark,
+                "memory is above limits.memory_high_watermark: no new connections, subscriptions and retained topics"
+            ),
+            (Lasting::Connection, false) => {
+                tracing::info!(resident, "memory is below limits.memory_high_watermark again")
+            }
+            (Lasting::RetainedTopic, false) => {
+                tracing::info!(resident, "there is memory for new retained topics again")
+            }
+            (Lasting::Subscription, _) => {}
+        }
+    }
+}
+
+pub(crate) fn check_disk(broker: &Broker) {
+    let limits = broker.limits.load();
+    let disk = limits.disk_mark > 0 && broker.store.free_space().is_some_and(|free| free < limits.disk_mark);
+    if broker.pressure.disk.swap(disk, Ordering::Relaxed) != disk {
+        if disk {
+            tracing::warn!(
+                mark = limits.disk_mark,
+                "free space is below limits.disk_low_watermark: no more messages are kept"
+            );
+        } else {
+            tracing::info!("free space is above limits.disk_low_watermark again");
         }
     }
 }

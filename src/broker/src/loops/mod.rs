@@ -12,7 +12,7 @@ use crate::loops::reverse_bridges::ReverseBridges;
 use crate::outbound::subscriber::Subscriber;
 use crate::routes::route::Route;
 use crate::sys_topics::is_reserved_topic;
-use crate::{Broker, Handle, ids, stats};
+use crate::{Broker, Handle, ids, retained, stats};
 use nightjar_base::{ClientId, Tick, Wall};
 use nightjar_mqtt::property::{Forwarded, append_user, forwarded_in};
 use nightjar_mqtt::{Connect, Message, PublishRef, QoS, without_user};
@@ -258,43 +258,41 @@ pub(crate) fn has_new_stamp(message: &Message) -> bool {
     stamp_of(message).is_some_and(|stamp| stamp.hops == 0)
 }
 
-impl Broker {
-    /// What is published from now on is newer than the value of `topic`, even if that came before the start, by a clock that is ahead.
-    fn observe_retained(&self, topic: &str, now: Wall) {
-        let stamp = self.retained_message(topic).and_then(|(message, _)| stamp_of(&message));
-        if let Some(stamp) = stamp.filter(|stamp| stamp.published(now).is_some()) {
-            self.loops.observe(stamp.number);
-        }
+/// What is published from now on is newer than the value of `topic`, even if that came before the start, by a clock that is ahead.
+fn observe_retained(broker: &Broker, topic: &str, now: Wall) {
+    let stamp = retained::message(broker, topic).and_then(|(message, _)| stamp_of(&message));
+    if let Some(stamp) = stamp.filter(|stamp| stamp.published(now).is_some()) {
+        broker.loops.observe(stamp.number);
     }
+}
 
-    /// When the message was published that is retained on `topic`.
-    fn retained_since(&self, topic: &str, now: Wall) -> Option<Published> {
-        let (message, at) = self.retained_message(topic)?;
-        self.published(&message, at, now)
-    }
+/// When the message was published that is retained on `topic`.
+fn retained_since(broker: &Broker, topic: &str, now: Wall) -> Option<Published> {
+    let (message, at) = retained::message(broker, topic)?;
+    published(broker, &message, at, now)
+}
 
-    /// When a message was published that was retained here `at` this time. Without a stamp it is a client's of this broker.
-    pub(crate) fn published(&self, message: &Message, at: Wall, now: Wall) -> Option<Published> {
-        let of_client = || Stamp::of_retained(ids::broker_id(self), at, message.topic(), message.payload());
-        stamp_of(message).unwrap_or_else(of_client).published(now)
-    }
+/// When a message was published that was retained here `at` this time. Without a stamp it is a client's of this broker.
+pub(crate) fn published(broker: &Broker, message: &Message, at: Wall, now: Wall) -> Option<Published> {
+    let of_client = || Stamp::of_retained(ids::broker_id(broker), at, message.topic(), message.payload());
+    stamp_of(message).unwrap_or_else(of_client).published(now)
+}
 
-    /// A message that was retained `at` this time, for a bridge, which tells the other broker how old it is.
-    pub(crate) fn retained_for_bridge(&self, message: &Arc<Message>, at: Wall) -> Arc<Message> {
-        if stamp_of(message).is_some() || is_reserved_topic(message.topic()) {
-            return Arc::clone(message);
-        }
-        let stamp = Stamp::of_retained(ids::broker_id(self), at, message.topic(), message.payload());
-        with_stamp(message, &stamp)
+/// A message that was retained `at` this time, for a bridge, which tells the other broker how old it is.
+pub(crate) fn retained_for_bridge(broker: &Broker, message: &Arc<Message>, at: Wall) -> Arc<Message> {
+    if stamp_of(message).is_some() || is_reserved_topic(message.topic()) {
+        return Arc::clone(message);
     }
+    let stamp = Stamp::of_retained(ids::broker_id(broker), at, message.topic(), message.payload());
+    with_stamp(message, &stamp)
+}
 
-    /// A message from inside (a will, an operator's), stamped if bridges may carry it away.
-    pub(crate) fn stamped(&self, message: &Arc<Message>) -> Arc<Message> {
-        if self.loops.bridge_count() == 0 || is_reserved_topic(message.topic()) {
-            return Arc::clone(message);
-        }
-        with_stamp(message, &self.loops.stamp(ids::broker_id(self), message.payload(), message.qos, self.clock.now()))
+/// A message from inside (a will, an operator's), stamped if bridges may carry it away.
+pub(crate) fn stamped(broker: &Broker, message: &Arc<Message>) -> Arc<Message> {
+    if broker.loops.bridge_count() == 0 || is_reserved_topic(message.topic()) {
+        return Arc::clone(message);
     }
+    with_stamp(message, &broker.loops.stamp(ids::broker_id(broker), message.payload(), message.qos, broker.clock.now()))
 }
 
 pub(crate) fn with_stamp(message: &Message, stamp: &Stamp) -> Arc<Message> {
@@ -360,7 +358,7 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &PublishRef<'_>
             // When a message of a remote was published is not known: it may have waited there.
             let is_timed = !from.is_bridge_connection;
             if is_timed && publish.retain && !loops.guard.lock().knows_value(topic) {
-                broker.observe_retained(topic, from.now);
+                observe_retained(broker, topic, from.now);
             }
             Stamp { is_timed, ..loops.stamp(ids::broker_id(broker), publish.payload, publish.qos, from.now) }
         }
@@ -374,7 +372,7 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &PublishRef<'_>
         return LoopVerdict::Stamped(properties);
     }
     // What a client publishes here is the newest value.
-    let stored = if carried.is_some() { broker.retained_since(topic, from.now) } else { None };
+    let stored = if carried.is_some() { retained_since(broker, topic, from.now) } else { None };
     let is_outdated = loops.guard.lock().is_outdated(topic, published, stored);
     if is_outdated && carried.is_some() { LoopVerdict::Outdated(properties) } else { LoopVerdict::Stamped(properties) }
 }

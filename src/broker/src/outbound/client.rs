@@ -5,9 +5,9 @@
 //! the socket was full.
 
 use crate::listener::Ingress;
-use crate::outbound::backlog::BacklogReader;
 use crate::outbound::flush;
 use crate::outbound::flush::FlushInbox;
+use crate::outbound::lanes::BacklogReader;
 use crate::outbound::outbox::Outbox;
 use crate::outbound::send_state::SendState;
 use crate::outbound::socket_state::SocketState;
@@ -349,7 +349,7 @@ impl ClientHandle {
         if !state.outbox.is_empty() {
             self.schedule(&mut state);
         } else if state.needs_backlog() {
-            crate::outbound::backlog::request(self, &mut state);
+            crate::outbound::lanes::request(self, &mut state);
         }
     }
 
@@ -429,7 +429,7 @@ impl nightjar_store::Waiter for ClientHandle {
             self.schedule(&mut state);
         }
         if state.needs_backlog() {
-            crate::outbound::backlog::request(&self, &mut state);
+            crate::outbound::lanes::request(&self, &mut state);
         }
     }
 }

@@ -1,10 +1,10 @@
 //! Sending to clients: outboxes, windows, queues and retained messages.
 
-pub(crate) mod backlog;
 pub(crate) mod bridge_queue;
 pub(crate) mod client;
 pub(crate) mod drops;
 pub(crate) mod flush;
+pub(crate) mod lanes;
 pub(crate) mod local_group;
 pub(crate) mod outbox;
 pub(crate) mod replays;

@@ -9,25 +9,13 @@
 //! sends these at once, the other one the rest when there is room.
 
 use crate::Broker;
-use crate::message::MessageView;
-use crate::outbound::backlog::Lane;
-use crate::outbound::client::{ClientHandle, CloseReason};
-use crate::outbound::send_state::{DeliveryOptions, SendState};
 use nightjar_base::{Position, ShardId, Wall};
-use nightjar_mqtt::{Message, QoS, SubscriptionOptions, topic};
-use nightjar_shard::{Op, RetainedDelivery, RetainedMessage};
+use nightjar_mqtt::{SubscriptionOptions, topic};
 use std::sync::Arc;
-
-/// Topics examined in one step: some 50 us of work.
-const SCANNED: usize = 1024;
-/// Messages taken in one step.
-const FOUND: usize = 256;
-/// A page of so many bytes is put into a queue only while the store keeps up: the journal gets a copy for each session.
-const LARGE_PAGE: usize = 64 * 1024;
 
 /// The copies that a replay sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Part {
+pub(crate) enum Part {
     Whole,
     /// Those of QoS 0.
     Unacknowledged,
@@ -38,56 +26,29 @@ enum Part {
 /// The retained messages of one filter, on their way to one connection.
 #[derive(Clone)]
 pub(crate) struct RetainedReplay {
-    filter: Arc<str>,
-    options: SubscriptionOptions,
+    pub(crate) filter: Arc<str>,
+    pub(crate) options: SubscriptionOptions,
     /// The topic after which to go on; with it the shard.
-    after: Option<Arc<str>>,
-    shard: u16,
+    pub(crate) after: Option<Arc<str>>,
+    pub(crate) shard: u16,
     /// Not before this is applied.
-    position: Position,
-    begun: bool,
+    pub(crate) position: Position,
+    pub(crate) begun: bool,
     /// The log index of each shard where the replay ends: that of its start, or earlier. Newer messages were delivered
     /// live.
-    ceilings: Vec<u64>,
+    pub(crate) ceilings: Vec<u64>,
     /// The log index of each shard when the replay was requested. Newer messages were delivered live, or were in flight
     /// then.
-    asked_at: Vec<u64>,
-    durable: bool,
+    pub(crate) asked_at: Vec<u64>,
+    pub(crate) durable: bool,
     /// The time of an earlier connection's SUBSCRIBE, if this continues its replay. Messages that were retained after
     /// it were queued too.
-    asked: Option<Wall>,
+    pub(crate) asked: Option<Wall>,
     /// Messages that were retained before this time are left out.
-    not_before: Wall,
-    part: Part,
+    pub(crate) not_before: Wall,
+    pub(crate) part: Part,
     /// The next message needs a place in the window, and there was none.
-    waits_for_window: bool,
-}
-
-/// The result of one step.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
-    /// There may be more.
-    More,
-    /// The client or the journal must make progress first.
-    Wait,
-    /// It would have to wait for something that only this lane may wait for.
-    Move(Lane),
-    /// All retained messages were sent.
-    Finished,
-}
-
-impl Broker {
-    /// Whether a replay of `filter` would find nothing: no such message is retained, and none is on its way to the store.
-    /// For a filter with wildcards there must be no retained message at all.
-    pub(crate) fn nothing_retained(&self, filter: &str) -> bool {
-        if filter.starts_with('$') || self.store.submitted() != self.store.applied() {
-            return false;
-        }
-        if !topic::has_wildcard(filter) {
-            return !self.store.lock(self.store.shard_of(filter)).has_retained(filter);
-        }
-        (0..self.store.shard_count()).all(|shard| self.store.lock(ShardId(shard)).retained_count() == 0)
-    }
+    pub(crate) waits_for_window: bool,
 }
 
 impl RetainedReplay {
@@ -163,204 +124,5 @@ impl RetainedReplay {
     /// Sets where the replay ends: newer messages arrive live, from any node.
     pub(crate) fn end_at(&mut self, ceilings: &[u64]) {
         (self.ceilings, self.asked_at) = (ceilings.to_vec(), Vec::new());
-    }
-
-    fn begin(&mut self, broker: &Broker) {
-        self.begun = true;
-        if self.ceilings.is_empty() {
-            self.ceilings = Self::ceilings(broker);
-            // What is retained by now has reached its receivers after this, so that it is known what went to the client.
-            drop(broker.routes.retained_deliveries.write());
-        }
-        if let Some(after) = &self.after {
-            self.shard = broker.store.shard_of(after).0;
-        } else if !topic::has_wildcard(&self.filter) {
-            self.shard = broker.store.shard_of(&self.filter).0;
-        }
-    }
-
-    /// Sends the next page to `client`. Called by the backlog reader, one at a time for each client.
-    pub(crate) fn step(&mut self, broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) -> Step {
-        if !self.is_ready(broker.store.applied()) {
-            return Step::Wait;
-        }
-        {
-            // The SUBACK of the same position may not be sent yet: it goes first.
-            let mut state = client.lock();
-            if state.release_acks(broker.store.applied()) {
-                client.schedule(&mut state);
-            }
-        }
-        let now = broker.clock.now();
-        if !self.begun {
-            self.begin(broker);
-            if self.filter.starts_with('$') {
-                self.send_sys(broker, client, now);
-            }
-        }
-        let room = {
-            let mut state = client.lock();
-            if state.is_over() || state.active_replay.is_none() {
-                return Step::Finished;
-            }
-            if state.is_slow() {
-                return Step::Wait;
-            }
-            let is_blocked = !state.has_room() || (self.durable && state.lagging);
-            if is_blocked && self.part == Part::Whole {
-                let rest = Self { part: Part::Acknowledged, waits_for_window: true, ..self.clone() };
-                state.replays.push_back(rest);
-                self.part = Part::Unacknowledged;
-            }
-            self.waits_for_window = is_blocked && self.part != Part::Unacknowledged;
-            if self.waits_for_window {
-                return Step::Wait;
-            }
-            if self.part == Part::Unacknowledged { FOUND } else { state.out.room().min(FOUND) }
-        };
-        let mut page = Vec::new();
-        let looked = lane.read(&broker.store, ShardId(self.shard), |shard, tables| {
-            page.clear();
-            shard.retained_page(tables, &self.filter, self.after.as_deref(), SCANNED, room, &mut page)
-        });
-        let Some(looked) = looked else { return Step::Move(Lane::Disk) };
-        let next = match looked {
-            Ok(next) => next,
-            Err(error) => {
-                tracing::error!(%error, filter = %nightjar_telemetry::escape(&self.filter), "retained messages cannot be read");
-                client.close(CloseReason::StoreFailed);
-                return Step::Finished;
-            }
-        };
-        if lane != Lane::Store && self.queues_much(&page) && broker.store.congested() {
-            return Step::Move(Lane::Store);
-        }
-        let complete = self.send_page(broker, client, &page, now);
-        if !complete {
-            return Step::Wait;
-        }
-        let literal = !topic::has_wildcard(&self.filter);
-        match next {
-            Some(topic) => self.after = Some(topic),
-            None if literal || self.shard + 1 >= broker.store.shard_count() => {
-                self.finish(broker, client);
-                return Step::Finished;
-            }
-            None => {
-                self.after = None;
-                self.shard += 1;
-            }
-        }
-        Step::More
-    }
-
-    /// Whether much of `page` goes through the session's queue.
-    fn queues_much(&self, page: &[RetainedMessage]) -> bool {
-        let queued = page.iter().filter(|found| found.message.qos.min(self.options.qos) > QoS::AtMostOnce);
-        let has_queue = self.durable && self.part != Part::Unacknowledged;
-        has_queue && queued.map(|found| found.message.size()).sum::<usize>() >= LARGE_PAGE
-    }
-
-    /// Sends a page. Returns false if the client could not take all of it; the cursor then stands behind the last one
-    /// sent.
-    fn send_page(&mut self, broker: &Broker, client: &Arc<ClientHandle>, page: &[RetainedMessage], now: Wall) -> bool {
-        let of = |ceilings: &[u64]| ceilings.get(usize::from(self.shard)).copied().unwrap_or(u64::MAX);
-        let (ceiling, asked_at) = (of(&self.ceilings), of(&self.asked_at));
-        let mut entries = Vec::new();
-        let subscriber = client.subscriber.upgrade();
-        let is_bridge = subscriber.as_ref().is_some_and(|subscriber| subscriber.is_bridge_connection());
-        let overlaps = subscriber.as_ref().map(|of| of.overlapping_rules(&self.filter)).unwrap_or_default();
-        let mut state = client.lock();
-        let mut complete = true;
-        for RetainedMessage { message, present_since_index, at } in page {
-            let mut message = state.newest_retained(message);
-            let now = broker.time.now_for(message.expires, now);
-            let options = overlaps.options(self.options, message.topic());
-            let qos = message.qos.min(options.qos);
-            let qos = subscriber.as_ref().map_or(qos, |subscriber| subscriber.copy_qos(qos, true));
-            let is_other_part = match self.part {
-                Part::Whole => false,
-                Part::Unacknowledged => qos > QoS::AtMostOnce,
-                Part::Acknowledged => qos == QoS::AtMostOnce,
-            };
-            // Messages of QoS 0 were not queued while the session was away.
-            let queued = qos > QoS::AtMostOnce && self.asked.is_some_and(|asked| *at > asked);
-            let removed = message.payload().is_empty() || *at < self.not_before;
-            let live = *present_since_index > ceiling
-                || (*present_since_index > asked_at && state.was_sent_live(message.topic()));
-            if is_other_part
-                || live
-                || queued
-                || removed
-                || message.is_expired(now)
-                // It may have been retained before, and would pass for an answer.
-                || broker.dynsec.is_reserved(message.topic())
-                || !state.may_receive(message.topic())
-            {
-                continue;
-            }
-            if is_bridge {
-                message = broker.retained_for_bridge(&message, *at);
-            }
-            let message = &message;
-            if self.durable && qos > QoS::AtMostOnce {
-                let identifiers = options.identifier.into_iter().collect();
-                entries.push(RetainedDelivery { message: Arc::clone(message), qos, identifiers });
-            } else if state.has_room() || (qos == QoS::AtMostOnce && !state.is_slow()) {
-                self.send(&mut state, message, qos, now);
-            } else {
-                // A whole replay is split by its next step.
-                self.waits_for_window = self.part == Part::Acknowledged;
-                complete = false;
-                break;
-            }
-            self.after = Some(message.topic().into());
-        }
-        if !state.outbox.is_empty() {
-            client.schedule(&mut state);
-        }
-        let session = state.session.filter(|_| state.active_replay.is_some());
-        // Submitted under the lock: a message that is retained from here on is queued behind this page.
-        if let (Some((shard, session)), false) = (session, entries.is_empty()) {
-            let filter = Arc::clone(&self.filter);
-            let op = Op::QueueRetained { session, filter, entries, after: self.after.clone() };
-            self.position = broker.store.submit(&mut vec![(shard, op)], Some(Arc::clone(client) as _));
-        }
-        complete
-    }
-
-    /// A message sent because of a new subscription carries the retain flag [MQTT-3.3.1-8].
-    fn send(&self, state: &mut SendState, message: &Arc<Message>, qos: QoS, now: Wall) {
-        let identifiers = self.options.identifier.as_slice();
-        let options = DeliveryOptions { qos, retain: true, identifiers, share: None };
-        state.deliver(&MessageView::of_message(message, now), &options, true);
-    }
-
-    fn send_sys(&self, broker: &Broker, client: &Arc<ClientHandle>, now: Wall) {
-        let mut state = client.lock();
-        for message in broker.sys.matching(&self.filter) {
-            if !state.may_receive(message.topic()) {
-                continue;
-            }
-            self.send(&mut state, &message, QoS::AtMostOnce, now);
-        }
-        if !state.outbox.is_empty() {
-            client.schedule(&mut state);
-        }
-    }
-
-    /// Removes the durable cursor.
-    fn finish(&self, broker: &Broker, client: &Arc<ClientHandle>) {
-        let session = {
-            let state = client.lock();
-            // Not the cursor of another SUBSCRIBE that has replaced this replay.
-            let has_cursor = self.durable && self.part != Part::Unacknowledged;
-            state.session.filter(|_| has_cursor && state.active_replay.is_some())
-        };
-        if let Some((shard, session)) = session {
-            let filter = Arc::clone(&self.filter);
-            let op = Op::QueueRetained { session, filter, entries: Vec::new(), after: None };
-            broker.store.submit(&mut vec![(shard, op)], None);
-        }
     }
 }

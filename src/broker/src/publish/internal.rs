@@ -1,9 +1,9 @@
 //! Messages that no client has sent: those of the broker itself, of bridges, and of operators.
 
 use crate::message::MessageView;
-use crate::publish::Outcome;
+use crate::publish::{Outcome, admission};
 use crate::topics::BY_API;
-use crate::{Broker, Handle};
+use crate::{Broker, Handle, loops, publish};
 use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::{Message, ReasonCode};
 use nightjar_proposals::Publication;
@@ -19,33 +19,33 @@ pub(crate) struct InternalPublish {
     pub(crate) skip_full_queues: bool,
 }
 
-impl Broker {
-    /// Publishes a message of the broker itself, and appends its operations.
-    pub(crate) fn publish_message(
-        &self,
-        message: &Arc<Message>,
-        options: InternalPublish,
-        ops: &mut Vec<(ShardId, Op)>,
-        now: Wall,
-    ) -> Outcome {
-        let message = &self.stamped(message);
-        let mut source = MessageView::of_message(message, now);
-        (source.publication, source.skip_full_queues) = (options.publication, options.skip_full_queues);
-        let route = self.route(message.topic(), 0);
-        let admitted = match self.admit(&source, &route) {
-            Ok(admitted) => admitted,
-            Err(limit) => return Outcome::Refused(limit),
-        };
-        if !message.retain {
-            return self.deliver_admitted(&source, &route, admitted, ops, now);
+/// Publishes a message of the broker itself, and appends its operations.
+pub(crate) fn publish(
+    broker: &Broker,
+    message: &Arc<Message>,
+    options: InternalPublish,
+    ops: &mut Vec<(ShardId, Op)>,
+    now: Wall,
+) -> Outcome {
+    let message = &loops::stamped(broker, message);
+    let mut source = MessageView::of_message(message, now);
+    (source.publication, source.skip_full_queues) = (options.publication, options.skip_full_queues);
+    let route = publish::find_route(broker, message.topic(), 0);
+    let admitted = match admission::admit(broker, &source, &route) {
+        Ok(admitted) => admitted,
+        Err(limit) => return Outcome::Refused(limit),
+    };
+    if !message.retain {
+        return publish::deliver_admitted(broker, &source, &route, admitted, ops, now);
+    }
+    match admission::admit_retained(broker, &source) {
+        Ok(()) => publish::deliver_retained(broker, &source, &route, admitted, ops, now).0,
+        Err(_) if source.skip_full_queues => {
+            publish::deliver_on_newest_route(broker, &source, &route, admitted, ops, now)
         }
-        match self.admit_retained(&source) {
-            Ok(()) => self.deliver_retained(&source, &route, admitted, ops, now).0,
-            Err(_) if source.skip_full_queues => self.deliver_on_newest_route(&source, &route, admitted, ops, now),
-            Err(limit) => {
-                self.withdraw(admitted);
-                Outcome::Refused(limit)
-            }
+        Err(limit) => {
+            admission::withdraw(broker, admitted);
+            Outcome::Refused(limit)
         }
     }
 }
@@ -61,7 +61,7 @@ impl Handle {
         let incarnation = self.broker.cluster.incarnation();
         let (message, now) = (Arc::new(message), self.broker.clock.now());
         let mut ops = Vec::new();
-        let outcome = self.broker.publish_message(&message, options, &mut ops, now);
+        let outcome = publish(&self.broker, &message, options, &mut ops, now);
         if !matches!(outcome, Outcome::Refused(_)) {
             self.broker.topics.published_inside(&message, BY_API, now);
         }

@@ -6,13 +6,13 @@ use crate::loops::with_stamp;
 use crate::outbound::flush;
 use crate::outbound::subscriber::Subscriber;
 use crate::refusal::ConnectError;
-use crate::{Broker, Handle, ids, routes};
+use crate::{Broker, Handle, ids, loops, retained, routes};
 use nightjar_auth::Identity;
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_flow::sequence_of;
 use nightjar_mqtt::{Message, QoS, RetainHandling, SubscriptionOptions};
 use nightjar_policy::{Published, Stamp};
-use nightjar_shard::{NEVER, Op, QueueLimits, RetainedMessage, Session, Subscription, Target};
+use nightjar_shard::{NEVER, Op, QueueLimits, Session, Subscription, Target};
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -205,14 +205,14 @@ impl Handle {
     /// The payload that is retained on `topic`, and since when.
     #[must_use]
     pub fn retained_payload(&self, topic: &str) -> Option<(Vec<u8>, Wall)> {
-        self.broker.retained_message(topic).map(|(message, at)| (message.payload().to_vec(), at))
+        retained::message(&self.broker, topic).map(|(message, at)| (message.payload().to_vec(), at))
     }
 
     /// What is retained on `topic`.
     #[must_use]
     pub fn retained_value(&self, topic: &str) -> Option<RetainedValue> {
-        let (message, at) = self.broker.retained_message(topic)?;
-        let published = self.broker.published(&message, at, self.broker.clock.now());
+        let (message, at) = retained::message(&self.broker, topic)?;
+        let published = loops::published(&self.broker, &message, at, self.broker.clock.now());
         Some(RetainedValue { message, at, published })
     }
 
@@ -220,14 +220,14 @@ impl Handle {
     /// `older`: the stamp of what the remote has.
     pub fn send_retained_again(&self, client_id: &str, topic: &str, qos: QoS, older: Option<Stamp>) {
         let (store, now) = (&self.broker.store, self.broker.clock.now());
-        let message = match self.broker.retained_message(topic) {
-            Some((message, at)) => self.broker.retained_for_bridge(&message, at),
+        let message = match retained::message(&self.broker, topic) {
+            Some((message, at)) => loops::retained_for_bridge(&self.broker, &message, at),
             None => {
                 let mut deletion = Message::new(topic, &[], &[]);
                 (deletion.qos, deletion.retain) = (qos, true);
                 match older.filter(|older| older.published(now).is_some()) {
                     Some(older) => with_stamp(&deletion, &older.of_deletion(self.broker_id())),
-                    None => self.broker.stamped(&Arc::new(deletion)),
+                    None => loops::stamped(&self.broker, &Arc::new(deletion)),
                 }
             }
         };
@@ -273,19 +273,6 @@ impl Handle {
 }
 
 impl Broker {
-    /// The message that is retained on `topic`, and since when.
-    pub(crate) fn retained_message(&self, topic: &str) -> Option<(Arc<Message>, Wall)> {
-        let mut found = Vec::new();
-        let read = self.store.read(self.store.shard_of(topic), |shard, tables| {
-            found.clear();
-            shard.retained_page(tables, topic, None, 1, 1, &mut found)
-        });
-        read.ok()?;
-        let RetainedMessage { message, at, .. } = found.pop()?;
-        let is_there = !message.is_expired(self.time.now_for(message.expires, self.clock.now()));
-        is_there.then_some((message, at))
-    }
-
     /// Changes the subscriptions of a session without a connection to `wanted`, and returns the operations. The
     /// retained messages of a new filter are sent when a connection comes.
     fn resubscribe(

@@ -1,9 +1,10 @@
 //! Publishes delayed wills and removes expired sessions and messages. Runs every 200 ms.
 
+use crate::limits::overload;
 use crate::outbound::flush;
 use crate::session::will::is_will_before;
 use crate::time::steps::ClockSteps;
-use crate::{Broker, stats};
+use crate::{Broker, groups, stats};
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_platform::task;
 use nightjar_shard::{Due, Op};
@@ -34,14 +35,14 @@ pub(crate) async fn run(broker: Arc<Broker>) {
     loop {
         interval.tick().await;
         if turns.is_multiple_of(TICKS_PER_OVERLOAD_CHECK) {
-            broker.check_watermarks();
+            check_watermarks(&broker);
         }
         if turns.is_multiple_of(TICKS_PER_SWEEP) {
             broker.expire_deduplication(&mut ended);
-            broker.sweep_groups().await;
+            groups::sweep(&broker).await;
         }
         turns += 1;
-        broker.hand_out_all();
+        groups::hand_out_all(&broker);
         flush::flush();
         let steps = broker.time.steps();
         for shard in 0..broker.store.shard_count() {
@@ -155,12 +156,22 @@ impl Broker {
         if !self.store.lock(shard).session(session).is_some_and(|session| session.is_expired(expires)) {
             return;
         }
-        self.redistribute_queue(shard, session, true).await;
+        groups::redistribute_queue(self, shard, session, true).await;
         let position = self.store.submit(&mut vec![(shard, Op::Expire { session, now: expires })], None);
         self.store.wait(position).await;
         stats::add(|s| &s.sessions_expired, 1);
         tracing::info!(client = %nightjar_telemetry::escape(client_id), "session expired");
     }
+}
+
+/// Checks memory, disk and store, and logs when memory or disk passes its mark. Called once a second.
+fn check_watermarks(broker: &Broker) {
+    overload::holds_publishers_back(broker);
+    overload::check_memory(broker);
+    if broker.pressure.memory() {
+        broker.backlog_reader.count_waiting();
+    }
+    overload::check_disk(broker);
 }
 
 #[cfg(test)]

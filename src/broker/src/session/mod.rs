@@ -2,7 +2,6 @@
 
 pub(crate) mod bridge;
 pub(crate) mod expiry;
-pub(crate) mod owner;
 pub(crate) mod startup;
 pub(crate) mod will;
 

@@ -1,6 +1,6 @@
 //! Recovery before the first client is let in: repairs what a crash, a stop or an older version left behind.
 
-use crate::Broker;
+use crate::{Broker, groups};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_policy::is_bridge;
 use nightjar_shard::{Op, STANDALONE, Session};
@@ -69,7 +69,7 @@ impl Broker {
             self.store.wait(position).await;
         }
         for session in shared {
-            self.redistribute_queue(shard, session, false).await;
+            groups::redistribute_queue(self, shard, session, false).await;
         }
     }
 

@@ -8,6 +8,7 @@
 
 use crate::Broker;
 use crate::outbound::flush;
+use crate::publish::internal;
 use crate::publish::internal::InternalPublish;
 use crate::topics::BY_WILL;
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
@@ -70,7 +71,8 @@ impl Broker {
         now: Wall,
     ) {
         self.topics.published_inside(will, BY_WILL, now);
-        self.publish_message(
+        internal::publish(
+            self,
             &as_published(will, now),
             InternalPublish { publication, skip_full_queues: true },
             ops,
@@ -82,7 +84,7 @@ impl Broker {
     /// records it. In a cluster that operation follows when all shards have the will, and a repeated will is ignored.
     pub(crate) async fn publish_due_will(&self, due: &DueWill, ops: &mut Vec<(ShardId, Op)>, now: Wall) {
         let DueWill { shard, session, epoch, due, client_id, user, message } = due;
-        if !self.will_is_allowed(client_id, user.as_deref(), message) {
+        if !self.access.load().allows_will(client_id, user.as_deref(), message) {
             return;
         }
         if self.cluster.is_standalone() {

@@ -104,6 +104,11 @@ impl TrustedTime {
             _ => now,
         }
     }
+
+    /// What the wall clock says, trusted or not.
+    pub(crate) fn now(&self) -> Wall {
+        self.clock.now()
+    }
 }
 
 #[cfg(test)]

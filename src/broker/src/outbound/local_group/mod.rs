@@ -54,7 +54,7 @@ pub(crate) struct LocalGroup {
 pub(crate) enum Waiting {
     Memory = 1,
     Store = 2,
-    /// See [`crate::shared_subscription::transit`].
+    /// See [`transits`].
     Transit = 4,
 }
 

@@ -1,4 +1,7 @@
-//! The submissions that move messages of a group, until they are applied.
+//! Messages on their way to a group's queue in the store, or from one connection of a session to the next.
+//!
+//! The store shows them where they were, until the operation is applied. So meanwhile the group is behind: new messages go
+//! to its queue, and the session that they were chosen for is given no others.
 
 use crate::outbound::send_state::LeftMessage;
 use nightjar_base::{Position, SessionId, ShardId};

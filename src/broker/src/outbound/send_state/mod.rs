@@ -3,7 +3,7 @@
 mod acks;
 mod held;
 mod live_retained;
-mod queue_entries;
+pub(crate) mod queue_entries;
 mod receivable;
 mod send_stats;
 mod shared_in_flight;
@@ -31,7 +31,8 @@ use crate::outbound::send_state::receivable::Receivable;
 use crate::outbound::send_state::slow_reader::Lag;
 use crate::outbound::socket_state::SocketState;
 use crate::outbound::transient_queue::{TransientMessage, TransientQueue};
-use crate::{Broker, stats, trace};
+use crate::time::steps::TrustedTime;
+use crate::{stats, trace};
 use nightjar_base::{Position, SessionId, ShardId};
 use nightjar_flow::{Aliases, Outbound};
 use nightjar_mqtt::{
@@ -335,11 +336,11 @@ impl SendState {
 
     /// Sends messages from a transient session's queue, as far as the window allows. Returns whether the outbox has
     /// grown.
-    pub(crate) fn send_queued(&mut self, broker: &Broker) -> bool {
-        let (wall, mut grown) = (broker.clock.now(), false);
+    pub(crate) fn send_queued(&mut self, time: &TrustedTime) -> bool {
+        let (wall, mut grown) = (time.now(), false);
         while self.has_room() {
             let Some(waiting) = self.next_waiting() else { break };
-            let now = broker.time.now_for(waiting.message.expires, wall);
+            let now = time.now_for(waiting.message.expires, wall);
             if waiting.message.is_expired(now) {
                 self.dropped(DropReason::Expired, waiting.message.topic_bytes());
                 continue;

@@ -118,20 +118,18 @@ impl SendState {
     }
 }
 
-impl Broker {
-    /// If the next entry of the queue waits for a packet identifier that a message has which takes long, it gets another
-    /// one. That is durable before it is used, since a message keeps its identifier after a crash [MQTT-4.4.0-1].
-    pub(crate) fn rename_next(&self, client: &Arc<ClientHandle>, state: &mut SendState) {
-        let Some((shard, session)) = state.session else { return };
-        if state.blocked_by != Some(Blocked::Identifier) || !self.cluster.knows_identifiers() {
-            return;
-        }
-        let packet_ids = state.out.rename(state.out.next());
-        if packet_ids.is_empty() {
-            return;
-        }
-        let op = Op::SetPacketIds { session, packet_ids };
-        let position = self.store.submit(&mut vec![(shard, op)], Some(Arc::clone(client) as _));
-        state.blocked_by = Some(Blocked::Renamed(position));
+/// If the next entry of the queue waits for a packet identifier that a message has which takes long, it gets another
+/// one. That is durable before it is used, since a message keeps its identifier after a crash [MQTT-4.4.0-1].
+pub(crate) fn rename_next(broker: &Broker, client: &Arc<ClientHandle>, state: &mut SendState) {
+    let Some((shard, session)) = state.session else { return };
+    if state.blocked_by != Some(Blocked::Identifier) || !broker.cluster.knows_identifiers() {
+        return;
     }
+    let packet_ids = state.out.rename(state.out.next());
+    if packet_ids.is_empty() {
+        return;
+    }
+    let op = Op::SetPacketIds { session, packet_ids };
+    let position = broker.store.submit(&mut vec![(shard, op)], Some(Arc::clone(client) as _));
+    state.blocked_by = Some(Blocked::Renamed(position));
 }

@@ -85,7 +85,7 @@ pub(crate) enum OfferResult {
     Sent,
     /// Not now; offer it again when there is room.
     Later,
-    /// Its packet identifier is in use: [`Broker::rename_next`](crate::Broker::rename_next), and offer it again.
+    /// Its packet identifier is in use: [`rename_next`](crate::outbound::send_state::queue_entries::rename_next), and offer it again.
     Taken,
     /// Finished without an acknowledgement of the client (expired, too large, QoS 0).
     Done,

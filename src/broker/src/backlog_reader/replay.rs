@@ -1,0 +1,235 @@
+//! The steps of a [`RetainedReplay`]: each reads a page of retained messages, and sends it.
+
+use crate::message::MessageView;
+use crate::outbound::client::{ClientHandle, CloseReason};
+use crate::outbound::lanes::Lane;
+use crate::outbound::retained_replay::{Part, RetainedReplay};
+use crate::outbound::send_state::{DeliveryOptions, SendState};
+use crate::{Broker, loops};
+use nightjar_base::{ShardId, Wall};
+use nightjar_mqtt::{Message, QoS, topic};
+use nightjar_shard::{Op, RetainedDelivery, RetainedMessage};
+use std::sync::Arc;
+
+/// Topics examined in one step: some 50 us of work.
+const SCANNED: usize = 1024;
+
+/// Messages taken in one step.
+const FOUND: usize = 256;
+
+/// A page of so many bytes is put into a queue only while the store keeps up: the journal gets a copy for each session.
+const LARGE_PAGE: usize = 64 * 1024;
+
+/// The result of one step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    /// There may be more.
+    More,
+    /// The client or the journal must make progress first.
+    Wait,
+    /// It would have to wait for something that only this lane may wait for.
+    Move(Lane),
+    /// All retained messages were sent.
+    Finished,
+}
+
+impl RetainedReplay {
+    fn begin(&mut self, broker: &Broker) {
+        self.begun = true;
+        if self.ceilings.is_empty() {
+            self.ceilings = Self::ceilings(broker);
+            // What is retained by now has reached its receivers after this, so that it is known what went to the client.
+            drop(broker.routes.retained_deliveries.write());
+        }
+        if let Some(after) = &self.after {
+            self.shard = broker.store.shard_of(after).0;
+        } else if !topic::has_wildcard(&self.filter) {
+            self.shard = broker.store.shard_of(&self.filter).0;
+        }
+    }
+
+    /// Sends the next page to `client`. Called by the backlog reader, one at a time for each client.
+    pub(crate) fn step(&mut self, broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) -> Step {
+        if !self.is_ready(broker.store.applied()) {
+            return Step::Wait;
+        }
+        {
+            // The SUBACK of the same position may not be sent yet: it goes first.
+            let mut state = client.lock();
+            if state.release_acks(broker.store.applied()) {
+                client.schedule(&mut state);
+            }
+        }
+        let now = broker.clock.now();
+        if !self.begun {
+            self.begin(broker);
+            if self.filter.starts_with('$') {
+                self.send_sys(broker, client, now);
+            }
+        }
+        let room = {
+            let mut state = client.lock();
+            if state.is_over() || state.active_replay.is_none() {
+                return Step::Finished;
+            }
+            if state.is_slow() {
+                return Step::Wait;
+            }
+            let is_blocked = !state.has_room() || (self.durable && state.lagging);
+            if is_blocked && self.part == Part::Whole {
+                let rest = Self { part: Part::Acknowledged, waits_for_window: true, ..self.clone() };
+                state.replays.push_back(rest);
+                self.part = Part::Unacknowledged;
+            }
+            self.waits_for_window = is_blocked && self.part != Part::Unacknowledged;
+            if self.waits_for_window {
+                return Step::Wait;
+            }
+            if self.part == Part::Unacknowledged { FOUND } else { state.out.room().min(FOUND) }
+        };
+        let mut page = Vec::new();
+        let looked = lane.read(&broker.store, ShardId(self.shard), |shard, tables| {
+            page.clear();
+            shard.retained_page(tables, &self.filter, self.after.as_deref(), SCANNED, room, &mut page)
+        });
+        let Some(looked) = looked else { return Step::Move(Lane::Disk) };
+        let next = match looked {
+            Ok(next) => next,
+            Err(error) => {
+                tracing::error!(%error, filter = %nightjar_telemetry::escape(&self.filter), "retained messages cannot be read");
+                client.close(CloseReason::StoreFailed);
+                return Step::Finished;
+            }
+        };
+        if lane != Lane::Store && self.queues_much(&page) && broker.store.congested() {
+            return Step::Move(Lane::Store);
+        }
+        let complete = self.send_page(broker, client, &page, now);
+        if !complete {
+            return Step::Wait;
+        }
+        let literal = !topic::has_wildcard(&self.filter);
+        match next {
+            Some(topic) => self.after = Some(topic),
+            None if literal || self.shard + 1 >= broker.store.shard_count() => {
+                self.finish(broker, client);
+                return Step::Finished;
+            }
+            None => {
+                self.after = None;
+                self.shard += 1;
+            }
+        }
+        Step::More
+    }
+
+    /// Whether much of `page` goes through the session's queue.
+    fn queues_much(&self, page: &[RetainedMessage]) -> bool {
+        let queued = page.iter().filter(|found| found.message.qos.min(self.options.qos) > QoS::AtMostOnce);
+        let has_queue = self.durable && self.part != Part::Unacknowledged;
+        has_queue && queued.map(|found| found.message.size()).sum::<usize>() >= LARGE_PAGE
+    }
+
+    /// Sends a page. Returns false if the client could not take all of it; the cursor then stands behind the last one
+    /// sent.
+    fn send_page(&mut self, broker: &Broker, client: &Arc<ClientHandle>, page: &[RetainedMessage], now: Wall) -> bool {
+        let of = |ceilings: &[u64]| ceilings.get(usize::from(self.shard)).copied().unwrap_or(u64::MAX);
+        let (ceiling, asked_at) = (of(&self.ceilings), of(&self.asked_at));
+        let mut entries = Vec::new();
+        let subscriber = client.subscriber.upgrade();
+        let is_bridge = subscriber.as_ref().is_some_and(|subscriber| subscriber.is_bridge_connection());
+        let overlaps = subscriber.as_ref().map(|of| of.overlapping_rules(&self.filter)).unwrap_or_default();
+        let mut state = client.lock();
+        let mut complete = true;
+        for RetainedMessage { message, present_since_index, at } in page {
+            let mut message = state.newest_retained(message);
+            let now = broker.time.now_for(message.expires, now);
+            let options = overlaps.options(self.options, message.topic());
+            let qos = message.qos.min(options.qos);
+            let qos = subscriber.as_ref().map_or(qos, |subscriber| subscriber.copy_qos(qos, true));
+            let is_other_part = match self.part {
+                Part::Whole => false,
+                Part::Unacknowledged => qos > QoS::AtMostOnce,
+                Part::Acknowledged => qos == QoS::AtMostOnce,
+            };
+            // Messages of QoS 0 were not queued while the session was away.
+            let queued = qos > QoS::AtMostOnce && self.asked.is_some_and(|asked| *at > asked);
+            let removed = message.payload().is_empty() || *at < self.not_before;
+            let live = *present_since_index > ceiling
+                || (*present_since_index > asked_at && state.was_sent_live(message.topic()));
+            if is_other_part
+                || live
+                || queued
+                || removed
+                || message.is_expired(now)
+                // It may have been retained before, and would pass for an answer.
+                || broker.dynsec.is_reserved(message.topic())
+                || !state.may_receive(message.topic())
+            {
+                continue;
+            }
+            if is_bridge {
+                message = loops::retained_for_bridge(broker, &message, *at);
+            }
+            let message = &message;
+            if self.durable && qos > QoS::AtMostOnce {
+                let identifiers = options.identifier.into_iter().collect();
+                entries.push(RetainedDelivery { message: Arc::clone(message), qos, identifiers });
+            } else if state.has_room() || (qos == QoS::AtMostOnce && !state.is_slow()) {
+                self.send(&mut state, message, qos, now);
+            } else {
+                // A whole replay is split by its next step.
+                self.waits_for_window = self.part == Part::Acknowledged;
+                complete = false;
+                break;
+            }
+            self.after = Some(message.topic().into());
+        }
+        if !state.outbox.is_empty() {
+            client.schedule(&mut state);
+        }
+        let session = state.session.filter(|_| state.active_replay.is_some());
+        // Submitted under the lock: a message that is retained from here on is queued behind this page.
+        if let (Some((shard, session)), false) = (session, entries.is_empty()) {
+            let filter = Arc::clone(&self.filter);
+            let op = Op::QueueRetained { session, filter, entries, after: self.after.clone() };
+            self.position = broker.store.submit(&mut vec![(shard, op)], Some(Arc::clone(client) as _));
+        }
+        complete
+    }
+
+    /// A message sent because of a new subscription carries the retain flag [MQTT-3.3.1-8].
+    fn send(&self, state: &mut SendState, message: &Arc<Message>, qos: QoS, now: Wall) {
+        let identifiers = self.options.identifier.as_slice();
+        let options = DeliveryOptions { qos, retain: true, identifiers, share: None };
+        state.deliver(&MessageView::of_message(message, now), &options, true);
+    }
+
+    fn send_sys(&self, broker: &Broker, client: &Arc<ClientHandle>, now: Wall) {
+        let mut state = client.lock();
+        for message in broker.sys.matching(&self.filter) {
+            if !state.may_receive(message.topic()) {
+                continue;
+            }
+            self.send(&mut state, &message, QoS::AtMostOnce, now);
+        }
+        if !state.outbox.is_empty() {
+            client.schedule(&mut state);
+        }
+    }
+
+    /// Removes the durable cursor.
+    fn finish(&self, broker: &Broker, client: &Arc<ClientHandle>) {
+        let session = {
+            let state = client.lock();
+            // Not the cursor of another SUBSCRIBE that has replaced this replay.
+            let has_cursor = self.durable && self.part != Part::Unacknowledged;
+            state.session.filter(|_| has_cursor && state.active_replay.is_some())
+        };
+        if let Some((shard, session)) = session {
+            let filter = Arc::clone(&self.filter);
+            let op = Op::QueueRetained { session, filter, entries: Vec::new(), after: None };
+            broker.store.submit(&mut vec![(shard, op)], None);
+        }
+    }
+}

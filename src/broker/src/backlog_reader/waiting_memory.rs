@@ -1,0 +1,85 @@
+//! Holds the [memory of all that waits](crate::outbound::waiting) to its limit.
+
+use crate::Broker;
+use crate::limits::overload;
+use crate::outbound::waiting::WaitingMemory;
+use std::cmp::Reverse;
+
+/// The part of `limits.memory_high_watermark` that may wait, and the part while memory is above that mark.
+const PART: u64 = 4;
+
+const PART_ABOVE_MARK: u64 = 16;
+
+/// When it is too much, this part of the limit is made free, so that the next count is not due at once.
+const ROOM: usize = 8;
+
+/// Counts what waits for all clients, and takes from those who hold most until it is within its limit.
+pub(crate) fn limit(broker: &Broker, account: &WaitingMemory) {
+    account.begin_count();
+    overload::check_memory(broker);
+    let part = if broker.pressure.memory() { PART_ABOVE_MARK } else { PART };
+    let limit = usize::try_from(broker.limits.load().memory_mark / part).unwrap_or(usize::MAX);
+    let (mut holders, mut largest) = (Vec::new(), 0);
+    for client in broker.registry.clients() {
+        let (held, message) = {
+            let state = client.lock();
+            (state.held_memory(), state.outbox.len() - state.outbox.backlog())
+        };
+        if held.bytes() > 0 {
+            largest = largest.max(message);
+            holders.push((held, client));
+        }
+    }
+    // One large message alone makes nobody slow: its receivers could never get it.
+    let total = holders.iter().map(|(held, _)| held.bytes()).sum::<usize>().saturating_sub(largest);
+    let mut room = limit.saturating_sub(total).max(limit / ROOM);
+    if total > limit {
+        holders.sort_unstable_by_key(|(held, _)| Reverse(held.bytes()));
+        let mut excess = total - (limit - limit / ROOM);
+        let level = level(holders.iter().map(|(held, _)| held.bytes()), excess);
+        for (held, client) in holders {
+            if excess == 0 || held.bytes() <= level {
+                break;
+            }
+            let ends = client.lock().give_up_memory(held, level);
+            if ends {
+                client.close_now();
+                // Messages that it shared with others are not freed, so the next count must come soon.
+                room = 0;
+            }
+            excess = excess.saturating_sub(held.bytes() - if ends { 0 } else { level });
+        }
+    }
+    account.end_count(room);
+}
+
+/// The size to which the largest of `sizes`, which descend, are cut so that `excess` is taken from them together.
+fn level(sizes: impl Iterator<Item = usize>, excess: usize) -> usize {
+    let (mut sum, mut level) = (0_usize, 0);
+    for (count, size) in (1..).zip(sizes) {
+        if size <= level {
+            break;
+        }
+        sum += size;
+        level = sum.saturating_sub(excess) / count;
+    }
+    level
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_largest_give_until_they_are_level_with_the_next() {
+        let level = |excess| level([100, 60, 10].into_iter(), excess);
+        assert_eq!([level(30), level(40), level(60), level(155), level(500)], [70, 60, 50, 5, 0]);
+    }
+
+    #[test]
+    fn a_count_is_asked_for_once_when_the_room_is_used() {
+        let account = WaitingMemory::default();
+        account.end_count(100);
+        assert_eq!([account.add(100), account.add(1), account.add(1)], [false, true, false]);
+    }
+}

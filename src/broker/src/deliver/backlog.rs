@@ -1,0 +1,150 @@
+//! Sends what waits in the queue of a persistent session, a page at a time.
+//!
+//! What is in memory is read on the caller's thread, and the rest by the [backlog reader](crate::backlog_reader).
+
+use crate::Broker;
+use crate::deliver::held;
+use crate::outbound::client::ClientHandle;
+use crate::outbound::lanes::{Lane, Waiting, request};
+use crate::outbound::send_state::{LeftMessage, OfferResult, SendState, queue_entries};
+use nightjar_base::{SessionId, ShardId};
+use nightjar_shard::{Entry, Op};
+use std::sync::Arc;
+
+/// Entries and bytes read at a time.
+const PAGE_ENTRIES: usize = 256;
+const PAGE_BYTES: usize = 256 * 1024;
+
+/// Sends queued entries in memory to `client`, as far as its window allows. Leaves the rest to the backlog reader.
+pub(crate) fn read_next_page(broker: &Broker, client: &Arc<ClientHandle>) {
+    loop {
+        let mut state = client.lock();
+        if state.is_over() || state.reading_backlog {
+            return;
+        }
+        if let Some(left) = state.next_left() {
+            state.reading_backlog = true;
+            drop(state);
+            if !send_left_again(broker, client, left, Lane::Memory) {
+                return client.backlog_reader.push(Lane::Disk, Waiting::Client(Arc::clone(client)));
+            }
+            continue;
+        }
+        let Some((shard, session)) = state.session.filter(|_| state.lagging && state.may_read_queue()) else {
+            if state.needs_backlog() {
+                request(client, &mut state);
+            }
+            return;
+        };
+        let (from, most) = begin(&mut state);
+        drop(state);
+        let mut page = Vec::new();
+        let read = {
+            let shard = broker.store.lock(shard);
+            let end = shard.read_queue_from_memory(session, from, most, PAGE_BYTES, &mut page);
+            end.map(|end| (end, shard.session(session).map_or(end, nightjar_shard::Session::next_sequence)))
+        };
+        let Some((end, next)) = read else {
+            let mut state = client.lock();
+            state.lagging = true;
+            state.reading_backlog = false;
+            request(client, &mut state);
+            return;
+        };
+        send_page(broker, client, (shard, session), &page, end, next);
+    }
+}
+
+/// From here on others only mark the connection as lagging. Returns the sequence to go on from, and for how many
+/// entries there is room.
+pub(crate) fn begin(state: &mut SendState) -> (u64, usize) {
+    state.lagging = false;
+    state.reading_backlog = true;
+    (state.out.next(), state.entries_wanted(PAGE_ENTRIES))
+}
+
+/// Sends a page of the queue. `end` is the sequence behind the page, `next` the one behind the queue.
+fn send_page(
+    broker: &Broker,
+    client: &Arc<ClientHandle>,
+    (shard, session): (ShardId, SessionId),
+    page: &[Entry],
+    end: u64,
+    next: u64,
+) {
+    let now = broker.clock.now();
+    let mut done = Vec::new();
+    let mut state = client.lock();
+    let mut whole = true;
+    for entry in page {
+        match state.offer_entry(entry, broker.time.now_for(entry.message.expires, now)) {
+            OfferResult::Sent => {}
+            OfferResult::Done => done.push(entry.sequence),
+            OfferResult::Later => {
+                whole = false;
+                break;
+            }
+            OfferResult::Taken => {
+                whole = false;
+                queue_entries::rename_next(broker, client, &mut state);
+                break;
+            }
+        }
+    }
+    if whole {
+        state.out.skip_to(end);
+    }
+    state.lagging |= !whole || end < next;
+    state.reading_backlog = false;
+    if !state.outbox.is_empty() {
+        client.schedule(&mut state);
+    }
+    drop(state);
+    if !done.is_empty() {
+        broker.store.submit(&mut vec![(shard, Op::RemoveEntries { session, sequences: done })], None);
+    }
+}
+
+/// Sends a message of a shared subscription again that an earlier connection was sent. Returns false, with `reading_backlog`
+/// still set, if it is on a disk that `lane` must not wait for.
+pub(crate) fn send_left_again(broker: &Broker, client: &Arc<ClientHandle>, left: LeftMessage, lane: Lane) -> bool {
+    let sent = held::send_left(broker, &left, lane != Lane::Memory);
+    let mut state = client.lock();
+    if sent {
+        state.reading_backlog = false;
+    } else {
+        state.return_left(left);
+    }
+    sent
+}
+
+/// The same for a page of the queue.
+pub(crate) fn read_page(
+    broker: &Broker,
+    client: &Arc<ClientHandle>,
+    lane: Lane,
+    (shard, session): (ShardId, SessionId),
+    from: u64,
+    most: usize,
+) -> bool {
+    let mut page = Vec::new();
+    let read = lane.read(&broker.store, shard, |shard, tables| {
+        page.clear();
+        let end = shard.read_queue(tables, session, from, most, PAGE_BYTES, &mut page)?;
+        Ok((end, shard.session(session).map_or(0, nightjar_shard::Session::next_sequence)))
+    });
+    match read {
+        None => {
+            client.lock().lagging = true;
+            return false;
+        }
+        Some(Ok((end, next))) => send_page(broker, client, (shard, session), &page, end, next),
+        Some(Err(error)) => {
+            // Never skip an entry that cannot be read. The session stays as it is, and the client is told to reconnect.
+            tracing::error!(%error, client = %nightjar_telemetry::escape(&client.client_id), "a queue cannot be read");
+            client.lock().reading_backlog = false;
+            client.close(crate::outbound::client::CloseReason::StoreFailed);
+        }
+    }
+    true
+}

@@ -1,0 +1,61 @@
+//! Forwards live messages to other nodes.
+//!
+//! Queued messages reach the clients of other nodes through the store there. A live message is forwarded once to each
+//! process that has subscribers for it.
+
+use crate::cluster::api::ClusterRoutes;
+use crate::cluster::forward_targets::ForwardTargets;
+use crate::drop_reason::DropReason;
+use crate::message::MessageView;
+use crate::outbound::subscriber::Subscriber;
+use crate::sys_topics::{is_presence, is_reserved_topic};
+use crate::{Broker, stats};
+use nightjar_proposals::Forwarded;
+use nightjar_router::SharedRecipients;
+use std::sync::Arc;
+
+/// Counts a message that was dropped because another node is too slow.
+pub fn count_dropped() {
+    stats::dropped(DropReason::Slow);
+}
+
+/// Chooses the processes for all plain subscriptions, and for shared ones without a member here. Returns whether
+/// there are any.
+pub(crate) fn add_targets(
+    broker: &Broker,
+    routes: &ClusterRoutes,
+    own: &[SharedRecipients<Arc<Subscriber>>],
+    forward_targets: &mut ForwardTargets,
+) -> bool {
+    routes.plain.iter().for_each(|incarnation| forward_targets.add(*incarnation, None));
+    let elsewhere = routes.groups.iter().filter(|(share, _)| !own.iter().any(|group| group.share == *share));
+    for (share, incarnations) in elsewhere {
+        if let Some(incarnation) = broker.cluster.in_turn(incarnations) {
+            forward_targets.add(incarnation, Some(share));
+        }
+    }
+    !forward_targets.is_empty()
+}
+
+/// Hands a message on to those of other nodes.
+pub(crate) fn to_other_nodes(broker: &Broker, source: &MessageView<'_>, forward_targets: ForwardTargets, hops: u8) {
+    // Before the message is made, which a standalone node mostly does not need.
+    if broker.cluster.is_standalone() {
+        return;
+    }
+    let topic = source.message().topic();
+    if forward_targets.is_empty() || (is_reserved_topic(topic) && !is_presence(topic)) {
+        // Each node has values of its own.
+        return;
+    }
+    let mut message = Arc::clone(source.message());
+    if message.qos != source.qos {
+        Arc::make_mut(&mut message).qos = source.qos;
+    }
+    for (incarnation, plain, groups) in forward_targets.into_each() {
+        let message = Arc::clone(&message);
+        broker
+            .cluster
+            .forward(incarnation, Forwarded { message, plain, groups, hops, publication: source.publication });
+    }
+}

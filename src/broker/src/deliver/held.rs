@@ -1,0 +1,171 @@
+//! Messages of a shared subscription that a member holds: they are sent to it, or go back to the group's queue.
+//!
+//! A message that goes back is in [transit](crate::outbound::local_group::transits) until the operation is applied.
+
+use crate::Broker;
+use crate::outbound::client::CloseReason;
+use crate::outbound::lanes;
+use crate::outbound::lanes::BacklogReader;
+use crate::outbound::local_group::transits::Transit;
+use crate::outbound::local_group::{LocalGroup, Round, Waiting};
+use crate::outbound::send_state::{HeldMessage, HeldOutcome, LeftMessage};
+use nightjar_base::{Position, SessionId, ShardId};
+use nightjar_flow::SharedMessage;
+use nightjar_mqtt::SubscriptionOptions;
+use nightjar_shard::{Holder, Op};
+use nightjar_store::Waiter;
+use std::sync::Arc;
+
+pub(crate) fn send(
+    broker: &Broker,
+    queue: (ShardId, SessionId),
+    share: &Arc<str>,
+    message: HeldMessage,
+    ops: &mut Vec<(ShardId, Op)>,
+) {
+    let (shard, session) = queue;
+    let sequence = message.entry.sequence;
+    let now = broker.time.now_for(message.entry.message.expires, broker.clock.now());
+    let client = broker.groups.member(message.holder.connection);
+    let options = client.as_ref().and_then(|client| client.subscriber.upgrade()?.filters().get(&**share).copied());
+    // A message that was sent is completed, even if the client has unsubscribed since.
+    let options = options.or_else(|| message.begun.then(SubscriptionOptions::default));
+    let outcome = match (client, options) {
+        (Some(client), Some(options)) => {
+            let mut state = client.lock();
+            let outcome = state.send_held(SharedMessage { queue, sequence }, &message, options, now);
+            client.schedule(&mut state);
+            outcome
+        }
+        (Some(client), None) => {
+            client.cancel_shared(message.holder.packet_id);
+            HeldOutcome::Returned
+        }
+        (None, _) => HeldOutcome::Returned,
+    };
+    match outcome {
+        HeldOutcome::Sent => {}
+        // An earlier connection was sent it: it stays with the session, for the next one.
+        HeldOutcome::Returned if message.begun => {}
+        HeldOutcome::Done => ops.push((shard, Op::RemoveEntries { session, sequences: vec![sequence] })),
+        HeldOutcome::Returned if message.holder.session.is_some() => {
+            let group = broker.groups.open(share, shard);
+            give_back_unsent(
+                broker,
+                &group,
+                &mut group.round.lock(),
+                SharedMessage { queue, sequence },
+                &message.holder,
+            );
+        }
+        HeldOutcome::Returned | HeldOutcome::TooLarge => {
+            let holder = (message.holder.incarnation, message.holder.connection);
+            give_back(queue, holder, sequence, message.begun, ops);
+        }
+    }
+}
+
+/// Sends a message again that an earlier connection was sent. Returns false if it has to be read from disk and may not.
+pub(crate) fn send_left(broker: &Broker, left: &LeftMessage, may_read_disk: bool) -> bool {
+    let LeftMessage { group, message: SharedMessage { queue: (shard, queue), sequence }, holder } = left;
+    let mut found = Vec::new();
+    if may_read_disk {
+        let read = broker.store.read(*shard, |store, tables| {
+            found.clear();
+            store.read_queue(tables, *queue, *sequence, 1, 1, &mut found)
+        });
+        if let Err(error) = read {
+            tracing::error!(%error, share = %nightjar_telemetry::escape(&group.share), "a queue cannot be read");
+            // The session still holds it, for the next connection.
+            broker.groups.member(holder.connection).iter().for_each(|of| of.close(CloseReason::StoreFailed));
+            return true;
+        }
+    } else if broker.store.lock(*shard).read_queue_from_memory(*queue, *sequence, 1, 1, &mut found).is_none() {
+        return false;
+    }
+    let mut ops = Vec::new();
+    match found.pop().filter(|entry| entry.sequence == *sequence) {
+        Some(entry) => {
+            let message = HeldMessage { queue: *queue, holder: *holder, entry, begun: true, maybe_sent: true };
+            send(broker, (*shard, *queue), &group.share, message, &mut ops);
+        }
+        // It was removed meanwhile.
+        None => broker.groups.member(holder.connection).iter().for_each(|of| of.cancel_shared(holder.packet_id)),
+    }
+    if !ops.is_empty() {
+        broker.store.submit(&mut ops, None);
+    }
+    true
+}
+
+/// Returns a message from its holder, if that still has it. `sent`: it may have been sent. Those of one holder in a row
+/// share an operation.
+pub(crate) fn give_back(
+    (shard, queue): (ShardId, SessionId),
+    holder: (u64, u64),
+    sequence: u64,
+    sent: bool,
+    ops: &mut Vec<(ShardId, Op)>,
+) {
+    match ops.last_mut() {
+        Some((at, Op::Return { queue: of, holder: last, sequences, maybe_sent }))
+            if (*at, *of, *last, *maybe_sent) == (shard, queue, holder, sent) =>
+        {
+            sequences.push(sequence);
+        }
+        _ => ops.push((shard, Op::Return { queue, holder, sequences: vec![sequence], maybe_sent: sent })),
+    }
+}
+
+/// Has the backlog reader look at a group when a submission is applied.
+struct Arrival {
+    group: Arc<LocalGroup>,
+    backlog_reader: Arc<BacklogReader>,
+}
+
+impl Waiter for Arrival {
+    fn durable(self: Arc<Self>, _: Position) {
+        lanes::request_returned(&self.backlog_reader, &self.group);
+    }
+}
+
+/// Submits the operations of a transit. `round` is that of `group`.
+pub(crate) fn begin_transit(
+    broker: &Broker,
+    group: &Arc<LocalGroup>,
+    round: &mut Round,
+    mut ops: Vec<(ShardId, Op)>,
+    transit: Transit,
+) {
+    group.note(Waiting::Transit);
+    if let Some(session) = transit.session {
+        round.transits.sessions.entry(session).or_default().transits += 1;
+    }
+    let arrival = Arrival { group: Arc::clone(group), backlog_reader: Arc::clone(&broker.backlog_reader) };
+    round.transits.open.push_back((broker.store.submit(&mut ops, Some(Arc::new(arrival))), transit));
+}
+
+/// Returns a message that a persistent session was never sent. What was chosen for the session since then follows it,
+/// since it finds its place gone.
+pub(crate) fn give_back_unsent(
+    broker: &Broker,
+    group: &Arc<LocalGroup>,
+    round: &mut Round,
+    SharedMessage { queue: (shard, queue), sequence }: SharedMessage,
+    holder: &Holder,
+) {
+    let from = (holder.incarnation, holder.connection);
+    let op = Op::Return { queue, holder: from, sequences: vec![sequence], maybe_sent: false };
+    begin_transit(broker, group, round, vec![(shard, op)], Transit { session: holder.session, ..Transit::default() });
+    let Some(session) = holder.session else { return };
+    round.transits.sessions.entry(session).or_default().unsent.insert(sequence);
+    round.transits.given_back += 1;
+    if let Some(client) =
+        broker.routes.subscriber(session.0, session.1).and_then(|subscriber| subscriber.client().clone())
+    {
+        let mut state = client.lock();
+        state.out.cancel_reserved(group.number);
+        // Another message may have waited for a place.
+        client.schedule(&mut state);
+    }
+}

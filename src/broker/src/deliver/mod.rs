@@ -1,0 +1,189 @@
+//! Brings one message to one subscriber: into its outbox, into its queue, or to the node that it is connected to.
+//!
+//! | file | what it does |
+//! | --- | --- |
+//! | this one | chooses the way for one subscriber |
+//! | `queued` | collects the queues that get one message, and makes the operations |
+//! | `forward` | hands live messages to other nodes |
+//! | `backlog` | sends what waits in the queue of a session |
+//! | `held` | sends a message of a shared subscription to the member that holds it, or gives it back |
+
+pub(crate) mod backlog;
+pub(crate) mod forward;
+pub(crate) mod held;
+pub(crate) mod queued;
+
+use crate::deliver::queued::QueuedDeliveries;
+use crate::drop_reason::DropReason;
+use crate::message::MessageView;
+use crate::outbound::bridge_queue::BridgeQueuePolicy;
+use crate::outbound::client::ClientHandle;
+use crate::outbound::send_state::DeliveryOptions;
+use crate::outbound::subscriber::Subscriber;
+use crate::{Broker, stats};
+use nightjar_base::{SessionId, ShardId};
+use nightjar_mqtt::QoS;
+use nightjar_router::{Recipient, Recipients};
+use nightjar_shard::{QueueKey, QueueOwner, bytes_in_queue};
+use nightjar_store::Store;
+use std::sync::Arc;
+
+/// Delivers to one subscriber. Returns false if the subscriber is absent and has no queue for it.
+pub(crate) fn to_subscriber(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    receiver: &Recipient<Arc<Subscriber>>,
+    share: Option<&Arc<str>>,
+    by_reference: bool,
+    queued: &mut QueuedDeliveries,
+) -> bool {
+    let subscriber = &receiver.handle;
+    let qos = subscriber.copy_qos(source.qos.min(receiver.qos), source.retain);
+    let identifiers = receiver.identifiers.as_slice();
+    let retain = source.retain && receiver.retain_as_published;
+    if qos > QoS::AtMostOnce
+        && let Some(session) = subscriber.session
+    {
+        if source.retain
+            && !source.is_outdated
+            && let Some(client) = &*subscriber.client()
+        {
+            let mut state = client.lock();
+            state.record_live_retained(source.message(), &broker.store);
+            if state.close.is_some() {
+                drop(state);
+                client.close_now();
+            }
+        }
+        queue_for(broker, source, subscriber, session, DeliveryOptions { qos, retain, identifiers, share }, queued);
+        return true;
+    }
+    if queued.queue_qos0 && queued.reservation_token != 0 && waits_for_older(broker, subscriber) {
+        if let Some(session) = subscriber.session {
+            let options = DeliveryOptions { qos, retain, identifiers, share };
+            queue_for(broker, source, subscriber, session, options, queued);
+        }
+        return true;
+    }
+    let current = subscriber.client();
+    let Some(client) = &*current else {
+        // `to_subscriber` looks at the connection again.
+        drop(current);
+        if let Some(incarnation) = subscriber.remote_incarnation() {
+            queued.forward_targets.add(incarnation, share);
+            return true;
+        }
+        // [MQTT-3.1.2-5]: queueing QoS 0 for an absent session is the server's choice. A bridge that wants the retain
+        // flag wants to know of each change.
+        let keeps = queued.queue_qos0
+            || (retain && subscriber.is_bridge_connection())
+            || subscriber.bridge_queue_policy().is_some_and(BridgeQueuePolicy::keeps_qos0);
+        if let (Some(session), true) = (subscriber.session, keeps) {
+            let options = DeliveryOptions { qos, retain, identifiers, share };
+            queue_for(broker, source, subscriber, session, options, queued);
+            return true;
+        }
+        return false;
+    };
+    queued.skip_live
+        || deliver_live(
+            client,
+            source,
+            &DeliveryOptions { qos, retain, identifiers, share },
+            by_reference,
+            &broker.store,
+        )
+}
+
+/// Puts a message into the queue of a session, if there is room. Where the publisher can be told, that was checked
+/// before.
+fn queue_for(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    subscriber: &Subscriber,
+    session: (ShardId, SessionId),
+    options: DeliveryOptions<'_>,
+    queued: &mut QueuedDeliveries,
+) {
+    let asked_before = source.qos > QoS::AtMostOnce && !source.skip_full_queues;
+    if queued.reservation_token == 0 || asked_before || {
+        let (place, identifiers) = (QueueKey::Session(session.1), options.identifiers.len());
+        reserve_one(broker, source, session.0, &place, subscriber.as_queue_owner(), identifiers)
+    } {
+        if options.qos == QoS::AtMostOnce {
+            subscriber.note_queued_qos0();
+        }
+        queued.add(subscriber, session, options);
+    }
+}
+
+/// Whether older messages of QoS 0 wait for a connected session, so that a new one must not overtake them [MQTT-4.6.0-5].
+fn waits_for_older(broker: &Broker, subscriber: &Subscriber) -> bool {
+    let Some((shard, session)) = subscriber.session else { return false };
+    let Some(reached) = subscriber.client().as_ref().map(|client| client.lock().out.next()) else { return false };
+    let shard = broker.store.lock(shard);
+    subscriber.expects_qos0(shard.reserved_for(session) > 0)
+        || shard.session(session).is_some_and(|of| of.may_have_qos0_from(reached))
+}
+
+/// Reserves a place for one copy, of a will or a message of QoS 0: each recipient is handled by itself. Returns
+/// false if there is no room; the copy is then dropped and counted.
+pub(crate) fn reserve_one(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    shard: ShardId,
+    place: &QueueKey,
+    receiver: QueueOwner,
+    identifiers: usize,
+) -> bool {
+    let bytes = size_in_queue(source, identifiers);
+    let taken = broker.store.reserve(shard, place, receiver, bytes, &broker.limits.load().total()).is_ok();
+    if !taken {
+        stats::dropped(DropReason::QueueFull);
+    }
+    taken
+}
+
+pub(crate) fn size_in_queue(source: &MessageView<'_>, identifiers: usize) -> u64 {
+    let parts = source.parts();
+    bytes_in_queue(parts.topic.len(), parts.properties.len(), parts.payload.len(), identifiers)
+}
+
+/// Appends one copy to a connected client's outbox or queue.
+pub(crate) fn deliver_live(
+    client: &Arc<ClientHandle>,
+    source: &MessageView<'_>,
+    options: &DeliveryOptions<'_>,
+    by_reference: bool,
+    store: &Store,
+) -> bool {
+    let mut state = client.lock();
+    if state.is_over() {
+        return false;
+    }
+    let sent = state.deliver(source, options, by_reference);
+    // A message that was neither sent nor queued is left for the replay to find.
+    if source.retain && !source.is_outdated && (sent || options.qos > QoS::AtMostOnce) {
+        state.record_live_retained(source.message(), store);
+    }
+    if sent {
+        client.schedule(&mut state);
+    }
+    if state.close.is_some() {
+        drop(state);
+        client.close_now();
+    }
+    true
+}
+
+/// Removes recipients without the right to receive messages on `topic`.
+pub(crate) fn remove_unauthorized(plan: &mut Recipients<Arc<Subscriber>>, topic: &str) {
+    let permitted = |receiver: &Recipient<Arc<Subscriber>>| receiver.handle.is_for(topic);
+    plan.receivers.retain(permitted);
+    for group in &mut plan.groups {
+        if !group.members.iter().all(permitted) {
+            group.members = group.members.iter().filter(|member| permitted(member)).cloned().collect();
+        }
+    }
+    plan.groups.retain(|group| !group.members.is_empty());
+}

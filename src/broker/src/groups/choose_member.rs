@@ -1,0 +1,431 @@
+//! Chooses the member of a group that gets a message.
+//!
+//! A group with persistent members has a queue of its own, in the shard of its name. A member with room gets the
+//! message at once. Otherwise it waits in the queue for the first member with room
+//! ([`crate::outbound::local_group`]). In a group of transient sessions, messages of QoS 1 and 2 wait in
+//! memory in the same way.
+
+use crate::deliver::queued::QueuedDeliveries;
+use crate::deliver::{forward, remove_unauthorized};
+use crate::drop_reason::DropReason;
+use crate::groups::hand_out::hand_out;
+use crate::groups::hand_over::move_to_store;
+use crate::message::MessageView;
+use crate::outbound::client::ClientHandle;
+use crate::outbound::drops::Drops;
+use crate::outbound::local_group::{GroupMembers, Waiting, persistent_members};
+use crate::outbound::send_state::{DeliveryOptions, Readiness, SendState, SharedInFlight};
+use crate::outbound::subscriber::Subscriber;
+use crate::{Broker, deliver};
+use nightjar_base::{IncarnationId, SessionId, ShardId, Wall};
+use nightjar_mqtt::{Message, QoS};
+use nightjar_proposals::Publication;
+use nightjar_router::{Recipient, SharedRecipients};
+use nightjar_shard::{Entry, GroupTarget, Holder, Op, Overflow, QueueKey, QueueLimits, QueueOwner, Session};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Members of a shared group that are asked whether they have room before any connected one is taken.
+pub(crate) const MAX_MEMBERS_TRIED: usize = 64;
+/// Entries of an expired session's queue that are read together.
+const PAGE_ENTRIES: usize = 256;
+
+const PAGE_BYTES: usize = 1 << 20;
+
+/// Among the numbers of a session's publications, those that went to another member of a group have this bit.
+const REDISTRIBUTION_NUMBER: u64 = 1 << 62;
+
+/// How a message has come to this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Published,
+    /// Another node has chosen this one.
+    Forwarded,
+    /// It has waited at another node, so no limit is asked again.
+    HandedOver,
+}
+
+/// How a message is offered to the members of a group.
+#[derive(Clone, Copy)]
+pub(crate) struct GroupOffer {
+    pub(crate) origin: Origin,
+    /// Whose turn it is.
+    pub(crate) start: usize,
+    pub(crate) by_reference: bool,
+}
+
+/// The process of another node to which a message for this member would be forwarded.
+pub(crate) fn forwarded_to(member: &Recipient<Arc<Subscriber>>, qos: QoS) -> Option<IncarnationId> {
+    member.handle.remote_incarnation().filter(|_| qos.min(member.qos) == QoS::AtMostOnce)
+}
+
+/// The options of a copy for a member of a group.
+fn options_for<'a>(member: &'a Recipient<Arc<Subscriber>>, qos: QoS, retain: bool) -> DeliveryOptions<'a> {
+    let (qos, retain) = (qos.min(member.qos), retain && member.retain_as_published);
+    DeliveryOptions { qos, retain, identifiers: member.identifiers.as_slice(), share: None }
+}
+
+/// Whether a member takes a message of this size. If not, it is for another one [MQTT-3.1.2-25].
+pub(crate) fn fits(state: &SendState, member: &Recipient<Arc<Subscriber>>, message: &Arc<Message>) -> bool {
+    let source = MessageView::of_message(message, Wall::default());
+    state.takes_message(&source.parts(), &options_for(member, message.qos, message.retain))
+}
+
+/// Chooses who gets a message of the group's queue: a local member with room, a process of another node, or nobody
+/// yet. Each occurrence of a process in `remote_members` counts as one member.
+pub(crate) fn offer(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    group: &GroupMembers,
+    remote_members: &[IncarnationId],
+    limits: QueueLimits,
+) -> (GroupTarget, Option<(Arc<ClientHandle>, u16)>) {
+    let mut target =
+        GroupTarget { share: Arc::clone(&group.share), qos: source.qos, limits, holder: None, incarnation: 0 };
+    let members = &group.members;
+    let start = group.next_member.fetch_add(1, Ordering::Relaxed);
+    if let Some(incarnation) = remote_members.get(start % (remote_members.len() + members.len())) {
+        target.incarnation = incarnation.0;
+        return (target, None);
+    }
+    // Older messages of this publisher are on their way to the queue, so this one goes there too.
+    let is_behind = source.queued_jobs.contains(&group.share);
+    for asked in 0..if is_behind { 0 } else { members.len().min(MAX_MEMBERS_TRIED) } {
+        let member = &members[start.wrapping_add(asked) % members.len()];
+        let current = member.handle.client();
+        let Some(client) = &*current else {
+            if let Some(incarnation) = member.handle.remote_incarnation().filter(|_| asked == 0) {
+                target.incarnation = incarnation.0;
+                return (target, None);
+            }
+            continue;
+        };
+        let mut state = client.lock();
+        let options = options_for(member, source.qos, source.retain);
+        let Some(number) = state.number_unless_behind(&group.share) else { continue };
+        if state.readiness_for(options.qos) != Readiness::Ready || !state.takes_message(&source.parts(), &options) {
+            continue;
+        }
+        let holder = reserve_for(broker, number, member, client.id, &mut state, source.qos);
+        target.holder = Some(holder);
+        return (target, Some((Arc::clone(client), holder.packet_id)));
+    }
+    (target, None)
+}
+
+/// Makes a member with room the holder of a message of the group with `number`, which was published at `qos`.
+pub(crate) fn reserve_for(
+    broker: &Broker,
+    number: u64,
+    member: &Recipient<Arc<Subscriber>>,
+    connection: u64,
+    state: &mut SendState,
+    qos: QoS,
+) -> Holder {
+    let (incarnation, session, qos) = (broker.cluster.incarnation(), member.handle.session, qos.min(member.qos));
+    let packet_id = if qos > QoS::AtMostOnce { state.out.reserve_shared(number) } else { 0 };
+    Holder { incarnation, connection, session, packet_id, qos, left: false }
+}
+
+/// The room for new messages in a group's queue in the store; `None` if it has none. Each persistent member adds the
+/// room of its own queue. After the last one has left, the queue stays until it is empty, with the room that a group
+/// has in memory.
+///
+/// It is the same for all messages of the group: members count whether they may receive one or not.
+///
+/// Whoever asks is about to put messages there. So those that still wait in memory go there first.
+pub(crate) fn queue_limits(broker: &Broker, share: &str) -> Option<QueueLimits> {
+    let limits = queue_limits_with(broker, share, broker.routes.members_of(share).as_ref())?;
+    broker.groups.get(share).iter().for_each(|group| move_to_store(broker, group));
+    Some(limits)
+}
+
+/// The room alone, if all members are known already.
+pub(crate) fn queue_limits_with(broker: &Broker, share: &str, members: Option<&GroupMembers>) -> Option<QueueLimits> {
+    if !broker.cluster.has_group_queues() {
+        return None;
+    }
+    let persistent = members.map_or(0, persistent_members);
+    if persistent == 0 && broker.store.lock(broker.store.shard_of(share)).group(share).is_none() {
+        return None;
+    }
+    let limits = broker.limits.load();
+    let QueueLimits { messages, bytes, policy } = if persistent > 0 { limits.queue } else { limits.waiting };
+    // What was accepted stays, however few members are left.
+    let policy = if policy == Overflow::DropOldest && broker.cluster.knows_identifiers() {
+        Overflow::ReplaceOldest
+    } else {
+        policy
+    };
+    let members = persistent.max(1);
+    Some(QueueLimits { messages: messages.saturating_mul(members), bytes: bytes.saturating_mul(members), policy })
+}
+
+/// Delivers to one member of a group without a queue in the store [MQTT-4.8.2-4]: a connected one with room, else
+/// the first member that can take it. Each occurrence of a process in `remote_members` counts as one connected
+/// member.
+pub(crate) fn deliver(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    group: &GroupMembers,
+    remote_members: &[IncarnationId],
+    by_reference: bool,
+    queued: &mut QueuedDeliveries,
+) -> bool {
+    let members = &group.members;
+    let start = group.next_member.fetch_add(1, Ordering::Relaxed);
+    if let Some(incarnation) = remote_members.get(start % (remote_members.len() + members.len())) {
+        queued.forward_targets.add(*incarnation, Some(&group.share));
+        return true;
+    }
+    let offer = GroupOffer { origin: Origin::Published, start, by_reference };
+    deliver_to_member(broker, source, group, offer, || remote_members.first().copied(), queued)
+}
+
+/// The same when it is this node's turn. If no member here can ever take the message, it goes to `next_node`.
+pub(crate) fn deliver_to_member(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    group: &GroupMembers,
+    GroupOffer { origin, start, by_reference }: GroupOffer,
+    next_node: impl FnOnce() -> Option<IncarnationId>,
+    queued: &mut QueuedDeliveries,
+) -> bool {
+    let members = &group.members;
+    let keeps_qos0 = source.qos == QoS::AtMostOnce && queued.queue_qos0 && persistent_members(group) > 0;
+    if keeps_qos0
+        && has_older_qos0(broker, &group.share)
+        && let Some(limits) = queue_limits(broker, &group.share)
+    {
+        return queue_qos0_for_group(broker, source, group, limits, queued);
+    }
+    let in_turn = (0..members.len()).map(|offset| &members[(start.wrapping_add(offset)) % members.len()]);
+    // Only `next_node` decides where a forwarded message goes on to, so that it comes to an end.
+    let in_turn = in_turn.filter(|member| origin == Origin::Published || forwarded_to(member, source.qos).is_none());
+    let mut busy = Vec::new();
+    let mut absent = Vec::new();
+    let mut unfit = Vec::new();
+    for (asked, member) in in_turn.enumerate() {
+        match offer_to(broker, source, member, &group.share, by_reference, queued) {
+            Readiness::Ready => return true,
+            Readiness::Absent => absent.push(member),
+            Readiness::Busy => busy.push(member),
+            Readiness::Unfit => unfit.push(member),
+        }
+        if asked >= MAX_MEMBERS_TRIED && !busy.is_empty() {
+            break;
+        }
+    }
+    if busy.is_empty()
+        && let Some(incarnation) = next_node()
+    {
+        queued.forward_targets.add(incarnation, Some(&group.share));
+        return true;
+    }
+    if keeps_qos0
+        && busy.is_empty()
+        && let Some(limits) = queue_limits(broker, &group.share)
+    {
+        return queue_qos0_for_group(broker, source, group, limits, queued);
+    }
+    if source.qos > QoS::AtMostOnce
+        && let Some(member) = busy.first()
+        && member.handle.session.is_none()
+        && let Some(group) = broker.groups.get(&group.share)
+    {
+        let limits = if origin == Origin::HandedOver { QueueLimits::UNLIMITED } else { broker.limits.load().waiting };
+        let mut drops = Drops::default();
+        let kept = queued.skip_live || group.keep(source, &limits, queued.now(), &mut drops);
+        broker.incidents.collect_of_share(&group.share, drops);
+        // A member may have got room meanwhile.
+        hand_out(broker, &group);
+        return kept;
+    }
+    busy.into_iter()
+        .chain(absent)
+        .chain(unfit)
+        .any(|member| deliver::to_subscriber(broker, source, member, Some(&group.share), by_reference, queued))
+}
+
+/// Whether messages of QoS 0 are in a group's queue, on their way to it, or on their way from it to a member. A new one
+/// must not overtake them [MQTT-4.6.0-5]; it does overtake what waits for a window.
+fn has_older_qos0(broker: &Broker, share: &Arc<str>) -> bool {
+    let Some(group) = broker.groups.get(share) else { return false };
+    let mut round = group.round.lock();
+    let shard = broker.store.lock(group.shard);
+    round.expects_qos0 &= shard.is_reserved(&QueueKey::Group(Arc::clone(share)));
+    let waits = |queue: &Session| {
+        // What is on its way back still seems to be held.
+        let returning = queue.held().next().filter(|_| group.has(Waiting::Transit)).map(|(sequence, _)| sequence);
+        returning.into_iter().chain(queue.oldest_waiting()).any(|oldest| queue.may_have_qos0_from(oldest))
+    };
+    round.expects_qos0 || (round.takes_qos0 && round.unknown > 0) || shard.group(share).is_some_and(waits)
+}
+
+/// Puts a message of QoS 0 into the queue of a group, if there is room.
+fn queue_qos0_for_group(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    group: &GroupMembers,
+    limits: QueueLimits,
+    queued: &mut QueuedDeliveries,
+) -> bool {
+    let share = Arc::clone(&group.share);
+    let shard = broker.store.shard_of(&share);
+    let place = QueueKey::Group(Arc::clone(&share));
+    let has_room = queued.reservation_token == 0
+        || deliver::reserve_one(broker, source, shard, &place, QueueOwner::Group(limits), 0);
+    if has_room {
+        broker.groups.get(&share).iter().for_each(|group| group.round.lock().expects_qos0 = true);
+        queued.add_group(shard, GroupTarget { share, qos: source.qos, limits, holder: None, incarnation: 0 });
+    }
+    has_room
+}
+
+/// Delivers to a member of a group if it is ready. Returns whether it was.
+fn offer_to(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    member: &Recipient<Arc<Subscriber>>,
+    share: &Arc<str>,
+    by_reference: bool,
+    queued: &mut QueuedDeliveries,
+) -> Readiness {
+    let current = member.handle.client();
+    let Some(client) = &*current else {
+        // `to_subscriber` looks at the connection again.
+        drop(current);
+        let elsewhere = member.handle.remote_incarnation().is_some();
+        let taken = elsewhere && deliver::to_subscriber(broker, source, member, Some(share), by_reference, queued);
+        return if taken { Readiness::Ready } else { Readiness::Absent };
+    };
+    let mut state = client.lock();
+    let options = DeliveryOptions { share: Some(share), ..options_for(member, source.qos, source.retain) };
+    // A message must not wait for a member that will never take it.
+    if !state.takes_message(&source.parts(), &options) {
+        return Readiness::Unfit;
+    }
+    // Older messages that wait for the group go first.
+    let is_behind = source.qos > QoS::AtMostOnce && state.number_unless_behind(share).is_none();
+    let readiness = if is_behind { Readiness::Busy } else { state.readiness_for(options.qos) };
+    if readiness != Readiness::Ready {
+        return readiness;
+    }
+    if let (Some(session), true) = (member.handle.session, options.qos > QoS::AtMostOnce) {
+        queued.add(&member.handle, session, options);
+    } else if !queued.skip_live && state.deliver(source, &options, by_reference) {
+        client.schedule(&mut state);
+    }
+    Readiness::Ready
+}
+
+/// Gives a message of a shared subscription to its group again, without the member `leaver`.
+pub(crate) fn redistribute(
+    broker: &Broker,
+    of_group: &SharedInFlight,
+    leaver: Option<u64>,
+    publication: Option<Publication>,
+    ops: &mut Vec<(ShardId, Op)>,
+    now: Wall,
+) -> bool {
+    let SharedInFlight { message, qos, share } = of_group;
+    if message.is_expired(broker.time.now_for(message.expires, now)) {
+        broker.incidents.dropped_for_share(share, DropReason::Expired, message.topic_bytes());
+        return true;
+    }
+    let mut plan = broker.routes.router().plan(message.topic(), 0);
+    remove_unauthorized(&mut plan, message.topic());
+    let remote_routes = broker.cluster.remote_routes(message.topic());
+    let remote_members = remote_routes.as_ref().map_or(&[][..], |routes| routes.group(share));
+    let mut source = MessageView::of_message(message, now);
+    (source.qos, source.publication) = (*qos, publication);
+    let mut queued = QueuedDeliveries::at(now);
+    let group = plan.groups.iter().find(|group| group.share == *share).and_then(|group| {
+        // Mostly its route is gone already.
+        let is_there = leaver.is_some_and(|leaver| group.members.binary_search_by_key(&leaver, |of| of.id).is_ok());
+        let others: Arc<[_]> = if is_there {
+            group.members.iter().filter(|member| Some(member.id) != leaver).cloned().collect()
+        } else {
+            Arc::clone(&group.members)
+        };
+        let others = Some(others).filter(|others| !others.is_empty())?;
+        Some(SharedRecipients {
+            share: Arc::clone(share),
+            members: others,
+            next_member: Arc::clone(&group.next_member),
+        })
+    });
+    let taken = match (group, remote_members.first()) {
+        (Some(group), _) => {
+            if *qos > QoS::AtMostOnce && queue_limits(broker, share).is_some() {
+                // It was accepted, so no limit applies.
+                let (target, _) = offer(broker, &source, &group, remote_members, QueueLimits::UNLIMITED);
+                queued.add_group(broker.store.shard_of(share), target);
+                true
+            } else {
+                deliver(broker, &source, &group, remote_members, true, &mut queued)
+            }
+        }
+        // All others are at other nodes.
+        (None, Some(incarnation)) => {
+            queued.forward_targets.add(*incarnation, Some(share));
+            true
+        }
+        (None, None) => false,
+    };
+    forward::to_other_nodes(broker, &source, std::mem::take(&mut queued.forward_targets), 0);
+    queued.into_ops(&source, now, ops);
+    taken
+}
+
+/// Moves messages of shared subscriptions from the queue of a session to those of their groups, a page at a time. A
+/// message leaves one queue and enters the other in one submission. Such messages exist only if the groups had no
+/// queues when they were published. `ends`: the session is no longer a member.
+pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session: SessionId, ends: bool) {
+    if !broker.store.lock(shard).session(session).is_some_and(Session::may_have_shared) {
+        return;
+    }
+    let subscriber = broker.routes.subscriber(shard, session);
+    let (leaver, sent) = subscriber.map_or((0, 0), |subscriber| (subscriber.id, subscriber.first_unsent()));
+    // A QoS 2 message that was sent stays with the client that was sent it [MQTT-4.8.2-5].
+    let stays = |entry: &&Entry| entry.pubrec_received || (entry.qos == QoS::ExactlyOnce && entry.sequence < sent);
+    let mut from = 0;
+    loop {
+        let mut page: Vec<Entry> = Vec::new();
+        let read = broker.store.read(shard, |store, tables| {
+            page.clear();
+            let next = store.session(session).map_or(0, Session::next_sequence);
+            Ok((store.read_queue(tables, session, from, PAGE_ENTRIES, PAGE_BYTES, &mut page)?, next))
+        });
+        let Ok((end, next)) = read else { return };
+        let now = broker.clock.now();
+        let mut ops = Vec::new();
+        let mut moved = Vec::new();
+        for entry in page.iter().filter(|entry| !stays(entry)) {
+            let Some(share) = &entry.share else { continue };
+            let publication = (!broker.cluster.is_standalone()).then(|| {
+                let number = REDISTRIBUTION_NUMBER | entry.sequence;
+                Publication::new((shard, session), number, &entry.message, true)
+            });
+            let (message, share) = (Arc::clone(&entry.message), Arc::clone(share));
+            let of_group = SharedInFlight { message, qos: entry.qos, share };
+            if redistribute(broker, &of_group, ends.then_some(leaver), publication, &mut ops, now) {
+                moved.push(entry.sequence);
+            }
+        }
+        if !broker.cluster.is_standalone() && !ops.is_empty() {
+            // Other shards have them before this one removes them; repeated ones are ignored.
+            let position = broker.store.submit(&mut ops, None);
+            broker.store.wait(position).await;
+        }
+        if !moved.is_empty() {
+            ops.push((shard, Op::RemoveEntries { session, sequences: moved }));
+            let position = broker.store.submit(&mut ops, None);
+            broker.store.wait(position).await;
+        }
+        if end >= next || end <= from {
+            return;
+        }
+        from = end;
+    }
+}

@@ -1,0 +1,149 @@
+//! Cleans up queues of shared subscriptions where no event says so: the last member has left, a session that holds
+//! messages has ended, or a whole shard was replaced.
+
+use crate::Broker;
+use crate::deliver::held;
+use crate::deliver::held::give_back;
+use crate::outbound::local_group::{Waiting, persistent_members};
+use nightjar_base::{SessionId, ShardId};
+use nightjar_shard::{Holder, NEVER, Op, Session};
+use std::sync::Arc;
+
+/// The queue of a shared subscription at the time of the sweep.
+struct Found {
+    shard: ShardId,
+    share: Arc<str>,
+    queue: SessionId,
+    next: u64,
+    /// How many messages it has, and whether members hold any, those with a PUBREC included.
+    messages: u64,
+    is_held: bool,
+    /// The persistent sessions that have some of its messages.
+    holders: Vec<(ShardId, SessionId)>,
+}
+
+/// Ends the queues of shared subscriptions without persistent members, and takes messages back from sessions that
+/// have ended. The leader of a shard does it.
+pub(crate) async fn sweep(broker: &Broker) {
+    broker.groups.sweep();
+    broker.groups.abandoned.lock().retain(|(shard, queue), _| broker.store.lock(*shard).session(*queue).is_some());
+    let has_groups = |shard| broker.store.lock(shard).groups().next().is_some();
+    let led = (0..broker.store.shard_count()).map(ShardId).filter(|shard| has_groups(*shard) && leads(broker, *shard));
+    let led: Vec<ShardId> = led.collect();
+    if led.is_empty() || !knows_all_sessions(broker).await {
+        return;
+    }
+    for found in led.into_iter().flat_map(|shard| find_groups(broker, shard)) {
+        let members = broker.routes.members_of(&found.share);
+        let mut ops = Vec::new();
+        for session in &found.holders {
+            if broker.store.lock(session.0).session(session.1).is_none() {
+                let store = broker.store.lock(found.shard);
+                let held = store.session(found.queue).into_iter().flat_map(|queue| queue.held_by(*session));
+                for (sequence, holder) in held {
+                    let from = (holder.incarnation, holder.connection);
+                    give_back((found.shard, found.queue), from, sequence, true, &mut ops);
+                }
+            }
+        }
+        if members.is_some() {
+            broker.groups.abandoned.lock().remove(&(found.shard, found.queue));
+        }
+        let is_abandoned = members.is_none() && is_abandoned(broker, &found);
+        let is_unused =
+            found.messages == 0 && !found.is_held && members.is_none_or(|members| persistent_members(&members) == 0);
+        if is_unused || is_abandoned {
+            ops.push((found.shard, Op::EndGroup { queue: found.queue, next: found.next }));
+        }
+        if !ops.is_empty() {
+            broker.store.submit(&mut ops, None);
+        }
+    }
+}
+
+/// Whether a queue without members is to end. Until then whoever joins gets what waits. It is kept as long as a session
+/// whose client cannot say how long.
+fn is_abandoned(broker: &Broker, found: &Found) -> bool {
+    let (now, kept) = (broker.clock.tick(), broker.limits.load().expiry_v3);
+    let mut abandoned = broker.groups.abandoned.lock();
+    let (since, messages) = abandoned.entry((found.shard, found.queue)).or_insert((now, found.messages));
+    if *messages != found.messages {
+        // Members at other nodes take them.
+        (*since, *messages) = (now, found.messages);
+    }
+    let is_over = kept != NEVER && now.since(*since) >= u64::from(kept) * 1_000;
+    if is_over {
+        abandoned.remove(&(found.shard, found.queue));
+    }
+    is_over
+}
+
+fn leads(broker: &Broker, shard: ShardId) -> bool {
+    broker.cluster.may_acknowledge() && broker.cluster.leads(shard)
+}
+
+/// Whether this node has applied everything that any client was told of: a session that is not here has ended then.
+async fn knows_all_sessions(broker: &Broker) -> bool {
+    for shard in (0..broker.store.shard_count()).map(ShardId) {
+        if !broker.cluster.read_barrier(shard).await {
+            return false;
+        }
+    }
+    true
+}
+
+fn find_groups(broker: &Broker, shard: ShardId) -> Vec<Found> {
+    let store = broker.store.lock(shard);
+    let find = |(share, queue): (&Arc<str>, &Session)| {
+        let (share, next) = (Arc::clone(share), queue.next_sequence());
+        let (messages, is_held) = (queue.queued(), queue.held().next().is_some());
+        Found { shard, share, queue: queue.id(), next, messages, is_held, holders: queue.holders().collect() }
+    };
+    store.groups().map(find).collect()
+}
+
+/// Restores the members' state after a shard was replaced by a snapshot, since there were no effects for its shared
+/// subscriptions. Members here are sent the messages that they hold and have not received, and return those that
+/// they do not know of.
+pub(crate) fn shard_replaced(broker: &Broker, shard: ShardId, ops: &mut Vec<(ShardId, Op)>) {
+    let own = broker.cluster.incarnation();
+    let held: Vec<(Arc<str>, SessionId, u64, Holder)> = {
+        let store = broker.store.lock(shard);
+        let held = |(share, queue): (&Arc<str>, &Session)| {
+            let (share, id) = (Arc::clone(share), queue.id());
+            let own = queue.held().filter(|(_, holder)| holder.incarnation == own);
+            own.map(|(at, holder)| (Arc::clone(&share), id, at, *holder)).collect::<Vec<_>>()
+        };
+        store.groups().flat_map(held).collect()
+    };
+    for (share, queue, sequence, holder) in held {
+        let group = broker.groups.get(&share);
+        let wanted =
+            group.and_then(|group| group.round.lock().take_wanted(holder.connection, sequence, holder.packet_id));
+        if let Some(message) = wanted {
+            held::send(broker, (shard, queue), &share, message, ops);
+            continue;
+        }
+        let client = broker.groups.member(holder.connection);
+        let is_this = |queue_of: (ShardId, SessionId), at| queue_of == (shard, queue) && at == sequence;
+        let is_known = match &client {
+            Some(client) => client.lock().shared_messages().iter().any(|of| is_this(of.queue, of.sequence)),
+            // It stays for the session's next connection.
+            None => holder.session.is_some(),
+        };
+        if !is_known {
+            give_back((shard, queue), (own, holder.connection), sequence, false, ops);
+            client.iter().for_each(|client| client.cancel_shared(holder.packet_id));
+        }
+    }
+    for group in broker.groups.of_shard(shard) {
+        let mut round = group.round.lock();
+        round.roster.look_again();
+        // The rest is on its way, or another member held it: asking again tells.
+        let takes = round.wanted.values().filter_map(|messages| Some(group.take(messages.front()?, messages.iter())));
+        ops.extend(takes.map(|op| (shard, op)));
+        round.unknown = round.wanted.len();
+        round.is_open = round.unknown > 0;
+        group.note(Waiting::Store);
+    }
+}

@@ -1,0 +1,388 @@
+//! Hands out waiting messages of a shared subscription to local members with room.
+//!
+//! That happens in rounds: the next begins when it is known who holds the messages of the last. Messages on disk are
+//! read by the backlog reader, so that no event loop waits for them.
+
+use crate::Broker;
+use crate::drop_reason::DropReason;
+use crate::groups::choose_member::{MAX_MEMBERS_TRIED, fits, reserve_for};
+use crate::groups::hand_over::{hand_over, move_if_stalled, move_to_store};
+use crate::groups::transit::end_transits;
+use crate::message::MessageView;
+use crate::outbound::client::ClientHandle;
+use crate::outbound::local_group::roster::{Candidate, Roster};
+use crate::outbound::local_group::{GroupMembers, LocalGroup, Member, Round, Waiting};
+use crate::outbound::send_state::{DeliveryOptions, HeldMessage, Readiness, SendState};
+use crate::outbound::{flush, lanes};
+use nightjar_base::{SessionId, ShardId};
+use nightjar_mqtt::{Message, QoS};
+use nightjar_shard::{Entry, Op, Session};
+use std::cell::Cell;
+use std::sync::Arc;
+
+/// Entries and bytes that are read together, and entries that are handed out together.
+const PAGE_ENTRIES: usize = 256;
+const PAGE_BYTES: usize = 1 << 20;
+/// Messages that no ready member may have, before others go first. The search goes on behind them.
+const MAX_PASSED: usize = 4096;
+
+/// A member with room, and the messages that it gets.
+struct ReadyMember<'a> {
+    member: &'a Member,
+    client: Arc<ClientHandle>,
+    room: usize,
+    entries: Vec<Entry>,
+    /// Those of them that have a place in its window.
+    reserved: Vec<HeldMessage>,
+    /// What waits before this sequence is not for it.
+    next: u64,
+}
+
+impl ReadyMember<'_> {
+    fn has_room(&self) -> bool {
+        self.entries.len() < self.room
+    }
+}
+
+/// The result of a search for messages.
+enum Search {
+    /// The queue that was searched, and whether it has messages that none of these members may have.
+    Done { queue: SessionId, has_passed: bool },
+    /// It has to go on, or to read the disk: that is left to the backlog reader.
+    Unfinished,
+}
+
+/// Hands out waiting messages of a group to local members with room.
+pub(crate) fn hand_out(broker: &Broker, group: &Arc<LocalGroup>) {
+    end_transits(broker, group);
+    let Some(members) = broker.routes.members_of(&group.share) else { return hand_over(broker, group) };
+    if !waits_in_store(broker, group, &members) {
+        return hand_out_from_memory(broker, group, &members);
+    }
+    move_to_store(broker, group);
+    {
+        let mut round = group.round.lock();
+        round.is_outdated = std::mem::replace(&mut round.is_open, true);
+        if round.is_outdated {
+            return;
+        }
+    }
+    begin_round(broker, group, &members, false);
+}
+
+/// Hands out what waits in all groups, for members that got room in a way that no event tells. Called at intervals.
+pub(crate) fn hand_out_all(broker: &Broker) {
+    for group in broker.groups.waiting() {
+        hand_out(broker, &group);
+        move_if_stalled(broker, &group);
+    }
+}
+
+/// Hands out messages that came back to a group. Called by the backlog reader.
+pub(crate) fn hand_out_returned(broker: &Broker, group: &Arc<LocalGroup>) {
+    hand_out(broker, group);
+    flush::flush();
+}
+
+/// Goes on with a round, and reads messages on disk for it. Called by the backlog reader.
+pub(crate) fn hand_out_from_disk(broker: &Broker, group: &Arc<LocalGroup>) {
+    group.round.lock().is_outdated = false;
+    match broker.routes.members_of(&group.share) {
+        Some(members) => begin_round(broker, group, &members, true),
+        None => group.round.lock().is_open = false,
+    }
+    flush::flush();
+}
+
+/// Whether the group has a queue in the store.
+fn waits_in_store(broker: &Broker, group: &LocalGroup, members: &GroupMembers) -> bool {
+    let has_queues = broker.cluster.has_group_queues();
+    let mut round = group.round.lock();
+    let has_persistent = has_queues && round.has_persistent(members);
+    let in_store = has_persistent || {
+        let shard = broker.store.lock(group.shard);
+        let has_queue = has_queues && shard.group(&group.share).is_some();
+        if !has_queue {
+            // Under the lock, so that a message that is queued from here on sets the mark again.
+            group.note_none(Waiting::Store);
+        }
+        has_queue
+    };
+    if round.set_in_store(in_store) && in_store && !has_persistent {
+        // No subscription has changed, and publishers must know of the queue.
+        broker.routes.changed();
+    }
+    in_store
+}
+
+/// Gives messages in memory to members with room.
+fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMembers) {
+    let mut kept = group.memory_queue.lock();
+    if group.has(Waiting::Transit) {
+        return;
+    }
+    let mut round = group.round.lock();
+    let (is_large, mut last) = (Cell::new(false), None);
+    while !kept.is_empty()
+        && let Some(candidate) = round.roster.behind(last)
+    {
+        last = Some(candidate);
+        let Some((member, client)) = connection_of(members, &candidate) else { continue };
+        let mut state = client.lock();
+        let (mut next, mut is_served) = (candidate.next, false);
+        if !is_ready(&mut round.roster, member, &client, &mut state) {
+            continue;
+        }
+        let mut has_room = true;
+        while has_room {
+            let may_have = |message: &Arc<Message>| {
+                let fits = fits(&state, member, message);
+                is_large.set(is_large.get() || !fits);
+                fits && state.may_have(message)
+            };
+            let Some(waiting) = kept.take_from(&mut next, may_have) else { break };
+            is_served = true;
+            let now = broker.time.now_for(waiting.message.expires, broker.clock.now());
+            if waiting.message.is_expired(now) {
+                state.drops.note(DropReason::Expired, waiting.message.topic_bytes());
+                continue;
+            }
+            let options = DeliveryOptions {
+                qos: waiting.qos.min(member.qos),
+                retain: waiting.retain && member.retain_as_published,
+                identifiers: member.identifiers.as_slice(),
+                share: Some(&group.share),
+            };
+            state.deliver(&MessageView::of_message(&waiting.message, now), &options, true);
+            has_room = is_ready(&mut round.roster, member, &client, &mut state);
+        }
+        if next == candidate.next {
+            // Nothing is new to it, nor to those behind it.
+            break;
+        }
+        round.roster.advance(client.id, next, is_served);
+        round.progress.is_served |= is_served;
+        client.schedule(&mut state);
+    }
+    // Each message is passed once by a member, so this is rare.
+    while is_large.get()
+        && let Some(waiting) = kept.take_from(&mut 0, |message| is_too_large_for_all(broker, members, message))
+    {
+        broker.incidents.dropped_for_share(&group.share, DropReason::TooLarge, waiting.message.topic_bytes());
+    }
+    if kept.is_empty() {
+        group.note_none(Waiting::Memory);
+    }
+}
+
+/// Lets members take messages from the store. The round stays open if any does, or the backlog reader goes on with it.
+fn begin_round(broker: &Broker, group: &Arc<LocalGroup>, members: &GroupMembers, may_read_disk: bool) {
+    let mut round = group.round.lock();
+    let mut ready = ready_members(members, &mut round);
+    if ready.is_empty() {
+        round.is_open = false;
+        return;
+    }
+    let (epoch, given_back, has_more) =
+        (round.roster.epoch(), round.transits.given_back, ready.len() == MAX_MEMBERS_TRIED);
+    drop(round);
+    let mut ops = Vec::new();
+    let search = find_messages(broker, group, members, &mut ready, may_read_disk, &mut ops);
+    let mut round = group.round.lock();
+    (round.unknown, round.takes_qos0) = (0, false);
+    let mut unasked = None;
+    if let Search::Done { queue, .. } = search {
+        // The search has not seen what was given back meanwhile, which may be older messages of the same session.
+        let may_overtake = round.transits.given_back != given_back;
+        unasked = reserve_found(broker, group, queue, &mut ready, may_overtake);
+    }
+    for ReadyMember { client, next, reserved, .. } in ready {
+        // What was returned meanwhile may be for anybody.
+        if round.roster.epoch() == epoch {
+            round.roster.advance(client.id, next.min(unasked.unwrap_or(next)), !reserved.is_empty());
+        }
+        if let Some(first) = reserved.first() {
+            ops.push((group.shard, group.take(first, reserved.iter())));
+            round.takes_qos0 |= reserved.iter().any(|message| message.entry.qos == QoS::AtMostOnce);
+            round.wanted.entry(client.id).or_default().extend(reserved);
+            round.unknown += 1;
+        }
+    }
+    let is_unfinished = match search {
+        Search::Done { has_passed, .. } => round.is_outdated || unasked.is_some() || (has_passed && has_more),
+        Search::Unfinished => true,
+    };
+    let goes_on = round.unknown == 0 && is_unfinished;
+    round.is_open = round.unknown > 0 || goes_on;
+    drop(round);
+    if !ops.is_empty() {
+        broker.store.submit(&mut ops, None);
+    }
+    if goes_on {
+        lanes::request_group(&broker.backlog_reader, group);
+    }
+}
+
+/// Reserves places for the messages that were found. Returns the first one whose member has no room any more, or
+/// `may_overtake` its own. It goes on waiting, and so do all behind it.
+fn reserve_found(
+    broker: &Broker,
+    group: &LocalGroup,
+    queue: SessionId,
+    ready: &mut [ReadyMember<'_>],
+    may_overtake: bool,
+) -> Option<u64> {
+    let first_unsent = broker.store.lock(group.shard).session(queue).map_or(0, Session::first_unsent);
+    let mut unasked = Vec::new();
+    for ReadyMember { member, client, entries, reserved, .. } in ready.iter_mut().filter(|of| !of.entries.is_empty()) {
+        let mut state = client.lock();
+        for entry in entries.drain(..) {
+            if state.readiness_for(entry.qos.min(member.qos)) != Readiness::Ready
+                || (may_overtake && member.handle.session.is_some())
+            {
+                unasked.push(entry.sequence);
+                break;
+            }
+            let holder = reserve_for(broker, group.number, member, client.id, &mut state, entry.qos);
+            let maybe_sent = entry.sequence < first_unsent;
+            reserved.push(HeldMessage { queue, holder, entry, begun: false, maybe_sent });
+        }
+    }
+    let unasked = unasked.into_iter().min()?;
+    for ReadyMember { client, reserved, .. } in ready {
+        let behind = reserved.extract_if(.., |message| message.entry.sequence > unasked);
+        behind.for_each(|message| client.cancel_shared(message.holder.packet_id));
+    }
+    Some(unasked)
+}
+
+/// Finds the oldest messages that wait in the store for members that are ready, in rotation. Each member looks at a
+/// message once: what is not for it is passed, until something is returned to the queue.
+fn find_messages(
+    broker: &Broker,
+    group: &LocalGroup,
+    members: &GroupMembers,
+    ready: &mut [ReadyMember<'_>],
+    may_read_disk: bool,
+    ops: &mut Vec<(ShardId, Op)>,
+) -> Search {
+    let wanted = ready.iter().map(|member| member.room).sum::<usize>().min(PAGE_ENTRIES);
+    let (mut given, mut passed, mut turn, mut queue) = (0, 0, 0, SessionId(0));
+    let mut from = ready.iter().map(|member| member.next).min().unwrap_or(0);
+    loop {
+        let mut page = Vec::new();
+        let read = broker.store.read(group.shard, |shard, tables| {
+            page.clear();
+            let waiting = shard.group(&group.share).and_then(|queue| Some((queue, queue.oldest_waiting()?)));
+            let Some((waiting, oldest)) = waiting else {
+                // Under the lock, so that a message that is queued from here on sets the mark again.
+                group.note_none(Waiting::Store);
+                return Ok(Err(Search::Done { queue, has_passed: false }));
+            };
+            queue = waiting.id();
+            let from = from.max(oldest);
+            let most = if passed == 0 { wanted - given } else { PAGE_ENTRIES };
+            let end = if may_read_disk {
+                shard.read_queue(tables, queue, from, most, PAGE_BYTES, &mut page)?
+            } else {
+                match shard.read_queue_from_memory(queue, from, most, PAGE_BYTES, &mut page) {
+                    Some(end) => end,
+                    // What was found so far is handed out first.
+                    None if given > 0 => return Ok(Err(Search::Done { queue, has_passed: passed > 0 })),
+                    None => return Ok(Err(Search::Unfinished)),
+                }
+            };
+            page.retain(|entry| !entry.pubrec_received && !waiting.is_held(entry.sequence));
+            Ok(Ok((end, waiting.next_sequence())))
+        });
+        let (end, next) = match read {
+            Ok(Ok(read)) => read,
+            Ok(Err(search)) => return search,
+            Err(error) => {
+                tracing::error!(%error, share = %nightjar_telemetry::escape(&group.share), "a queue cannot be read");
+                return Search::Done { queue, has_passed: false };
+            }
+        };
+        for entry in page {
+            let count = ready.len();
+            let mut is_too_large = false;
+            let taker = (turn..turn + count).find(|at| {
+                let of = &ready[at % count];
+                let may_have =
+                    of.has_room() && of.next <= entry.sequence && of.member.handle.may_receive(entry.message.topic());
+                let fits = may_have && fits(&of.client.lock(), of.member, &entry.message);
+                is_too_large |= may_have && !fits;
+                fits
+            });
+            ready.iter_mut().filter(|of| of.has_room()).for_each(|of| of.next = of.next.max(entry.sequence + 1));
+            if let Some(at) = taker {
+                ready[at % count].entries.push(entry);
+                turn = at % count + 1;
+                given += 1;
+            } else {
+                passed += 1;
+                if is_too_large && is_too_large_for_all(broker, members, &entry.message) {
+                    broker.incidents.dropped_for_share(&group.share, DropReason::TooLarge, entry.message.topic_bytes());
+                    ops.push((group.shard, Op::RemoveEntries { session: queue, sequences: vec![entry.sequence] }));
+                }
+            }
+            if given == wanted {
+                return Search::Done { queue, has_passed: passed > 0 };
+            }
+        }
+        from = end;
+        if from >= next || (passed >= MAX_PASSED && given > 0) {
+            return Search::Done { queue, has_passed: passed > 0 };
+        }
+        if passed >= MAX_PASSED {
+            return Search::Unfinished;
+        }
+    }
+}
+
+/// Whether no member will ever take a message [MQTT-3.1.2-25]. One that is away may come back with another Maximum
+/// Packet Size.
+fn is_too_large_for_all(broker: &Broker, members: &GroupMembers, message: &Arc<Message>) -> bool {
+    let refuses =
+        |member: &Member| member.handle.client().as_ref().is_some_and(|client| !fits(&client.lock(), member, message));
+    let routes = broker.cluster.remote_routes(message.topic());
+    routes.is_none_or(|routes| routes.group(&members.share).is_empty()) && members.members.iter().all(refuses)
+}
+
+/// A candidate's subscription and connection, if it has a route and is connected.
+fn connection_of<'a>(members: &'a GroupMembers, candidate: &Candidate) -> Option<(&'a Member, Arc<ClientHandle>)> {
+    let member = &members.members[members.members.binary_search_by_key(&candidate.subscriber, |of| of.id).ok()?];
+    let client = member.handle.client().clone().filter(|client| client.id == candidate.connection)?;
+    Some((member, client))
+}
+
+/// Whether a member can take a message now. One whose window is full is not asked again until it has room.
+fn is_ready(roster: &mut Roster, member: &Member, client: &ClientHandle, state: &mut SendState) -> bool {
+    let is_ready = state.readiness_for(member.qos) == Readiness::Ready;
+    if !is_ready && member.qos > QoS::AtMostOnce && state.mark_if_full() {
+        roster.note_full(client.id);
+    }
+    is_ready
+}
+
+/// The first local members with room.
+fn ready_members<'a>(members: &'a GroupMembers, round: &mut Round) -> Vec<ReadyMember<'a>> {
+    let (mut ready, mut last) = (Vec::new(), None);
+    while ready.len() < MAX_MEMBERS_TRIED
+        && let Some(candidate) = round.roster.behind(last)
+    {
+        last = Some(candidate);
+        let Some((member, client)) = connection_of(members, &candidate) else { continue };
+        if member.handle.session.is_some_and(|session| round.transits.holds_up(session)) {
+            continue;
+        }
+        let mut state = client.lock();
+        if is_ready(&mut round.roster, member, &client, &mut state) {
+            let room = if member.qos == QoS::AtMostOnce { PAGE_ENTRIES } else { state.out.room() };
+            drop(state);
+            let (entries, reserved) = (Vec::new(), Vec::new());
+            ready.push(ReadyMember { member, client, room, entries, reserved, next: candidate.next });
+        }
+    }
+    ready
+}

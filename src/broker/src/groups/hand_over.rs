@@ -1,0 +1,135 @@
+//! Moves the messages that wait in the memory of this node to where others can take them: all at once, in their order. They
+//! were accepted, so no limit is asked again.
+
+use crate::Broker;
+use crate::cluster::forward_targets::{ForwardTargets, HANDED_OVER};
+use crate::deliver::queued::QueuedDeliveries;
+use crate::deliver::{forward, held};
+use crate::drop_reason::DropReason;
+use crate::groups::choose_member::{queue_limits_with, redistribute};
+use crate::message::MessageView;
+use crate::outbound::lanes;
+use crate::outbound::local_group::progress::Progress;
+use crate::outbound::local_group::transits::Transit;
+use crate::outbound::local_group::{LocalGroup, Waiting, persistent_members};
+use crate::outbound::send_state::SharedInFlight;
+use crate::outbound::transient_queue::{TransientMessage, TransientQueue};
+use nightjar_base::Wall;
+use nightjar_shard::{GroupTarget, QueueLimits};
+use std::sync::Arc;
+
+/// For how many milliseconds the members of one node may leave a message waiting before those of other nodes get a chance.
+const MAX_STALL_MS: u64 = 1_000;
+
+fn view_of(waiting: &TransientMessage, now: Wall) -> MessageView<'_> {
+    let mut source = MessageView::of_message(&waiting.message, now);
+    source.qos = waiting.qos;
+    source
+}
+
+/// Gives the messages of a connection that has ended back to their groups. Very many may end together, so the messages
+/// are handed out later, those of all at a time.
+pub(crate) fn take_back(broker: &Broker, mut messages: Vec<SharedInFlight>) {
+    messages.sort_by(|one, other| one.share.cmp(&other.share));
+    for of_group in messages.chunk_by(|one, next| one.share == next.share) {
+        let share = &of_group[0].share;
+        let group = broker.groups.open(share, broker.store.shard_of(share));
+        group.keep_returned(of_group);
+        lanes::request_returned(&broker.backlog_reader, &group);
+    }
+}
+
+/// Takes all messages out of a queue. Those that have expired are dropped.
+fn take_all(broker: &Broker, group: &LocalGroup, kept: &mut TransientQueue, now: Wall) -> Vec<TransientMessage> {
+    let is_alive = |TransientMessage { message, .. }: &TransientMessage| {
+        let is_expired = message.is_expired(broker.time.now_for(message.expires, now));
+        if is_expired {
+            broker.incidents.dropped_for_share(&group.share, DropReason::Expired, message.topic_bytes());
+        }
+        !is_expired
+    };
+    std::mem::take(kept).into_messages().filter(is_alive).collect()
+}
+
+/// Moves the messages to the group's queue in the store. When it returns they are submitted, by this thread or another one.
+pub(crate) fn move_to_store(broker: &Broker, group: &Arc<LocalGroup>) {
+    if !group.has(Waiting::Memory) {
+        return;
+    }
+    let mut kept = group.memory_queue.lock();
+    let (now, mut ops) = (broker.clock.now(), Vec::new());
+    for waiting in take_all(broker, group, &mut kept, now) {
+        // Each new message brings the limits of the queue.
+        let (share, limits) = (Arc::clone(&group.share), QueueLimits::UNLIMITED);
+        let mut queued = QueuedDeliveries::at(now);
+        queued.add_group(group.shard, GroupTarget { share, qos: waiting.qos, limits, holder: None, incarnation: 0 });
+        queued.into_ops(&view_of(&waiting, now), now, &mut ops);
+    }
+    let mut round = group.round.lock();
+    round.progress = Progress::default();
+    if !ops.is_empty() {
+        held::begin_transit(broker, group, &mut round, ops, Transit::default());
+    }
+    group.note_none(Waiting::Memory);
+}
+
+/// Gives the messages to other members, when none is connected here any more.
+pub(crate) fn hand_over(broker: &Broker, group: &Arc<LocalGroup>) {
+    if !group.has(Waiting::Memory) {
+        return;
+    }
+    let members = broker.routes.members_of(&group.share);
+    if queue_limits_with(broker, &group.share, members.as_ref()).is_some() {
+        return move_to_store(broker, group);
+    }
+    if members.as_ref().is_some_and(|members| persistent_members(members) < members.members.len() as u64) {
+        // One is about to join.
+        return;
+    }
+    let (mut kept, now) = (group.memory_queue.lock(), broker.clock.now());
+    let messages = take_all(broker, group, &mut kept, now);
+    group.note_none(Waiting::Memory);
+    if members.is_none() {
+        // Under the lock, so that they arrive in their order.
+        return messages.iter().for_each(|waiting| forward_accepted(broker, group, &view_of(waiting, now)));
+    }
+    drop(kept);
+    // With older nodes in the cluster, groups have no queue in the store.
+    let mut ops = Vec::new();
+    for TransientMessage { message, qos, .. } in messages {
+        redistribute(
+            broker,
+            &SharedInFlight { message, qos, share: Arc::clone(&group.share) },
+            None,
+            None,
+            &mut ops,
+            now,
+        );
+    }
+    if !ops.is_empty() {
+        broker.store.submit(&mut ops, None);
+    }
+}
+
+fn forward_accepted(broker: &Broker, group: &LocalGroup, source: &MessageView<'_>) {
+    let Some(routes) = broker.cluster.remote_routes(source.message().topic()) else { return };
+    let Some(incarnation) = routes.group(&group.share).first() else { return };
+    let mut targets = ForwardTargets::default();
+    targets.add(*incarnation, Some(&group.share));
+    forward::to_other_nodes(broker, source, targets, if broker.cluster.knows_handing_over() { HANDED_OVER } else { 0 });
+}
+
+/// Gives the group a queue in the store, from which the members of all nodes take, if those of this node have stopped.
+pub(crate) fn move_if_stalled(broker: &Broker, group: &Arc<LocalGroup>) {
+    // An older leader ends a queue without persistent members, with the messages that members hold.
+    if broker.cluster.is_standalone() || !broker.cluster.knows_handing_over() || broker.pressure.disk() {
+        return;
+    }
+    let Some(oldest) = group.oldest_in_memory() else { return };
+    let stalled_for = group.round.lock().progress.stalled_for(&oldest, broker.clock.tick());
+    let has_others =
+        || broker.cluster.remote_routes(oldest.topic()).is_some_and(|routes| !routes.group(&group.share).is_empty());
+    if stalled_for >= MAX_STALL_MS && has_others() {
+        move_to_store(broker, group);
+    }
+}

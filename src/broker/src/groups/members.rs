@@ -1,0 +1,174 @@
+//! Members that join and leave a group, and what the store says of the messages of its queue.
+
+use crate::Broker;
+use crate::deliver::held;
+use crate::deliver::held::give_back;
+use crate::groups::hand_over::hand_over;
+use crate::outbound::client::ClientHandle;
+use crate::outbound::local_group::{LocalGroup, Waiting};
+use crate::outbound::send_state::HeldMessage;
+use nightjar_base::{SessionId, ShardId};
+use nightjar_mqtt::QoS;
+use nightjar_shard::{GroupEntry, Op, Session, TakeResult};
+use std::sync::Arc;
+
+/// A client that is connected here is a member of `share` from now on.
+pub(crate) fn join(broker: &Broker, share: &Arc<str>, client: &Arc<ClientHandle>) {
+    let group = broker.groups.join(share, broker.store.shard_of(share), client);
+    if let Some(subscriber) = client.subscriber.upgrade() {
+        group.round.lock().roster.join(client.id, subscriber.id);
+    }
+    let mut state = client.lock();
+    if !state.groups().iter().any(|of| Arc::ptr_eq(of, &group)) {
+        state.groups_mut().push(group);
+    }
+}
+
+/// A member whose window was full has acknowledged something.
+pub(crate) fn note_room(client: &ClientHandle) {
+    let groups = client.lock().groups().to_vec();
+    groups.iter().for_each(|group| group.round.lock().roster.note_room(client.id));
+}
+
+/// Removes a client from a group, after it has unsubscribed. Its session keeps the messages that it holds.
+pub(crate) fn leave(broker: &Broker, share: &str, client: &Arc<ClientHandle>, ops: &mut Vec<(ShardId, Op)>) {
+    let shard = broker.store.shard_of(share);
+    let queue = broker.store.lock(shard).group(share).map(Session::id);
+    let left = {
+        let state = client.lock();
+        let held = state.shared_messages();
+        let has_some = |queue: &SessionId| held.iter().any(|message| message.queue == (shard, *queue));
+        queue.filter(has_some).zip(state.session)
+    };
+    ops.extend(left.map(|(queue, session)| (shard, Op::Leave { queue, session })));
+    let left = {
+        let mut state = client.lock();
+        let groups = state.groups_mut();
+        groups.iter().position(|group| *group.share == *share).map(|at| groups.swap_remove(at))
+    };
+    if let Some(group) = left {
+        leave_roster(broker, &group, client);
+    }
+}
+
+/// Removes a client from its groups when its connection ends. Its session keeps the messages that were sent, if it
+/// `goes_on`.
+pub(crate) fn leave_all(broker: &Broker, client: &Arc<ClientHandle>, goes_on: bool, ops: &mut Vec<(ShardId, Op)>) {
+    let (groups, held) = {
+        let mut state = client.lock();
+        if !state.is_member() {
+            return;
+        }
+        (std::mem::take(state.groups_mut()), state.shared_messages())
+    };
+    let holder = (broker.cluster.incarnation(), client.id);
+    let held = held.into_iter().filter(|_| !goes_on);
+    held.for_each(|message| give_back(message.queue, holder, message.sequence, true, ops));
+    broker.groups.forget_member(client.id);
+    groups.iter().for_each(|group| leave_roster(broker, group, client));
+}
+
+/// Returns the messages that an ended session held, so that they wait for other members. The leader of the queue's
+/// shard does it. A QoS 2 message is left out, since its connection may still say that it was never sent;
+/// [`sweep`](crate::groups::cleanup::sweep) finds the rest.
+pub(crate) fn session_ended<'a>(
+    broker: &Broker,
+    session: (ShardId, SessionId),
+    shares: impl Iterator<Item = &'a Arc<str>>,
+    ops: &mut Vec<(ShardId, Op)>,
+) {
+    for share in shares {
+        let shard = broker.store.shard_of(share);
+        if !broker.cluster.leads(shard) {
+            continue;
+        }
+        if let Some(queue) = broker.store.lock(shard).group(share) {
+            let lost = queue.held_by(session).filter(|(_, holder)| holder.qos != QoS::ExactlyOnce);
+            for (sequence, holder) in lost {
+                let from = (holder.incarnation, holder.connection);
+                give_back((shard, queue.id()), from, sequence, true, ops);
+            }
+        }
+    }
+}
+
+fn leave_roster(broker: &Broker, group: &Arc<LocalGroup>, client: &ClientHandle) {
+    let was_last = {
+        let mut round = group.round.lock();
+        round.roster.leave(client.id);
+        round.roster.is_empty()
+    };
+    if was_last {
+        hand_over(broker, group);
+        broker.groups.close(group);
+    }
+}
+
+/// Handles a new message in the queue of a shared subscription: sends it to its holder. Appends operations that
+/// follow to `ops`. Returns a group with messages to hand out.
+pub(crate) fn on_queued(
+    broker: &Broker,
+    shard: ShardId,
+    queued: GroupEntry,
+    ops: &mut Vec<(ShardId, Op)>,
+) -> Option<Arc<LocalGroup>> {
+    let GroupEntry { queue, share, entry, holder, incarnation } = queued;
+    let own = broker.cluster.incarnation();
+    let Some(holder) = holder else {
+        let group = broker.groups.get(&share)?;
+        group.note(Waiting::Store);
+        return Some(group).filter(|_| incarnation == 0 || incarnation == own);
+    };
+    if holder.incarnation == own {
+        held::send(
+            broker,
+            (shard, queue),
+            &share,
+            HeldMessage { queue, holder, entry, begun: false, maybe_sent: false },
+            ops,
+        );
+    }
+    None
+}
+
+/// Handles the result of a member's request for messages.
+pub(crate) fn on_take_result(
+    broker: &Broker,
+    shard: ShardId,
+    taken: &TakeResult,
+    ops: &mut Vec<(ShardId, Op)>,
+) -> Option<Arc<LocalGroup>> {
+    let TakeResult { queue, share, holder, entries } = taken;
+    if holder.incarnation != broker.cluster.incarnation() {
+        return None;
+    }
+    let group = broker.groups.get(share);
+    let mut returned = Vec::new();
+    let mut is_of_round = false;
+    for &(sequence, packet_id, is_taken) in entries {
+        let take = |group: &Arc<LocalGroup>| group.round.lock().take_wanted(holder.connection, sequence, packet_id);
+        let wanted = group.as_ref().and_then(take);
+        is_of_round |= wanted.is_some();
+        match wanted {
+            Some(message) if is_taken => held::send(broker, (shard, *queue), share, message, ops),
+            // It stays with its session: see `confirm_resumed`.
+            None if is_taken && holder.session.is_some() => {}
+            None if is_taken => returned.push(sequence),
+            _ => broker.groups.member(holder.connection).iter().for_each(|client| client.cancel_shared(packet_id)),
+        }
+    }
+    if !returned.is_empty() {
+        let holder = (holder.incarnation, holder.connection);
+        ops.push((shard, Op::Return { queue: *queue, holder, sequences: returned, maybe_sent: false }));
+    }
+    let group = group?;
+    {
+        let mut round = group.round.lock();
+        round.unknown = round.unknown.saturating_sub(usize::from(is_of_round));
+        if !is_of_round || round.unknown > 0 {
+            return None;
+        }
+        round.is_open = false;
+    }
+    Some(group).filter(|group| group.has_waiting())
+}

@@ -1,0 +1,84 @@
+//! Messages of shared subscriptions that an earlier connection of a session was sent.
+
+use crate::Broker;
+use crate::deliver::held;
+use crate::outbound::client::ClientHandle;
+use crate::outbound::local_group::transits::Transit;
+use crate::outbound::local_group::{LocalGroup, Round};
+use crate::outbound::send_state::LeftMessage;
+use nightjar_base::{SessionId, ShardId};
+use nightjar_flow::SharedMessage;
+use nightjar_shard::{Holder, Op};
+use std::sync::Arc;
+
+/// Takes over the messages that the session holds. The client may acknowledge them at once. They are sent again under
+/// their packet identifiers when it is durable that this connection holds them ([`confirm_resumed`]), as far as the
+/// window has room ([`send_left`](crate::deliver::held::send_left)).
+pub(crate) fn resume_held(broker: &Broker, client: &Arc<ClientHandle>, session: (ShardId, SessionId)) {
+    let mut groups = client.lock().groups().to_vec();
+    for shard in (0..broker.store.shard_count()).map(ShardId) {
+        let mut left: Vec<Arc<str>> = broker.store.lock(shard).left_groups(session).cloned().collect();
+        left.retain(|share| groups.iter().all(|group| group.share != *share));
+        for share in &left {
+            groups.push(broker.groups.join(share, shard, client));
+            // So that its end is noticed.
+            client.lock().groups_mut();
+        }
+    }
+    groups.iter().for_each(|group| resume_in(broker, group, client, session));
+}
+
+fn resume_in(broker: &Broker, group: &Arc<LocalGroup>, client: &ClientHandle, session: (ShardId, SessionId)) {
+    let (incarnation, connection) = (broker.cluster.incarnation(), client.id);
+    let mut round = group.round.lock();
+    let (queue, held) = {
+        let shard = broker.store.lock(group.shard);
+        let Some(queue) = shard.group(&group.share) else { return };
+        let own =
+            |(at, holder): (u64, &Holder)| (at, Holder { incarnation, connection, ..*holder }, queue.is_received(at));
+        let held = queue.held_by(session).filter(|(at, _)| !round.transits.is_unsent(session, *at));
+        (queue.id(), held.map(own).collect::<Vec<_>>())
+    };
+    let Some((_, holder, _)) = held.first() else { return };
+    let (share, holder) = (Arc::clone(&group.share), Box::new(*holder));
+    let entries = held.iter().map(|(sequence, holder, _)| (*sequence, holder.packet_id, holder.qos)).collect();
+    let ops = vec![(group.shard, Op::Take { queue, share, holder, entries })];
+    let mut resumed = Vec::new();
+    let mut state = client.lock();
+    for (sequence, holder, received) in held {
+        let message = SharedMessage { queue: (group.shard, queue), sequence };
+        state.resume_exchange(message, &holder, received);
+        resumed.extend((!received).then(|| LeftMessage { group: Arc::clone(group), message, holder }));
+    }
+    drop(state);
+    held::begin_transit(broker, group, &mut round, ops, Transit { session: Some(session), resumed });
+}
+
+/// A connection's request for the messages of its session is applied. Those that it holds now are sent again; others were
+/// on their way back to the queue. Returns the connection.
+pub(crate) fn confirm_resumed(
+    broker: &Broker,
+    group: &Arc<LocalGroup>,
+    round: &mut Round,
+    resumed: Vec<LeftMessage>,
+) -> Option<Arc<ClientHandle>> {
+    let client = broker.groups.member(resumed.first()?.holder.connection);
+    for left in resumed {
+        let LeftMessage { message, holder, .. } = left;
+        let is_own = |of: &Holder| (of.incarnation, of.connection) == (holder.incarnation, holder.connection);
+        let is_held = {
+            let shard = broker.store.lock(group.shard);
+            shard.session(message.queue.1).and_then(|queue| queue.holder(message.sequence)).is_some_and(is_own)
+        };
+        let is_unsent = holder.session.is_some_and(|session| round.transits.is_unsent(session, message.sequence));
+        if is_held && is_unsent {
+            held::give_back_unsent(broker, group, round, message, &holder);
+        }
+        match &client {
+            Some(client) if is_held && !is_unsent => client.lock().keep_left(left),
+            Some(client) => client.cancel_shared(holder.packet_id),
+            None => {}
+        }
+    }
+    client
+}

@@ -1,0 +1,39 @@
+//! The end of a [transit](crate::outbound::local_group::transits), and of a group's queue in the store.
+
+use crate::Broker;
+use crate::deliver::{backlog, held};
+use crate::groups::resume::confirm_resumed;
+use crate::outbound::local_group::transits::Transit;
+use crate::outbound::local_group::{LocalGroup, Waiting};
+use std::sync::Arc;
+
+/// The queue of `share` in the store has ended, and new messages wait in memory again. Those that are on their way to it
+/// begin another one, so they are waited for.
+pub(crate) fn queue_ended(broker: &Broker, share: &str) {
+    if let Some(group) = broker.groups.get(share) {
+        let mut round = group.round.lock();
+        // The next queue counts from 1.
+        round.roster.look_again();
+        held::begin_transit(broker, &group, &mut round, Vec::new(), Transit::default());
+    }
+    broker.routes.changed();
+}
+
+/// Ends the transits that are applied.
+pub(crate) fn end_transits(broker: &Broker, group: &Arc<LocalGroup>) {
+    if !group.has(Waiting::Transit) {
+        return;
+    }
+    let (applied, mut resumed) = (broker.store.applied(), Vec::new());
+    let mut round = group.round.lock();
+    while let Some((_, transit)) = round.transits.open.pop_front_if(|(position, _)| *position <= applied) {
+        resumed.extend(confirm_resumed(broker, group, &mut round, transit.resumed));
+        transit.session.into_iter().for_each(|session| round.transits.close(session));
+        group.note(Waiting::Store);
+    }
+    if round.transits.open.is_empty() {
+        group.note_none(Waiting::Transit);
+    }
+    drop(round);
+    resumed.iter().for_each(|client| backlog::read_next_page(broker, client));
+}

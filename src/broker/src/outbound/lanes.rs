@@ -1,0 +1,142 @@
+//! The queues of the backlog reader, one for each [`Lane`]: whoever finds a client or a group behind asks for it here.
+
+use crate::outbound::client::ClientHandle;
+use crate::outbound::local_group::LocalGroup;
+use crate::outbound::send_state::SendState;
+use crate::outbound::waiting::WaitingMemory;
+use nightjar_base::ShardId;
+use nightjar_shard::{Shard, Tables, TablesError};
+use nightjar_store::Store;
+use parking_lot::{Condvar, Mutex};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a step is held back while the store is behind, at a time and in all: the client may be the one to make room on a
+/// full disk, by reading its queue.
+const CONGESTION_PAUSE: Duration = Duration::from_millis(5);
+const CONGESTION_PAUSES: u32 = 1000;
+
+/// What a step may wait for. Each begins in the first lane, and moves on when it would have to wait there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lane {
+    /// For nothing.
+    Memory,
+    /// For reads of the disk.
+    Disk,
+    /// Also for the store while that is behind, as a publisher does: the step adds much to it.
+    Store,
+}
+
+impl Lane {
+    /// Reads a shard. `None` if that needs the disk, and this lane must not wait for it.
+    pub(crate) fn read<T>(
+        self,
+        store: &Store,
+        shard: ShardId,
+        read: impl FnMut(&Shard, &dyn Tables) -> Result<T, TablesError>,
+    ) -> Option<Result<T, TablesError>> {
+        if self == Self::Memory { store.read_from_memory(shard, read) } else { Some(store.read(shard, read)) }
+    }
+}
+
+/// A client or a group that waits for the backlog reader; each is queued at most once.
+pub(crate) enum Waiting {
+    Client(Arc<ClientHandle>),
+    Group(Arc<LocalGroup>),
+    /// Messages came back to the group.
+    Returned(Arc<LocalGroup>),
+    /// The memory of what waits for all clients has to be counted.
+    Count,
+}
+
+/// What waits in one lane, and whether the broker stops.
+#[derive(Default)]
+struct LaneQueue {
+    queue: Mutex<(VecDeque<Waiting>, bool)>,
+    wake: Condvar,
+}
+
+/// The queues of the backlog reader.
+#[derive(Default)]
+pub(crate) struct BacklogReader {
+    /// By [`Lane`].
+    lanes: [LaneQueue; 3],
+    pub(crate) waiting_memory: WaitingMemory,
+}
+
+impl BacklogReader {
+    pub(crate) fn push(&self, lane: Lane, waiting: Waiting) {
+        let LaneQueue { queue, wake } = &self.lanes[lane as usize];
+        match waiting {
+            // Memory may run out meanwhile.
+            Waiting::Count => queue.lock().0.push_front(waiting),
+            _ => queue.lock().0.push_back(waiting),
+        }
+        wake.notify_one();
+    }
+
+    /// Notes that `bytes` more of memory wait for a client that is behind.
+    pub(crate) fn note_waiting(&self, bytes: usize) {
+        if self.waiting_memory.add(bytes) {
+            self.push(Lane::Memory, Waiting::Count);
+        }
+    }
+
+    /// Has the memory counted that waits for all clients, since less of it may wait than before.
+    pub(crate) fn count_waiting(&self) {
+        if self.waiting_memory.ask_for_count() {
+            self.push(Lane::Memory, Waiting::Count);
+        }
+    }
+
+    /// The next client or group; `None` when the broker stops.
+    pub(crate) fn next(&self, lane: Lane, store: &Store) -> Option<Waiting> {
+        let LaneQueue { queue, wake } = &self.lanes[lane as usize];
+        let (mut queue, mut pauses) = (queue.lock(), 0);
+        while !queue.1 {
+            if queue.0.is_empty() {
+                wake.wait(&mut queue);
+            } else if lane == Lane::Store && pauses < CONGESTION_PAUSES && store.congested() {
+                pauses += u32::from(wake.wait_for(&mut queue, CONGESTION_PAUSE).timed_out());
+            } else {
+                return queue.0.pop_front();
+            }
+        }
+        None
+    }
+
+    /// Ends the backlog reader's threads.
+    pub(crate) fn stop(&self) {
+        for LaneQueue { queue, wake } in &self.lanes {
+            queue.lock().1 = true;
+            wake.notify_all();
+        }
+    }
+
+    /// Takes all that waits in `lane`.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn take_all(&self, lane: Lane) -> VecDeque<Waiting> {
+        std::mem::take(&mut self.lanes[lane as usize].queue.lock().0)
+    }
+}
+
+/// Queues `client` for the backlog reader, unless its backlog is being read already.
+pub(crate) fn request(client: &Arc<ClientHandle>, state: &mut SendState) {
+    if !state.reading_backlog {
+        state.reading_backlog = true;
+        client.backlog_reader.push(Lane::Memory, Waiting::Client(Arc::clone(client)));
+    }
+}
+
+/// Queues a group, so that the backlog reader hands out its messages on disk.
+pub(crate) fn request_group(backlog_reader: &BacklogReader, group: &Arc<LocalGroup>) {
+    backlog_reader.push(Lane::Disk, Waiting::Group(Arc::clone(group)));
+}
+
+/// Queues a group, so that messages that came back are handed out: once for all that come back at a time.
+pub(crate) fn request_returned(backlog_reader: &BacklogReader, group: &Arc<LocalGroup>) {
+    if group.set_requested(true) {
+        backlog_reader.push(Lane::Memory, Waiting::Returned(Arc::clone(group)));
+    }
+}

@@ -1,0 +1,32 @@
+//! Looks up retained messages in the store.
+
+use crate::Broker;
+use nightjar_base::{ShardId, Wall};
+use nightjar_mqtt::{Message, topic};
+use nightjar_shard::RetainedMessage;
+use std::sync::Arc;
+
+/// The message that is retained on `topic`, and since when.
+pub(crate) fn message(broker: &Broker, topic: &str) -> Option<(Arc<Message>, Wall)> {
+    let mut found = Vec::new();
+    let read = broker.store.read(broker.store.shard_of(topic), |shard, tables| {
+        found.clear();
+        shard.retained_page(tables, topic, None, 1, 1, &mut found)
+    });
+    read.ok()?;
+    let RetainedMessage { message, at, .. } = found.pop()?;
+    let is_there = !message.is_expired(broker.time.now_for(message.expires, broker.clock.now()));
+    is_there.then_some((message, at))
+}
+
+/// Whether a replay of `filter` would find nothing: no such message is retained, and none is on its way to the store.
+/// For a filter with wildcards there must be no retained message at all.
+pub(crate) fn none_for(broker: &Broker, filter: &str) -> bool {
+    if filter.starts_with('$') || broker.store.submitted() != broker.store.applied() {
+        return false;
+    }
+    if !topic::has_wildcard(filter) {
+        return !broker.store.lock(broker.store.shard_of(filter)).has_retained(filter);
+    }
+    (0..broker.store.shard_count()).all(|shard| broker.store.lock(ShardId(shard)).retained_count() == 0)
+}

@@ -1,0 +1,175 @@
+//! Whose a session is, what that one may do, and the routes that follow.
+//!
+//! While its client is connected to this node, all three follow from the login; otherwise from the stored session, the same on
+//! every node. Whatever may change them ends in [`renew`].
+
+use crate::access::Access;
+use crate::listener::{Ingress, Listener};
+use crate::outbound::client::{ClientHandle, CloseReason};
+use crate::outbound::send_state::MutedFilters;
+use crate::outbound::subscriber::Subscriber;
+use crate::{Broker, routes};
+use nightjar_auth::Denied;
+use nightjar_dynsec::KeptOut;
+use nightjar_mqtt::SubscriptionOptions;
+use nightjar_policy::Rights;
+use parking_lot::Mutex;
+use std::sync::Arc;
+
+/// One renewal of a subscriber at a time, so that old rights never replace newer ones. Taken before any other lock.
+#[derive(Default)]
+pub(crate) struct Renewals([Mutex<()>; 32]);
+
+/// Gives a session the present rights of its owner, connected or not, and the routes that go with them.
+pub(crate) fn renew(broker: &Broker, subscriber: &Arc<Subscriber>) {
+    let locks = &broker.renewals.0;
+    let _alone = locks[(subscriber.id % locks.len() as u64) as usize].lock();
+    let client = subscriber.client().clone();
+    match client {
+        Some(client) => renew_connected(broker, subscriber, &client),
+        None => renew_absent(broker, subscriber),
+    }
+    // Only roles mute subscriptions.
+    if broker.dynsec.directory.has_been_on() {
+        correct_routes(broker, subscriber);
+    }
+}
+
+fn renew_connected(broker: &Broker, subscriber: &Arc<Subscriber>, client: &Arc<ClientHandle>) {
+    let identity = &client.info.identity;
+    // First, so that a change of the user either finds it or is known below.
+    broker.dynsec.note_owner(identity.owner(), subscriber);
+    let rights = broker.access.load().rights_at(&client.info.ingress.listener.name, &client.client_id, identity);
+    let muted = muted_filters(broker, subscriber, &rights);
+    client.lock().set_rights(&rights, muted);
+    subscriber.set_rights_of(client, rights);
+}
+
+fn renew_absent(broker: &Broker, subscriber: &Arc<Subscriber>) {
+    let user = stored_owner(broker, subscriber);
+    broker.dynsec.note_owner(user.as_ref(), subscriber);
+    let access = broker.access.load();
+    let rights = access.rights_of_absent(&subscriber.client_id, user.as_deref());
+    if access.depends_on_entry(user.as_deref()) {
+        subscriber.expect_more_rights();
+    }
+    let may_be_granted_more = access.may_be_granted_more(user.as_deref());
+    subscriber.set_rights_while_away(user, rights, may_be_granted_more);
+}
+
+fn stored_owner(broker: &Broker, subscriber: &Subscriber) -> Option<Arc<str>> {
+    let stored = |(shard, id)| Some(broker.store.lock(shard).session(id)?.user().cloned());
+    subscriber.session.and_then(stored).unwrap_or_else(|| subscriber.user())
+}
+
+/// A connection was attached to the session, with credentials that this node has not seen unless it `is_here`.
+pub(crate) fn follow_login(broker: &Broker, subscriber: &Arc<Subscriber>, is_here: bool) {
+    let had_login = !is_here && subscriber.forget_login();
+    if had_login || stored_owner(broker, subscriber) != subscriber.user() {
+        let was_open = subscriber.rights().is_open();
+        renew(broker, subscriber);
+        if !was_open || !subscriber.rights().is_open() {
+            broker.routes.changed();
+        }
+    }
+}
+
+/// The subscriptions of a connected session, if `rights` mute any.
+fn muted_filters(broker: &Broker, subscriber: &Subscriber, rights: &Rights) -> Option<MutedFilters> {
+    let (shard, id) = subscriber.session.filter(|_| rights.has_roles())?;
+    let (muted, others): (Vec<_>, Vec<_>) =
+        subscriber.filters().keys().cloned().partition(|filter| rights.mutes(filter));
+    if muted.is_empty() {
+        return None;
+    }
+    Some(MutedFilters { muted, others, before: broker.store.lock(shard).session(id)?.next_sequence() })
+}
+
+/// Removes the routes of subscriptions that are not allowed any more, and adds those of others.
+fn correct_routes(broker: &Broker, subscriber: &Arc<Subscriber>) {
+    let correct = |filter: &str, options: SubscriptionOptions| match subscriber.mutes(filter) {
+        true => routes::remove(broker, subscriber, filter),
+        false => routes::add(broker, subscriber, filter, options),
+    };
+    // UNSUBSCRIBE removes a filter here first and its route then, so none comes back.
+    subscriber.filters().iter().for_each(|(filter, options)| correct(filter, *options));
+    let Some((shard, session)) = subscriber.session else { return };
+    // A client that comes back meanwhile is not read before its own renewal, which waits for this one.
+    let is_away = subscriber.client().is_none();
+    let store = broker.store.lock(shard);
+    let stored = store.session(session).filter(|_| broker.routes.is_kept(subscriber));
+    for (filter, of) in stored.into_iter().flat_map(|session| session.subscriptions()) {
+        if is_away || subscriber.mutes(filter) {
+            correct(filter, of.options);
+        }
+    }
+}
+
+/// Replaces authentication and access rules, for connected clients too. Clients whose credentials are no longer
+/// valid are disconnected.
+pub(crate) fn replace_access(broker: &Broker, access: Access) {
+    access.auth.use_directory(broker.dynsec.directory.clone());
+    broker.access.store(Arc::new(access));
+    routes::all_subscribers(broker).iter().for_each(|subscriber| hold_to_access(broker, subscriber));
+    changed(broker);
+}
+
+/// Gives a session its present rights, and disconnects its client if that could not log in any more.
+pub(crate) fn hold_to_access(broker: &Broker, subscriber: &Arc<Subscriber>) {
+    let client = subscriber.client().clone();
+    if let Some(client) = client {
+        match broker.access.load().check_again(&client.info.identity, &client.client_id, &client.info.ingress) {
+            Ok(()) => {}
+            Err(Denied::KeptOut(KeptOut::Ended(_))) => broker.dynsec.put_out(&client, CloseReason::Expired),
+            Err(_) => broker.dynsec.put_out(&client, CloseReason::Revoked),
+        }
+    }
+    renew(broker, subscriber);
+}
+
+/// Applies what has changed while this client connected with `used`.
+pub(crate) fn catch_up(broker: &Broker, client: &ClientHandle, subscriber: &Arc<Subscriber>, used: &Arc<Access>) {
+    let is_reloaded = !Arc::ptr_eq(&broker.access.load(), used);
+    // Meanwhile the session may have been treated as one without a connection.
+    if is_reloaded || !subscriber.has_rights_of_login() || broker.dynsec.directory.has_been_on() {
+        hold_to_access(broker, subscriber);
+    }
+    hold_to_listener(broker, client);
+}
+
+/// Disconnects clients whose certificates are no longer accepted, and those of closed listeners that no other would let in.
+pub(crate) fn drop_revoked(broker: &Broker) {
+    broker.registry.clients().iter().for_each(|client| hold_to_listener(broker, client));
+}
+
+/// A listener that is closed has no rules that a reload could change, so its clients are held to those of the others.
+fn hold_to_listener(broker: &Broker, client: &ClientHandle) {
+    let own = &client.info.ingress;
+    let would_let_in = |listener: Arc<Listener>| {
+        let ingress = Ingress { listener, ..own.clone() };
+        passes_tls(client, &ingress.listener)
+            && !ingress.is_left_behind()
+            && broker.access.load().check_again(&client.info.identity, &client.client_id, &ingress).is_ok()
+    };
+    let stays = match own.listener.is_closed() {
+        true => broker.listeners.all().into_iter().any(would_let_in),
+        false => own.listener.tls().is_none() || passes_tls(client, &own.listener),
+    };
+    if !stays {
+        client.close(CloseReason::Revoked);
+    }
+}
+
+/// Whether a listener accepts the certificate that a client has come with, or that it has none.
+fn passes_tls(client: &ClientHandle, listener: &Listener) -> bool {
+    match client.info.tls.as_ref().and_then(|tls| tls.certificate.as_ref()) {
+        Some(certificate) => listener.tls().is_some_and(|tls| tls.still_accepts(certificate)),
+        None => listener.tls().is_none_or(|tls| !tls.requires_certificate()),
+    }
+}
+
+/// What was decided by the old rights of sessions is decided again.
+pub(crate) fn changed(broker: &Broker) {
+    broker.groups.look_again();
+    broker.routes.changed();
+}
