@@ -215,7 +215,7 @@ impl Node {
         let membership = match member {
             Some(member) => Some(cluster::Membership::start(member, opened, &broker)?),
             None => {
-                opened.start(broker.sink())?;
+                opened.start(broker.effect_handler())?;
                 detach_all(&broker, &store)?;
                 None
             }

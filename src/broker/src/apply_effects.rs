@@ -1,13 +1,15 @@
 //! Brings the effects of durable operations to connected clients.
 
-use crate::cluster::takeover::AttachedSession;
 use crate::drop_reason::DropReason;
+use crate::dynsec::follow;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::flush;
 use crate::outbound::local_group::LocalGroup;
 use crate::outbound::send_state::{OfferResult, queue_entries};
 use crate::outbound::subscriber::Subscriber;
-use crate::{Broker, groups, routes, stats};
+use crate::session::takeover::AttachedSession;
+use crate::session::{shard_replacement, takeover};
+use crate::{Broker, dynsec, groups, routes, stats};
 use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall};
 use nightjar_mqtt::topic::is_shared;
 use nightjar_mqtt::{PacketType, ReasonCode, SubscriptionOptions};
@@ -209,12 +211,15 @@ impl EffectHandler for EffectApplier {
                 }
                 Effect::Attached { session, client_id, incarnation, epoch, present } => {
                     let client_id = &client_id;
-                    self.broker.attached(&AttachedSession { shard, session, client_id, incarnation, epoch, present });
+                    takeover::attached(
+                        &self.broker,
+                        &AttachedSession { shard, session, client_id, incarnation, epoch, present },
+                    );
                 }
-                Effect::NotAttached { incarnation, epoch } => self.broker.not_attached(incarnation, epoch),
+                Effect::NotAttached { incarnation, epoch } => takeover::not_attached(&self.broker, incarnation, epoch),
                 Effect::Detached { session, client_id, incarnation, .. } => {
                     self.presence_changed(&client_id);
-                    self.broker.detached(shard, session, incarnation);
+                    takeover::detached(&self.broker, shard, session, incarnation);
                     if !self.broker.cluster.is_standalone() && self.broker.store.lock(shard).is_fenced(incarnation) {
                         self.broker.cluster.recent_publications.note_loss();
                         // A node that catches up cannot tell when it was.
@@ -229,7 +234,7 @@ impl EffectHandler for EffectApplier {
                         routes::remove(&self.broker, &subscriber, &filter);
                     }
                 }
-                Effect::UsersChanged(applied) => self.broker.users_changed(*applied),
+                Effect::UsersChanged(applied) => dynsec::users_changed(&self.broker, *applied),
                 Effect::InboundReleased { session, packet_id } if !self.broker.cluster.is_standalone() => {
                     let id = PublicationId { session: (shard, session), number: packet_id.into() };
                     self.broker.cluster.recent_publications.note_released(id);
@@ -243,12 +248,12 @@ impl EffectHandler for EffectApplier {
     fn replacing(&mut self, shard: ShardId) {
         self.last = None;
         self.broker.cluster.recent_publications.note_loss();
-        self.broker.replace_shard(shard);
+        shard_replacement::begin(&self.broker, shard);
     }
 
     fn replaced(&mut self, shard: ShardId) {
-        self.broker.shard_replaced(shard);
-        self.broker.follow_replaced(shard);
+        shard_replacement::end(&self.broker, shard);
+        follow::shard_replaced(&self.broker, shard);
         groups::shard_replaced(&self.broker, shard, &mut self.done);
     }
 

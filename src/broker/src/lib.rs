@@ -60,12 +60,12 @@ mod time;
 mod topics;
 mod trace;
 mod users;
+mod worker;
 
 pub use crate::access::{Access, DeniedPublish, ForeignSession};
 #[cfg(feature = "simulation")]
 pub use crate::backlog_reader::run_once as read_backlog_once;
 pub use crate::cluster::api::{BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, SubscriptionScope};
-pub use crate::connect::accept::{AdoptedSocket, Worker};
 pub use crate::deliver::forward::count_dropped;
 pub use crate::drop_reason::DropReason;
 pub use crate::dynsec::requests::Origin;
@@ -84,6 +84,7 @@ pub use crate::session::bridge::{
 };
 pub use crate::stats::Totals;
 pub use crate::trace::{Event, TraceFilter, TraceStream, subscribe};
+pub use crate::worker::{AdoptedSocket, Worker};
 pub use nightjar_policy::{
     BRIDGE_PREFIX, bridge_of, bridge_session_topic, bridge_state_topic, bridge_subscriptions_topic, bridge_values_topic,
 };
@@ -96,13 +97,16 @@ use crate::outbound::bridge_queue::ExpectedBridges;
 use crate::publish::forwarded;
 use crate::registry::Registry;
 use crate::routes::Routes;
+use crate::session::{startup, stored, takeover};
 use crate::time::steps::TrustedTime;
 use arc_swap::ArcSwap;
 use nightjar_base::{ShardId, Wall};
+use nightjar_dynsec::UserRange;
 use nightjar_platform::clock::Clock;
 use nightjar_platform::entropy;
 use nightjar_store::Store;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// What all connections of a node share: the store, the router, the registry of clients, limits and access rules.
 ///
@@ -139,7 +143,7 @@ pub struct Broker {
     pub(crate) cluster: Cluster,
     pub(crate) expected_bridges: ExpectedBridges,
     drain: drain::Drain,
-    replaced_shards: crate::cluster::shard_replacement::ReplacedShards,
+    replaced_shards: crate::session::shard_replacement::ReplacedShards,
 }
 
 impl Broker {
@@ -187,26 +191,10 @@ impl Broker {
             cluster: Cluster::new(cluster),
             expected_bridges: ExpectedBridges::default(),
             drain: drain::Drain::default(),
-            replaced_shards: crate::cluster::shard_replacement::ReplacedShards::default(),
+            replaced_shards: crate::session::shard_replacement::ReplacedShards::default(),
         });
-        (0..broker.store.shard_count()).for_each(|shard| broker.load_sessions(ShardId(shard)));
+        (0..broker.store.shard_count()).for_each(|shard| stored::load(&broker, ShardId(shard)));
         broker
-    }
-
-    /// Creates the subscribers and routes of a shard's sessions.
-    fn load_sessions(&self, shard: ShardId) {
-        let store = self.store.lock(shard);
-        for session in store
-            .sessions()
-            .filter(|session| self.cluster.is_standalone() || crate::cluster::takeover::is_persistent(session))
-        {
-            let subscriber = routes::add_subscriber(self, shard, session.id(), session.client_id(), session.user());
-            subscriber.record_first_unsent(self.first_certainly_unsent(session));
-            subscriber.set_remote_incarnation(self.cluster.elsewhere(session));
-            for (filter, subscribed) in session.subscriptions() {
-                routes::add(self, &subscriber, filter, subscribed.options);
-            }
-        }
     }
 
     /// Invalidates cached routes after a change other than of subscriptions.
@@ -220,7 +208,10 @@ impl Broker {
         self.routes.changed();
         if before.queue != self.limits.load().queue && self.cluster.has_group_queues() {
             let leads = |shard: &ShardId| self.cluster.leads(*shard);
-            (0..self.store.shard_count()).map(ShardId).filter(leads).for_each(|shard| self.update_limits(shard));
+            (0..self.store.shard_count())
+                .map(ShardId)
+                .filter(leads)
+                .for_each(|shard| stored::update_limits(self, shard));
         }
     }
 
@@ -310,6 +301,83 @@ impl Broker {
     /// Delivers a message that another node has forwarded to the connections of this one.
     pub fn deliver_forwarded(&self, forwarded: &Forwarded, now: Wall) {
         forwarded::deliver(self, forwarded, now);
+    }
+
+    /// Has the presence of clients published, or not. Called before the first client is let in.
+    pub fn publish_presence(&self, is_on: bool) {
+        self.presence.turn(is_on);
+    }
+
+    /// Ends that thread, once it has told what has ended until now.
+    pub fn stop_presence(&self) {
+        self.presence.stop();
+    }
+
+    /// Whether the task has yet to follow a change. Another node asks that before it answers one.
+    #[must_use]
+    pub fn is_following_users(&self) -> bool {
+        self.dynsec.backlog.has_some()
+    }
+
+    /// The user and the address of each connection that these users have to this node, for another one.
+    #[must_use]
+    pub fn user_connections_here(&self, users: UserRange) -> Vec<(String, String)> {
+        self.dynsec.connections_here(users)
+    }
+
+    /// The body of the backlog reader's thread. Returns when the broker stops.
+    pub fn run_backlog_reader(&self) {
+        crate::backlog_reader::run(self);
+    }
+
+    /// Handles the effects of applied operations.
+    #[must_use]
+    pub fn effect_handler(self: &Arc<Self>) -> Box<dyn nightjar_store::EffectHandler> {
+        Box::new(crate::apply_effects::EffectApplier::new(Arc::clone(self)))
+    }
+
+    /// Ends the backlog reader's thread.
+    pub fn stop_backlog_reader(&self) {
+        self.backlog_reader.stop();
+    }
+
+    /// The earlier name of [`Self::effect_handler`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn sink(self: &Arc<Self>) -> Box<dyn nightjar_store::EffectHandler> {
+        self.effect_handler()
+    }
+
+    /// Detaches the sessions of connections that no longer exist, so that their wills become due.
+    pub async fn recover_after_restart(&self) {
+        startup::recover(self).await;
+    }
+
+    /// Closes the connection that a client has here since `epoch`, because it connects to another node.
+    pub async fn evict_client(&self, client_id: &str, epoch: u64) {
+        takeover::evict_client(self, client_id, epoch).await;
+    }
+
+    /// Ends the connections that wait for an acknowledgement which this node cannot give, or all of them.
+    pub fn close_unacknowledged(&self, all: bool) {
+        takeover::close_unacknowledged(self, all);
+    }
+
+    /// A fault that the simulation has to find: the routes to the sessions of a shard go as soon as a snapshot has
+    /// emptied it.
+    #[cfg(feature = "simulation")]
+    pub fn drop_routes_too_early(&self) {
+        crate::session::shard_replacement::drop_routes_too_early(self);
+    }
+
+    /// The body of the thread that publishes it.
+    pub fn run_presence(&self) {
+        presence::run(self);
+    }
+
+    /// Starts the tasks of an event-loop thread, on the runtime of this thread.
+    pub fn start_thread(self: &Arc<Self>, first: bool, sys_interval: Option<Duration>) -> Worker {
+        Worker::start(self, first, sys_interval)
     }
 }
 

@@ -166,7 +166,7 @@ impl Presence {
         }
     }
 
-    fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.waiting.lock().stopped = true;
         self.wake.notify_one();
     }
@@ -182,202 +182,194 @@ impl Presence {
     fn is_stopped(&self) -> bool {
         self.waiting.lock().stopped
     }
+
+    pub(crate) fn turn(&self, is_on: bool) {
+        self.is_on.store(is_on, Ordering::Relaxed);
+    }
 }
 
-impl Broker {
-    /// Has the presence of clients published, or not. Called before the first client is let in.
-    pub fn publish_presence(&self, is_on: bool) {
-        self.presence.is_on.store(is_on, Ordering::Relaxed);
-    }
-
-    /// The body of the thread that publishes it. Returns when the broker has stopped, or if there is nothing to do.
-    pub fn run_presence(&self) {
-        crate::stats::set_thread_counters(self.counters.register_thread());
-        while !self.cluster.may_acknowledge() {
-            // Without a lease this node may take clients for absent that others have.
-            if self.presence.is_stopped() {
-                return;
-            }
-            self.presence.pause(LEASE_PAUSE);
-        }
-        if !self.presence.is_on() {
-            // In a cluster other nodes may still publish it: the admin API asks them.
-            if self.cluster.is_standalone() {
-                self.remove_presence();
-            }
+/// The body of the thread that publishes it. Returns when the broker has stopped, or if there is nothing to do.
+pub(crate) fn run(broker: &Broker) {
+    crate::stats::set_thread_counters(broker.counters.register_thread());
+    while !broker.cluster.may_acknowledge() {
+        // Without a lease this node may take clients for absent that others have.
+        if broker.presence.is_stopped() {
             return;
         }
-        while let Some(step) = self.presence.next(&self.clock) {
-            match step {
-                Step::Tell(change) => self.tell(&change),
-                Step::Sweep => self.sweep_presence(),
-                Step::Count => self.count_presence(),
-            }
-            while overload::holds_publishers_back(self) && !self.presence.is_stopped() {
-                std::thread::sleep(STORE_PAUSE);
-            }
-        }
+        broker.presence.pause(LEASE_PAUSE);
     }
-
-    /// Ends that thread, once it has told what has ended until now.
-    pub fn stop_presence(&self) {
-        self.presence.stop();
+    if !broker.presence.is_on() {
+        // In a cluster other nodes may still publish it: the admin API asks them.
+        if broker.cluster.is_standalone() {
+            remove_all(broker);
+        }
+        return;
     }
-
-    fn whereabouts(&self, client_id: &ClientId) -> Whereabouts {
-        if let Some(client) = self.registry.find(client_id) {
-            return Whereabouts::Here(client.info.since);
+    while let Some(step) = broker.presence.next(&broker.clock) {
+        match step {
+            Step::Tell(change) => tell(broker, &change),
+            Step::Sweep => sweep(broker),
+            Step::Count => count(broker),
         }
-        if self.cluster.is_standalone() {
-            return Whereabouts::Nowhere;
-        }
-        let store = self.store.lock(self.store.shard_of(client_id));
-
-        match store.session_by_client(client_id) {
-            Some(session) if self.cluster.elsewhere(session).is_some() => Whereabouts::Elsewhere,
-            _ => Whereabouts::Nowhere,
-        }
-    }
-
-    fn tell(&self, change: &Change) {
-        let Change { client_id, end, .. } = change;
-        let Some(state) = topic_of(client_id, STATE) else { return };
-        let told = retained::message(self, &state).map(|(message, _)| message.payload() == b"1");
-        let was_absent = told == Some(false);
-        match (self.whereabouts(client_id), end) {
-            (Whereabouts::Elsewhere, _) => return,
-            (Whereabouts::Here(since), _) => {
-                // A check finds nothing to do, most often.
-                if change.due != Tick(0) && told == Some(true) {
-                    return;
-                }
-                self.publish_state(client_id, (was_absent, false), since, "connected");
-            }
-            (Whereabouts::Nowhere, Some((at, why))) => self.publish_state(client_id, (was_absent, true), *at, why),
-            (Whereabouts::Nowhere, None) => {
-                let is_ours = self.cluster.leads(self.store.shard_of(client_id));
-                if !is_ours || told != Some(true) {
-                    return;
-                }
-                self.publish_state(client_id, (was_absent, true), self.clock.now(), LOST);
-            }
-        }
-        self.presence.check_later(client_id, &self.clock);
-    }
-
-    /// `was_absent` is what the topic tells until now.
-    fn publish_state(&self, client_id: &ClientId, (was_absent, is_absent): (bool, bool), since: Wall, why: &str) {
-        let is_connected = !is_absent;
-        // Only this thread writes it.
-        let others = self.presence.absent.load(Ordering::Relaxed).saturating_sub(was_absent.into());
-        let is_kept = is_connected || others < MAX_ABSENT;
-        self.presence.absent.store(others + usize::from(is_absent && is_kept), Ordering::Relaxed);
-        let node = self.cluster.own_name();
-        // The node that tells of a lost connection is not the one that had it.
-        let node = node.filter(|_| why != LOST).map_or_else(|| "null".to_owned(), |node| json_text(&node));
-        let (since, why) = (Time(since), json_text(why));
-        let details = format!(r#"{{"connected":{is_connected},"since":"{since}","why":{why},"node":{node}}}"#);
-        let state = if is_connected { "1" } else { "0" };
-        // The details come first: whoever acts on the state finds them.
-        for (part, payload) in [(DETAILS, details.as_str()), (STATE, state)] {
-            let Some(topic) = topic_of(client_id, part) else { return };
-            let mut message = Message::new(&topic, &[], if is_kept { payload.as_bytes() } else { b"" });
-            (message.retain, message.qos) = (true, QoS::AtLeastOnce);
-            message.expires = (!is_connected).then(|| self.clock.now().plus_seconds(KEPT_SECONDS));
-            let (mut ops, now) = (Vec::new(), self.clock.now());
-            if self.limits_retained() {
-                let before = retained::message(self, &topic).map(|(before, _)| before.size());
-                self.presence_topics.replace(before, is_kept.then(|| message.size()));
-            }
-            let options = InternalPublish { publication: None, skip_full_queues: true };
-            internal::publish(self, &Arc::new(message), options, &mut ops, now);
-            if !ops.is_empty() {
-                self.store.submit(&mut ops, None);
-            }
-        }
-        flush::flush();
-    }
-
-    fn limits_retained(&self) -> bool {
-        let most = self.limits.load().total();
-        most.retained != u64::MAX || most.retained_bytes != u64::MAX
-    }
-
-    /// Counts the topics anew, if that may decide whether a client's message is retained.
-    fn count_presence(&self) {
-        let (stored, most) = (self.store.stored(), self.limits.load().total());
-        if stored.retained < most.retained / 2 && stored.retained_bytes < most.retained_bytes / 2 {
-            return;
-        }
-        // What this thread has published last is not in the store yet, and would be counted as a client's.
-        let (published, until) = (self.store.submitted(), self.clock.tick().plus_millis(COUNT_WAIT_MS));
-        while self.store.applied() < published {
-            if self.clock.tick() >= until || self.presence.is_stopped() {
-                return;
-            }
+        while overload::holds_publishers_back(broker) && !broker.presence.is_stopped() {
             std::thread::sleep(STORE_PAUSE);
         }
-        let (mut topics, mut bytes) = (0, 0);
-        self.each_presence(&mut |message| (topics, bytes) = (topics + 1, bytes + message.size() as u64));
-        self.presence_topics.set(topics, bytes);
     }
+}
 
-    /// Compares all topics with all clients: some may have left while nobody could tell.
-    fn sweep_presence(&self) {
-        let mut absent = 0;
-        self.each_presence(&mut |message| {
-            let Some(client_id) = client_of(message.topic()) else { return };
-            let (client_id, payload): (ClientId, _) = (client_id.into(), message.payload());
-            absent += usize::from(payload == b"0");
-            let is_wrong = match self.whereabouts(&client_id) {
-                Whereabouts::Here(_) => payload != b"1",
-                Whereabouts::Elsewhere => false,
-                Whereabouts::Nowhere => payload == b"1",
-            };
-            if is_wrong {
-                self.presence.push(Change { client_id, end: None, due: self.clock.tick() }, false);
+fn whereabouts(broker: &Broker, client_id: &ClientId) -> Whereabouts {
+    if let Some(client) = broker.registry.find(client_id) {
+        return Whereabouts::Here(client.info.since);
+    }
+    if broker.cluster.is_standalone() {
+        return Whereabouts::Nowhere;
+    }
+    let store = broker.store.lock(broker.store.shard_of(client_id));
+
+    match store.session_by_client(client_id) {
+        Some(session) if broker.cluster.elsewhere(session).is_some() => Whereabouts::Elsewhere,
+        _ => Whereabouts::Nowhere,
+    }
+}
+
+fn tell(broker: &Broker, change: &Change) {
+    let Change { client_id, end, .. } = change;
+    let Some(state) = topic_of(client_id, STATE) else { return };
+    let told = retained::message(broker, &state).map(|(message, _)| message.payload() == b"1");
+    let was_absent = told == Some(false);
+    match (whereabouts(broker, client_id), end) {
+        (Whereabouts::Elsewhere, _) => return,
+        (Whereabouts::Here(since), _) => {
+            // A check finds nothing to do, most often.
+            if change.due != Tick(0) && told == Some(true) {
+                return;
             }
-        });
-        self.presence.absent.store(absent, Ordering::Relaxed);
-        for client in self.registry.clients().iter().filter(|client| is_shown(client)) {
-            let Some(topic) = topic_of(&client.client_id, STATE) else { continue };
-            if !self.store.lock(self.store.shard_of(&topic)).has_retained(&topic) {
-                self.presence.check_later(&client.client_id, &self.clock);
+            publish_state(broker, client_id, (was_absent, false), since, "connected");
+        }
+        (Whereabouts::Nowhere, Some((at, why))) => publish_state(broker, client_id, (was_absent, true), *at, why),
+        (Whereabouts::Nowhere, None) => {
+            let is_ours = broker.cluster.leads(broker.store.shard_of(client_id));
+            if !is_ours || told != Some(true) {
+                return;
             }
+            publish_state(broker, client_id, (was_absent, true), broker.clock.now(), LOST);
         }
     }
+    broker.presence.check_later(client_id, &broker.clock);
+}
 
-    /// Removes what was published before the setting was turned off: nobody keeps it right any more.
-    fn remove_presence(&self) {
-        let mut topics = Vec::new();
-        self.each_presence(&mut |message| topics.push(message.topic().to_owned()));
-        for topic in topics {
-            let shard = self.store.shard_of(&topic);
-            let found = self.store.read(shard, |shard, tables| shard.retained(tables, &topic));
-            if let Ok(Some((_, index))) = found {
-                self.store.submit(&mut vec![(shard, Op::RemoveRetained { topic: topic.as_str().into(), index })], None);
-            }
+/// `was_absent` is what the topic tells until now.
+fn publish_state(broker: &Broker, client_id: &ClientId, (was_absent, is_absent): (bool, bool), since: Wall, why: &str) {
+    let is_connected = !is_absent;
+    // Only this thread writes it.
+    let others = broker.presence.absent.load(Ordering::Relaxed).saturating_sub(was_absent.into());
+    let is_kept = is_connected || others < MAX_ABSENT;
+    broker.presence.absent.store(others + usize::from(is_absent && is_kept), Ordering::Relaxed);
+    let node = broker.cluster.own_name();
+    // The node that tells of a lost connection is not the one that had it.
+    let node = node.filter(|_| why != LOST).map_or_else(|| "null".to_owned(), |node| json_text(&node));
+    let (since, why) = (Time(since), json_text(why));
+    let details = format!(r#"{{"connected":{is_connected},"since":"{since}","why":{why},"node":{node}}}"#);
+    let state = if is_connected { "1" } else { "0" };
+    // The details come first: whoever acts on the state finds them.
+    for (part, payload) in [(DETAILS, details.as_str()), (STATE, state)] {
+        let Some(topic) = topic_of(client_id, part) else { return };
+        let mut message = Message::new(&topic, &[], if is_kept { payload.as_bytes() } else { b"" });
+        (message.retain, message.qos) = (true, QoS::AtLeastOnce);
+        message.expires = (!is_connected).then(|| broker.clock.now().plus_seconds(KEPT_SECONDS));
+        let (mut ops, now) = (Vec::new(), broker.clock.now());
+        if limits_retained(broker) {
+            let before = retained::message(broker, &topic).map(|(before, _)| before.size());
+            broker.presence_topics.replace(before, is_kept.then(|| message.size()));
+        }
+        let options = InternalPublish { publication: None, skip_full_queues: true };
+        internal::publish(broker, &Arc::new(message), options, &mut ops, now);
+        if !ops.is_empty() {
+            broker.store.submit(&mut ops, None);
         }
     }
+    flush::flush();
+}
 
-    /// Shows the message of every topic of this kind.
-    fn each_presence(&self, look: &mut dyn FnMut(&Message)) {
-        for shard in (0..self.store.shard_count()).map(ShardId) {
-            let mut after: Option<Arc<str>> = None;
-            loop {
-                let mut page: Vec<RetainedMessage> = Vec::new();
-                let last = self.store.read(shard, |shard, tables| {
-                    page.clear();
-                    shard.retained_page(tables, ALL, after.as_deref(), PAGE, PAGE, &mut page)
-                });
-                page.iter().for_each(|found| look(&found.message));
-                match last {
-                    Ok(Some(last)) => after = Some(last),
-                    Ok(None) => break,
-                    Err(error) => {
-                        tracing::warn!(%error, "cannot read which clients are said to be connected");
-                        break;
-                    }
+fn limits_retained(broker: &Broker) -> bool {
+    let most = broker.limits.load().total();
+    most.retained != u64::MAX || most.retained_bytes != u64::MAX
+}
+
+/// Counts the topics anew, if that may decide whether a client's message is retained.
+fn count(broker: &Broker) {
+    let (stored, most) = (broker.store.stored(), broker.limits.load().total());
+    if stored.retained < most.retained / 2 && stored.retained_bytes < most.retained_bytes / 2 {
+        return;
+    }
+    // What this thread has published last is not in the store yet, and would be counted as a client's.
+    let (published, until) = (broker.store.submitted(), broker.clock.tick().plus_millis(COUNT_WAIT_MS));
+    while broker.store.applied() < published {
+        if broker.clock.tick() >= until || broker.presence.is_stopped() {
+            return;
+        }
+        std::thread::sleep(STORE_PAUSE);
+    }
+    let (mut topics, mut bytes) = (0, 0);
+    each(broker, &mut |message| (topics, bytes) = (topics + 1, bytes + message.size() as u64));
+    broker.presence_topics.set(topics, bytes);
+}
+
+/// Compares all topics with all clients: some may have left while nobody could tell.
+fn sweep(broker: &Broker) {
+    let mut absent = 0;
+    each(broker, &mut |message| {
+        let Some(client_id) = client_of(message.topic()) else { return };
+        let (client_id, payload): (ClientId, _) = (client_id.into(), message.payload());
+        absent += usize::from(payload == b"0");
+        let is_wrong = match whereabouts(broker, &client_id) {
+            Whereabouts::Here(_) => payload != b"1",
+            Whereabouts::Elsewhere => false,
+            Whereabouts::Nowhere => payload == b"1",
+        };
+        if is_wrong {
+            broker.presence.push(Change { client_id, end: None, due: broker.clock.tick() }, false);
+        }
+    });
+    broker.presence.absent.store(absent, Ordering::Relaxed);
+    for client in broker.registry.clients().iter().filter(|client| is_shown(client)) {
+        let Some(topic) = topic_of(&client.client_id, STATE) else { continue };
+        if !broker.store.lock(broker.store.shard_of(&topic)).has_retained(&topic) {
+            broker.presence.check_later(&client.client_id, &broker.clock);
+        }
+    }
+}
+
+/// Removes what was published before the setting was turned off: nobody keeps it right any more.
+fn remove_all(broker: &Broker) {
+    let mut topics = Vec::new();
+    each(broker, &mut |message| topics.push(message.topic().to_owned()));
+    for topic in topics {
+        let shard = broker.store.shard_of(&topic);
+        let found = broker.store.read(shard, |shard, tables| shard.retained(tables, &topic));
+        if let Ok(Some((_, index))) = found {
+            broker.store.submit(&mut vec![(shard, Op::RemoveRetained { topic: topic.as_str().into(), index })], None);
+        }
+    }
+}
+
+/// Shows the message of every topic of this kind.
+fn each(broker: &Broker, look: &mut dyn FnMut(&Message)) {
+    for shard in (0..broker.store.shard_count()).map(ShardId) {
+        let mut after: Option<Arc<str>> = None;
+        loop {
+            let mut page: Vec<RetainedMessage> = Vec::new();
+            let last = broker.store.read(shard, |shard, tables| {
+                page.clear();
+                shard.retained_page(tables, ALL, after.as_deref(), PAGE, PAGE, &mut page)
+            });
+            page.iter().for_each(|found| look(&found.message));
+            match last {
+                Ok(Some(last)) => after = Some(last),
+                Ok(None) => break,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot read which clients are said to be connected");
+                    break;
                 }
             }
         }
@@ -399,7 +391,7 @@ impl Handle {
 
     /// Removes all such topics, for a cluster in which no node keeps them right any more. That may take seconds.
     pub fn remove_presence_topics(&self) {
-        self.broker.remove_presence();
+        remove_all(&self.broker);
     }
 }
 

@@ -30,7 +30,7 @@ pub(crate) async fn run(broker: Arc<Broker>, interval: Duration) {
     let started = broker.clock.tick();
     let mut loads = Loads::default();
     let mut last = (started, Totals::default());
-    broker.publish_sys(&loads, started);
+    publish_sys(&broker, &loads, started);
     let mut ticks = task::interval(interval);
     loop {
         ticks.tick().await;
@@ -38,117 +38,115 @@ pub(crate) async fn run(broker: Arc<Broker>, interval: Duration) {
         let totals = broker.counters.totals();
         loads.update(&last.1, &totals, now.since(last.0));
         last = (now, totals);
-        broker.publish_sys(&loads, started);
+        publish_sys(&broker, &loads, started);
     }
 }
 
-impl Broker {
-    /// What the store holds now.
-    pub(crate) fn stored(&self) -> Stored {
-        let nightjar_shard::Stored { queued, queued_bytes, retained, retained_bytes } = self.store.stored();
-        let retained = usize::try_from(retained).unwrap_or(usize::MAX);
-        let mut sum = Stored { queued, queued_bytes, retained, retained_bytes, ..Stored::default() };
-        for shard in 0..self.store.shard_count() {
-            let shard = self.store.lock(ShardId(shard));
-            sum.sessions += shard.session_count();
-            sum.attached += shard.attached_count();
-        }
-        sum
+/// What the store holds now.
+pub(crate) fn stored(broker: &Broker) -> Stored {
+    let nightjar_shard::Stored { queued, queued_bytes, retained, retained_bytes } = broker.store.stored();
+    let retained = usize::try_from(retained).unwrap_or(usize::MAX);
+    let mut sum = Stored { queued, queued_bytes, retained, retained_bytes, ..Stored::default() };
+    for shard in 0..broker.store.shard_count() {
+        let shard = broker.store.lock(ShardId(shard));
+        sum.sessions += shard.session_count();
+        sum.attached += shard.attached_count();
     }
+    sum
+}
 
-    fn publish_sys(&self, loads: &Loads, started: Tick) {
-        let totals = self.counters.totals();
-        let stored = self.stored();
-        let uptime = self.clock.tick().since(started) / 1000;
-        self.publish_value("version", &format!("nightjar version {}", env!("CARGO_PKG_VERSION")));
-        self.publish_value("uptime", &format!("{uptime} seconds"));
-        self.publish_clients(&totals, &stored);
-        self.publish_traffic(&totals);
-        self.publish_store(&stored);
-        self.publish_cluster();
-        for (name, averages) in loads.values() {
-            for (minutes, average) in [1, 5, 15].iter().zip(averages) {
-                self.publish_value(&format!("load/{name}/{minutes}min"), &format!("{average:.2}"));
-            }
-        }
-        flush::flush();
-    }
-
-    /// Counted together, so that they never contradict each other.
-    fn publish_clients(&self, totals: &Totals, stored: &Stored) {
-        let connected = self.registry.connected();
-        let disconnected = stored.sessions.saturating_sub(stored.attached);
-        for name in ["clients/connected", "clients/active"] {
-            self.publish_value(name, &connected.to_string());
-        }
-        for name in ["clients/disconnected", "clients/inactive"] {
-            self.publish_value(name, &disconnected.to_string());
-        }
-        // In a cluster every connection has its session in the store, on any node.
-        let total = if self.cluster.is_standalone() { connected + disconnected } else { stored.sessions };
-        self.publish_value("clients/total", &total.to_string());
-        self.publish_value("clients/maximum", &self.registry.maximum().to_string());
-        self.publish_value("clients/expired", &totals.sessions_expired.to_string());
-    }
-
-    fn publish_cluster(&self) {
-        let Some(ClusterCounts { nodes, up, leads }) = self.cluster.counts() else { return };
-        for (name, value) in [("nodes", nodes), ("up", up), ("leads", leads)] {
-            self.publish_value(&format!("cluster/{name}"), &value.to_string());
+fn publish_sys(broker: &Broker, loads: &Loads, started: Tick) {
+    let totals = broker.counters.totals();
+    let stored = stored(broker);
+    let uptime = broker.clock.tick().since(started) / 1000;
+    publish_value(broker, "version", &format!("nightjar version {}", env!("CARGO_PKG_VERSION")));
+    publish_value(broker, "uptime", &format!("{uptime} seconds"));
+    publish_clients(broker, &totals, &stored);
+    publish_traffic(broker, &totals);
+    publish_store(broker, &stored);
+    publish_cluster(broker);
+    for (name, averages) in loads.values() {
+        for (minutes, average) in [1, 5, 15].iter().zip(averages) {
+            publish_value(broker, &format!("load/{name}/{minutes}min"), &format!("{average:.2}"));
         }
     }
+    flush::flush();
+}
 
-    fn publish_traffic(&self, totals: &Totals) {
-        let dropped: u64 = totals.dropped().map(|(_, count)| count).sum();
-        for (name, value) in [
-            ("bytes/received", totals.bytes_received),
-            ("bytes/sent", totals.bytes_sent),
-            ("messages/received", totals.packets_received),
-            ("messages/sent", totals.packets_sent),
-            ("publish/messages/received", totals.publish_received),
-            ("publish/messages/sent", totals.publish_sent),
-            ("publish/messages/dropped", dropped),
-            ("publish/bytes/received", totals.publish_bytes_received),
-            ("publish/bytes/sent", totals.publish_bytes_sent),
-        ] {
-            self.publish_value(name, &value.to_string());
-        }
+/// Counted together, so that they never contradict each other.
+fn publish_clients(broker: &Broker, totals: &Totals, stored: &Stored) {
+    let connected = broker.registry.connected();
+    let disconnected = stored.sessions.saturating_sub(stored.attached);
+    for name in ["clients/connected", "clients/active"] {
+        publish_value(broker, name, &connected.to_string());
     }
-
-    fn publish_store(&self, stored: &Stored) {
-        let (subscriptions, shared) = {
-            let router = self.routes.router();
-            (router.len(), router.shared_len())
-        };
-        let sys = self.sys.len();
-        for (name, value) in [
-            ("subscriptions/count", subscriptions as u64),
-            ("shared_subscriptions/count", shared as u64),
-            ("retained messages/count", (stored.retained + sys) as u64),
-            ("messages/stored", stored.queued + stored.retained as u64),
-            ("store/messages/count", stored.queued + stored.retained as u64),
-            ("store/messages/bytes", stored.queued_bytes + stored.retained_bytes),
-        ] {
-            self.publish_value(name, &value.to_string());
-        }
-        let (current, maximum) = nightjar_platform::memory::resident_bytes();
-        self.publish_value("heap/current", &current.to_string());
-        self.publish_value("heap/maximum", &maximum.to_string());
+    for name in ["clients/disconnected", "clients/inactive"] {
+        publish_value(broker, name, &disconnected.to_string());
     }
+    // In a cluster every connection has its session in the store, on any node.
+    let total = if broker.cluster.is_standalone() { connected + disconnected } else { stored.sessions };
+    publish_value(broker, "clients/total", &total.to_string());
+    publish_value(broker, "clients/maximum", &broker.registry.maximum().to_string());
+    publish_value(broker, "clients/expired", &totals.sessions_expired.to_string());
+}
 
-    /// Sets one value, and sends it to subscribers if it has changed.
-    fn publish_value(&self, name: &str, value: &str) {
-        let Some(message) = self.sys.set(&format!("$SYS/broker/{name}"), value) else { return };
-        let now = self.clock.now();
-        let mut source = MessageView::of_message(&message, now);
-        source.retain = true;
-        let route: Route = publish::find_route(self, message.topic(), 0);
-        let mut ops = Vec::new();
-        publish::deliver(self, &source, &route, &mut ops, now);
-        // At QoS 0 there is nothing durable, unless the operator wants QoS 0 kept for absent sessions.
-        if !ops.is_empty() {
-            self.store.submit(&mut ops, None);
-        }
+fn publish_cluster(broker: &Broker) {
+    let Some(ClusterCounts { nodes, up, leads }) = broker.cluster.counts() else { return };
+    for (name, value) in [("nodes", nodes), ("up", up), ("leads", leads)] {
+        publish_value(broker, &format!("cluster/{name}"), &value.to_string());
+    }
+}
+
+fn publish_traffic(broker: &Broker, totals: &Totals) {
+    let dropped: u64 = totals.dropped().map(|(_, count)| count).sum();
+    for (name, value) in [
+        ("bytes/received", totals.bytes_received),
+        ("bytes/sent", totals.bytes_sent),
+        ("messages/received", totals.packets_received),
+        ("messages/sent", totals.packets_sent),
+        ("publish/messages/received", totals.publish_received),
+        ("publish/messages/sent", totals.publish_sent),
+        ("publish/messages/dropped", dropped),
+        ("publish/bytes/received", totals.publish_bytes_received),
+        ("publish/bytes/sent", totals.publish_bytes_sent),
+    ] {
+        publish_value(broker, name, &value.to_string());
+    }
+}
+
+fn publish_store(broker: &Broker, stored: &Stored) {
+    let (subscriptions, shared) = {
+        let router = broker.routes.router();
+        (router.len(), router.shared_len())
+    };
+    let sys = broker.sys.len();
+    for (name, value) in [
+        ("subscriptions/count", subscriptions as u64),
+        ("shared_subscriptions/count", shared as u64),
+        ("retained messages/count", (stored.retained + sys) as u64),
+        ("messages/stored", stored.queued + stored.retained as u64),
+        ("store/messages/count", stored.queued + stored.retained as u64),
+        ("store/messages/bytes", stored.queued_bytes + stored.retained_bytes),
+    ] {
+        publish_value(broker, name, &value.to_string());
+    }
+    let (current, maximum) = nightjar_platform::memory::resident_bytes();
+    publish_value(broker, "heap/current", &current.to_string());
+    publish_value(broker, "heap/maximum", &maximum.to_string());
+}
+
+/// Sets one value, and sends it to subscribers if it has changed.
+fn publish_value(broker: &Broker, name: &str, value: &str) {
+    let Some(message) = broker.sys.set(&format!("$SYS/broker/{name}"), value) else { return };
+    let now = broker.clock.now();
+    let mut source = MessageView::of_message(&message, now);
+    source.retain = true;
+    let route: Route = publish::find_route(broker, message.topic(), 0);
+    let mut ops = Vec::new();
+    publish::deliver(broker, &source, &route, &mut ops, now);
+    // At QoS 0 there is nothing durable, unless the operator wants QoS 0 kept for absent sessions.
+    if !ops.is_empty() {
+        broker.store.submit(&mut ops, None);
     }
 }
 

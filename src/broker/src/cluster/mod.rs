@@ -11,8 +11,6 @@ pub(crate) mod api;
 pub(crate) mod forward_targets;
 pub(crate) mod pending_attaches;
 pub(crate) mod recent_publications;
-pub(crate) mod shard_replacement;
-pub(crate) mod takeover;
 
 use crate::cluster::api::{BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, SubscriptionScope};
 use crate::cluster::pending_attaches::PendingAttaches;

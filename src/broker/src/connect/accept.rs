@@ -1,145 +1,28 @@
 //! Accepts sockets, counts them, and runs each from its handshake to its end.
 
+use crate::connect::handshake::receive_connect;
 use crate::connect::places::Places;
-use crate::connection::{Connection, timers};
+use crate::connect::{places, session};
+use crate::connection::Connection;
 use crate::limits::half_sent::ArrivingShare;
 use crate::limits::quotas::Counted;
 use crate::listener::{Arrival, Ingress, Listener};
-use crate::outbound::flush;
 use crate::outbound::flush::FlushInbox;
 use crate::refusal::ConnectRefused;
-use crate::session::expiry;
-use crate::{Broker, stats, sys, trace};
-use nightjar_platform::net::{TcpStream, UnixStream};
+use crate::{Broker, stats, trace};
 use nightjar_platform::task;
 use nightjar_telemetry::{LogThrottle, escape};
-use nightjar_transport::{AcceptError, Acceptor, NewSocket};
-use std::net::SocketAddr;
+use nightjar_transport::{AcceptError, NewSocket};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long to pause when the system has no file descriptors left.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
-
 /// So often it is logged that there are no files for more connections.
 static NO_FILES: LogThrottle = LogThrottle::new(Duration::from_secs(60));
 
-impl Broker {
-    /// Starts the tasks of an event-loop thread, on the runtime of this thread. The first thread also handles expiry
-    /// and `$SYS`.
-    pub fn start_thread(self: &Arc<Self>, first: bool, sys_interval: Option<Duration>) -> Worker {
-        stats::set_thread_counters(self.counters.register_thread());
-        let inbox = Arc::<FlushInbox>::default();
-        task::spawn(flush::flusher(Arc::clone(&inbox)));
-        task::spawn(timers::run(self.clock.clone()));
-        if first {
-            task::spawn(expiry::run(Arc::clone(self)));
-            task::spawn(crate::dynsec::follow::run(Arc::clone(self)));
-            if let Some(interval) = sys_interval {
-                task::spawn(sys::run(Arc::clone(self), interval));
-            }
-        }
-        Worker { broker: Arc::clone(self), inbox }
-    }
-
-    /// The body of the backlog reader's thread. Returns when the broker stops.
-    pub fn run_backlog_reader(&self) {
-        crate::backlog_reader::run(self);
-    }
-
-    /// Handles the effects of applied operations.
-    #[must_use]
-    pub fn sink(self: &Arc<Self>) -> Box<dyn nightjar_store::EffectHandler> {
-        Box::new(crate::apply_effects::EffectApplier::new(Arc::clone(self)))
-    }
-
-    /// Ends the backlog reader's thread.
-    pub fn stop_backlog_reader(&self) {
-        self.backlog_reader.stop();
-    }
-}
-
-/// One loop thread's part of the broker.
-pub struct Worker {
-    broker: Arc<Broker>,
-    inbox: Arc<FlushInbox>,
-}
-
-impl Worker {
-    /// Accepts connections of `listener` on this thread, until it is closed or the broker stops.
-    pub fn accept(&self, acceptor: Acceptor, listener: Arc<Listener>) {
-        self.accept_until(acceptor, listener, std::future::pending());
-    }
-
-    /// The same, or until the listener has `moved` to other sockets. Who waits at this one then is still let in.
-    pub fn accept_until(
-        &self,
-        acceptor: Acceptor,
-        listener: Arc<Listener>,
-        moved: impl Future<Output = ()> + Send + 'static,
-    ) {
-        let (broker, inbox) = (Arc::clone(&self.broker), Arc::clone(&self.inbox));
-        broker.listeners.opened(&listener);
-        task::spawn(async move {
-            let take = |socket| {
-                stats::add(|s| &s.sockets_opened, 1);
-                admit(&broker, &inbox, &listener, socket);
-            };
-            let mut moved = std::pin::pin!(moved);
-            while !broker.drain.is_stopping() {
-                let accepted = tokio::select! {
-                    biased;
-                    () = listener.closed() => return,
-                    () = &mut moved => return acceptor.close().into_iter().for_each(take),
-                    accepted = acceptor.accept() => accepted,
-                };
-                match accepted {
-                    Ok(socket) => take(socket),
-                    Err(error) => {
-                        tracing::warn!(%error, listener = %listener.name, "cannot accept");
-                        task::sleep(ACCEPT_RETRY_DELAY).await;
-                    }
-                }
-            }
-        });
-    }
-}
-
-/// A socket that was accepted elsewhere, and belongs to no runtime.
-pub enum AdoptedSocket {
-    /// A WebSocket.
-    WebSocket {
-        /// Its socket.
-        stream: std::net::TcpStream,
-        /// Where it comes from.
-        address: SocketAddr,
-        /// The bytes that were read of it already.
-        rest: Vec<u8>,
-    },
-    /// One end of a socket pair whose other end is in this process.
-    Pair(std::os::unix::net::UnixStream),
-}
-
-impl Worker {
-    /// Takes it in as a connection of `listener` on this thread.
-    pub fn adopt(&self, adopted: AdoptedSocket, listener: &Arc<Listener>) {
-        let socket = match adopted {
-            AdoptedSocket::WebSocket { stream, address, rest } => {
-                TcpStream::from_std(stream).map(|stream| NewSocket::WebSocket(stream, address, rest))
-            }
-            AdoptedSocket::Pair(stream) => UnixStream::from_std(stream).map(NewSocket::Unix),
-        };
-        match socket {
-            Ok(socket) => admit(&self.broker, &self.inbox, listener, socket),
-            Err(error) => tracing::warn!(%error, listener = %listener.name, "a connection cannot be taken over"),
-        }
-    }
-}
-
 /// Lets a socket in, or closes it if there are too many.
-fn admit(broker: &Arc<Broker>, inbox: &Arc<FlushInbox>, listener: &Arc<Listener>, socket: NewSocket) {
+pub(crate) fn admit(broker: &Arc<Broker>, inbox: &Arc<FlushInbox>, listener: &Arc<Listener>, socket: NewSocket) {
     let (limits, now) = (broker.limits.load(), broker.clock.tick());
     let half_open = broker.counts.half_open.load(Ordering::Relaxed);
     let place = if half_open.saturating_sub(broker.counts.waiting_for_disk.load(Ordering::Relaxed)) >= limits.half_open
@@ -230,7 +113,7 @@ async fn enter(
     let is_by_network = !direct.is_local() && (!settings.address.is_local() || !socket.has_local_end());
     // Counted before anything is waited for. The address of a proxy is not that of its clients.
     let by_balancer = settings.transport.trusts_proxy(&direct);
-    let counted = if by_balancer { None } else { broker.count_address(&direct)? };
+    let counted = if by_balancer { None } else { places::count_address(broker, &direct)? };
     let half_sent = ArrivingShare::new(broker);
     let opening = async {
         let arrived = nightjar_transport::accept(socket, &settings.transport, &|bytes| half_sent.may_hold(bytes)).await;
@@ -242,8 +125,8 @@ async fn enter(
             _ => refused.into(),
         })?;
         *remote = arrived.remote;
-        let counted = if by_balancer { broker.count_address(remote)? } else { counted };
-        let request = broker.receive_connect(&arrived.socket, &settings.limits, &half_sent).await?;
+        let counted = if by_balancer { places::count_address(broker, remote)? } else { counted };
+        let request = receive_connect(&arrived.socket, &settings.limits, &half_sent).await?;
         Ok((arrived, counted, request))
     };
     // One deadline for all of it: proxies, handshakes and CONNECT.
@@ -257,7 +140,8 @@ async fn enter(
         is_local: arrived.is_local,
         is_by_network,
     };
-    let entered = broker.attach(arrived.socket, ingress, arrived.tls, inbox, request, (place, counted)).await?;
+    let entered =
+        session::attach(broker, arrived.socket, ingress, arrived.tls, inbox, request, (place, counted)).await?;
     drop((half_open, half_sent));
     Ok(entered)
 }

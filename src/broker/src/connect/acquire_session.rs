@@ -2,7 +2,6 @@
 
 use crate::access::{Access, ForeignSession, belongs_to_another};
 use crate::cluster::pending_attaches::AttachOutcome;
-use crate::cluster::takeover::{AttachRequest, IN_USE, MAX_TAKEOVER_TRIES, NO_QUORUM};
 use crate::connect::authenticate::{Authenticated, reason_of};
 use crate::limits::Limits;
 use crate::limits::quotas::Counted;
@@ -11,7 +10,8 @@ use crate::outbound::flush::FlushInbox;
 use crate::outbound::retained_replay::RetainedReplay;
 use crate::outbound::subscriber::{Filters, Subscriber};
 use crate::refusal::ConnectError;
-use crate::session::SessionBinding;
+use crate::session::takeover::{AttachRequest, IN_USE, MAX_TAKEOVER_TRIES, NO_QUORUM};
+use crate::session::{SessionBinding, previous, takeover};
 use crate::{Broker, routes, stats};
 use nightjar_base::{ClientId, IncarnationId};
 use nightjar_mqtt::{Connect, ReasonCode};
@@ -89,260 +89,258 @@ impl AuthenticatedClient {
     }
 }
 
-impl Broker {
-    /// Finds or makes the session, durably where it may outlive the connection.
-    pub(crate) async fn acquire_session(
-        self: &Arc<Self>,
-        client: &AuthenticatedClient,
-        client_id: &ClientId,
-        will: Option<Will>,
-    ) -> Result<SessionStart, ConnectError> {
-        for _ in 0..MAX_TAKEOVER_TRIES {
-            if let Some(taken) = self.try_session(client, client_id, will.clone()).await? {
-                return Ok(taken);
-            }
+/// Finds or makes the session, durably where it may outlive the connection.
+pub(crate) async fn acquire(
+    broker: &Arc<Broker>,
+    client: &AuthenticatedClient,
+    client_id: &ClientId,
+    will: Option<Will>,
+) -> Result<SessionStart, ConnectError> {
+    for _ in 0..MAX_TAKEOVER_TRIES {
+        if let Some(taken) = try_session(broker, client, client_id, will.clone()).await? {
+            return Ok(taken);
         }
-        Err(IN_USE)
     }
+    Err(IN_USE)
+}
 
-    /// One attempt of [`Self::acquire_session`]. Returns `None` to try again: the client has connected elsewhere in
-    /// between, or the will of its last connection must be published first.
-    async fn try_session(
-        self: &Arc<Self>,
-        client: &AuthenticatedClient,
-        client_id: &ClientId,
-        will: Option<Will>,
-    ) -> Result<Option<SessionStart>, ConnectError> {
-        let (connect, limits) = (&client.connect, &client.limits);
-        let expiry = limits.expiry(connect);
-        let shard = self.store.shard_of(client_id);
-        let is_kept = expiry > 0 || will.is_some();
-        if !self.store.is_writable() && (is_kept || self.store.lock(shard).session_id_by_client(client_id).is_some()) {
-            // Submit nothing for it while the disk is full.
-            self.unless_it_leaves(&client.socket, self.disk_has_room()).await?;
+/// One attempt of [`acquire`]. Returns `None` to try again: the client has connected elsewhere in
+/// between, or the will of its last connection must be published first.
+async fn try_session(
+    broker: &Arc<Broker>,
+    client: &AuthenticatedClient,
+    client_id: &ClientId,
+    will: Option<Will>,
+) -> Result<Option<SessionStart>, ConnectError> {
+    let (connect, limits) = (&client.connect, &client.limits);
+    let expiry = limits.expiry(connect);
+    let shard = broker.store.shard_of(client_id);
+    let is_kept = expiry > 0 || will.is_some();
+    if !broker.store.is_writable() && (is_kept || broker.store.lock(shard).session_id_by_client(client_id).is_some()) {
+        // Submit nothing for it while the disk is full.
+        unless_it_leaves(broker, &client.socket, disk_has_room(broker)).await?;
+    }
+    let may_take = |owner: Option<&str>, holder: Option<IncarnationId>| {
+        if broker.store.recent_sync_millis() >= SLOW_SYNC_MS && client.has_given_up() {
+            // Its next attempts wait behind this one, which would cost them several commits.
+            return Err(LEFT);
         }
-        let may_take = |owner: Option<&str>, holder: Option<IncarnationId>| {
-            if self.store.recent_sync_millis() >= SLOW_SYNC_MS && client.has_given_up() {
-                // Its next attempts wait behind this one, which would cost them several commits.
-                return Err(LEFT);
-            }
-            self.check_login(client)?;
-            self.check_owner(client, owner)?;
-            let holder = holder.map(|holder| self.cluster.node_name(holder).unwrap_or_else(|| "another node".into()));
-            holder.map_or(Ok(()), |holder| self.check_takeover(client, client_id, &holder))
-        };
-        self.take_over_session(client_id, may_take).await?;
-        let (existing, owner) = {
-            let store = self.store.lock(shard);
-            let existing = store.session_id_by_client(client_id);
-            let owner = existing.and_then(|id| store.session(id)?.user().cloned());
-            (existing, owner)
-        };
-        // It may have been made since.
-        self.check_owner(client, owner.as_deref())?;
-        let another = belongs_to_another(owner.as_deref(), client.owner().map(|user| &**user));
-        // Where another user's session may be taken, nothing of it is.
-        let clean_start = connect.clean_start || another;
-        let resumes = existing.is_some() && !clean_start;
-        let mut ops = Vec::new();
+        check_login(broker, client)?;
+        check_owner(client, owner)?;
+        let holder = holder.map(|holder| broker.cluster.node_name(holder).unwrap_or_else(|| "another node".into()));
+        holder.map_or(Ok(()), |holder| check_takeover(broker, client, client_id, &holder))
+    };
+    takeover::take_over(broker, client_id, may_take).await?;
+    let (existing, owner) = {
+        let store = broker.store.lock(shard);
+        let existing = store.session_id_by_client(client_id);
+        let owner = existing.and_then(|id| store.session(id)?.user().cloned());
+        (existing, owner)
+    };
+    // It may have been made since.
+    check_owner(client, owner.as_deref())?;
+    let another = belongs_to_another(owner.as_deref(), client.owner().map(|user| &**user));
+    // Where another user's session may be taken, nothing of it is.
+    let clean_start = connect.clean_start || another;
+    let resumes = existing.is_some() && !clean_start;
+    let mut ops = Vec::new();
+    if let Some(session) = existing {
+        if !unless_it_leaves(broker, &client.socket, takeover::previous_connection_ended(broker, resumes)).await? {
+            return Err(NO_QUORUM);
+        }
+        previous::finish(broker, shard, session, resumes, &mut ops).await;
+    }
+    // In a cluster every connection is attached, so that there is one of each client.
+    if broker.cluster.is_standalone() && !is_kept && !resumes {
         if let Some(session) = existing {
-            if !self.unless_it_leaves(&client.socket, self.previous_connection_ended(resumes)).await? {
-                return Err(NO_QUORUM);
-            }
-            self.finish_previous_connection(shard, session, resumes, &mut ops).await;
+            ops.push((shard, Op::End { session }));
+            let position = broker.store.submit(&mut ops, None);
+            unless_it_leaves(broker, &client.socket, broker.store.wait(position)).await?;
         }
-        // In a cluster every connection is attached, so that there is one of each client.
-        if self.cluster.is_standalone() && !is_kept && !resumes {
-            if let Some(session) = existing {
-                ops.push((shard, Op::End { session }));
-                let position = self.store.submit(&mut ops, None);
-                self.unless_it_leaves(&client.socket, self.store.wait(position)).await?;
-            }
-            return Ok(Some(self.transient(client_id, None)));
-        }
-        // Before this connection's own window is added to it.
-        let in_flight_before = {
-            let store = self.store.lock(shard);
-            let session = existing.and_then(|id| store.session(id)).filter(|session| !session.attached());
-            session.map_or(0, Session::in_flight_end)
-        };
-        let epoch = self.ids.new_connection_epoch();
-        let attach = AttachRequest {
-            client_id: Arc::clone(client_id),
-            user: client.owner().cloned(),
-            clean_start,
-            expiry,
-            epoch,
-            will,
-            limits: limits.queue,
-            takes_foreign: another,
-        };
-        ops.push((shard, self.attach_op(attach)));
-        if self.cluster.has_group_queues() && (expiry > 0 || resumes) {
-            let (client_id, window) = (Arc::clone(client_id), limits.window(connect));
-            ops.push((shard, Op::SetWindow { client_id, epoch, window }));
-        }
-        let expected = self.cluster.pending_attaches.expect(epoch);
-        let position = self.store.submit(&mut ops, None);
-        let applied = self.cluster.is_applied_in_time(self.store.wait(position));
-        let attached = self.unless_it_leaves(&client.socket, applied).await;
-        if attached != Ok(true) {
-            self.detach_when_attached(client_id, shard, epoch, position);
-            return Err(attached.err().unwrap_or(NO_QUORUM));
-        }
-        let seen = match expected.outcome() {
-            AttachOutcome::Refused => return Ok(None),
-            AttachOutcome::Attached { present } => Some(present),
-            AttachOutcome::Unknown => None,
-        };
-        let store = self.store.lock(shard);
-        // The client lock protects the session on this node only. Other nodes may have fenced this process in the
-        // meantime; its connections are then closed and their wills published. So the client must send CONNECT again:
-        // another attachment would have the same will published twice.
-        let lost = if seen.is_some() { IN_USE } else { NO_QUORUM };
-        let session =
-            store.session_by_client(client_id).filter(|session| self.cluster.is_at(session, epoch)).ok_or(lost)?;
-        let id = session.id();
-        // The log decides: this node's store may have been behind when it was read.
-        let present = seen.unwrap_or(existing == Some(id));
-        let binding = SessionBinding { shard, session: id, epoch, queue: expiry > 0 || present };
-        if !binding.queue {
-            // Its row exists for its will, and to be found; everything else ends with the connection.
-            return Ok(Some(self.transient(client_id, Some(binding))));
-        }
-        let subscriptions = || session.subscriptions();
-        let subscriber = routes::add_subscriber(self, shard, id, client_id, client.owner());
-        // Another node may have sent some of its queue.
-        subscriber.record_first_unsent(session.first_unsent());
-        let start = SessionStart {
-            present,
-            subscriber,
-            head: session.first_unfinished(),
-            certainly_sent: session.certainly_sent(),
-            exchanges: Exchanges {
-                in_flight_before,
-                sent: session.in_flight().collect(),
-                received: session.received().collect(),
-                packet_ids: session.packet_ids().collect(),
-            },
-            inbound: session.inbound().iter().copied().zip(session.inbound_digests().iter().copied()).collect(),
-            unconfirmed_ids: self.unconfirmed_ids(&store, session),
-            filters: subscriptions().map(|(filter, of)| (Arc::clone(filter), of.options)).collect(),
-            replays: subscriptions().filter_map(|(filter, of)| resumed(filter, of)).collect(),
-            binding: Some(binding),
-        };
-        drop(store);
-        if self.cluster.has_group_queues() && !start.exchanges.received.is_empty() {
-            // These take no place in the window, but the store counts them.
-            let received = u16::try_from(start.exchanges.received.len()).unwrap_or(u16::MAX);
-            let window = limits.window(connect).saturating_add(received);
-            let op = Op::SetWindow { client_id: Arc::clone(client_id), epoch, window };
-            self.store.submit(&mut vec![(shard, op)], None);
-        }
-        Ok(Some(start))
+        return Ok(Some(transient(broker, client_id, None)));
     }
-
-    /// Refuses a client whose login was withdrawn after it was checked, or before by a node that was behind. A node with a
-    /// lease knows every change of users that was answered.
-    pub(crate) fn check_login(&self, client: &AuthenticatedClient) -> Result<(), ConnectError> {
-        let access = self.access.load();
-        if Arc::ptr_eq(&access, &client.access) && !self.dynsec.directory.has_been_on() {
-            return Ok(());
-        }
-        let AuthenticatedClient { authenticated, connect, ingress, .. } = client;
-        access.check_again(&authenticated.identity, &connect.client_id, ingress).map_err(|denied| {
-            stats::add(|s| &s.refused_credentials, 1);
-            ConnectError::new(reason_of(&denied, connect.version), "its login was withdrawn a moment ago")
-        })
+    // Before this connection's own window is added to it.
+    let in_flight_before = {
+        let store = broker.store.lock(shard);
+        let session = existing.and_then(|id| store.session(id)).filter(|session| !session.attached());
+        session.map_or(0, Session::in_flight_end)
+    };
+    let epoch = broker.ids.new_connection_epoch();
+    let attach = AttachRequest {
+        client_id: Arc::clone(client_id),
+        user: client.owner().cloned(),
+        clean_start,
+        expiry,
+        epoch,
+        will,
+        limits: limits.queue,
+        takes_foreign: another,
+    };
+    ops.push((shard, takeover::attach_op(broker, attach)));
+    if broker.cluster.has_group_queues() && (expiry > 0 || resumes) {
+        let (client_id, window) = (Arc::clone(client_id), limits.window(connect));
+        ops.push((shard, Op::SetWindow { client_id, epoch, window }));
     }
-
-    /// Refuses a client whose client identifier has a session of another user, unless such sessions end
-    /// (`auth.foreign_session`).
-    pub(crate) fn check_owner(&self, client: &AuthenticatedClient, owner: Option<&str>) -> Result<(), ConnectError> {
-        let is_foreign = belongs_to_another(owner, client.owner().map(|user| &**user));
-        if !is_foreign || client.access.other_user == ForeignSession::End {
-            return Ok(());
-        }
-        stats::add(|s| &s.refused_owner, 1);
-        Err(ConnectError::new(ReasonCode::NotAuthorized, FOREIGN_SESSION))
+    let expected = broker.cluster.pending_attaches.expect(epoch);
+    let position = broker.store.submit(&mut ops, None);
+    let applied = broker.cluster.is_applied_in_time(broker.store.wait(position));
+    let attached = unless_it_leaves(broker, &client.socket, applied).await;
+    if attached != Ok(true) {
+        takeover::detach_when_attached(broker, client_id, shard, epoch, position);
+        return Err(attached.err().unwrap_or(NO_QUORUM));
     }
-
-    /// Refuses a client that takes over a connection, the one at `connected`, if that happens to its client identifier
-    /// again and again.
-    pub(crate) fn check_takeover(
-        &self,
-        client: &AuthenticatedClient,
-        client_id: &ClientId,
-        connected: &dyn Display,
-    ) -> Result<(), ConnectError> {
-        if self.registry.count_takeover(client_id, self.limits.load().takeovers_per_minute, self.clock.tick()) {
-            return Ok(());
-        }
-        stats::add(|s| &s.refused_takeover, 1);
-        tracing::warn!(
-            client = %escape(client_id), address = %client.ingress.client_address, %connected,
-            "two clients use one client id: takeovers are refused for a while"
-        );
-        Err(ConnectError::new(ReasonCode::ServerBusy, "taken over too often"))
+    let seen = match expected.outcome() {
+        AttachOutcome::Refused => return Ok(None),
+        AttachOutcome::Attached { present } => Some(present),
+        AttachOutcome::Unknown => None,
+    };
+    let store = broker.store.lock(shard);
+    // The client lock protects the session on this node only. Other nodes may have fenced this process in the
+    // meantime; its connections are then closed and their wills published. So the client must send CONNECT again:
+    // another attachment would have the same will published twice.
+    let lost = if seen.is_some() { IN_USE } else { NO_QUORUM };
+    let session =
+        store.session_by_client(client_id).filter(|session| broker.cluster.is_at(session, epoch)).ok_or(lost)?;
+    let id = session.id();
+    // The log decides: this node's store may have been behind when it was read.
+    let present = seen.unwrap_or(existing == Some(id));
+    let binding = SessionBinding { shard, session: id, epoch, queue: expiry > 0 || present };
+    if !binding.queue {
+        // Its row exists for its will, and to be found; everything else ends with the connection.
+        return Ok(Some(transient(broker, client_id, Some(binding))));
     }
+    let subscriptions = || session.subscriptions();
+    let subscriber = routes::add_subscriber(broker, shard, id, client_id, client.owner());
+    // Another node may have sent some of its queue.
+    subscriber.record_first_unsent(session.first_unsent());
+    let start = SessionStart {
+        present,
+        subscriber,
+        head: session.first_unfinished(),
+        certainly_sent: session.certainly_sent(),
+        exchanges: Exchanges {
+            in_flight_before,
+            sent: session.in_flight().collect(),
+            received: session.received().collect(),
+            packet_ids: session.packet_ids().collect(),
+        },
+        inbound: session.inbound().iter().copied().zip(session.inbound_digests().iter().copied()).collect(),
+        unconfirmed_ids: unconfirmed_ids(&store, session),
+        filters: subscriptions().map(|(filter, of)| (Arc::clone(filter), of.options)).collect(),
+        replays: subscriptions().filter_map(|(filter, of)| resumed(filter, of)).collect(),
+        binding: Some(binding),
+    };
+    drop(store);
+    if broker.cluster.has_group_queues() && !start.exchanges.received.is_empty() {
+        // These take no place in the window, but the store counts them.
+        let received = u16::try_from(start.exchanges.received.len()).unwrap_or(u16::MAX);
+        let window = limits.window(connect).saturating_add(received);
+        let op = Op::SetWindow { client_id: Arc::clone(client_id), epoch, window };
+        broker.store.submit(&mut vec![(shard, op)], None);
+    }
+    Ok(Some(start))
+}
 
-    /// Waits until the disk takes something again.
-    async fn disk_has_room(&self) {
-        while !self.store.is_writable() {
+/// Refuses a client whose login was withdrawn after it was checked, or before by a node that was behind. A node with a
+/// lease knows every change of users that was answered.
+pub(crate) fn check_login(broker: &Broker, client: &AuthenticatedClient) -> Result<(), ConnectError> {
+    let access = broker.access.load();
+    if Arc::ptr_eq(&access, &client.access) && !broker.dynsec.directory.has_been_on() {
+        return Ok(());
+    }
+    let AuthenticatedClient { authenticated, connect, ingress, .. } = client;
+    access.check_again(&authenticated.identity, &connect.client_id, ingress).map_err(|denied| {
+        stats::add(|s| &s.refused_credentials, 1);
+        ConnectError::new(reason_of(&denied, connect.version), "its login was withdrawn a moment ago")
+    })
+}
+
+/// Refuses a client whose client identifier has a session of another user, unless such sessions end
+/// (`auth.foreign_session`).
+pub(crate) fn check_owner(client: &AuthenticatedClient, owner: Option<&str>) -> Result<(), ConnectError> {
+    let is_foreign = belongs_to_another(owner, client.owner().map(|user| &**user));
+    if !is_foreign || client.access.other_user == ForeignSession::End {
+        return Ok(());
+    }
+    stats::add(|s| &s.refused_owner, 1);
+    Err(ConnectError::new(ReasonCode::NotAuthorized, FOREIGN_SESSION))
+}
+
+/// Refuses a client that takes over a connection, the one at `connected`, if that happens to its client identifier
+/// again and again.
+pub(crate) fn check_takeover(
+    broker: &Broker,
+    client: &AuthenticatedClient,
+    client_id: &ClientId,
+    connected: &dyn Display,
+) -> Result<(), ConnectError> {
+    if broker.registry.count_takeover(client_id, broker.limits.load().takeovers_per_minute, broker.clock.tick()) {
+        return Ok(());
+    }
+    stats::add(|s| &s.refused_takeover, 1);
+    tracing::warn!(
+        client = %escape(client_id), address = %client.ingress.client_address, %connected,
+        "two clients use one client id: takeovers are refused for a while"
+    );
+    Err(ConnectError::new(ReasonCode::ServerBusy, "taken over too often"))
+}
+
+/// Waits until the disk takes something again.
+async fn disk_has_room(broker: &Broker) {
+    while !broker.store.is_writable() {
+        task::sleep(FULL_DISK_POLL_INTERVAL).await;
+    }
+}
+
+/// Waits for `done`, unless the client leaves while the disk is full: then its place is free for others.
+pub(crate) async fn unless_it_leaves<T>(
+    broker: &Broker,
+    socket: &Socket,
+    done: impl Future<Output = T>,
+) -> Result<T, ConnectError> {
+    let left = async {
+        // It does not count against the limit on half-open connections.
+        let mut waits = None;
+        while broker.store.is_writable() || !socket.has_ended() {
+            waits = (!broker.store.is_writable())
+                .then(|| waits.take().unwrap_or_else(|| Counted::new(&broker.counts.waiting_for_disk)));
             task::sleep(FULL_DISK_POLL_INTERVAL).await;
         }
+    };
+    tokio::select! {
+        biased;
+        done = done => Ok(done),
+        () = left => Err(LEFT),
     }
+}
 
-    /// Waits for `done`, unless the client leaves while the disk is full: then its place is free for others.
-    pub(crate) async fn unless_it_leaves<T>(
-        &self,
-        socket: &Socket,
-        done: impl Future<Output = T>,
-    ) -> Result<T, ConnectError> {
-        let left = async {
-            // It does not count against the limit on half-open connections.
-            let mut waits = None;
-            while self.store.is_writable() || !socket.has_ended() {
-                waits = (!self.store.is_writable())
-                    .then(|| waits.take().unwrap_or_else(|| Counted::new(&self.counts.waiting_for_disk)));
-                task::sleep(FULL_DISK_POLL_INTERVAL).await;
-            }
-        };
-        tokio::select! {
-            biased;
-            done = done => Ok(done),
-            () = left => Err(LEFT),
-        }
-    }
+/// The QoS 2 messages that an earlier connection of the session brought in a cluster, so that some shards may lack
+/// them. A standalone node applies each as a whole and records no publication.
+fn unconfirmed_ids(shard: &Shard, session: &Session) -> Vec<u16> {
+    let place = (shard.id(), session.id());
+    let noted = |id: &&u16| shard.has_publication(PublicationId { session: place, number: u64::from(**id) });
+    session.inbound().iter().filter(noted).copied().collect()
+}
 
-    /// The QoS 2 messages that an earlier connection of the session brought in a cluster, so that some shards may lack
-    /// them. A standalone node applies each as a whole and records no publication.
-    fn unconfirmed_ids(&self, shard: &Shard, session: &Session) -> Vec<u16> {
-        let place = (shard.id(), session.id());
-        let noted = |id: &&u16| shard.has_publication(PublicationId { session: place, number: u64::from(**id) });
-        session.inbound().iter().filter(noted).copied().collect()
-    }
-
-    fn transient(&self, client_id: &ClientId, binding: Option<SessionBinding>) -> SessionStart {
-        SessionStart {
-            binding,
-            present: false,
-            subscriber: Arc::new(Subscriber::new(
-                self.ids.new_id(),
-                Arc::clone(client_id),
-                None,
-                None,
-                Rights::open(),
-                false,
-            )),
-            head: 1,
-            certainly_sent: 0,
-            exchanges: Exchanges::default(),
-            inbound: Vec::new(),
-            unconfirmed_ids: Vec::new(),
-            filters: Filters::default(),
-            replays: Vec::new(),
-        }
+fn transient(broker: &Broker, client_id: &ClientId, binding: Option<SessionBinding>) -> SessionStart {
+    SessionStart {
+        binding,
+        present: false,
+        subscriber: Arc::new(Subscriber::new(
+            broker.ids.new_id(),
+            Arc::clone(client_id),
+            None,
+            None,
+            Rights::open(),
+            false,
+        )),
+        head: 1,
+        certainly_sent: 0,
+        exchanges: Exchanges::default(),
+        inbound: Vec::new(),
+        unconfirmed_ids: Vec::new(),
+        filters: Filters::default(),
+        replays: Vec::new(),
     }
 }
 

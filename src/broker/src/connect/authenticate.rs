@@ -28,121 +28,115 @@ pub(crate) struct Authenticated {
     pub(crate) data: Option<Vec<u8>>,
 }
 
-impl Broker {
-    /// Authenticates a CONNECT. A client that fails gets a CONNACK that says so.
-    pub(crate) async fn authenticate(
-        &self,
-        access: &Access,
-        socket: &Socket,
-        ingress: &Ingress,
-        tls: Option<&TlsInfo>,
-        request: &mut ConnectRequest,
-    ) -> Result<Authenticated, ConnectRefused> {
-        let connect = &request.connect;
-        let result = match &connect.properties.authentication_method {
-            Some(method) => {
-                let method = method.clone();
-                let data = request.connect.properties.authentication_data.take().unwrap_or_default();
-                self.exchange(access, socket, ingress, method, data, &mut request.rest).await
-            }
-            None => Self::by_credentials(access, ingress, tls, connect).await,
-        };
-        let connect = &request.connect;
-        // Who is disabled, or bound to another client identifier, is kept out whatever way he comes.
-        let result = result.and_then(|found| match access.auth.keeps_out(&found.identity, &connect.client_id) {
-            None => Ok(found),
-            Some(why) => Err(Failed::Denied(Denied::KeptOut(why))),
-        });
-        match result {
-            Ok(authenticated) => Ok(authenticated),
-            Err(Failed::Denied(denied)) => {
-                let reason = reason_of(&denied, connect.version);
-                Err(deny(access, socket, connect, reason, denied.to_string()).await)
-            }
-            Err(Failed::NotLocal) => {
-                Err(deny(access, socket, connect, ReasonCode::NotAuthorized, NOT_LOCAL.to_owned()).await)
-            }
-            Err(Failed::Method) => {
-                let refused = ConnAck::new(false, ReasonCode::BadAuthenticationMethod);
-                send_connack(socket, connect.version, client_maximum(connect), &refused).await;
-                Err(ConnectRefused::Refused("no such authentication method here"))
-            }
-            Err(Failed::Socket(refusal)) => Err(refusal),
+/// Authenticates a CONNECT. A client that fails gets a CONNACK that says so.
+pub(crate) async fn client(
+    broker: &Broker,
+    access: &Access,
+    socket: &Socket,
+    ingress: &Ingress,
+    tls: Option<&TlsInfo>,
+    request: &mut ConnectRequest,
+) -> Result<Authenticated, ConnectRefused> {
+    let connect = &request.connect;
+    let result = match &connect.properties.authentication_method {
+        Some(method) => {
+            let method = method.clone();
+            let data = request.connect.properties.authentication_data.take().unwrap_or_default();
+            by_exchange(broker, access, socket, ingress, method, data, &mut request.rest).await
         }
-    }
-
-    async fn by_credentials(
-        access: &Access,
-        ingress: &Ingress,
-        tls: Option<&TlsInfo>,
-        connect: &Connect,
-    ) -> Result<Authenticated, Failed> {
-        let settings = ingress.listener.settings().clone();
-        if let Some(known) = &settings.known {
-            return Ok(Authenticated { identity: Arc::clone(known), method: None, data: None });
+        None => by_credentials(access, ingress, tls, connect).await,
+    };
+    let connect = &request.connect;
+    // Who is disabled, or bound to another client identifier, is kept out whatever way he comes.
+    let result = result.and_then(|found| match access.auth.keeps_out(&found.identity, &connect.client_id) {
+        None => Ok(found),
+        Some(why) => Err(Failed::Denied(Denied::KeptOut(why))),
+    });
+    match result {
+        Ok(authenticated) => Ok(authenticated),
+        Err(Failed::Denied(denied)) => {
+            let reason = reason_of(&denied, connect.version);
+            Err(deny(access, socket, connect, reason, denied.to_string()).await)
         }
-        let attempt = Credentials {
-            client_id: &connect.client_id,
-            user: connect.username.as_deref(),
-            password: connect.password.as_deref(),
-            address: ingress.client_address.ip(),
-            listener: &ingress.listener.name,
-            certificate_user: tls.and_then(|tls| tls.certificate_user.as_deref()),
-            anonymous: access.takes_anonymous(ingress),
-            methods: settings.methods.as_deref(),
-        };
-        let identity = access.auth.authenticate(&attempt).await.map_err(|denied| match denied {
-            Denied::NoCredentials if settings.anonymous && !access.auth.closes(&ingress.listener.name) => {
-                Failed::NotLocal
-            }
-            denied => Failed::Denied(denied),
-        })?;
-        Ok(Authenticated { identity: identity.shared(), method: None, data: None })
+        Err(Failed::NotLocal) => {
+            Err(deny(access, socket, connect, ReasonCode::NotAuthorized, NOT_LOCAL.to_owned()).await)
+        }
+        Err(Failed::Method) => {
+            let refused = ConnAck::new(false, ReasonCode::BadAuthenticationMethod);
+            send_connack(socket, connect.version, client_maximum(connect), &refused).await;
+            Err(ConnectRefused::Refused("no such authentication method here"))
+        }
+        Err(Failed::Socket(refusal)) => Err(refusal),
     }
+}
 
-    /// Enhanced authentication (v5 section 4.12): AUTH packets, until the method is content.
-    async fn exchange(
-        &self,
-        access: &Access,
-        socket: &Socket,
-        ingress: &Ingress,
-        method: String,
-        mut data: Vec<u8>,
-        rest: &mut Vec<u8>,
-    ) -> Result<Authenticated, Failed> {
-        let mut exchange = access
+async fn by_credentials(
+    access: &Access,
+    ingress: &Ingress,
+    tls: Option<&TlsInfo>,
+    connect: &Connect,
+) -> Result<Authenticated, Failed> {
+    let settings = ingress.listener.settings().clone();
+    if let Some(known) = &settings.known {
+        return Ok(Authenticated { identity: Arc::clone(known), method: None, data: None });
+    }
+    let attempt = Credentials {
+        client_id: &connect.client_id,
+        user: connect.username.as_deref(),
+        password: connect.password.as_deref(),
+        address: ingress.client_address.ip(),
+        listener: &ingress.listener.name,
+        certificate_user: tls.and_then(|tls| tls.certificate_user.as_deref()),
+        anonymous: access.takes_anonymous(ingress),
+        methods: settings.methods.as_deref(),
+    };
+    let identity = access.auth.authenticate(&attempt).await.map_err(|denied| match denied {
+        Denied::NoCredentials if settings.anonymous && !access.auth.closes(&ingress.listener.name) => Failed::NotLocal,
+        denied => Failed::Denied(denied),
+    })?;
+    Ok(Authenticated { identity: identity.shared(), method: None, data: None })
+}
+
+/// Enhanced authentication (v5 section 4.12): AUTH packets, until the method is content.
+async fn by_exchange(
+    broker: &Broker,
+    access: &Access,
+    socket: &Socket,
+    ingress: &Ingress,
+    method: String,
+    mut data: Vec<u8>,
+    rest: &mut Vec<u8>,
+) -> Result<Authenticated, Failed> {
+    let mut exchange =
+        access.auth.start_exchange(&method, ingress.listener.settings().methods.as_deref()).ok_or(Failed::Method)?;
+    let limits = ingress.listener.limits();
+    let deadline = broker.clock.tick().plus_millis(millis(limits.connect_timeout));
+    for _ in 0..MOST_STEPS {
+        match access
             .auth
-            .start_exchange(&method, ingress.listener.settings().methods.as_deref())
-            .ok_or(Failed::Method)?;
-        let limits = ingress.listener.limits();
-        let deadline = self.clock.tick().plus_millis(millis(limits.connect_timeout));
-        for _ in 0..MOST_STEPS {
-            match access
-                .auth
-                .continue_exchange(&mut exchange, ingress.client_address.ip(), &data)
-                .map_err(Failed::Denied)?
-            {
-                Step::Done(identity, data) => {
-                    return Ok(Authenticated { identity: Arc::new(identity), method: Some(method), data });
-                }
-                Step::Failed => break,
-                Step::Continue(challenge) => {
-                    let packet = auth_packet(ReasonCode::ContinueAuthentication, &method, Some(challenge));
-                    // A fresh socket has room for these few bytes.
-                    socket.writable().await.map_err(|error| Failed::Socket(error.into()))?;
-                    let sent = socket.try_write(&packet).and_then(|_| socket.try_flush());
-                    sent.map_err(|error| Failed::Socket(error.into()))?;
-                    stats::add(|s| &s.packets_sent, 1);
-                    let left = deadline.since(self.clock.tick());
-                    let half_sent = ArrivingShare::new(self);
-                    let answer = read_auth(socket, rest, &method, limits.max_connect, &half_sent);
-                    let answer = task::timeout(std::time::Duration::from_millis(left), answer).await;
-                    data = answer.unwrap_or(Err(ConnectRefused::Timeout)).map_err(Failed::Socket)?;
-                }
+            .continue_exchange(&mut exchange, ingress.client_address.ip(), &data)
+            .map_err(Failed::Denied)?
+        {
+            Step::Done(identity, data) => {
+                return Ok(Authenticated { identity: Arc::new(identity), method: Some(method), data });
+            }
+            Step::Failed => break,
+            Step::Continue(challenge) => {
+                let packet = auth_packet(ReasonCode::ContinueAuthentication, &method, Some(challenge));
+                // A fresh socket has room for these few bytes.
+                socket.writable().await.map_err(|error| Failed::Socket(error.into()))?;
+                let sent = socket.try_write(&packet).and_then(|_| socket.try_flush());
+                sent.map_err(|error| Failed::Socket(error.into()))?;
+                stats::add(|s| &s.packets_sent, 1);
+                let left = deadline.since(broker.clock.tick());
+                let half_sent = ArrivingShare::new(broker);
+                let answer = read_auth(socket, rest, &method, limits.max_connect, &half_sent);
+                let answer = task::timeout(std::time::Duration::from_millis(left), answer).await;
+                data = answer.unwrap_or(Err(ConnectRefused::Timeout)).map_err(Failed::Socket)?;
             }
         }
-        Err(Failed::Denied(Denied::BadCredentials))
     }
+    Err(Failed::Denied(Denied::BadCredentials))
 }
 
 /// Why authentication failed.

@@ -33,121 +33,118 @@ impl ConnectRequest {
     }
 }
 
-impl Broker {
-    /// Reads CONNECT; the caller bounds the time.
-    ///
-    /// The buffer grows with the bytes that arrive, never with a length that a packet claims. A packet that is larger
-    /// than a CONNECT may be is refused as soon as its header is there.
-    pub(crate) async fn receive_connect(
-        &self,
-        socket: &Socket,
-        limits: &Limits,
-        half_sent: &ArrivingShare<'_>,
-    ) -> Result<ConnectRequest, ConnectRefused> {
-        let mut buffer = Vec::new();
-        loop {
-            read_some(socket, &mut buffer, half_sent).await?;
-            if buffer.first().is_some_and(|first| first >> 4 != PacketType::Connect as u8) {
-                return Err(ConnectRefused::NotConnect);
-            }
-            let Some(frame) = frame::peek(&buffer, limits.max_connect, Version::V31)? else {
-                continue;
-            };
-            let size = frame.size;
-            stats::add(|s| &s.packets_received, 1);
-            let connect = match decode_connect(&frame) {
-                Ok(connect) => connect,
-                Err(error) => {
-                    // A client with a wrong fixed header speaks no version that could be answered.
-                    if frame.flags == 0 {
-                        self.answer_bad_connect(socket, connect_version(&frame), &error).await;
-                    }
-                    return Err(error.into());
-                }
-            };
-            let request = ConnectRequest { connect: Box::new(connect), rest: buffer.split_off(size) };
-            let has_room = half_sent.may_hold(request.held(size) + socket.held());
-            return if has_room { Ok(request) } else { Err(ConnectRefused::Full) };
+/// Reads CONNECT; the caller bounds the time.
+///
+/// The buffer grows with the bytes that arrive, never with a length that a packet claims. A packet that is larger
+/// than a CONNECT may be is refused as soon as its header is there.
+pub(crate) async fn receive_connect(
+    socket: &Socket,
+    limits: &Limits,
+    half_sent: &ArrivingShare<'_>,
+) -> Result<ConnectRequest, ConnectRefused> {
+    let mut buffer = Vec::new();
+    loop {
+        read_some(socket, &mut buffer, half_sent).await?;
+        if buffer.first().is_some_and(|first| first >> 4 != PacketType::Connect as u8) {
+            return Err(ConnectRefused::NotConnect);
         }
-    }
-
-    /// Answers a malformed CONNECT, as far as the client's version has a code for it.
-    async fn answer_bad_connect(&self, stream: &Socket, version: Option<Version>, error: &DecodeError) {
-        let version = match (version, error.kind) {
-            (Some(version), _) => version,
-            // [MQTT-3.1.2-2]; 3.1.1 [MQTT-3.1.2-2]: the return code that every version before 5 understands.
-            (None, ErrorKind::UnsupportedVersion) => Version::V311,
-            _ => return,
+        let Some(frame) = frame::peek(&buffer, limits.max_connect, Version::V31)? else {
+            continue;
         };
-        if version == Version::V5 || error.kind == ErrorKind::UnsupportedVersion {
-            send_connack(stream, version, usize::MAX, &ConnAck::new(false, error.reason)).await;
-        }
+        let size = frame.size;
+        stats::add(|s| &s.packets_received, 1);
+        let connect = match decode_connect(&frame) {
+            Ok(connect) => connect,
+            Err(error) => {
+                // A client with a wrong fixed header speaks no version that could be answered.
+                if frame.flags == 0 {
+                    answer_bad_connect(socket, connect_version(&frame), &error).await;
+                }
+                return Err(error.into());
+            }
+        };
+        let request = ConnectRequest { connect: Box::new(connect), rest: buffer.split_off(size) };
+        let has_room = half_sent.may_hold(request.held(size) + socket.held());
+        return if has_room { Ok(request) } else { Err(ConnectRefused::Full) };
     }
+}
 
-    /// Checks a CONNECT against the settings.
-    pub(crate) fn check_connect(&self, connect: &Connect, limits: &Limits) -> Result<(), ConnectError> {
-        if connect.version == Version::V31 && !limits.allow_v31 {
-            return Err(ConnectError::new(
-                ReasonCode::UnsupportedProtocolVersion,
-                "MQTT 3.1 is turned off (mqtt.allow_v31)",
-            ));
-        }
-        if connect.client_id.is_empty() {
-            // [MQTT-3.1.3-8]: a client before v5 is not told the id, so it could never resume the session.
-            if connect.version != Version::V5 && !connect.clean_start {
-                return Err(ConnectError::new(
-                    ReasonCode::ClientIdentifierNotValid,
-                    "empty client id without clean session",
-                ));
-            }
-            if !limits.allow_empty_client_id || connect.version == Version::V31 {
-                return Err(ConnectError::new(
-                    ReasonCode::ClientIdentifierNotValid,
-                    "empty client id (mqtt.allow_empty_client_id)",
-                ));
-            }
-        }
-        if connect.client_id.len() > limits.max_client_id {
+/// Answers a malformed CONNECT, as far as the client's version has a code for it.
+async fn answer_bad_connect(stream: &Socket, version: Option<Version>, error: &DecodeError) {
+    let version = match (version, error.kind) {
+        (Some(version), _) => version,
+        // [MQTT-3.1.2-2]; 3.1.1 [MQTT-3.1.2-2]: the return code that every version before 5 understands.
+        (None, ErrorKind::UnsupportedVersion) => Version::V311,
+        _ => return,
+    };
+    if version == Version::V5 || error.kind == ErrorKind::UnsupportedVersion {
+        send_connack(stream, version, usize::MAX, &ConnAck::new(false, error.reason)).await;
+    }
+}
+
+/// Checks a CONNECT against the settings.
+pub(crate) fn check_connect(broker: &Broker, connect: &Connect, limits: &Limits) -> Result<(), ConnectError> {
+    if connect.version == Version::V31 && !limits.allow_v31 {
+        return Err(ConnectError::new(
+            ReasonCode::UnsupportedProtocolVersion,
+            "MQTT 3.1 is turned off (mqtt.allow_v31)",
+        ));
+    }
+    if connect.client_id.is_empty() {
+        // [MQTT-3.1.3-8]: a client before v5 is not told the id, so it could never resume the session.
+        if connect.version != Version::V5 && !connect.clean_start {
             return Err(ConnectError::new(
                 ReasonCode::ClientIdentifierNotValid,
-                "client id longer than mqtt.max_client_id_length",
+                "empty client id without clean session",
             ));
         }
-        if let Some(will) = &connect.will {
-            if will.qos > limits.max_qos {
-                return Err(ConnectError::new(ReasonCode::QoSNotSupported, "will QoS above mqtt.max_qos"));
-            }
-            if will.retain && !limits.retain_available {
-                return Err(ConnectError::new(
-                    ReasonCode::RetainNotSupported,
-                    "will retain, but mqtt.retain_available is false",
-                ));
-            }
-            if will.payload.len() + will.topic.len() > limits.max_will_size {
-                return Err(ConnectError::new(ReasonCode::PacketTooLarge, "will larger than limits.max_will_size"));
-            }
-            if is_reserved_topic(&will.topic) {
-                return Err(ConnectError::new(ReasonCode::NotAuthorized, "will topic in $SYS"));
-            }
-            if self.dynsec.is_reserved(&will.topic) {
-                return Err(ConnectError::new(ReasonCode::NotAuthorized, "will topic in $CONTROL"));
-            }
-            if !limits.takes_topic(&will.topic) {
-                return Err(ConnectError::new(
-                    ReasonCode::TopicNameInvalid,
-                    "will topic above mqtt.max_topic_length or mqtt.max_topic_levels",
-                ));
-            }
+        if !limits.allow_empty_client_id || connect.version == Version::V31 {
+            return Err(ConnectError::new(
+                ReasonCode::ClientIdentifierNotValid,
+                "empty client id (mqtt.allow_empty_client_id)",
+            ));
         }
-        if self.drain.is_stopping() {
-            return Err(ConnectError::new(ReasonCode::ServerUnavailable, "the broker stops"));
-        }
-        // A bridge has no such limit, since it takes messages away.
-        if limits.memory_mark != u64::MAX && !overload::has_memory_for(self, Lasting::Connection, CONNECTION_BYTES) {
-            return Err(ConnectError::new(ReasonCode::ServerBusy, "memory is above limits.memory_high_watermark"));
-        }
-        Ok(())
     }
+    if connect.client_id.len() > limits.max_client_id {
+        return Err(ConnectError::new(
+            ReasonCode::ClientIdentifierNotValid,
+            "client id longer than mqtt.max_client_id_length",
+        ));
+    }
+    if let Some(will) = &connect.will {
+        if will.qos > limits.max_qos {
+            return Err(ConnectError::new(ReasonCode::QoSNotSupported, "will QoS above mqtt.max_qos"));
+        }
+        if will.retain && !limits.retain_available {
+            return Err(ConnectError::new(
+                ReasonCode::RetainNotSupported,
+                "will retain, but mqtt.retain_available is false",
+            ));
+        }
+        if will.payload.len() + will.topic.len() > limits.max_will_size {
+            return Err(ConnectError::new(ReasonCode::PacketTooLarge, "will larger than limits.max_will_size"));
+        }
+        if is_reserved_topic(&will.topic) {
+            return Err(ConnectError::new(ReasonCode::NotAuthorized, "will topic in $SYS"));
+        }
+        if broker.dynsec.is_reserved(&will.topic) {
+            return Err(ConnectError::new(ReasonCode::NotAuthorized, "will topic in $CONTROL"));
+        }
+        if !limits.takes_topic(&will.topic) {
+            return Err(ConnectError::new(
+                ReasonCode::TopicNameInvalid,
+                "will topic above mqtt.max_topic_length or mqtt.max_topic_levels",
+            ));
+        }
+    }
+    if broker.drain.is_stopping() {
+        return Err(ConnectError::new(ReasonCode::ServerUnavailable, "the broker stops"));
+    }
+    // A bridge has no such limit, since it takes messages away.
+    if limits.memory_mark != u64::MAX && !overload::has_memory_for(broker, Lasting::Connection, CONNECTION_BYTES) {
+        return Err(ConnectError::new(ReasonCode::ServerBusy, "memory is above limits.memory_high_watermark"));
+    }
+    Ok(())
 }
 
 /// Appends the next bytes to `buffer`; the end of the stream is an error.

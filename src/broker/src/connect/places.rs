@@ -26,63 +26,60 @@ pub(crate) struct Places {
     _address: AddressPlace,
 }
 
-impl Broker {
-    /// Counts a socket for its address, where addresses are counted.
-    pub(crate) fn count_address(&self, remote: &ClientAddress) -> Result<AddressPlace, ConnectRefused> {
-        let limits = self.limits.load();
-        let bounds = QuotaLimits {
-            connections: limits.connections_per_address,
-            arrivals: limits.connect_rate_per_address,
-            rate: RateLimit::default(),
-        };
-        let Some(address) = remote.ip().map(network).filter(|_| !bounds.is_unlimited()) else { return Ok(None) };
-        match self.counts.addresses.arrive(address, &bounds, self.clock.tick()) {
-            Ok(place) => Ok(Some(Box::new(place))),
-            Err(why) => {
-                stats::add(|s| &s.refused_address, 1);
-                Err(ConnectRefused::TooMany(match why {
-                    QuotaExceeded::Connections => TOO_MANY_OF_ADDRESS,
-                    QuotaExceeded::Arrivals => "too many new connections of this address at once",
-                }))
-            }
+/// Counts a socket for its address, where addresses are counted.
+pub(crate) fn count_address(broker: &Broker, remote: &ClientAddress) -> Result<AddressPlace, ConnectRefused> {
+    let limits = broker.limits.load();
+    let bounds = QuotaLimits {
+        connections: limits.connections_per_address,
+        arrivals: limits.connect_rate_per_address,
+        rate: RateLimit::default(),
+    };
+    let Some(address) = remote.ip().map(network).filter(|_| !bounds.is_unlimited()) else { return Ok(None) };
+    match broker.counts.addresses.arrive(address, &bounds, broker.clock.tick()) {
+        Ok(place) => Ok(Some(Box::new(place))),
+        Err(why) => {
+            stats::add(|s| &s.refused_address, 1);
+            Err(ConnectRefused::TooMany(match why {
+                QuotaExceeded::Connections => TOO_MANY_OF_ADDRESS,
+                QuotaExceeded::Arrivals => "too many new connections of this address at once",
+            }))
         }
     }
+}
 
-    /// Counts a client at its listener, its address and its user. It takes over the places of `old`, its connection
-    /// that is about to end.
-    pub(crate) fn take_places(
-        &self,
-        (listener, mut address): (Arrival, AddressPlace),
-        client: &AuthenticatedClient,
-        old: Option<&ClientHandle>,
-    ) -> Result<(Places, UserQuota), ConnectError> {
-        let AuthenticatedClient { ingress, limits, authenticated, .. } = client;
-        let identity = &authenticated.identity;
-        if old.is_none()
-            && self.registry.connected().saturating_sub(self.loops.own_connected()) >= limits.max_connections
-        {
-            return Err(ConnectError::new(ReasonCode::ServerBusy, "too many connections"));
-        }
-        let old = old.map(|old| &old.info);
-        let same_listener = old.is_some_and(|old| Arc::ptr_eq(&old.ingress.listener, &ingress.listener));
-        let listener =
-            listener.connect(same_listener).map_err(|why| ConnectError::new(ReasonCode::QuotaExceeded, why))?;
-        if let Some(address) = &mut address {
-            let of = |ingress: &Ingress| ingress.client_address.ip().map(network);
-            let same_address = old.is_some_and(|old| of(&old.ingress) == of(ingress));
-            address.connect(same_address).map_err(|_| {
-                stats::add(|s| &s.refused_address, 1);
-                ConnectError::new(ReasonCode::QuotaExceeded, TOO_MANY_OF_ADDRESS)
-            })?;
-        }
-        let same_user = old.is_some_and(|old| old.identity.owner() == identity.owner());
-        let user_quota = self
-            .counts
-            .count_user(identity, limits, limits.connections_per_user, same_user, &self.clock)
-            .map_err(|_| {
-                stats::add(|s| &s.refused_user, 1);
-                ConnectError::new(ReasonCode::QuotaExceeded, "too many connections of this user")
-            })?;
-        Ok((Places { _listener: listener, _address: address }, user_quota))
+/// Counts a client at its listener, its address and its user. It takes over the places of `old`, its connection
+/// that is about to end.
+pub(crate) fn take(
+    broker: &Broker,
+    (listener, mut address): (Arrival, AddressPlace),
+    client: &AuthenticatedClient,
+    old: Option<&ClientHandle>,
+) -> Result<(Places, UserQuota), ConnectError> {
+    let AuthenticatedClient { ingress, limits, authenticated, .. } = client;
+    let identity = &authenticated.identity;
+    if old.is_none()
+        && broker.registry.connected().saturating_sub(broker.loops.own_connected()) >= limits.max_connections
+    {
+        return Err(ConnectError::new(ReasonCode::ServerBusy, "too many connections"));
     }
+    let old = old.map(|old| &old.info);
+    let same_listener = old.is_some_and(|old| Arc::ptr_eq(&old.ingress.listener, &ingress.listener));
+    let listener = listener.connect(same_listener).map_err(|why| ConnectError::new(ReasonCode::QuotaExceeded, why))?;
+    if let Some(address) = &mut address {
+        let of = |ingress: &Ingress| ingress.client_address.ip().map(network);
+        let same_address = old.is_some_and(|old| of(&old.ingress) == of(ingress));
+        address.connect(same_address).map_err(|_| {
+            stats::add(|s| &s.refused_address, 1);
+            ConnectError::new(ReasonCode::QuotaExceeded, TOO_MANY_OF_ADDRESS)
+        })?;
+    }
+    let same_user = old.is_some_and(|old| old.identity.owner() == identity.owner());
+    let user_quota = broker
+        .counts
+        .count_user(identity, limits, limits.connections_per_user, same_user, &broker.clock)
+        .map_err(|_| {
+            stats::add(|s| &s.refused_user, 1);
+            ConnectError::new(ReasonCode::QuotaExceeded, "too many connections of this user")
+        })?;
+    Ok((Places { _listener: listener, _address: address }, user_quota))
 }

@@ -4,17 +4,15 @@ use crate::connection::Connection;
 use crate::disconnect::DisconnectCause;
 use crate::outbound::client::CloseReason;
 use crate::outbound::subscriber::{Filters, Subscriber};
-use crate::session::SessionBinding;
-use crate::session::will::DueWill;
+use crate::session::{SessionBinding, takeover, wills};
 use crate::{Broker, groups, rights, routes, stats};
-use nightjar_base::{SessionId, ShardId, Wall};
-use nightjar_policy::is_bridge;
+use nightjar_base::{ShardId, Wall};
 use nightjar_shard::{FIRST_UNSENT_IS_EXACT, Op, Will};
 use std::sync::Arc;
 
 impl Connection {
     /// Cleans up after the connection. Nothing here waits: on a standalone node the order of submissions is enough,
-    /// since the next connection submits after this one. For a cluster see [`Broker::submit_after_pending`].
+    /// since the next connection submits after this one. For a cluster see [`submit_after_pending`].
     pub(crate) fn finish(&mut self, end: &DisconnectCause) {
         self.cancel_deadline();
         stats::add(|s| &s.disconnections, 1);
@@ -37,7 +35,7 @@ impl Connection {
         // somebody in while this connection was here.
         let may_differ = |of| {
             self.broker.access.load().may_be_granted_more(self.subscriber.user().as_deref())
-                || !self.broker.still_owns(&of, &self.subscriber)
+                || !takeover::still_owns(&self.broker, &of, &self.subscriber)
         };
         if !self.broker.cluster.is_standalone() && self.binding.filter(|of| of.queue).is_some_and(may_differ) {
             rights::follow_login(&self.broker, &self.subscriber, false);
@@ -45,7 +43,7 @@ impl Connection {
         if self.subscriber.session.is_some() && !self.subscriber.rights().is_open() {
             self.broker.routes.changed();
         }
-        self.broker.drop_routes(&self.subscriber, &filters);
+        drop_routes(&self.broker, &self.subscriber, &filters);
         let now = self.broker.clock.now();
         let mut ops = std::mem::take(&mut self.ops);
         let goes_on = self.expiry > 0 && self.binding.is_some_and(|binding| binding.queue);
@@ -56,7 +54,7 @@ impl Connection {
             let certainty = if is_exact { FIRST_UNSENT_IS_EXACT } else { 0 };
             self.detach(binding, end, sent | certainty, &mut last, now);
         }
-        self.broker.submit_after_pending(ops, last);
+        submit_after_pending(&self.broker, ops, last);
         self.broker.registry.disconnected(&self.client);
         self.broker.presence.ended(&self.client, end, &self.broker.clock);
         self.client.set_closed();
@@ -81,7 +79,7 @@ impl Connection {
             let message = &will.message;
             // The right may have been revoked since CONNECT.
             if self.subscriber.rights().publish(message.topic(), message.qos, message.retain) {
-                self.broker.publish_will(message, None, ops, now);
+                wills::publish(&self.broker, message, None, ops, now);
             } else {
                 stats::add(|s| &s.denied_publish, 1);
             }
@@ -119,90 +117,39 @@ impl Connection {
     }
 }
 
-impl Broker {
-    /// Removes the routes of a connection that has ended, unless its session keeps them, or a new one is about to come.
-    fn drop_routes(&self, subscriber: &Arc<Subscriber>, filters: &Filters) {
-        let is_replaced = |(shard, _)| self.is_being_replaced(shard);
-        if (self.cluster.is_standalone() || subscriber.session.is_some_and(is_replaced))
-            && self.routes.is_kept(subscriber)
-        {
-            return;
-        }
-        let store = subscriber.session.map(|(shard, id)| (self.store.lock(shard), id));
-        // The session may have ended, or its shard may have been replaced, in the meantime.
-        let session =
-            store.as_ref().filter(|_| self.routes.is_kept(subscriber)).and_then(|(store, id)| store.session(*id));
-        // In a cluster, a subscription that is not applied yet may never be. If it is, its route is added then.
-        let stays = |filter| session.is_some_and(|of| of.subscription(filter).is_some());
-        filters.keys().filter(|filter| !stays(filter)).for_each(|filter| routes::remove(self, subscriber, filter));
+/// Removes the routes of a connection that has ended, unless its session keeps them, or a new one is about to come.
+fn drop_routes(broker: &Broker, subscriber: &Arc<Subscriber>, filters: &Filters) {
+    let is_replaced = |(shard, _)| broker.replaced_shards.contains(shard);
+    if (broker.cluster.is_standalone() || subscriber.session.is_some_and(is_replaced))
+        && broker.routes.is_kept(subscriber)
+    {
+        return;
     }
+    let store = subscriber.session.map(|(shard, id)| (broker.store.lock(shard), id));
+    // The session may have ended, or its shard may have been replaced, in the meantime.
+    let session =
+        store.as_ref().filter(|_| broker.routes.is_kept(subscriber)).and_then(|(store, id)| store.session(*id));
+    // In a cluster, a subscription that is not applied yet may never be. If it is, its route is added then.
+    let stays = |filter| session.is_some_and(|of| of.subscription(filter).is_some());
+    filters.keys().filter(|filter| !stays(filter)).for_each(|filter| routes::remove(broker, subscriber, filter));
+}
 
-    /// Submits `ops`, and then `last`, which says that a connection has ended.
-    ///
-    /// In a cluster each shard has its own leader, and operations for one shard may be delayed while those for another
-    /// are committed. A client whose session has no connection may connect to any node without asking this one. What it
-    /// had published here would then come after what it publishes there, or be published twice. So the session keeps
-    /// its connection until everything that was submitted here is applied.
-    fn submit_after_pending(&self, mut ops: Vec<(ShardId, Op)>, mut last: Vec<(ShardId, Op)>) {
-        let is_settled =
-            self.cluster.is_standalone() || (ops.is_empty() && self.store.applied() >= self.store.submitted());
-        if is_settled || last.is_empty() {
-            ops.append(&mut last);
-        }
-        if !ops.is_empty() {
-            self.store.submit(&mut ops, None);
-        }
-        if !last.is_empty() {
-            self.store.submit_after_pending(last);
-        }
+/// Submits `ops`, and then `last`, which says that a connection has ended.
+///
+/// In a cluster each shard has its own leader, and operations for one shard may be delayed while those for another
+/// are committed. A client whose session has no connection may connect to any node without asking this one. What it
+/// had published here would then come after what it publishes there, or be published twice. So the session keeps
+/// its connection until everything that was submitted here is applied.
+fn submit_after_pending(broker: &Broker, mut ops: Vec<(ShardId, Op)>, mut last: Vec<(ShardId, Op)>) {
+    let is_settled =
+        broker.cluster.is_standalone() || (ops.is_empty() && broker.store.applied() >= broker.store.submitted());
+    if is_settled || last.is_empty() {
+        ops.append(&mut last);
     }
-
-    /// Finishes what an earlier connection left behind, before its session is resumed or ended. Publishes its will if
-    /// that is due, or if the session ends now [MQTT-3.1.3-9]. Gives the messages of shared subscriptions in the queue
-    /// of an ending session to other members.
-    pub(crate) async fn finish_previous_connection(
-        &self,
-        shard: ShardId,
-        session: SessionId,
-        resumes: bool,
-        ops: &mut Vec<(ShardId, Op)>,
-    ) {
-        if !resumes {
-            groups::redistribute_queue(self, shard, session, true).await;
-        }
-        let now = self.clock.now();
-        let due = {
-            let store = self.store.lock(shard);
-            let fires = |session: &&nightjar_shard::Session| {
-                !session.attached() && session.owes_will(resumes, self.time.now_for(session.will_due(), now))
-            };
-            let session = store.session(session).filter(fires);
-            session.and_then(|session| {
-                let message = Arc::clone(&session.will()?.message);
-                let (epoch, due, client_id) = (session.epoch(), session.will_due()?, Arc::clone(session.client_id()));
-                let (session, user) = (session.id(), session.user().cloned());
-                Some(DueWill { shard, session, epoch, due, client_id, user, message })
-            })
-        };
-        if let Some(due) = due {
-            self.publish_due_will(&due, ops, now).await;
-            ops.push((shard, Op::WillDone { session, epoch: due.epoch }));
-        }
+    if !ops.is_empty() {
+        broker.store.submit(&mut ops, None);
     }
-
-    /// The first sequence of a session's queue that was certainly never sent. After a crash that is unknown: the client may
-    /// have acknowledged any number of messages, and been sent others, whose acknowledgements were not on disk yet. So all
-    /// carry DUP, which says that they may have been sent [MQTT-3.3.1-1]. A bridge wants a bound.
-    pub(crate) fn first_certainly_unsent(&self, session: &nightjar_shard::Session) -> u64 {
-        let next = session.next_sequence();
-        let sent = match session.attached() {
-            false => 0,
-            true if is_bridge(session.client_id()) => {
-                let window = u64::from(self.limits.load().max_inflight);
-                next.min(session.first_unfinished().max(session.in_flight_end()) + window)
-            }
-            true => next,
-        };
-        session.first_unsent().max(sent)
+    if !last.is_empty() {
+        broker.store.submit_after_pending(last);
     }
 }

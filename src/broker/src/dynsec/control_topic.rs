@@ -2,8 +2,8 @@
 //! retained messages.
 
 use crate::Broker;
-use crate::dynsec::audit;
 use crate::dynsec::requests::{Asking, Origin};
+use crate::dynsec::{audit, requests};
 use crate::listener::Listener;
 use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
@@ -33,21 +33,21 @@ pub(crate) async fn serve(
     let origin = origin_of(&client);
     while let Some((endpoint, request)) = requests.recv().await {
         // Somebody may have taken its rights while the request waited.
-        if !broker.may_control(&client, endpoint) {
+        if !may_control(&broker, &client, endpoint) {
             return audit::log_denied(&origin, broker.clock.tick());
         }
         // Before the request, which may take the asker's own rights.
-        let own = broker.listeners_of(endpoint).into_iter().find(|receiver| is_of(receiver, &client));
+        let own = listeners_of(&broker, endpoint).into_iter().find(|receiver| is_of(receiver, &client));
         let response = match endpoint {
             Endpoint::Users => {
-                broker.serve_users_request(&request, Asking { origin: &origin, client: Some(&client) }).await
+                requests::serve(&broker, &request, Asking { origin: &origin, client: Some(&client) }).await
             }
             Endpoint::Broker => {
                 let listeners: Vec<_> = broker.listeners.all().iter().flat_map(|one| entries_of(one)).collect();
                 answer_about_broker(&request, &listeners)
             }
         };
-        broker.answer(&client, own, endpoint, response);
+        answer(&broker, &client, own, endpoint, response);
         broker.dynsec.answered(&client);
     }
 }
@@ -81,67 +81,65 @@ fn entries_of(listener: &Listener) -> Vec<OpenListener> {
     protocols.into_iter().filter(|(_, is_served)| *is_served).map(|(protocol, _)| entry(protocol)).collect()
 }
 
-impl Broker {
-    /// Whether whoever sent a request may do so now.
-    fn may_control(&self, client: &ClientHandle, endpoint: Endpoint) -> bool {
-        let (access, identity) = (self.access.load(), &client.info.identity);
-        access.check_again(identity, &client.client_id, &client.info.ingress).is_ok()
-            && access.rights(&client.client_id, identity).allows_by_name(Act::Send, endpoint.topic())
-    }
+/// Whether whoever sent a request may do so now.
+fn may_control(broker: &Broker, client: &ClientHandle, endpoint: Endpoint) -> bool {
+    let (access, identity) = (broker.access.load(), &client.info.identity);
+    access.check_again(identity, &client.client_id, &client.info.ingress).is_ok()
+        && access.rights(&client.client_id, identity).allows_by_name(Act::Send, endpoint.topic())
+}
 
-    /// A client as the log is to know it, which decides whether it may change users.
-    pub(super) fn asking_client(&self, client: &ClientHandle, origin: &Origin) -> Result<AskingClient, Refusal> {
-        let user = client.info.identity.owner().cloned();
-        // Read first: if the client may after that, this is the login that has let it in.
-        let login = user.as_ref().and_then(|user| self.dynsec.directory.read().login(user));
-        if !self.may_control(client, Endpoint::Users) {
-            audit::log_denied(origin, self.clock.tick());
-            return Err(Refusal::NOT_AUTHORIZED);
+/// A client as the log is to know it, which decides whether it may change users.
+pub(crate) fn asking_client(broker: &Broker, client: &ClientHandle, origin: &Origin) -> Result<AskingClient, Refusal> {
+    let user = client.info.identity.owner().cloned();
+    // Read first: if the client may after that, this is the login that has let it in.
+    let login = user.as_ref().and_then(|user| broker.dynsec.directory.read().login(user));
+    if !may_control(broker, client, Endpoint::Users) {
+        audit::log_denied(origin, broker.clock.tick());
+        return Err(Refusal::NOT_AUTHORIZED);
+    }
+    Ok(AskingClient { user, client_id: Arc::clone(&client.client_id), login })
+}
+
+/// Those at this node who have subscribed to the answers of `endpoint`, and may have them.
+fn listeners_of(broker: &Broker, endpoint: Endpoint) -> Vec<Recipient<Arc<Subscriber>>> {
+    let topic = endpoint.response_topic();
+    let mut receivers = broker.routes.router().plan(topic, 0).receivers;
+    receivers.retain(|receiver| {
+        receiver.handle.rights().allows_by_name(Act::Receive, topic) && !receiver.handle.is_bridge_connection()
+    });
+    receivers
+}
+
+/// Sends the answer to the connection that asked, if it has subscribed to answers, and otherwise to all that have: a tool
+/// in one window may ask, and one in another listen. `own` is its subscription at the time of the request.
+fn answer(
+    broker: &Broker,
+    asker: &ClientHandle,
+    own: Option<Recipient<Arc<Subscriber>>>,
+    endpoint: Endpoint,
+    response: Response,
+) {
+    // Others would take it for the answer to a request of theirs.
+    let is_private = own.is_some() || response.is_denied();
+    let mut receivers = own.map_or_else(|| listeners_of(broker, endpoint), |own| vec![own]);
+    if is_private || receivers.iter().any(|receiver| is_of(receiver, asker)) {
+        receivers.retain(|receiver| is_of(receiver, asker));
+    }
+    let message = |text: &str| Arc::new(Message::new(endpoint.response_topic(), &[], text.as_bytes()));
+    let (whole, too_large) = (message(&response.to_text()), message(TOO_LARGE));
+    drop(response);
+    for receiver in &receivers {
+        let Some(client) = receiver.handle.client().clone() else { continue };
+        let mut state = client.lock();
+        let message = if state.takes(whole.payload().len() + HEAD_BYTES) { &whole } else { &too_large };
+        let identifiers = receiver.identifiers.as_slice();
+        let options = DeliveryOptions { qos: QoS::AtMostOnce, retain: false, identifiers, share: None };
+        if state.deliver_answer(&MessageView::of_message(message, broker.clock.now()), &options) {
+            client.schedule(&mut state);
         }
-        Ok(AskingClient { user, client_id: Arc::clone(&client.client_id), login })
-    }
-
-    /// Those at this node who have subscribed to the answers of `endpoint`, and may have them.
-    fn listeners_of(&self, endpoint: Endpoint) -> Vec<Recipient<Arc<Subscriber>>> {
-        let topic = endpoint.response_topic();
-        let mut receivers = self.routes.router().plan(topic, 0).receivers;
-        receivers.retain(|receiver| {
-            receiver.handle.rights().allows_by_name(Act::Receive, topic) && !receiver.handle.is_bridge_connection()
-        });
-        receivers
-    }
-
-    /// Sends the answer to the connection that asked, if it has subscribed to answers, and otherwise to all that have: a tool
-    /// in one window may ask, and one in another listen. `own` is its subscription at the time of the request.
-    fn answer(
-        &self,
-        asker: &ClientHandle,
-        own: Option<Recipient<Arc<Subscriber>>>,
-        endpoint: Endpoint,
-        response: Response,
-    ) {
-        // Others would take it for the answer to a request of theirs.
-        let is_private = own.is_some() || response.is_denied();
-        let mut receivers = own.map_or_else(|| self.listeners_of(endpoint), |own| vec![own]);
-        if is_private || receivers.iter().any(|receiver| is_of(receiver, asker)) {
-            receivers.retain(|receiver| is_of(receiver, asker));
-        }
-        let message = |text: &str| Arc::new(Message::new(endpoint.response_topic(), &[], text.as_bytes()));
-        let (whole, too_large) = (message(&response.to_text()), message(TOO_LARGE));
-        drop(response);
-        for receiver in &receivers {
-            let Some(client) = receiver.handle.client().clone() else { continue };
-            let mut state = client.lock();
-            let message = if state.takes(whole.payload().len() + HEAD_BYTES) { &whole } else { &too_large };
-            let identifiers = receiver.identifiers.as_slice();
-            let options = DeliveryOptions { qos: QoS::AtMostOnce, retain: false, identifiers, share: None };
-            if state.deliver_answer(&MessageView::of_message(message, self.clock.now()), &options) {
-                client.schedule(&mut state);
-            }
-            if state.close.is_some() {
-                drop(state);
-                client.close_now();
-            }
+        if state.close.is_some() {
+            drop(state);
+            client.close_now();
         }
     }
 }

@@ -5,6 +5,7 @@
 //!
 //! A change that concerns few sessions is followed as a part of being applied. For many the log cannot wait: a task does it.
 
+use crate::dynsec::{removed, requests};
 use crate::outbound::client::CloseReason;
 use crate::outbound::subscriber::Subscriber;
 use crate::users::SHARD;
@@ -41,89 +42,79 @@ pub(crate) async fn run(broker: Arc<Broker>) {
             *count
         };
         if !concerned.is_empty() {
-            broker.follow_in_turns(&concerned).await;
+            in_turns(&broker, &concerned).await;
         }
         backlog.followed.send_replace(count);
-        broker.see_to_removed(&mut removal);
-        let note = broker.why_nobody_logs_in();
+        removed::see_to_removed(&broker, &mut removal);
+        let note = requests::why_nobody_logs_in(&broker);
         if let (Some(note), false) = (note, std::mem::replace(&mut has_warned, note.is_some())) {
             tracing::warn!("{note}");
         }
     }
 }
 
-impl Broker {
-    /// Gives those whom a change concerns at this node their new rights, now or soon.
-    pub(super) fn follow(&self, concerned: Concerned) {
-        match self.few_concerned(&concerned) {
-            Some(few) => {
-                if few.iter().filter(|subscriber| self.hold_to_roles(subscriber, &concerned)).count() > 0 {
-                    rights::changed(self);
-                }
+/// Gives those whom a change concerns at this node their new rights, now or soon.
+pub(crate) fn change(broker: &Broker, concerned: Concerned) {
+    match few_concerned(broker, &concerned) {
+        Some(few) => {
+            if few.iter().filter(|subscriber| hold_to_roles(broker, subscriber, &concerned)).count() > 0 {
+                rights::changed(broker);
             }
-            None => self.dynsec.backlog.add(concerned),
         }
-        // The routes of publishers that are not concerned may lack the check of rights.
-        self.routes.changed();
-        self.dynsec.backlog.changed.notify_one();
+        None => broker.dynsec.backlog.add(concerned),
     }
+    // The routes of publishers that are not concerned may lack the check of rights.
+    broker.routes.changed();
+    broker.dynsec.backlog.changed.notify_one();
+}
 
-    /// A snapshot of another node has replaced a shard. Its sessions may have other owners and logins now.
-    pub(crate) fn follow_replaced(&self, shard: ShardId) {
-        let all: Vec<_> = self.routes.of_shard(shard).values().cloned().collect();
-        all.iter().for_each(|subscriber| rights::follow_login(self, subscriber, false));
-        if shard == SHARD && self.dynsec.directory.has_been_on() {
-            self.follow(Concerned::everyone());
+/// A snapshot of another node has replaced a shard. Its sessions may have other owners and logins now.
+pub(crate) fn shard_replaced(broker: &Broker, shard: ShardId) {
+    let all: Vec<_> = broker.routes.of_shard(shard).values().cloned().collect();
+    all.iter().for_each(|subscriber| rights::follow_login(broker, subscriber, false));
+    if shard == SHARD && broker.dynsec.directory.has_been_on() {
+        change(broker, Concerned::everyone());
+    }
+}
+
+/// The sessions that a change may concern, if they are few.
+fn few_concerned(broker: &Broker, concerned: &Concerned) -> Option<Vec<Arc<Subscriber>>> {
+    let users = concerned.users(&broker.dynsec.directory.read(), MAX_AT_ONCE);
+    let Some(users) = users else {
+        let stored = broker.routes.persistent_count();
+        return (stored + broker.registry.connected() <= MAX_AT_ONCE).then(|| routes::all_subscribers(broker));
+    };
+    let few = broker.dynsec.owners.of_users(&users, MAX_AT_ONCE + 1);
+    (few.len() <= MAX_AT_ONCE).then_some(few)
+}
+
+async fn in_turns(broker: &Broker, concerned: &Concerned) {
+    let users = concerned.users(&broker.dynsec.directory.read(), MAX_LISTED);
+    let subscribers = match users {
+        Some(users) => broker.dynsec.owners.of_users(&users, usize::MAX),
+        None => routes::all_subscribers(broker),
+    };
+    for some in subscribers.chunks(AT_A_TIME) {
+        for subscriber in some {
+            hold_to_roles(broker, subscriber, concerned);
         }
+        task::yield_now().await;
     }
+    rights::changed(broker);
+}
 
-    /// Whether the task has yet to follow a change. Another node asks that before it answers one.
-    #[must_use]
-    pub fn is_following_users(&self) -> bool {
-        let backlog = &self.dynsec.backlog;
-        let count = backlog.waiting.lock().1;
-        *backlog.followed.borrow() < count
+/// Gives a session the rights of its owner, and ends its connection if that is due. Returns whether it is concerned.
+fn hold_to_roles(broker: &Broker, subscriber: &Arc<Subscriber>, concerned: &Concerned) -> bool {
+    let (user, client) = (subscriber.user(), subscriber.client().clone());
+    let has_changed = concerned.ends(&broker.dynsec.directory.read(), user.as_deref());
+    if !has_changed && !concerned.renews(user.as_deref()) {
+        return false;
     }
-
-    /// The sessions that a change may concern, if they are few.
-    fn few_concerned(&self, concerned: &Concerned) -> Option<Vec<Arc<Subscriber>>> {
-        let users = concerned.users(&self.dynsec.directory.read(), MAX_AT_ONCE);
-        let Some(users) = users else {
-            let stored = self.routes.persistent_count();
-            return (stored + self.registry.connected() <= MAX_AT_ONCE).then(|| routes::all_subscribers(self));
-        };
-        let few = self.dynsec.owners.of_users(&users, MAX_AT_ONCE + 1);
-        (few.len() <= MAX_AT_ONCE).then_some(few)
+    // Operators have no user name either, and a bridge of our own goes on with its new rights.
+    let is_ours = |method| matches!(method, "admin" | "bridge");
+    if let Some(client) = client.filter(|client| has_changed && !is_ours(client.info.identity.method)) {
+        broker.dynsec.put_out(&client, CloseReason::RightsChanged);
     }
-
-    async fn follow_in_turns(&self, concerned: &Concerned) {
-        let users = concerned.users(&self.dynsec.directory.read(), MAX_LISTED);
-        let subscribers = match users {
-            Some(users) => self.dynsec.owners.of_users(&users, usize::MAX),
-            None => routes::all_subscribers(self),
-        };
-        for some in subscribers.chunks(AT_A_TIME) {
-            for subscriber in some {
-                self.hold_to_roles(subscriber, concerned);
-            }
-            task::yield_now().await;
-        }
-        rights::changed(self);
-    }
-
-    /// Gives a session the rights of its owner, and ends its connection if that is due. Returns whether it is concerned.
-    fn hold_to_roles(&self, subscriber: &Arc<Subscriber>, concerned: &Concerned) -> bool {
-        let (user, client) = (subscriber.user(), subscriber.client().clone());
-        let has_changed = concerned.ends(&self.dynsec.directory.read(), user.as_deref());
-        if !has_changed && !concerned.renews(user.as_deref()) {
-            return false;
-        }
-        // Operators have no user name either, and a bridge of our own goes on with its new rights.
-        let is_ours = |method| matches!(method, "admin" | "bridge");
-        if let Some(client) = client.filter(|client| has_changed && !is_ours(client.info.identity.method)) {
-            self.dynsec.put_out(&client, CloseReason::RightsChanged);
-        }
-        rights::hold_to_access(self, subscriber);
-        true
-    }
+    rights::hold_to_access(broker, subscriber);
+    true
 }

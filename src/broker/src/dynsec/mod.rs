@@ -21,20 +21,18 @@ pub(crate) mod user_connections;
 use crate::Broker;
 use nightjar_dynsec::Applied;
 
-impl Broker {
-    /// A request was applied, of whichever node. Runs on the journal's thread.
-    pub(crate) fn users_changed(&self, mut applied: Applied) {
-        audit::log(&applied);
-        let waiter = {
-            let mut requests = self.dynsec.requests.lock();
-            let (client, waiter) = requests.pending.remove(&applied.request).unzip();
-            requests.answering.extend(client.flatten().map(|client| (client, None)));
-            waiter
-        };
-        self.follow(std::mem::take(&mut applied.concerned));
-        if let Some(waiter) = waiter {
-            // Whoever has asked may have given up.
-            let _ = waiter.send(applied);
-        }
+/// A request was applied, of whichever node. Runs on the journal's thread.
+pub(crate) fn users_changed(broker: &Broker, mut applied: Applied) {
+    audit::log(&applied);
+    let waiter = {
+        let mut requests = broker.dynsec.requests.lock();
+        let (client, waiter) = requests.pending.remove(&applied.request).unzip();
+        requests.answering.extend(client.flatten().map(|client| (client, None)));
+        waiter
+    };
+    follow::change(broker, std::mem::take(&mut applied.concerned));
+    if let Some(waiter) = waiter {
+        // Whoever has asked may have given up.
+        let _ = waiter.send(applied);
     }
 }

@@ -22,72 +22,70 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The name and number of a removed user.
 type Removed = (Arc<str>, Id);
 
-impl Broker {
-    fn removed_users(&self) -> Vec<Removed> {
-        self.dynsec.directory.read().removed().cloned().collect()
-    }
+fn removed_users(broker: &Broker) -> Vec<Removed> {
+    broker.dynsec.directory.read().removed().cloned().collect()
+}
 
-    /// Begins to end the sessions of removed users, if that is up to this node and no `attempt` is under way.
-    pub(super) fn see_to_removed(self: &Arc<Self>, attempt: &mut Option<JoinHandle<()>>) {
-        let has_any = self.dynsec.directory.read().removed().next().is_some();
-        let leads = || self.cluster.leads(SHARD) && self.cluster.may_acknowledge();
-        if has_any && attempt.as_ref().is_none_or(JoinHandle::is_finished) && leads() {
-            let broker = Arc::clone(self);
-            let work = async move { while broker.end_sessions_of_removed().await {} };
-            *attempt = Some(task::spawn(async { drop(task::timeout(ATTEMPT_TIMEOUT, work).await) }));
-        }
+/// Begins to end the sessions of removed users, if that is up to this node and no `attempt` is under way.
+pub(crate) fn see_to_removed(broker: &Arc<Broker>, attempt: &mut Option<JoinHandle<()>>) {
+    let has_any = broker.dynsec.directory.read().removed().next().is_some();
+    let leads = || broker.cluster.leads(SHARD) && broker.cluster.may_acknowledge();
+    if has_any && attempt.as_ref().is_none_or(JoinHandle::is_finished) && leads() {
+        let broker = Arc::clone(broker);
+        let work = async move { while end_sessions_of_removed(&broker).await {} };
+        *attempt = Some(task::spawn(async { drop(task::timeout(ATTEMPT_TIMEOUT, work).await) }));
     }
+}
 
-    /// Returns whether it has done so for any.
-    async fn end_sessions_of_removed(&self) -> bool {
-        let mut removed = self.removed_users();
-        if removed.is_empty() {
-            return false;
-        }
-        // Then no node lets them in, and this one knows the sessions that they have made before.
-        self.cluster.subscription_barrier(&self.store).await;
-        self.dynsec.backlog.followed().await;
-        let mut sessions: Vec<_> = removed.iter().map(|user| (user.clone(), self.sessions_of(&user.0))).collect();
-        // Another leader may have been quicker, and a new user may have made one of these.
-        if !self.cluster.read_barrier(SHARD).await {
-            return false;
-        }
-        let still = self.removed_users();
-        sessions.retain(|(user, _)| still.binary_search(user).is_ok());
-        removed.retain(|user| still.binary_search(user).is_ok());
-        let mut ops = Vec::new();
-        for (shard, session) in sessions.into_iter().flat_map(|(_, sessions)| sessions) {
-            groups::redistribute_queue(self, shard, session, true).await;
-            ops.push((shard, Op::End { session }));
-        }
-        let incarnation = self.cluster.incarnation();
-        if !ops.is_empty() {
-            self.store.wait(self.store.submit(&mut ops, None)).await;
-        }
-        // What a fenced process has submitted is dropped.
-        if incarnation != self.cluster.incarnation() {
-            return false;
-        }
-        let forget = Op::ChangeUsers { request: 0, commands: vec![Command::ForgetRemoved(removed)] };
-        self.store.wait(self.store.submit(&mut vec![(SHARD, forget)], None)).await;
-        true
+/// Returns whether it has done so for any.
+async fn end_sessions_of_removed(broker: &Broker) -> bool {
+    let mut removed = removed_users(broker);
+    if removed.is_empty() {
+        return false;
     }
-
-    /// The stored sessions of a user. Those of our bridges belong to the configuration.
-    fn sessions_of(&self, user: &Arc<str>) -> Vec<(ShardId, SessionId)> {
-        let all = self.dynsec.owners.of(Arc::clone(user)..=Arc::clone(user), usize::MAX);
-        let stored = all.iter().filter(|of| !is_bridge(&of.client_id)).filter_map(|of| of.session);
-        let is_its = |&(shard, id): &(ShardId, SessionId)| {
-            self.store.lock(shard).session(id).is_some_and(|session| session.user() == Some(user))
-        };
-        stored.filter(is_its).collect()
+    // Then no node lets them in, and this one knows the sessions that they have made before.
+    broker.cluster.subscription_barrier(&broker.store).await;
+    broker.dynsec.backlog.followed().await;
+    let mut sessions: Vec<_> = removed.iter().map(|user| (user.clone(), sessions_of(broker, &user.0))).collect();
+    // Another leader may have been quicker, and a new user may have made one of these.
+    if !broker.cluster.read_barrier(SHARD).await {
+        return false;
     }
+    let still = removed_users(broker);
+    sessions.retain(|(user, _)| still.binary_search(user).is_ok());
+    removed.retain(|user| still.binary_search(user).is_ok());
+    let mut ops = Vec::new();
+    for (shard, session) in sessions.into_iter().flat_map(|(_, sessions)| sessions) {
+        groups::redistribute_queue(broker, shard, session, true).await;
+        ops.push((shard, Op::End { session }));
+    }
+    let incarnation = broker.cluster.incarnation();
+    if !ops.is_empty() {
+        broker.store.wait(broker.store.submit(&mut ops, None)).await;
+    }
+    // What a fenced process has submitted is dropped.
+    if incarnation != broker.cluster.incarnation() {
+        return false;
+    }
+    let forget = Op::ChangeUsers { request: 0, commands: vec![Command::ForgetRemoved(removed)] };
+    broker.store.wait(broker.store.submit(&mut vec![(SHARD, forget)], None)).await;
+    true
+}
 
-    /// Waits until the sessions of those have ended who are removed by now.
-    pub(super) async fn removed_are_gone(&self) {
-        let all = self.removed_users();
-        while self.dynsec.directory.read().removed().any(|user| all.binary_search(user).is_ok()) {
-            task::sleep(POLL_INTERVAL).await;
-        }
+/// The stored sessions of a user. Those of our bridges belong to the configuration.
+fn sessions_of(broker: &Broker, user: &Arc<str>) -> Vec<(ShardId, SessionId)> {
+    let all = broker.dynsec.owners.of(Arc::clone(user)..=Arc::clone(user), usize::MAX);
+    let stored = all.iter().filter(|of| !is_bridge(&of.client_id)).filter_map(|of| of.session);
+    let is_its = |&(shard, id): &(ShardId, SessionId)| {
+        broker.store.lock(shard).session(id).is_some_and(|session| session.user() == Some(user))
+    };
+    stored.filter(is_its).collect()
+}
+
+/// Waits until the sessions of those have ended who are removed by now.
+pub(crate) async fn removed_are_gone(broker: &Broker) {
+    let all = removed_users(broker);
+    while broker.dynsec.directory.read().removed().any(|user| all.binary_search(user).is_ok()) {
+        task::sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,6 +1,6 @@
 //! Serves requests to change or to tell about users, groups and roles, wherever they come from.
 
-use crate::dynsec::audit;
+use crate::dynsec::{audit, control_topic, removed, user_connections};
 use crate::outbound::client::ClientHandle;
 use crate::users::SHARD;
 use crate::{Broker, Handle, SubscriptionScope, stats};
@@ -57,132 +57,130 @@ struct Outcomes {
     questions: Vec<Result<Told, Refusal>>,
 }
 
-impl Broker {
-    /// Serves a request: its changes are one entry of the log, and a question sees those before it.
-    pub(super) async fn serve_users_request(&self, payload: &[u8], asking: Asking<'_>) -> Response {
-        let (mut all, mut commands, mut questions) = (read_request(payload), Vec::new(), Questions::new());
-        for asked in &mut all {
-            match asked.task.clone() {
-                Ok(Task::Query(query)) => questions.push((commands.len(), query)),
-                Ok(Task::Change(change)) => match self.with_hash(change).await {
-                    Ok(command) => commands.push(command),
-                    Err(refusal) => asked.task = Err(refusal),
-                },
-                Err(_) => {}
-            }
-        }
-        let Outcomes { changes, mut questions } = self.change_users(commands, questions, asking).await;
-        for told in questions.iter_mut().flatten() {
-            if let Some(users) = told.users() {
-                told.set_connections(self.user_connections(users).await);
-            }
-        }
-        let (mut changes, mut questions) = (changes.into_iter(), questions.into_iter());
-        let replies = all.iter().map(|asked| match &asked.task {
-            Err(refusal) => Reply::changed(asked, Err(refusal.clone())),
-            Ok(Task::Change(_)) => Reply::changed(asked, changes.next().unwrap_or(Err(FAILED))),
-            Ok(Task::Query(query)) => Reply::told(asked, query, questions.next().unwrap_or(Err(FAILED))),
-        });
-        Response { responses: replies.collect() }
-    }
-
-    /// The command with the hash of its password, which is made here and never by the replicas.
-    async fn with_hash(&self, change: Change) -> Result<Command, Refusal> {
-        let Change { mut command, password } = change;
-        if let Some(password) = password {
-            let access = self.access.load_full();
-            command.set_password(access.auth.hash_password(password).await.map_err(|_| BUSY)?);
-        }
-        Ok(command)
-    }
-
-    /// Has the log apply commands, and waits until they hold at every node.
-    async fn change_users(&self, commands: Vec<Command>, questions: Questions, asking: Asking<'_>) -> Outcomes {
-        let ask_now = || self.dynsec.directory.ask(questions.iter().map(|(_, query)| query));
-        let count = commands.len();
-        if count == 0 {
-            return Outcomes { changes: Vec::new(), questions: ask_now() };
-        }
-        let outcomes = match self.commit(commands, &questions, asking).await {
-            Ok(Applied { mut outcomes, told, .. }) => {
-                // If that takes too long, nodes have no majority and serve nobody.
-                let _ = task::timeout(time_for(count), self.holds_everywhere()).await;
-                nightjar_telemetry::written().await;
-                Outcomes { changes: outcomes.split_off(1), questions: told }
-            }
-            Err(refusal) if refusal == Refusal::NOT_AUTHORIZED => {
-                Outcomes { questions: vec![Err(refusal.clone()); questions.len()], changes: vec![Err(refusal); count] }
-            }
-            Err(refusal) => Outcomes { changes: vec![Err(refusal); count], questions: ask_now() },
-        };
-        let failed = outcomes.changes.iter().filter(|outcome| outcome.is_err()).count();
-        stats::add(|s| &s.user_changes_failed, failed as u64);
-        outcomes
-    }
-
-    /// Puts commands into the log, behind one that says who asks. Waits until this node has applied them.
-    async fn commit(
-        &self,
-        mut commands: Vec<Command>,
-        questions: &Questions,
-        Asking { origin, client }: Asking<'_>,
-    ) -> Result<Applied, Refusal> {
-        if !self.cluster.knows_users() {
-            return Err(OLD_NODES);
-        }
-        let asking_client = client.map(|client| self.asking_client(client, origin)).transpose()?;
-        let Origin { who, address } = origin.clone();
-        let asker = Asker { who, address, at: self.clock.now(), client: asking_client };
-        commands.insert(0, Command::AskedBy(Box::new(asker)));
-        let (request, directory) = (entropy::u64(), &self.dynsec.directory);
-        directory.ask_within(request, questions.iter().map(|(behind, query)| (behind + 1, query.clone())).collect());
-        let applied = self.apply_users(request, commands, client.map(|client| client.id)).await;
-        directory.ask_within(request, Vec::new());
-        applied.ok_or_else(|| {
-            audit::log_undecided(origin, request);
-            NOT_AGREED
-        })
-    }
-
-    /// Submits a request, and waits for a while until this node has applied it.
-    async fn apply_users(&self, request: u64, commands: Vec<Command>, client: Option<u64>) -> Option<Applied> {
-        let ((waiter, mut applied), limit) = (oneshot::channel(), time_for(commands.len()));
-        self.dynsec.requests.lock().pending.insert(request, (client, waiter));
-        self.store.submit(&mut vec![(SHARD, Op::ChangeUsers { request, commands })], None);
-        if let Ok(applied) = task::timeout(limit, &mut applied).await {
-            return applied.ok();
-        }
-        // If it is not there any more, it is being applied.
-        self.dynsec.requests.lock().pending.remove(&request);
-        applied.await.ok()
-    }
-
-    /// Whether this node has applied all changes that were answered before, wherever that was.
-    async fn knows_all_users(&self) -> bool {
-        // When this has been applied here, so has all that there was before it.
-        self.cluster.knows_users() && self.apply_users(entropy::u64(), Vec::new(), None).await.is_some()
-    }
-
-    /// Waits until all that this node has applied holds at every node that may acknowledge, as SUBACK does: a right that was
-    /// given loses no message there, and one that was taken lets nobody in.
-    async fn holds_everywhere(&self) {
-        self.removed_are_gone().await;
-        self.dynsec.backlog.followed().await;
-        let cluster = &self.cluster;
-        cluster.subscription_barrier_for(SubscriptionScope { session: Some(SHARD), ..Default::default() }).await;
-        while cluster.others_follow_users().await {
-            task::sleep(FOLLOW_POLL_INTERVAL).await;
+/// Serves a request: its changes are one entry of the log, and a question sees those before it.
+pub(super) async fn serve(broker: &Broker, payload: &[u8], asking: Asking<'_>) -> Response {
+    let (mut all, mut commands, mut questions) = (read_request(payload), Vec::new(), Questions::new());
+    for asked in &mut all {
+        match asked.task.clone() {
+            Ok(Task::Query(query)) => questions.push((commands.len(), query)),
+            Ok(Task::Change(change)) => match with_hash(broker, change).await {
+                Ok(command) => commands.push(command),
+                Err(refusal) => asked.task = Err(refusal),
+            },
+            Err(_) => {}
         }
     }
-
-    /// Why no user can log in by its password although users are on.
-    pub(super) fn why_nobody_logs_in(&self) -> Option<&'static str> {
-        let (access, listeners) = (self.access.load(), self.listeners.all());
-        let is_asked = listeners.iter().any(|listener| access.auth.asks_users(listener.settings().methods.as_deref()));
-        (self.dynsec.directory.is_on() && !listeners.is_empty() && !is_asked).then_some(
-            "no user can log in by its password: auth.chain, or `authentication` of every listener, leaves dynsec out",
-        )
+    let Outcomes { changes, mut questions } = change_users(broker, commands, questions, asking).await;
+    for told in questions.iter_mut().flatten() {
+        if let Some(users) = told.users() {
+            told.set_connections(user_connections::everywhere(broker, users).await);
+        }
     }
+    let (mut changes, mut questions) = (changes.into_iter(), questions.into_iter());
+    let replies = all.iter().map(|asked| match &asked.task {
+        Err(refusal) => Reply::changed(asked, Err(refusal.clone())),
+        Ok(Task::Change(_)) => Reply::changed(asked, changes.next().unwrap_or(Err(FAILED))),
+        Ok(Task::Query(query)) => Reply::told(asked, query, questions.next().unwrap_or(Err(FAILED))),
+    });
+    Response { responses: replies.collect() }
+}
+
+/// The command with the hash of its password, which is made here and never by the replicas.
+async fn with_hash(broker: &Broker, change: Change) -> Result<Command, Refusal> {
+    let Change { mut command, password } = change;
+    if let Some(password) = password {
+        let access = broker.access.load_full();
+        command.set_password(access.auth.hash_password(password).await.map_err(|_| BUSY)?);
+    }
+    Ok(command)
+}
+
+/// Has the log apply commands, and waits until they hold at every node.
+async fn change_users(broker: &Broker, commands: Vec<Command>, questions: Questions, asking: Asking<'_>) -> Outcomes {
+    let ask_now = || broker.dynsec.directory.ask(questions.iter().map(|(_, query)| query));
+    let count = commands.len();
+    if count == 0 {
+        return Outcomes { changes: Vec::new(), questions: ask_now() };
+    }
+    let outcomes = match commit(broker, commands, &questions, asking).await {
+        Ok(Applied { mut outcomes, told, .. }) => {
+            // If that takes too long, nodes have no majority and serve nobody.
+            let _ = task::timeout(time_for(count), holds_everywhere(broker)).await;
+            nightjar_telemetry::written().await;
+            Outcomes { changes: outcomes.split_off(1), questions: told }
+        }
+        Err(refusal) if refusal == Refusal::NOT_AUTHORIZED => {
+            Outcomes { questions: vec![Err(refusal.clone()); questions.len()], changes: vec![Err(refusal); count] }
+        }
+        Err(refusal) => Outcomes { changes: vec![Err(refusal); count], questions: ask_now() },
+    };
+    let failed = outcomes.changes.iter().filter(|outcome| outcome.is_err()).count();
+    stats::add(|s| &s.user_changes_failed, failed as u64);
+    outcomes
+}
+
+/// Puts commands into the log, behind one that says who asks. Waits until this node has applied them.
+async fn commit(
+    broker: &Broker,
+    mut commands: Vec<Command>,
+    questions: &Questions,
+    Asking { origin, client }: Asking<'_>,
+) -> Result<Applied, Refusal> {
+    if !broker.cluster.knows_users() {
+        return Err(OLD_NODES);
+    }
+    let asking_client = client.map(|client| control_topic::asking_client(broker, client, origin)).transpose()?;
+    let Origin { who, address } = origin.clone();
+    let asker = Asker { who, address, at: broker.clock.now(), client: asking_client };
+    commands.insert(0, Command::AskedBy(Box::new(asker)));
+    let (request, directory) = (entropy::u64(), &broker.dynsec.directory);
+    directory.ask_within(request, questions.iter().map(|(behind, query)| (behind + 1, query.clone())).collect());
+    let applied = apply_users(broker, request, commands, client.map(|client| client.id)).await;
+    directory.ask_within(request, Vec::new());
+    applied.ok_or_else(|| {
+        audit::log_undecided(origin, request);
+        NOT_AGREED
+    })
+}
+
+/// Submits a request, and waits for a while until this node has applied it.
+async fn apply_users(broker: &Broker, request: u64, commands: Vec<Command>, client: Option<u64>) -> Option<Applied> {
+    let ((waiter, mut applied), limit) = (oneshot::channel(), time_for(commands.len()));
+    broker.dynsec.requests.lock().pending.insert(request, (client, waiter));
+    broker.store.submit(&mut vec![(SHARD, Op::ChangeUsers { request, commands })], None);
+    if let Ok(applied) = task::timeout(limit, &mut applied).await {
+        return applied.ok();
+    }
+    // If it is not there any more, it is being applied.
+    broker.dynsec.requests.lock().pending.remove(&request);
+    applied.await.ok()
+}
+
+/// Whether this node has applied all changes that were answered before, wherever that was.
+async fn knows_all_users(broker: &Broker) -> bool {
+    // When this has been applied here, so has all that there was before it.
+    broker.cluster.knows_users() && apply_users(broker, entropy::u64(), Vec::new(), None).await.is_some()
+}
+
+/// Waits until all that this node has applied holds at every node that may acknowledge, as SUBACK does: a right that was
+/// given loses no message there, and one that was taken lets nobody in.
+async fn holds_everywhere(broker: &Broker) {
+    removed::removed_are_gone(broker).await;
+    broker.dynsec.backlog.followed().await;
+    let cluster = &broker.cluster;
+    cluster.subscription_barrier_for(SubscriptionScope { session: Some(SHARD), ..Default::default() }).await;
+    while cluster.others_follow_users().await {
+        task::sleep(FOLLOW_POLL_INTERVAL).await;
+    }
+}
+
+/// Why no user can log in by its password although users are on.
+pub(crate) fn why_nobody_logs_in(broker: &Broker) -> Option<&'static str> {
+    let (access, listeners) = (broker.access.load(), broker.listeners.all());
+    let is_asked = listeners.iter().any(|listener| access.auth.asks_users(listener.settings().methods.as_deref()));
+    (broker.dynsec.directory.is_on() && !listeners.is_empty() && !is_asked).then_some(
+        "no user can log in by its password: auth.chain, or `authentication` of every listener, leaves dynsec out",
+    )
 }
 
 fn time_for(commands: usize) -> Duration {
@@ -211,9 +209,9 @@ impl Handle {
     /// # Errors
     /// When the code that serves it has failed.
     pub async fn serve_users_request(&self, payload: Vec<u8>, origin: Origin) -> Result<Response, Refusal> {
-        self.to_the_end(|broker| async move {
-            broker.serve_users_request(&payload, Asking { origin: &origin, client: None }).await
-        })
+        self.to_the_end(
+            |broker| async move { serve(&broker, &payload, Asking { origin: &origin, client: None }).await },
+        )
         .await
     }
 
@@ -227,7 +225,7 @@ impl Handle {
     #[must_use]
     pub fn users_note(&self) -> Option<&'static str> {
         match self.directory() {
-            directory if directory.is_on() => self.broker.why_nobody_logs_in(),
+            directory if directory.is_on() => why_nobody_logs_in(&self.broker),
             directory if directory.has_been_on() => Some("users are off: nothing of this counts before `user on`"),
             _ => Some("users are off: nothing of this counts before `user init`"),
         }
@@ -238,7 +236,7 @@ impl Handle {
     /// # Errors
     /// When it is refused, or cannot be made durable now.
     pub async fn change_users(&self, change: Change, origin: Origin) -> Result<(), Refusal> {
-        let command = self.broker.with_hash(change).await?;
+        let command = with_hash(&self.broker, change).await?;
         self.change_all_users(vec![command], origin).await
     }
 
@@ -256,7 +254,7 @@ impl Handle {
     /// Applies commands. Returns the first refusal.
     async fn change_all_users(&self, commands: Vec<Command>, origin: Origin) -> Result<(), Refusal> {
         let outcomes = self.to_the_end(|broker| async move {
-            broker.change_users(commands, Questions::new(), Asking { origin: &origin, client: None }).await
+            change_users(&broker, commands, Questions::new(), Asking { origin: &origin, client: None }).await
         });
         outcomes.await?.changes.into_iter().collect()
     }
@@ -265,7 +263,7 @@ impl Handle {
     /// is not to come in here. Returns false if the log cannot tell in time.
     pub async fn catch_up_with_users(&self, limit: Duration) -> bool {
         let has_caught_up = async {
-            while self.broker.cluster.knows_users() && !self.broker.knows_all_users().await {
+            while self.broker.cluster.knows_users() && !knows_all_users(&self.broker).await {
                 task::sleep(RETRY_DELAY).await;
             }
             self.broker.dynsec.backlog.followed().await;
@@ -282,7 +280,7 @@ impl Handle {
         let origin = Origin { who: "auth.admin_password".to_owned(), address: String::new() };
         let directory = self.directory();
         loop {
-            if self.broker.knows_all_users().await {
+            if knows_all_users(&self.broker).await {
                 if directory.has_been_on() && directory.read().counts().0 > 0 {
                     if !directory.is_on() {
                         tracing::warn!(

@@ -5,6 +5,7 @@ use crate::inspect::page::Paging;
 use crate::inspect::{Order, Page, SortValue, Sorting, SubscriptionOfClient, Time};
 use crate::outbound::client::CloseReason;
 use crate::outbound::subscriber::Subscriber;
+use crate::session::previous;
 use nightjar_auth::shown_user;
 use nightjar_base::ClientId;
 use nightjar_shard::{NEVER, Op, Will};
@@ -198,7 +199,7 @@ impl Handle {
         let shard = broker.store.shard_of(&client_id);
         let Some(session) = broker.store.lock(shard).session_id_by_client(&client_id) else { return false };
         let mut ops = Vec::new();
-        broker.finish_previous_connection(shard, session, false, &mut ops).await;
+        previous::finish(broker, shard, session, false, &mut ops).await;
         ops.push((shard, Op::End { session }));
         let position = broker.store.submit(&mut ops, None);
         crate::outbound::flush::flush();

@@ -3,7 +3,7 @@
 use crate::ids::LASTING;
 use crate::inspect::Time;
 use crate::limits::overload;
-use crate::{Handle, Totals, ids};
+use crate::{Handle, Totals, ids, sys};
 use nightjar_base::{Tick, Wall};
 use nightjar_store::{Durability, Health, Stats};
 use serde::Serialize;
@@ -128,7 +128,7 @@ impl Handle {
     #[must_use]
     pub fn snapshot(&self) -> Snapshot {
         let broker = &*self.broker;
-        let stored = broker.stored();
+        let stored = sys::stored(broker);
         let (subscriptions, shared_subscriptions) = {
             let router = broker.routes.router();
             (router.len(), router.shared_len())

@@ -1,11 +1,12 @@
 //! The session of a bridge. It is persistent, exists before the remote is ever reached, and has a queue with its own
 //! limits.
 
-use crate::cluster::takeover::AttachRequest;
 use crate::loops::with_stamp;
 use crate::outbound::flush;
 use crate::outbound::subscriber::Subscriber;
 use crate::refusal::ConnectError;
+use crate::session::takeover::AttachRequest;
+use crate::session::{stored, takeover};
 use crate::{Broker, Handle, ids, loops, retained, routes};
 use nightjar_auth::Identity;
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
@@ -89,7 +90,7 @@ impl Handle {
             client.close(crate::outbound::client::CloseReason::TakenOver);
             client.wait_closed().await;
         }
-        if let Err(ConnectError { why, .. }) = broker.take_over_session(&client_id, |_, _| Ok(())).await {
+        if let Err(ConnectError { why, .. }) = takeover::take_over(broker, &client_id, |_, _| Ok(())).await {
             tracing::warn!(client = %client_id, why, "a bridge's session cannot be had");
         }
         let shard = broker.store.shard_of(&client_id);
@@ -105,7 +106,7 @@ impl Handle {
             // The configuration says whose it is.
             takes_foreign: true,
         };
-        let position = broker.store.submit(&mut vec![(shard, broker.attach_op(attach))], None);
+        let position = broker.store.submit(&mut vec![(shard, takeover::attach_op(broker, attach))], None);
         broker.store.wait(position).await;
         let Some(id) = broker.store.lock(shard).session_id_by_client(&client_id) else {
             return BridgeSessionState::default();
@@ -113,7 +114,7 @@ impl Handle {
         let subscriber = routes::add_subscriber(broker, shard, id, &client_id, wanted.identity.owner());
         subscriber.set_owner(&wanted.identity, broker.access.load().rights(&client_id, &wanted.identity));
         subscriber.set_bridge_queue_policy(wanted.max_age, wanted.queue_qos0);
-        let mut ops = broker.resubscribe(shard, id, &subscriber, &wanted.filters);
+        let mut ops = resubscribe(broker, shard, id, &subscriber, &wanted.filters);
         let now = broker.clock.now();
         ops.push((shard, Op::Detach { session: id, epoch, expiry: None, discard_will: true, first_unsent: 0, now }));
         broker.routes.changed();
@@ -124,7 +125,7 @@ impl Handle {
         let session = store.session(id);
         BridgeSessionState {
             head: session.map_or(1, |session| session.first_unfinished()),
-            first_unsent: session.map_or(1, |session| broker.first_certainly_unsent(session)),
+            first_unsent: session.map_or(1, |session| stored::first_certainly_unsent(broker, session)),
         }
     }
 
@@ -272,46 +273,44 @@ impl Handle {
     }
 }
 
-impl Broker {
-    /// Changes the subscriptions of a session without a connection to `wanted`, and returns the operations. The
-    /// retained messages of a new filter are sent when a connection comes.
-    fn resubscribe(
-        &self,
-        shard: ShardId,
-        session: SessionId,
-        subscriber: &Arc<Subscriber>,
-        wanted: &[(String, SubscriptionOptions)],
-    ) -> Vec<(ShardId, Op)> {
-        let mut known: HashMap<Arc<str>, SubscriptionOptions> = {
-            let store = self.store.lock(shard);
-            let subscriptions = store.session(session).into_iter().flat_map(|session| session.subscriptions());
-            subscriptions.map(|(filter, of)| (Arc::clone(filter), of.options)).collect()
+/// Changes the subscriptions of a session without a connection to `wanted`, and returns the operations. The
+/// retained messages of a new filter are sent when a connection comes.
+fn resubscribe(
+    broker: &Broker,
+    shard: ShardId,
+    session: SessionId,
+    subscriber: &Arc<Subscriber>,
+    wanted: &[(String, SubscriptionOptions)],
+) -> Vec<(ShardId, Op)> {
+    let mut known: HashMap<Arc<str>, SubscriptionOptions> = {
+        let store = broker.store.lock(shard);
+        let subscriptions = store.session(session).into_iter().flat_map(|session| session.subscriptions());
+        subscriptions.map(|(filter, of)| (Arc::clone(filter), of.options)).collect()
+    };
+    let mut subscriptions = Vec::new();
+    for (filter, options) in wanted {
+        let options = SubscriptionOptions { retain_handling: RetainHandling::Never, ..*options };
+        let before = known.remove(filter.as_str());
+        // The route may be missing even if the subscription exists: the session may have been removed and made
+        // again.
+        let filter: Arc<str> = filter.as_str().into();
+        routes::add(broker, subscriber, &filter, options);
+        let same = |known: SubscriptionOptions| {
+            let known = SubscriptionOptions { retain_handling: options.retain_handling, ..known };
+            known == options
         };
-        let mut subscriptions = Vec::new();
-        for (filter, options) in wanted {
-            let options = SubscriptionOptions { retain_handling: RetainHandling::Never, ..*options };
-            let before = known.remove(filter.as_str());
-            // The route may be missing even if the subscription exists: the session may have been removed and made
-            // again.
-            let filter: Arc<str> = filter.as_str().into();
-            routes::add(self, subscriber, &filter, options);
-            let same = |known: SubscriptionOptions| {
-                let known = SubscriptionOptions { retain_handling: options.retain_handling, ..known };
-                known == options
-            };
-            if !before.is_some_and(same) {
-                subscriptions.push(Subscription { filter, options, replay: before.is_none() });
-            }
+        if !before.is_some_and(same) {
+            subscriptions.push(Subscription { filter, options, replay: before.is_none() });
         }
-        let mut ops = Vec::new();
-        if !subscriptions.is_empty() {
-            ops.push((shard, Op::Subscribe { session, subscriptions, now: self.clock.now() }));
-        }
-        let removed: Vec<Arc<str>> = known.into_keys().collect();
-        removed.iter().for_each(|filter| routes::remove(self, subscriber, filter));
-        if !removed.is_empty() {
-            ops.push((shard, Op::Unsubscribe { session, filters: removed }));
-        }
-        ops
     }
+    let mut ops = Vec::new();
+    if !subscriptions.is_empty() {
+        ops.push((shard, Op::Subscribe { session, subscriptions, now: broker.clock.now() }));
+    }
+    let removed: Vec<Arc<str>> = known.into_keys().collect();
+    removed.iter().for_each(|filter| routes::remove(broker, subscriber, filter));
+    if !removed.is_empty() {
+        ops.push((shard, Op::Unsubscribe { session, filters: removed }));
+    }
+    ops
 }

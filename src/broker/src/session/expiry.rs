@@ -2,7 +2,8 @@
 
 use crate::limits::overload;
 use crate::outbound::flush;
-use crate::session::will::is_will_before;
+use crate::session::wills;
+use crate::session::wills::is_will_before;
 use crate::time::steps::ClockSteps;
 use crate::{Broker, groups, stats};
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
@@ -38,7 +39,7 @@ pub(crate) async fn run(broker: Arc<Broker>) {
             check_watermarks(&broker);
         }
         if turns.is_multiple_of(TICKS_PER_SWEEP) {
-            broker.expire_deduplication(&mut ended);
+            expire_deduplication(&broker, &mut ended);
             groups::sweep(&broker).await;
         }
         turns += 1;
@@ -47,16 +48,16 @@ pub(crate) async fn run(broker: Arc<Broker>) {
         let steps = broker.time.steps();
         for shard in 0..broker.store.shard_count() {
             let shard = ShardId(shard);
-            if !broker.is_due(shard, &steps) || !broker.is_current_leader(shard).await {
+            if !is_due(&broker, shard, &steps) || !is_current_leader(&broker, shard).await {
                 continue;
             }
-            broker.take_due(shard, &steps, &mut due);
+            take_due(&broker, shard, &steps, &mut due);
             for due in due.drain(..) {
                 // Many run at a time, so that they share syncs. The next ones wait here.
                 let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
                 let broker = Arc::clone(&broker);
                 task::spawn(async move {
-                    broker.run_due(shard, due).await;
+                    run_due(&broker, shard, due).await;
                     drop(permit);
                 });
             }
@@ -67,101 +68,99 @@ pub(crate) async fn run(broker: Arc<Broker>) {
 /// By shard: ended sessions that still had deduplication entries at the last sweep.
 type Ended = HashSet<(ShardId, (ShardId, SessionId))>;
 
-impl Broker {
-    /// Whether anything may have become due.
-    fn is_due(&self, shard: ShardId, steps: &ClockSteps) -> bool {
-        let next = self.store.lock(shard).next_deadline();
-        next.is_some_and(|deadline| deadline <= steps.expired_before() || steps.since_set().is_some())
-    }
+/// Whether anything may have become due.
+fn is_due(broker: &Broker, shard: ShardId, steps: &ClockSteps) -> bool {
+    let next = broker.store.lock(shard).next_deadline();
+    next.is_some_and(|deadline| deadline <= steps.expired_before() || steps.since_set().is_some())
+}
 
-    /// Whether this node leads the shard, and has applied everything that was committed there. Otherwise clients may
-    /// have come back that this node still takes for absent.
-    async fn is_current_leader(&self, shard: ShardId) -> bool {
-        let cluster = &self.cluster;
-        cluster.leads(shard) && cluster.may_acknowledge() && cluster.read_barrier(shard).await
-    }
+/// Whether this node leads the shard, and has applied everything that was committed there. Otherwise clients may
+/// have come back that this node still takes for absent.
+async fn is_current_leader(broker: &Broker, shard: ShardId) -> bool {
+    let cluster = &broker.cluster;
+    cluster.leads(shard) && cluster.may_acknowledge() && cluster.read_barrier(shard).await
+}
 
-    /// Collects the deadlines that have passed. Nothing is deleted because the clock was set forward, and no will is
-    /// late because of it.
-    fn take_due(&self, shard: ShardId, steps: &ClockSteps, due: &mut Vec<Due>) {
-        let mut store = self.store.lock(shard);
-        if store.next_deadline().is_some_and(|deadline| deadline <= steps.expired_before()) {
-            store.due(steps.expired_before(), due);
-        }
-        if let Some((set, now)) = steps.since_set() {
-            store.due_wills(set, now, due);
-        }
+/// Collects the deadlines that have passed. Nothing is deleted because the clock was set forward, and no will is
+/// late because of it.
+fn take_due(broker: &Broker, shard: ShardId, steps: &ClockSteps, due: &mut Vec<Due>) {
+    let mut store = broker.store.lock(shard);
+    if store.next_deadline().is_some_and(|deadline| deadline <= steps.expired_before()) {
+        store.due(steps.expired_before(), due);
     }
+    if let Some((set, now)) = steps.since_set() {
+        store.due_wills(set, now, due);
+    }
+}
 
-    /// Removes deduplication entries of sessions that had already ended at the last sweep, and of wills due more than
-    /// five minutes ago. The leader of such a session's shard does it.
-    fn expire_deduplication(&self, ended: &mut Ended) {
-        if !self.cluster.may_acknowledge() {
-            return;
-        }
-        let (mut now, mut ops) = (Ended::default(), Vec::new());
-        let leads = |shard| self.cluster.leads(shard);
-        let known_since = Wall(self.clock.now().0.saturating_sub(WILL_DEDUP_MS));
-        for of in (0..self.store.shard_count()).map(ShardId) {
-            let publishers: Vec<_> = {
-                let state = self.store.lock(of);
-                let old = |session| {
-                    state
-                        .publication_numbers(session)
-                        .filter(|number| is_will_before(*number, known_since))
-                        .collect::<Vec<_>>()
-                };
-                let ours = state.publishers().filter(|(shard, _)| leads(*shard));
-                ours.map(|session| (session, old(session))).collect()
+/// Removes deduplication entries of sessions that had already ended at the last sweep, and of wills due more than
+/// five minutes ago. The leader of such a session's shard does it.
+fn expire_deduplication(broker: &Broker, ended: &mut Ended) {
+    if !broker.cluster.may_acknowledge() {
+        return;
+    }
+    let (mut now, mut ops) = (Ended::default(), Vec::new());
+    let leads = |shard| broker.cluster.leads(shard);
+    let known_since = Wall(broker.clock.now().0.saturating_sub(WILL_DEDUP_MS));
+    for of in (0..broker.store.shard_count()).map(ShardId) {
+        let publishers: Vec<_> = {
+            let state = broker.store.lock(of);
+            let old = |session| {
+                state
+                    .publication_numbers(session)
+                    .filter(|number| is_will_before(*number, known_since))
+                    .collect::<Vec<_>>()
             };
-            for (session, numbers) in publishers {
-                let is_over = self.store.lock(session.0).session(session.1).is_none();
-                if is_over && !ended.contains(&(of, session)) {
-                    now.insert((of, session));
-                } else if is_over {
-                    // All that there are.
-                    ops.push((of, Op::ForgetPublications { session, numbers: Vec::new() }));
-                } else if !numbers.is_empty() {
-                    ops.push((of, Op::ForgetPublications { session, numbers }));
-                }
+            let ours = state.publishers().filter(|(shard, _)| leads(*shard));
+            ours.map(|session| (session, old(session))).collect()
+        };
+        for (session, numbers) in publishers {
+            let is_over = broker.store.lock(session.0).session(session.1).is_none();
+            if is_over && !ended.contains(&(of, session)) {
+                now.insert((of, session));
+            } else if is_over {
+                // All that there are.
+                ops.push((of, Op::ForgetPublications { session, numbers: Vec::new() }));
+            } else if !numbers.is_empty() {
+                ops.push((of, Op::ForgetPublications { session, numbers }));
             }
         }
-        *ended = now;
-        if !ops.is_empty() {
-            self.store.submit(&mut ops, None);
-        }
     }
+    *ended = now;
+    if !ops.is_empty() {
+        broker.store.submit(&mut ops, None);
+    }
+}
 
-    async fn run_due(&self, shard: ShardId, due: Due) {
-        match due {
-            Due::Will { session, client_id, epoch, .. } => {
-                self.publish_delayed_will(shard, session, &client_id, epoch).await
-            }
-            Due::Expired { session, client_id, expires } => self.expire(shard, session, &client_id, expires).await,
-            Due::Messages { session } if self.cluster.has_group_queues() => {
-                let now = self.time.steps().expired_before();
-                self.store.submit(&mut vec![(shard, Op::DropExpired { session, now })], None);
-            }
-            Due::Messages { .. } => {}
-            Due::Retained { topic, index } => {
-                self.store.submit(&mut vec![(shard, Op::RemoveRetained { topic, index })], None);
-            }
+async fn run_due(broker: &Broker, shard: ShardId, due: Due) {
+    match due {
+        Due::Will { session, client_id, epoch, .. } => {
+            wills::publish_delayed(broker, shard, session, &client_id, epoch).await
+        }
+        Due::Expired { session, client_id, expires } => expire(broker, shard, session, &client_id, expires).await,
+        Due::Messages { session } if broker.cluster.has_group_queues() => {
+            let now = broker.time.steps().expired_before();
+            broker.store.submit(&mut vec![(shard, Op::DropExpired { session, now })], None);
+        }
+        Due::Messages { .. } => {}
+        Due::Retained { topic, index } => {
+            broker.store.submit(&mut vec![(shard, Op::RemoveRetained { topic, index })], None);
         }
     }
+}
 
-    /// Ends a session that has expired, unless its client has come back. Messages of shared subscriptions in its queue
-    /// go to other members first.
-    async fn expire(&self, shard: ShardId, session: SessionId, client_id: &ClientId, expires: Wall) {
-        let _client_lock = self.registry.lock_client(client_id).await;
-        if !self.store.lock(shard).session(session).is_some_and(|session| session.is_expired(expires)) {
-            return;
-        }
-        groups::redistribute_queue(self, shard, session, true).await;
-        let position = self.store.submit(&mut vec![(shard, Op::Expire { session, now: expires })], None);
-        self.store.wait(position).await;
-        stats::add(|s| &s.sessions_expired, 1);
-        tracing::info!(client = %nightjar_telemetry::escape(client_id), "session expired");
+/// Ends a session that has expired, unless its client has come back. Messages of shared subscriptions in its queue
+/// go to other members first.
+async fn expire(broker: &Broker, shard: ShardId, session: SessionId, client_id: &ClientId, expires: Wall) {
+    let _client_lock = broker.registry.lock_client(client_id).await;
+    if !broker.store.lock(shard).session(session).is_some_and(|session| session.is_expired(expires)) {
+        return;
     }
+    groups::redistribute_queue(broker, shard, session, true).await;
+    let position = broker.store.submit(&mut vec![(shard, Op::Expire { session, now: expires })], None);
+    broker.store.wait(position).await;
+    stats::add(|s| &s.sessions_expired, 1);
+    tracing::info!(client = %nightjar_telemetry::escape(client_id), "session expired");
 }
 
 /// Checks memory, disk and store, and logs when memory or disk passes its mark. Called once a second.
@@ -202,7 +201,7 @@ pub(crate) mod tests {
         let opened = Store::open(StoreConfig { shards: 1, ..StoreConfig::new(folder) }).unwrap();
         let limits = Limits::new(&Config::default(), None);
         let broker = Broker::new(opened.store().clone(), clock.clone(), limits, access, None);
-        opened.start(broker.sink()).unwrap();
+        opened.start(broker.effect_handler()).unwrap();
         (broker, clock)
     }
 
@@ -225,7 +224,7 @@ pub(crate) mod tests {
     /// The passed deadlines, as text.
     fn due(broker: &Broker) -> Vec<String> {
         let mut due = Vec::new();
-        broker.take_due(ShardId(0), &broker.time.steps(), &mut due);
+        take_due(broker, ShardId(0), &broker.time.steps(), &mut due);
         let told = |due| match due {
             Due::Will { client_id, .. } => format!("will of {client_id}"),
             Due::Expired { client_id, .. } => format!("end of {client_id}"),

@@ -1,100 +1,83 @@
 //! Recovery before the first client is let in: repairs what a crash, a stop or an older version left behind.
 
+use crate::session::stored;
 use crate::{Broker, groups};
 use nightjar_base::{SessionId, ShardId};
-use nightjar_policy::is_bridge;
 use nightjar_shard::{Op, STANDALONE, Session};
 
-/// Sessions whose limits one operation changes.
-const SESSIONS_PER_OP: usize = 10_000;
-
-impl Broker {
-    /// Detaches the sessions of connections that no longer exist, so that their wills become due. Messages of shared
-    /// subscriptions that they held wait for other members, and queues get the present limits.
-    pub async fn recover_after_restart(&self) {
-        let mut last = None;
-        for shard in (0..self.store.shard_count()).map(ShardId) {
-            let now = self.clock.now();
-            let detach = |session: &Session| {
-                let sent = self.first_certainly_unsent(session);
-                let (session, epoch) = (session.id(), session.epoch());
-                (shard, Op::Detach { session, epoch, expiry: None, discard_will: false, first_unsent: sent, now })
-            };
-            // In a cluster others may have connections.
-            let attached = |session: &&Session| session.attached() && session.incarnation() == STANDALONE;
-            let mut ops: Vec<_> = {
-                let store = self.store.lock(shard);
-                let mut ops: Vec<_> = store.sessions().filter(attached).map(detach).collect();
-                if store.groups().any(|(_, queue)| queue.held().any(|(_, holder)| holder.incarnation == STANDALONE)) {
-                    ops.push((shard, Op::DetachIncarnation { incarnation: STANDALONE, now }));
-                }
-                ops
-            };
-            if !ops.is_empty() {
-                last = Some(self.store.submit(&mut ops, None));
+/// Detaches the sessions of connections that no longer exist, so that their wills become due. Messages of shared
+/// subscriptions that they held wait for other members, and queues get the present limits.
+pub(crate) async fn recover(broker: &Broker) {
+    let mut last = None;
+    for shard in (0..broker.store.shard_count()).map(ShardId) {
+        let now = broker.clock.now();
+        let detach = |session: &Session| {
+            let sent = stored::first_certainly_unsent(broker, session);
+            let (session, epoch) = (session.id(), session.epoch());
+            (shard, Op::Detach { session, epoch, expiry: None, discard_will: false, first_unsent: sent, now })
+        };
+        // In a cluster others may have connections.
+        let attached = |session: &&Session| session.attached() && session.incarnation() == STANDALONE;
+        let mut ops: Vec<_> = {
+            let store = broker.store.lock(shard);
+            let mut ops: Vec<_> = store.sessions().filter(attached).map(detach).collect();
+            if store.groups().any(|(_, queue)| queue.held().any(|(_, holder)| holder.incarnation == STANDALONE)) {
+                ops.push((shard, Op::DetachIncarnation { incarnation: STANDALONE, now }));
             }
-        }
-        if let Some(position) = last {
-            self.store.wait(position).await;
-        }
-        if self.cluster.is_standalone() {
-            for shard in (0..self.store.shard_count()).map(ShardId) {
-                self.update_queues(shard).await;
-                self.drop_expired(shard).await;
-            }
-        }
-    }
-
-    /// Updates the queues of a shard that an older version has written.
-    async fn update_queues(&self, shard: ShardId) {
-        self.update_limits(shard);
-        let window = self.limits.load().max_inflight;
-        let (mut ops, shared): (Vec<_>, Vec<SessionId>) = {
-            let store = self.store.lock(shard);
-            // The older version did not record what was in flight.
-            let unknown = |session: &&Session| {
-                session.in_flight_end() == 0
-                    && session.first_unsent() > session.first_unfinished()
-                    && session.queued() > 0
-                    && session.waiting().0 == session.queued()
-            };
-            let note = |session: &Session| {
-                (shard, Op::SetWindow { client_id: session.client_id().clone(), epoch: session.epoch(), window })
-            };
-            let shared = store.sessions().filter(|session| session.may_have_shared()).map(Session::id).collect();
-            (store.sessions().filter(unknown).map(note).collect(), shared)
+            ops
         };
         if !ops.is_empty() {
-            let position = self.store.submit(&mut ops, None);
-            self.store.wait(position).await;
-        }
-        for session in shared {
-            groups::redistribute_queue(self, shard, session, false).await;
+            last = Some(broker.store.submit(&mut ops, None));
         }
     }
-
-    /// Drops the waiting messages that have expired while the broker was down. A client that came before the first tick
-    /// would get those of QoS 2 that it may have been sent.
-    async fn drop_expired(&self, shard: ShardId) {
-        let now = self.time.steps().expired_before();
-        let op = |session: &Session| (shard, Op::DropExpired { session: session.id(), now });
-        let has_some = |session: &&Session| session.may_have_expired_messages(now);
-        let mut ops: Vec<_> = self.store.lock(shard).sessions().filter(has_some).map(op).collect();
-        if !ops.is_empty() {
-            let position = self.store.submit(&mut ops, None);
-            self.store.wait(position).await;
+    if let Some(position) = last {
+        broker.store.wait(position).await;
+    }
+    if broker.cluster.is_standalone() {
+        for shard in (0..broker.store.shard_count()).map(ShardId) {
+            update_queues(broker, shard).await;
+            drop_expired(broker, shard).await;
         }
     }
+}
 
-    /// Gives the queues of a shard's sessions the limits that are in force, whenever their clients were here last.
-    pub(crate) fn update_limits(&self, shard: ShardId) {
-        let limits = self.limits.load().queue;
-        let others = |session: &&Session| *session.limits() != limits && !is_bridge(session.client_id());
-        let sessions: Vec<SessionId> = self.store.lock(shard).sessions().filter(others).map(Session::id).collect();
-        let op = |sessions: &[SessionId]| (shard, Op::SetLimits { sessions: sessions.to_vec(), limits });
-        let mut ops: Vec<_> = sessions.chunks(SESSIONS_PER_OP).map(op).collect();
-        if !ops.is_empty() {
-            self.store.submit(&mut ops, None);
-        }
+/// Updates the queues of a shard that an older version has written.
+async fn update_queues(broker: &Broker, shard: ShardId) {
+    stored::update_limits(broker, shard);
+    let window = broker.limits.load().max_inflight;
+    let (mut ops, shared): (Vec<_>, Vec<SessionId>) = {
+        let store = broker.store.lock(shard);
+        // The older version did not record what was in flight.
+        let unknown = |session: &&Session| {
+            session.in_flight_end() == 0
+                && session.first_unsent() > session.first_unfinished()
+                && session.queued() > 0
+                && session.waiting().0 == session.queued()
+        };
+        let note = |session: &Session| {
+            (shard, Op::SetWindow { client_id: session.client_id().clone(), epoch: session.epoch(), window })
+        };
+        let shared = store.sessions().filter(|session| session.may_have_shared()).map(Session::id).collect();
+        (store.sessions().filter(unknown).map(note).collect(), shared)
+    };
+    if !ops.is_empty() {
+        let position = broker.store.submit(&mut ops, None);
+        broker.store.wait(position).await;
+    }
+    for session in shared {
+        groups::redistribute_queue(broker, shard, session, false).await;
+    }
+}
+
+/// Drops the waiting messages that have expired while the broker was down. A client that came before the first tick
+/// would get those of QoS 2 that it may have been sent.
+async fn drop_expired(broker: &Broker, shard: ShardId) {
+    let now = broker.time.steps().expired_before();
+    let op = |session: &Session| (shard, Op::DropExpired { session: session.id(), now });
+    let has_some = |session: &&Session| session.may_have_expired_messages(now);
+    let mut ops: Vec<_> = broker.store.lock(shard).sessions().filter(has_some).map(op).collect();
+    if !ops.is_empty() {
+        let position = broker.store.submit(&mut ops, None);
+        broker.store.wait(position).await;
     }
 }

@@ -33,4 +33,10 @@ impl Backlog {
         // The sender is here, so this cannot fail.
         let _ = self.followed.subscribe().wait_for(|followed| *followed >= wanted).await;
     }
+
+    /// Whether a change has yet to be followed.
+    pub(crate) fn has_some(&self) -> bool {
+        let count = self.waiting.lock().1;
+        *self.followed.borrow() < count
+    }
 }

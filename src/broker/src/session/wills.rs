@@ -61,67 +61,65 @@ fn as_published(will: &Arc<Message>, now: Wall) -> Arc<Message> {
     Arc::new(message)
 }
 
-impl Broker {
-    /// Publishes a will. Full queues are skipped. If no more messages may be retained, only the subscribers get it.
-    pub(crate) fn publish_will(
-        &self,
-        will: &Arc<Message>,
-        publication: Option<Publication>,
-        ops: &mut Vec<(ShardId, Op)>,
-        now: Wall,
-    ) {
-        self.topics.published_inside(will, BY_WILL, now);
-        internal::publish(
-            self,
-            &as_published(will, now),
-            InternalPublish { publication, skip_full_queues: true },
-            ops,
-            now,
-        );
-    }
+/// Publishes a will. Full queues are skipped. If no more messages may be retained, only the subscribers get it.
+pub(crate) fn publish(
+    broker: &Broker,
+    will: &Arc<Message>,
+    publication: Option<Publication>,
+    ops: &mut Vec<(ShardId, Op)>,
+    now: Wall,
+) {
+    broker.topics.published_inside(will, BY_WILL, now);
+    internal::publish(
+        broker,
+        &as_published(will, now),
+        InternalPublish { publication, skip_full_queues: true },
+        ops,
+        now,
+    );
+}
 
-    /// Publishes the will of a connection that has ended. The caller submits `ops` together with the operation that
-    /// records it. In a cluster that operation follows when all shards have the will, and a repeated will is ignored.
-    pub(crate) async fn publish_due_will(&self, due: &DueWill, ops: &mut Vec<(ShardId, Op)>, now: Wall) {
-        let DueWill { shard, session, epoch, due, client_id, user, message } = due;
-        if !self.access.load().allows_will(client_id, user.as_deref(), message) {
-            return;
-        }
-        if self.cluster.is_standalone() {
-            return self.publish_will(message, None, ops, now);
-        }
-        let publication = Publication::new((*shard, *session), will_number(*epoch, *due), message, true);
-        let mut published = Vec::new();
-        self.publish_will(message, Some(publication), &mut published, now);
-        flush::flush();
-        let position = self.store.submit(&mut published, None);
-        self.store.wait(position).await;
+/// Publishes the will of a connection that has ended. The caller submits `ops` together with the operation that
+/// records it. In a cluster that operation follows when all shards have the will, and a repeated will is ignored.
+pub(crate) async fn publish_due(broker: &Broker, due: &DueWill, ops: &mut Vec<(ShardId, Op)>, now: Wall) {
+    let DueWill { shard, session, epoch, due, client_id, user, message } = due;
+    if !broker.access.load().allows_will(client_id, user.as_deref(), message) {
+        return;
     }
+    if broker.cluster.is_standalone() {
+        return publish(broker, message, None, ops, now);
+    }
+    let publication = Publication::new((*shard, *session), will_number(*epoch, *due), message, true);
+    let mut published = Vec::new();
+    publish(broker, message, Some(publication), &mut published, now);
+    flush::flush();
+    let position = broker.store.submit(&mut published, None);
+    broker.store.wait(position).await;
+}
 
-    /// Publishes a delayed will, unless its client has come back. The will and the operation that records it become
-    /// durable together, so it is published once even after a crash.
-    pub(super) async fn publish_delayed_will(
-        &self,
-        shard: ShardId,
-        session: SessionId,
-        client_id: &ClientId,
-        epoch: u64,
-    ) {
-        let _client_lock = self.registry.lock_client(client_id).await;
-        let will = {
-            let store = self.store.lock(shard);
-            let is_due = |session: &&nightjar_shard::Session| session.epoch() == epoch && !session.attached();
-            let session = store.session(session).filter(is_due);
-            session.and_then(|s| Some((Arc::clone(&s.will()?.message), s.will_due()?, s.user().cloned())))
-        };
-        let Some((message, due, user)) = will else { return };
-        let due = DueWill { shard, session, epoch, due, client_id: Arc::clone(client_id), user, message };
-        let mut ops = Vec::new();
-        self.publish_due_will(&due, &mut ops, self.clock.now()).await;
-        ops.push((shard, Op::WillDone { session, epoch }));
-        let position = self.store.submit(&mut ops, None);
-        self.store.wait(position).await;
-    }
+/// Publishes a delayed will, unless its client has come back. The will and the operation that records it become
+/// durable together, so it is published once even after a crash.
+pub(crate) async fn publish_delayed(
+    broker: &Broker,
+    shard: ShardId,
+    session: SessionId,
+    client_id: &ClientId,
+    epoch: u64,
+) {
+    let _client_lock = broker.registry.lock_client(client_id).await;
+    let will = {
+        let store = broker.store.lock(shard);
+        let is_due = |session: &&nightjar_shard::Session| session.epoch() == epoch && !session.attached();
+        let session = store.session(session).filter(is_due);
+        session.and_then(|s| Some((Arc::clone(&s.will()?.message), s.will_due()?, s.user().cloned())))
+    };
+    let Some((message, due, user)) = will else { return };
+    let due = DueWill { shard, session, epoch, due, client_id: Arc::clone(client_id), user, message };
+    let mut ops = Vec::new();
+    publish_due(broker, &due, &mut ops, broker.clock.now()).await;
+    ops.push((shard, Op::WillDone { session, epoch }));
+    let position = broker.store.submit(&mut ops, None);
+    broker.store.wait(position).await;
 }
 
 #[cfg(test)]

@@ -1,0 +1,111 @@
+//! What happens to sessions and routes while a snapshot replaces a shard, because this node was too far behind.
+//!
+//! ```text
+//! replacing: its clients are sent elsewhere, its routes stay ─► the store is empty, then new ─► replaced: new routes, then the old ones go
+//! ```
+//! A message that is routed in between still reaches every session that had subscribed before.
+
+use crate::outbound::client::CloseReason;
+use crate::session::stored;
+use crate::{Broker, routes};
+use nightjar_base::{SessionId, ShardId};
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// The sessions of a shard with their filters.
+type SessionFilters = Vec<(SessionId, Vec<Arc<str>>)>;
+
+/// The shards that are being replaced, with the sessions that they had.
+#[derive(Default)]
+pub(crate) struct ReplacedShards(Mutex<HashMap<ShardId, SessionFilters>>);
+
+impl ReplacedShards {
+    /// Whether a snapshot is about to replace this shard, so that the store does not know its sessions for now.
+    pub(crate) fn contains(&self, shard: ShardId) -> bool {
+        self.0.lock().contains_key(&shard)
+    }
+}
+
+/// Sends the clients whose sessions are in this shard elsewhere. The routes to the sessions stay.
+pub(crate) fn begin(broker: &Broker, shard: ShardId) {
+    let mut sessions: SessionFilters = {
+        let store = broker.store.lock(shard);
+        let filters = |session: &nightjar_shard::Session| session.subscriptions().map(|(f, _)| f.clone()).collect();
+        store.sessions().map(|session| (session.id(), filters(session))).collect()
+    };
+    for (session, filters) in &mut sessions {
+        let Some(subscriber) = broker.routes.subscriber(shard, *session) else { continue };
+        // The newest subscriptions of its connection may not be in the store yet.
+        filters.extend(subscriber.filters().keys().cloned());
+        if let Some(client) = &*subscriber.client() {
+            client.close(CloseReason::CutOff);
+        }
+    }
+    broker.replaced_shards.0.lock().insert(shard, sessions);
+}
+
+/// A fault that the simulation has to find: the routes to the sessions of a shard go as soon as a snapshot has emptied it.
+#[cfg(feature = "simulation")]
+pub(crate) fn drop_routes_too_early(broker: &Broker) {
+    let shards: Vec<ShardId> = broker.replaced_shards.0.lock().keys().copied().collect();
+    for shard in shards.into_iter().filter(|shard| broker.store.lock(*shard).applied() == 0) {
+        end(broker, shard);
+    }
+}
+
+/// Adds the routes of the new sessions, and removes those that are not there any more.
+pub(crate) fn end(broker: &Broker, shard: ShardId) {
+    stored::load(broker, shard);
+    let sessions = broker.replaced_shards.0.lock().remove(&shard).unwrap_or_default();
+    for (session, mut filters) in sessions {
+        let is_there = {
+            let store = broker.store.lock(shard);
+            let now = store.session(session);
+            filters.retain(|filter| now.is_none_or(|session| session.subscription(filter).is_none()));
+            now.is_some()
+        };
+        if !is_there {
+            routes::remove_subscriber(broker, shard, session, &filters);
+        } else if let Some(subscriber) = broker.routes.subscriber(shard, session) {
+            filters.iter().for_each(|filter| routes::remove(broker, &subscriber, filter));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::publish;
+    use crate::session::expiry::tests::{broker, leave};
+    use nightjar_mqtt::SubscriptionOptions;
+    use nightjar_shard::{Op, Subscription};
+    use std::time::Duration;
+
+    #[test]
+    fn routes_stay_until_the_new_sessions_are_there() {
+        let (folder, shard) = (tempfile::tempdir().unwrap(), ShardId(0));
+        let (broker, clock) = broker(folder.path());
+        leave(&broker, "away", 600);
+        let session = broker.store.lock(shard).session_id_by_client("away").unwrap();
+        let subscriptions =
+            vec![Subscription { filter: "t".into(), options: SubscriptionOptions::default(), replay: false }];
+        let subscribe = Op::Subscribe { session, subscriptions, now: clock.now() };
+        let position = broker.store.submit(&mut vec![(shard, subscribe)], None);
+        assert!(broker.store.wait_blocking(position, Duration::from_secs(30)));
+        stored::load(&broker, shard);
+        let receivers = || publish::find_route(&broker, "t", 0).plan().receivers.len();
+
+        for (is_in_snapshot, expected) in [(true, 1), (false, 0)] {
+            begin(&broker, shard);
+            if !is_in_snapshot {
+                broker.store.lock(shard).clear();
+            }
+            assert_eq!(receivers(), 1, "a message that is routed now must reach it");
+            end(&broker, shard);
+            assert_eq!(receivers(), expected);
+        }
+        broker.store.clone().stop();
+    }
+}

@@ -1,0 +1,56 @@
+//! The sessions in the store: their subscribers and routes, what they were sent, and the limits of their queues.
+
+use crate::{Broker, routes};
+use nightjar_base::{SessionId, ShardId};
+use nightjar_policy::is_bridge;
+use nightjar_shard::{Op, Session};
+
+/// Sessions whose limits one operation changes.
+const SESSIONS_PER_OP: usize = 10_000;
+
+/// Creates the subscribers and routes of a shard's sessions.
+pub(crate) fn load(broker: &Broker, shard: ShardId) {
+    let store = broker.store.lock(shard);
+    for session in store.sessions().filter(|session| broker.cluster.is_standalone() || is_persistent(session)) {
+        let subscriber = routes::add_subscriber(broker, shard, session.id(), session.client_id(), session.user());
+        subscriber.record_first_unsent(first_certainly_unsent(broker, session));
+        subscriber.set_remote_incarnation(broker.cluster.elsewhere(session));
+        for (filter, subscribed) in session.subscriptions() {
+            routes::add(broker, &subscriber, filter, subscribed.options);
+        }
+    }
+}
+
+/// The first sequence of a session's queue that was certainly never sent. After a crash that is unknown: the client may
+/// have acknowledged any number of messages, and been sent others, whose acknowledgements were not on disk yet. So all
+/// carry DUP, which says that they may have been sent [MQTT-3.3.1-1]. A bridge wants a bound.
+pub(crate) fn first_certainly_unsent(broker: &Broker, session: &nightjar_shard::Session) -> u64 {
+    let next = session.next_sequence();
+    let sent = match session.attached() {
+        false => 0,
+        true if is_bridge(session.client_id()) => {
+            let window = u64::from(broker.limits.load().max_inflight);
+            next.min(session.first_unfinished().max(session.in_flight_end()) + window)
+        }
+        true => next,
+    };
+    session.first_unsent().max(sent)
+}
+
+/// Gives the queues of a shard's sessions the limits that are in force, whenever their clients were here last.
+pub(crate) fn update_limits(broker: &Broker, shard: ShardId) {
+    let limits = broker.limits.load().queue;
+    let others = |session: &&Session| *session.limits() != limits && !is_bridge(session.client_id());
+    let sessions: Vec<SessionId> = broker.store.lock(shard).sessions().filter(others).map(Session::id).collect();
+    let op = |sessions: &[SessionId]| (shard, Op::SetLimits { sessions: sessions.to_vec(), limits });
+    let mut ops: Vec<_> = sessions.chunks(SESSIONS_PER_OP).map(op).collect();
+    if !ops.is_empty() {
+        broker.store.submit(&mut ops, None);
+    }
+}
+
+/// Whether a session may outlive its connection. The others are stored only so that a client has one connection in the
+/// whole cluster.
+pub(crate) fn is_persistent(session: &Session) -> bool {
+    session.expiry() > 0 || session.subscription_count() > 0
+}

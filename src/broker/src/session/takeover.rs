@@ -1,0 +1,231 @@
+//! Session takeover between nodes: a session has one connection in the whole cluster.
+//!
+//! ```text
+//! CONNECT ─► read the shard ─► another process has the session: evict ─► attach ─► another came in between: try again
+//!                                                                           └────► CONNACK
+//! ```
+//! No operation takes a session from another process. So the process that has it knows that nothing of earlier
+//! connections is in flight, even if its own operation was applied late.
+
+use crate::cluster::pending_attaches::AttachOutcome;
+use crate::outbound::client::CloseReason;
+use crate::outbound::subscriber::Subscriber;
+use crate::refusal::ConnectError;
+use crate::session::SessionBinding;
+use crate::session::stored::is_persistent;
+use crate::{Broker, rights, routes};
+use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall};
+use nightjar_mqtt::ReasonCode;
+use nightjar_platform::task;
+use nightjar_shard::{Op, QueueLimits, Session, Will};
+use nightjar_store::Store;
+use std::sync::Arc;
+
+/// How often to try again if another connection takes the session in between.
+pub(crate) const MAX_TAKEOVER_TRIES: usize = 4;
+
+/// Recently fenced processes, whose operations may still be in flight.
+const MAX_FENCED: usize = 32;
+
+/// The answer to a client that cannot be let in without a quorum.
+pub(crate) const NO_QUORUM: ConnectError =
+    ConnectError::new(ReasonCode::ServerUnavailable, "this node cannot reach the rest of the cluster");
+pub(crate) const IN_USE: ConnectError = ConnectError::new(ReasonCode::ServerBusy, "others use the client id");
+
+/// A connection of this node that is about to have its session.
+pub(crate) struct AttachRequest {
+    pub(crate) client_id: ClientId,
+    pub(crate) user: Option<Arc<str>>,
+    pub(crate) clean_start: bool,
+    pub(crate) expiry: u32,
+    pub(crate) epoch: u64,
+    pub(crate) will: Option<Will>,
+    pub(crate) limits: QueueLimits,
+    /// Whether a session of another user may be resumed or ended.
+    pub(crate) takes_foreign: bool,
+}
+
+/// A session at the time of its attachment.
+pub(crate) struct AttachedSession<'a> {
+    pub(crate) shard: ShardId,
+    pub(crate) session: SessionId,
+    pub(crate) client_id: &'a ClientId,
+    pub(crate) incarnation: u64,
+    pub(crate) epoch: u64,
+    pub(crate) present: bool,
+}
+
+/// Fences dead processes on every shard. A process that one shard has fenced may not be fenced on another yet, which
+/// would still apply what it had proposed for a client. So this node proposes that first, before anything of the
+/// client's own.
+pub(crate) fn fence_on_all_shards(store: &Store, shard: ShardId, now: Wall) {
+    let known: Vec<u64> = store.lock(shard).fenced().take(MAX_FENCED).collect();
+    if known.is_empty() {
+        return;
+    }
+    let mut ops = Vec::new();
+    for of in (0..store.shard_count()).map(ShardId).filter(|of| *of != shard) {
+        let state = store.lock(of);
+        let missing = known.iter().filter(|incarnation| !state.is_fenced(**incarnation));
+        ops.extend(missing.map(|incarnation| (of, Op::DetachIncarnation { incarnation: *incarnation, now })));
+    }
+    if !ops.is_empty() {
+        store.submit(&mut ops, None);
+    }
+}
+
+/// The op for it.
+pub(crate) fn attach_op(broker: &Broker, attaching: AttachRequest) -> Op {
+    let AttachRequest { client_id, user, clean_start, expiry, epoch, will, limits, takes_foreign } = attaching;
+    // For whether there is a session to resume.
+    let now = broker.time.steps().expired_before();
+    if broker.cluster.is_standalone() {
+        return Op::Attach { client_id, user, clean_start, expiry, epoch, will, limits, now };
+    }
+    let (incarnation, will) = (broker.cluster.incarnation(), will.map(Box::new));
+    // Older nodes cannot compare the owner where the log decides.
+    if takes_foreign || !broker.cluster.knows_users() {
+        Op::AttachFrom { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
+    } else {
+        Op::AttachOwn { incarnation, client_id, user, clean_start, expiry, epoch, will, limits, now }
+    }
+}
+
+/// Waits until the last operations of an old connection at this node are applied, so that its session can be
+/// finished. Returns false after a timeout. On a standalone node a session that is resumed needs no wait.
+pub(crate) async fn previous_connection_ended(broker: &Broker, resumes: bool) -> bool {
+    (resumes && broker.cluster.is_standalone()) || broker.cluster.is_applied_in_time(broker.store.wait_idle()).await
+}
+
+/// Detaches the session of a client that was refused, if its attachment is applied after all.
+pub(crate) fn detach_when_attached(
+    broker: &Arc<Broker>,
+    client_id: &ClientId,
+    shard: ShardId,
+    epoch: u64,
+    position: Position,
+) {
+    let (broker, client_id) = (Arc::clone(broker), Arc::clone(client_id));
+    task::spawn(async move {
+        broker.store.wait(position).await;
+        let session = {
+            let store = broker.store.lock(shard);
+            let ours = store.session_by_client(&client_id).filter(|session| session.epoch() == epoch);
+            ours.map(Session::id)
+        };
+        if let Some(session) = session {
+            let now = broker.clock.now();
+            let detach = Op::Detach { session, epoch, expiry: None, discard_will: true, first_unsent: 0, now };
+            broker.store.submit(&mut vec![(shard, detach)], None);
+        }
+    });
+}
+
+/// Closes the connection that another node may have of this client. `may_take` decides before anything is done to
+/// the session, and again whenever another connection came in between. It gets the session's owner and the node
+/// that has a connection of it, as all that is committed has them.
+pub(crate) async fn take_over(
+    broker: &Broker,
+    client_id: &ClientId,
+    may_take: impl Fn(Option<&str>, Option<IncarnationId>) -> Result<(), ConnectError>,
+) -> Result<(), ConnectError> {
+    let cluster = &broker.cluster;
+    if cluster.is_standalone() {
+        return Ok(());
+    }
+    let shard = broker.store.shard_of(client_id);
+    for _ in 0..MAX_TAKEOVER_TRIES {
+        if !cluster.has_lease_soon().await || !cluster.read_barrier(shard).await {
+            return Err(NO_QUORUM);
+        }
+        let (owner, holder) = {
+            let store = broker.store.lock(shard);
+            let session = store.session_by_client(client_id);
+            let holder = session.and_then(|session| Some((cluster.elsewhere(session)?, session.epoch())));
+            (session.and_then(|session| session.user().cloned()), holder)
+        };
+        may_take(owner.as_deref(), holder.map(|(incarnation, _)| incarnation))?;
+        let Some((incarnation, epoch)) = holder else {
+            fence_on_all_shards(&broker.store, shard, broker.clock.now());
+            return Ok(());
+        };
+        if !cluster.evict(incarnation, Arc::clone(client_id), epoch).await {
+            return Err(NO_QUORUM);
+        }
+    }
+    Err(IN_USE)
+}
+
+/// Whether this connection still has its session. Another connection may have taken it, the shard may have been
+/// replaced by a snapshot, or this process may have been fenced, which is known here before its sessions are
+/// detached.
+pub(crate) fn still_owns(broker: &Broker, of: &SessionBinding, subscriber: &Subscriber) -> bool {
+    let is_at = |session: &Session| broker.cluster.is_at(session, of.epoch);
+    broker.cluster.is_standalone()
+        || (broker.store.lock(of.shard).session(of.session).is_some_and(is_at)
+            && (subscriber.session.is_none() || broker.routes.is_kept(subscriber)))
+}
+
+/// A connection, of any node, was attached to its session.
+pub(crate) fn attached(broker: &Broker, attached: &AttachedSession<'_>) {
+    let AttachedSession { shard, session, client_id, incarnation, epoch, present } = *attached;
+    let is_here = incarnation == broker.cluster.incarnation();
+    if is_here && !broker.cluster.is_standalone() {
+        broker.cluster.pending_attaches.note(epoch, AttachOutcome::Attached { present });
+    }
+    let subscriber = broker.routes.subscriber(shard, session).or_else(|| {
+        let store = (!is_here).then(|| broker.store.lock(shard))?;
+        let session = store.session(session).filter(|session| is_persistent(session))?;
+        Some(routes::add_subscriber(broker, shard, session.id(), client_id, session.user()))
+    });
+    if let Some(subscriber) = subscriber {
+        subscriber.set_remote_incarnation((!is_here).then_some(IncarnationId(incarnation)));
+        rights::follow_login(broker, &subscriber, is_here);
+    }
+}
+
+/// An attachment, of any node, was ignored.
+pub(crate) fn not_attached(broker: &Broker, incarnation: u64, epoch: u64) {
+    if incarnation == broker.cluster.incarnation() {
+        broker.cluster.pending_attaches.note(epoch, AttachOutcome::Refused);
+    }
+}
+
+/// A session's connection at `incarnation` is over.
+pub(crate) fn detached(broker: &Broker, shard: ShardId, session: SessionId, incarnation: u64) {
+    if let Some(subscriber) = broker.routes.subscriber(shard, session)
+        && subscriber.remote_incarnation() == Some(IncarnationId(incarnation))
+    {
+        subscriber.set_remote_incarnation(None);
+    }
+}
+
+/// Closes the connection that a client has here since `epoch`, because it connects to another node. Returns when
+/// all its operations are in the store, the end of the connection included.
+pub(crate) async fn evict_client(broker: &Broker, client_id: &str, epoch: u64) {
+    if let Some(client) = broker.registry.find(client_id).filter(|client| client.info.epoch == epoch) {
+        broker.registry.count_takeover(client_id, broker.limits.load().takeovers_per_minute, broker.clock.tick());
+        client.close(CloseReason::TakenOver);
+        client.wait_closed().await;
+    }
+    broker.store.wait_idle().await;
+}
+
+/// Ends the connections that wait for an acknowledgement which this node cannot give, or all of them.
+pub(crate) fn close_unacknowledged(broker: &Broker, all: bool) {
+    if all {
+        // This process was fenced: what it had submitted is dropped.
+        broker.groups.abandon_rounds();
+    }
+    for client in broker.registry.clients() {
+        let mut state = client.lock();
+        if all {
+            state.drop_acks();
+        }
+        let waits = state.has_pending();
+        drop(state);
+        if all || waits {
+            client.close(CloseReason::CutOff);
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! One event-loop thread's part of the broker: its tasks, and its socket of each listener.
+
+use crate::connect::accept::admit;
+use crate::connection::timers;
+use crate::listener::Listener;
+use crate::outbound::flush;
+use crate::outbound::flush::FlushInbox;
+use crate::session::expiry;
+use crate::{Broker, stats, sys};
+use nightjar_platform::net::{TcpStream, UnixStream};
+use nightjar_platform::task;
+use nightjar_transport::{Acceptor, NewSocket};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long to pause when the system has no file descriptors left.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// One loop thread's part of the broker.
+pub struct Worker {
+    broker: Arc<Broker>,
+    inbox: Arc<FlushInbox>,
+}
+
+impl Worker {
+    /// Starts the tasks of an event-loop thread, on the runtime of this thread. The first thread also handles expiry
+    /// and `$SYS`.
+    pub(crate) fn start(broker: &Arc<Broker>, first: bool, sys_interval: Option<Duration>) -> Self {
+        stats::set_thread_counters(broker.counters.register_thread());
+        let inbox = Arc::<FlushInbox>::default();
+        task::spawn(flush::flusher(Arc::clone(&inbox)));
+        task::spawn(timers::run(broker.clock.clone()));
+        if first {
+            task::spawn(expiry::run(Arc::clone(broker)));
+            task::spawn(crate::dynsec::follow::run(Arc::clone(broker)));
+            if let Some(interval) = sys_interval {
+                task::spawn(sys::run(Arc::clone(broker), interval));
+            }
+        }
+        Self { broker: Arc::clone(broker), inbox }
+    }
+
+    /// Accepts connections of `listener` on this thread, until it is closed or the broker stops.
+    pub fn accept(&self, acceptor: Acceptor, listener: Arc<Listener>) {
+        self.accept_until(acceptor, listener, std::future::pending());
+    }
+
+    /// The same, or until the listener has `moved` to other sockets. Who waits at this one then is still let in.
+    pub fn accept_until(
+        &self,
+        acceptor: Acceptor,
+        listener: Arc<Listener>,
+        moved: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let (broker, inbox) = (Arc::clone(&self.broker), Arc::clone(&self.inbox));
+        broker.listeners.opened(&listener);
+        task::spawn(async move {
+            let take = |socket| {
+                stats::add(|s| &s.sockets_opened, 1);
+                admit(&broker, &inbox, &listener, socket);
+            };
+            let mut moved = std::pin::pin!(moved);
+            while !broker.drain.is_stopping() {
+                let accepted = tokio::select! {
+                    biased;
+                    () = listener.closed() => return,
+                    () = &mut moved => return acceptor.close().into_iter().for_each(take),
+                    accepted = acceptor.accept() => accepted,
+                };
+                match accepted {
+                    Ok(socket) => take(socket),
+                    Err(error) => {
+                        tracing::warn!(%error, listener = %listener.name, "cannot accept");
+                        task::sleep(ACCEPT_RETRY_DELAY).await;
+                    }
+                }
+            }
+        });
+    }
+}
+
+/// A socket that was accepted elsewhere, and belongs to no runtime.
+pub enum AdoptedSocket {
+    /// A WebSocket.
+    WebSocket {
+        /// Its socket.
+        stream: std::net::TcpStream,
+        /// Where it comes from.
+        address: SocketAddr,
+        /// The bytes that were read of it already.
+        rest: Vec<u8>,
+    },
+    /// One end of a socket pair whose other end is in this process.
+    Pair(std::os::unix::net::UnixStream),
+}
+
+impl Worker {
+    /// Takes it in as a connection of `listener` on this thread.
+    pub fn adopt(&self, adopted: AdoptedSocket, listener: &Arc<Listener>) {
+        let socket = match adopted {
+            AdoptedSocket::WebSocket { stream, address, rest } => {
+                TcpStream::from_std(stream).map(|stream| NewSocket::WebSocket(stream, address, rest))
+            }
+            AdoptedSocket::Pair(stream) => UnixStream::from_std(stream).map(NewSocket::Unix),
+        };
+        match socket {
+            Ok(socket) => admit(&self.broker, &self.inbox, listener, socket),
+            Err(error) => tracing::warn!(%error, listener = %listener.name, "a connection cannot be taken over"),
+        }
+    }
+}
