@@ -13,7 +13,7 @@ use crate::refusal::ConnectError;
 use crate::session::takeover::{AttachRequest, IN_USE, MAX_TAKEOVER_TRIES, NO_QUORUM};
 use crate::session::{SessionBinding, previous, takeover};
 use crate::{Broker, routes, stats};
-use nightjar_base::{ClientId, IncarnationId};
+use nightjar_base::{ClientId, IncarnationId, SessionId, ShardId};
 use nightjar_mqtt::{Connect, ReasonCode};
 use nightjar_platform::task;
 use nightjar_policy::Rights;
@@ -50,6 +50,13 @@ pub(crate) struct SessionStart {
     pub(crate) unconfirmed_ids: Vec<u16>,
     pub(crate) filters: Filters,
     pub(crate) replays: Vec<RetainedReplay>,
+}
+
+impl SessionStart {
+    /// Where the session's queue is, if it is persistent.
+    pub(crate) fn queue(&self) -> Option<(ShardId, SessionId)> {
+        self.binding.filter(|binding| binding.queue).map(|binding| (binding.shard, binding.session))
+    }
 }
 
 /// The messages of a session's queue that its client may have, by sequence.

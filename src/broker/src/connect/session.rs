@@ -5,39 +5,25 @@
 //! ```
 //! A transient session without a will stores nothing, so it waits for nothing.
 
-use crate::connect::acquire_session::{AuthenticatedClient, FOREIGN_SESSION, SessionStart};
+use crate::connect::acquire_session::{AuthenticatedClient, FOREIGN_SESSION};
 use crate::connect::handshake::ConnectRequest;
 use crate::connect::negotiate::generated_id;
 use crate::connect::places::{AddressPlace, Places};
-use crate::connect::{acquire_session, authenticate, handshake, places};
+use crate::connect::{acquire_session, authenticate, enter, handshake, places};
 use crate::connection::Connection;
-use crate::connection::queued_jobs::QueuedJobs;
-use crate::connection::reauthentication::Reauthentication;
-use crate::connection::unfinished::UnfinishedPacket;
-use crate::deliver::backlog;
-use crate::limits::quotas::{Throttle, UserQuota};
 use crate::listener::{Arrival, Ingress};
-use crate::loops::{BRIDGE_PROPERTY, CLOCK_PROPERTY, connects_as_bridge, is_nightjar};
-use crate::outbound::client::{ClientHandle, CloseReason, ConnectionInfo};
+use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::flush::FlushInbox;
-use crate::outbound::retained_replay::RetainedReplay;
 use crate::refusal::{ConnectError, ConnectRefused, client_maximum, send_connack};
-use crate::registry::ClientLock;
-use crate::routes::route::RouteCache;
 use crate::session::takeover::NO_QUORUM;
 use crate::session::wills::interval_as_expiry;
-use crate::session::{SessionBinding, takeover};
-use crate::{Broker, drain, groups, ids, rights, stats, trace};
-use nightjar_auth::shown_user;
+use crate::{Broker, drain, stats};
 use nightjar_base::ClientId;
-use nightjar_flow::{Inbound, Liveness, Outbound};
-use nightjar_mqtt::topic::is_shared;
-use nightjar_mqtt::{ConnAck, Connect, Message, Packet, PacketType, ReasonCode, Version, encode};
-use nightjar_policy::{Rights, is_bridge};
+use nightjar_mqtt::{ConnAck, Connect, Message, ReasonCode};
+use nightjar_policy::is_bridge;
 use nightjar_shard::Will;
-use nightjar_telemetry::escape;
 use nightjar_transport::{Socket, TlsInfo};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 /// Takes a connection from its CONNECT to the point where packets can flow.
 pub(crate) async fn attach(
@@ -137,7 +123,7 @@ async fn start_session(
         Ok(start) => start,
         Err(refused) => return Err(refuse(&client.socket, connect, refused).await),
     };
-    Ok((new_connection(broker, client, &client_lock, rights, will, start, user_quota), places))
+    Ok((enter::connect(broker, client, &client_lock, rights, will, start, user_quota), places))
 }
 
 /// Waits until this node knows every change of users that was answered: it does while it has a lease.
@@ -174,186 +160,6 @@ fn will_of(will: &nightjar_mqtt::Will) -> Will {
     // [MQTT-3.3.2-6]: the will's expiry interval counts from its publication, see `leave`.
     message.expires = will.message_expiry.map(interval_as_expiry);
     Will { message: Arc::new(message), delay: will.delay }
-}
-
-/// Creates the connection and sends CONNACK; the session's messages follow [MQTT-3.2.0-1].
-fn new_connection(
-    broker: &Arc<Broker>,
-    client: AuthenticatedClient,
-    client_lock: &ClientLock<'_>,
-    rights: Rights,
-    will: Option<Will>,
-    start: SessionStart,
-    user_quota: UserQuota,
-) -> Connection {
-    let AuthenticatedClient { socket, ingress, tls, inbox, connect, rest, limits, access, authenticated } = client;
-    let connect = &*connect;
-    let (version, assigned) = (connect.version, connect.client_id.is_empty());
-    let session = start.binding.as_ref().filter(|binding| binding.queue).map(|d| (d.shard, d.session));
-    let mut out = Outbound::new(limits.window(connect), start.head, start.subscriber.first_unsent());
-    start.exchanges.packet_ids.iter().for_each(|(sequence, packet_id)| out.keep(*sequence, *packet_id));
-    out.keep_sent(start.exchanges.sent.iter().copied());
-    let mut state = limits.sending_state(connect, out, session);
-    (state.certainly_sent, state.in_flight_before) = (start.certainly_sent, start.exchanges.in_flight_before);
-    state.set_rights(&rights, None);
-    start.subscriber.set_owner(&authenticated.identity, rights);
-    let connection_id = start.subscriber.id;
-    let client_id = Arc::clone(&start.subscriber.client_id);
-    // A persistent session's subscriber outlives connections, so each connection gets a number of its own.
-    let connection_id = if session.is_some() { broker.ids.new_id() } else { connection_id };
-    let keep_alive = limits.keep_alive(connect);
-    let identity = Arc::clone(&authenticated.identity);
-    let info = ConnectionInfo {
-        ingress,
-        tls: tls.map(Box::new),
-        identity,
-        keep_alive: keep_alive.unwrap_or(connect.keep_alive),
-        clean_start: connect.clean_start,
-        present: start.present,
-        expiry: limits.expiry(connect),
-        epoch: start.binding.as_ref().map_or(0, |binding| binding.epoch),
-        since: broker.clock.now(),
-    };
-    let client = Arc::new_cyclic(|client| {
-        state.client = Weak::clone(client);
-        ClientHandle::new(
-            connection_id,
-            client_id,
-            version,
-            info,
-            socket,
-            inbox,
-            Arc::clone(&broker.backlog_reader),
-            &start.subscriber,
-            state,
-        )
-    });
-    let credentials_expire = client.info.proof_ends(authenticated.identity.expires);
-    let mut bytes = Vec::new();
-    let mut connack = limits.connack(connect, &client.client_id, assigned, start.present, keep_alive);
-    connack.properties.authentication_method = authenticated.method.clone();
-    if is_nightjar(connect) {
-        let clock = broker.loops.clock(broker.clock.now());
-        let told = [(BRIDGE_PROPERTY.to_owned(), ids::broker_id_hex(broker)), (CLOCK_PROPERTY.to_owned(), clock)];
-        connack.properties.user_properties.extend(told);
-    }
-    connack.properties.authentication_data = authenticated.data;
-    encode(&Packet::ConnAck(Box::new(connack)), version, &mut bytes);
-    {
-        let mut state = client.lock();
-        // A CONNACK that is too large for the client cannot be sent [MQTT-3.1.2-24], and nothing can follow without
-        // it.
-        if state.takes(bytes.len()) {
-            state.packet(&bytes);
-        } else {
-            state.close = Some(CloseReason::TooSmall);
-        }
-        for sequence in &start.exchanges.received {
-            let packet_id = state.out.release_again(*sequence);
-            state.acknowledge(PacketType::PubRel, packet_id, ReasonCode::Success);
-        }
-        state.lagging = session.is_some();
-        start.replays.into_iter().for_each(|replay| state.replays.push_back(replay));
-        client.schedule(&mut state);
-    }
-    stats::add(|s| &s.connections, 1);
-    tracing::info!(
-        client = %escape(&client.client_id), user = %escape(client.info.identity.user.as_deref().map(shown_user).unwrap_or_default()),
-        address = %client.info.ingress.client_address, listener = %client.info.ingress.listener.name,
-        transport = client.info.ingress.transport.name(), version = version as u8, clean = connect.clean_start,
-        present = start.present, keep_alive = connect.keep_alive, expiry = client.info.expiry, "connected"
-    );
-    if trace::is_enabled() {
-        trace::connected(broker.clock.now(), client.traced(), start.present);
-    }
-    client_lock.connect(&client);
-    // Those that are muted too: they have no route, and may get one again.
-    let shares: Vec<Arc<str>> = start.filters.keys().filter(|filter| is_shared(filter)).cloned().collect();
-    broker.presence.connected(&client);
-    *start.subscriber.filters() = start.filters;
-    shares.iter().for_each(|share| groups::join(broker, share, &client));
-    if let Some(session) = session {
-        // Before any new message: the packet identifiers of these are in use.
-        groups::resume_held(broker, &client, session);
-    }
-    start.subscriber.connected(Arc::clone(&client));
-    if session.is_some() && !client.lock().replays.is_empty() {
-        // Messages that are retained from here on arrive live, so a resumed replay may leave them out.
-        let ceilings = RetainedReplay::ceilings(broker);
-        client.lock().replays.iter_mut().for_each(|replay| replay.asked_at(&ceilings));
-    }
-    rights::catch_up(broker, &client, &start.subscriber, &access);
-    let unusable = client.lock().close;
-    // The broker may have begun to stop before this connection was registered.
-    let stopping = broker.drain.is_stopping().then_some(CloseReason::ShuttingDown);
-    // So may a connection of another node.
-    let ours = |of: &SessionBinding| takeover::still_owns(broker, of, &start.subscriber);
-    let lost = start.binding.as_ref().is_some_and(|of| !ours(of)).then_some(CloseReason::TakenOver);
-    if let Some(close) = unusable.or(stopping).or(lost) {
-        client.close(close);
-    }
-    if session.is_some() && !start.subscriber.rights().is_open() {
-        // While it was away its rights were not asked for.
-        broker.routes.changed();
-    }
-    if session.is_some() {
-        backlog::read_next_page(broker, &client);
-    }
-    shares.iter().filter_map(|share| broker.groups.get(share)).for_each(|group| groups::hand_out(broker, &group));
-    let now = broker.clock.tick();
-    let announced = if version == Version::V5 { limits.receive_maximum.into() } else { 65_535 };
-    let alias_maximum = if version == Version::V5 { limits.topic_alias_maximum } else { 0 };
-    let throttle = Throttle::new(limits.rate, user_quota.as_ref().map(|quota| (limits.user_rate, &quota.rates)));
-    let own = client.info.ingress.listener.settings().bridge;
-    let is_bridge_connection = own || connects_as_bridge(connect);
-    if is_bridge_connection {
-        broker.loops.bridge_connected(&client.client_id, start.subscriber.id, own);
-    }
-    if start.subscriber.set_bridge_connection(is_bridge_connection) {
-        broker.routes.changed();
-    }
-    Connection {
-        broker: Arc::clone(broker),
-        is_bridge_connection,
-        has_bridge_flag: connect.bridge,
-        subscriber: start.subscriber,
-        binding: start.binding,
-        expiry: client.info.expiry,
-        connect_expiry: if version == Version::V5 { connect.properties.session_expiry } else { 0 },
-        unconfirmed_ids: (!start.unconfirmed_ids.is_empty())
-            .then(|| Box::new(start.unconfirmed_ids.into_iter().collect())),
-        needs_barrier: false,
-        inbound: Inbound::new(announced, alias_maximum, start.inbound),
-        routes: RouteCache::default(),
-        ops: Vec::new(),
-        acks: Vec::new(),
-        queued_jobs: QueuedJobs::default(),
-        waits_for: None,
-        new_replays: Vec::new(),
-        window_opened: false,
-        store_backpressure: false,
-        now: broker.clock.now(),
-        yield_next: false,
-        yielded: false,
-        ending: false,
-        finished: false,
-        partial: rest,
-        unfinished: UnfinishedPacket::default(),
-        held: 0,
-        received: 0,
-        scratch: Vec::new(),
-        liveness: Liveness::new(keep_alive.unwrap_or(connect.keep_alive), now),
-        timer_slot: None,
-        will,
-        client,
-        pause: None,
-        limits,
-        control_requests: None,
-        throttle,
-        user_quota: user_quota.map(Box::new),
-        credentials_expire,
-        renewal: authenticated.method.map(|method| Box::new(Reauthentication::new(method))),
-    }
 }
 
 /// Tells a client why it is not let in, in the words of its version.

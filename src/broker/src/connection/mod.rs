@@ -1,4 +1,4 @@
-//! The task of one connection: reads ([`read`]), handles all packets of a read, and collects the results.
+//! The task of one connection: reads ([`read`]), handles all packets of a read, and collects the [`results`].
 //!
 //! Everything between two waits is synchronous. Packets become operations, acknowledgements and deliveries. At the end
 //! of a read the operations are submitted together, and the acknowledgements are sent at once or when their operations
@@ -13,6 +13,8 @@ pub(crate) mod queued_jobs;
 pub(crate) mod read;
 pub(crate) mod reauthentication;
 mod refusals;
+mod results;
+pub(crate) mod start;
 pub(crate) mod subscribe;
 pub(crate) mod timeouts;
 pub(crate) mod timers;
@@ -22,26 +24,22 @@ use crate::cluster::api::BoxFuture;
 use crate::connection::flush_outbox::{discard, drain};
 use crate::connection::queued_jobs::QueuedJobs;
 use crate::connection::reauthentication::Reauthentication;
-use crate::connection::subscribe::wait_for_barrier;
+use crate::connection::results::ReadResults;
 use crate::connection::unfinished::UnfinishedPacket;
 use crate::deliver::backlog;
 use crate::disconnect::DisconnectCause;
 use crate::limits::Limits;
 use crate::limits::quotas::{QuotaGuard, Throttle};
 use crate::outbound::client::{ClientHandle, CloseReason};
-use crate::outbound::retained_replay::RetainedReplay;
-use crate::outbound::send_state;
-use crate::outbound::send_state::PendingAck;
 use crate::outbound::subscriber::Subscriber;
 use crate::routes::route::RouteCache;
 use crate::session::SessionBinding;
 use crate::{Broker, groups, trace};
-use nightjar_base::{Position, ShardId, Wall};
+use nightjar_base::Wall;
 use nightjar_flow::{Inbound, Liveness};
 use nightjar_mqtt::Version;
 use nightjar_platform::task;
-use nightjar_shard::{Op, Will};
-use nightjar_store::Waiter;
+use nightjar_shard::Will;
 use nightjar_telemetry::escape;
 use std::collections::HashSet;
 use std::future::poll_fn;
@@ -54,83 +52,69 @@ const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the end of a connection waits for its messages to reach other nodes. A dead node is given up after two seconds.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An acknowledgement of this read, and whether it must wait for the ops of this read.
-pub(crate) struct Ack {
-    pub(crate) durable: bool,
-    pub(crate) pending: PendingAck,
-}
-
 /// The task of one client, from CONNACK to the end of its session's attachment.
 ///
 /// It lives on the thread that accepted the socket, and no other thread touches it: they reach the client through its
 /// [`ClientHandle`]. [`run`](Self::run) reads, handles all packets of a read without waiting, submits their operations
 /// together, and queues the acknowledgements behind them.
 pub(crate) struct Connection {
-    pub(crate) broker: Arc<Broker>,
-    pub(crate) client: Arc<ClientHandle>,
-    pub(crate) subscriber: Arc<Subscriber>,
-    pub(crate) binding: Option<SessionBinding>,
+    broker: Arc<Broker>,
+    client: Arc<ClientHandle>,
+    subscriber: Arc<Subscriber>,
+    binding: Option<SessionBinding>,
     /// The session expiry interval in force, in seconds.
-    pub(crate) expiry: u32,
+    expiry: u32,
     /// The one that a v5 client asked for at CONNECT.
-    pub(crate) connect_expiry: u32,
-    pub(crate) inbound: Inbound,
-    pub(crate) routes: RouteCache,
-    pub(crate) ops: Vec<(ShardId, Op)>,
-    pub(crate) acks: Vec<Ack>,
+    connect_expiry: u32,
+    inbound: Inbound,
+    routes: RouteCache,
+    results: ReadResults,
     /// Shared subscriptions in whose queues its messages wait, which is not applied yet.
-    pub(crate) queued_jobs: QueuedJobs,
-    /// Submitted ahead of this read's ops; its acknowledgements wait for it too.
-    pub(crate) waits_for: Option<Position>,
-    /// Replays that this read's SUBSCRIBE packets asked for.
-    pub(crate) new_replays: Vec<RetainedReplay>,
+    queued_jobs: QueuedJobs,
+
     /// The client has published something for the store: its packets are held back while the store is behind.
-    pub(crate) store_backpressure: bool,
-    /// The time of this read.
-    pub(crate) now: Wall,
-    /// The client has acknowledged something in this read.
-    pub(crate) window_opened: bool,
+    store_backpressure: bool,
+
     /// Bytes that were read and not handled: packets that are held back, and the beginning of the next one.
-    pub(crate) partial: Vec<u8>,
+    partial: Vec<u8>,
     /// What `partial` counts among the unfinished packets of all connections.
-    pub(crate) unfinished: UnfinishedPacket,
+    unfinished: UnfinishedPacket,
     /// The length of the packets that are held back.
-    pub(crate) held: usize,
+    held: usize,
     /// Bytes read on this connection, from 0 again after the largest number.
-    pub(crate) received: u32,
-    pub(crate) scratch: Vec<u8>,
-    pub(crate) liveness: Liveness,
+    received: u32,
+    scratch: Vec<u8>,
+    liveness: Liveness,
     /// The slot of this connection's next check, see [`timers`].
-    pub(crate) timer_slot: Option<u64>,
-    pub(crate) will: Option<Will>,
+    timer_slot: Option<u64>,
+    will: Option<Will>,
     /// The limits in force. What CONNACK has promised stays.
-    pub(crate) limits: Arc<Limits>,
+    limits: Arc<Limits>,
     /// Its requests to change users, groups and roles. Hardly any client has some.
-    pub(crate) control_requests: Option<crate::dynsec::control_topic::ControlRequests>,
-    pub(crate) throttle: Option<Box<Throttle>>,
+    control_requests: Option<crate::dynsec::control_topic::ControlRequests>,
+    throttle: Option<Box<Throttle>>,
     /// Its share of its user's connections.
-    pub(crate) user_quota: Option<Box<QuotaGuard<Arc<str>>>>,
-    pub(crate) credentials_expire: Option<Wall>,
+    user_quota: Option<Box<QuotaGuard<Arc<str>>>>,
+    credentials_expire: Option<Wall>,
     /// The state of an enhanced authentication, for re-authentication.
-    pub(crate) renewal: Option<Box<Reauthentication>>,
-    /// This read contained a SUBSCRIBE. Hold the SUBACK back until all nodes route to the new subscription.
-    pub(crate) needs_barrier: bool,
+    renewal: Option<Box<Reauthentication>>,
+
     /// QoS 2 messages of earlier connections that some shards may lack.
     #[allow(clippy::box_collection, reason = "seldom there")]
-    pub(crate) unconfirmed_ids: Option<Box<HashSet<u16>>>,
+    unconfirmed_ids: Option<Box<HashSet<u16>>>,
     /// Whether it is a bridge, of our own or of another broker; and whether it set the bridge flag in CONNECT.
-    pub(crate) is_bridge_connection: bool,
-    pub(crate) has_bridge_flag: bool,
+    is_bridge_connection: bool,
+    has_bridge_flag: bool,
     /// The last read brought so many packets that other connections go first.
-    pub(crate) yield_next: bool,
+    yield_next: bool,
     /// It has yielded to other connections since its last read.
-    pub(crate) yielded: bool,
+    yielded: bool,
     /// The connection is about to end: packets that are held back are handled at once.
-    pub(crate) ending: bool,
+    ending: bool,
     /// All that follows from its end is done.
-    pub(crate) finished: bool,
+    finished: bool,
     /// A wait during which the client's packets are held back: it has published too much, or the store is behind.
-    pub(crate) pause: Option<std::pin::Pin<Box<dyn Future<Output = ()> + Send>>>,
+    pause: Option<std::pin::Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
 /// Whatever ends the task, a panic or the end of its thread: the connection leaves as it should.
@@ -254,55 +238,13 @@ impl Connection {
 
     /// Submits the ops of this read together, lines up its acknowledgements, and uses the room that it made.
     fn finish_read(&mut self) {
-        if !self.ops.is_empty() || !self.acks.is_empty() {
-            self.submit();
-        }
-        if std::mem::take(&mut self.window_opened) {
-            self.window_opened();
-        }
-    }
-
-    fn submit(&mut self) {
-        let client = &self.client;
-        let store = &self.broker.store;
-        let needs_barrier = std::mem::take(&mut self.needs_barrier);
-        let waits = needs_barrier || self.acks.iter().any(|ack| ack.durable) || !self.new_replays.is_empty();
-        let waiter = waits.then(|| Arc::clone(client) as Arc<dyn Waiter>);
-        // Held over the submission, so that it cannot become durable before its acknowledgements are lined up.
-        let mut state = client.lock();
-        let position = match waiter {
-            waiter if !self.ops.is_empty() => Some(store.submit(&mut self.ops, waiter)),
-            Some(waiter) => Some(store.barrier(waiter)),
-            None => None,
-        };
-        if let Some(position) = position {
+        if !self.results.is_empty()
+            && let Some(position) = self.results.submit(&self.broker, &self.client, self.binding.as_ref())
+        {
             self.queued_jobs.submitted(position);
         }
-        self.waits_for = None;
-        for ack in self.acks.drain(..) {
-            let held = needs_barrier && matches!(ack.pending, PendingAck::Packet(_));
-            let position = position.filter(|_| ack.durable || held);
-            state.queue_ack(
-                position.map(|position| if held { send_state::before_barrier(position) } else { position }),
-                ack.pending,
-            );
-        }
-        if let (true, Some(position)) = (needs_barrier, position) {
-            let replays = std::mem::take(&mut self.new_replays);
-            let session = self.binding.filter(|binding| binding.queue).map(|binding| binding.shard);
-            state.replays_at_barrier += 1;
-            task::spawn(wait_for_barrier(Arc::clone(&self.broker), Arc::clone(client), session, position, replays));
-        }
-        for mut replay in self.new_replays.drain(..) {
-            replay.wait_for(position.unwrap_or_default());
-            state.replays.push_back(replay);
-            self.window_opened = true;
-        }
-        if std::mem::take(&mut state.awaits_replays) {
-            state.end_replays();
-        }
-        if !state.outbox.is_empty() {
-            client.schedule(&mut state);
+        if std::mem::take(&mut self.results.window_opened) {
+            self.window_opened();
         }
     }
 

@@ -1,7 +1,7 @@
 //! Handles the packets of a client.
 
 use crate::access::{DeniedPublish, MayPublish};
-use crate::connection::{Ack, Connection};
+use crate::connection::Connection;
 use crate::disconnect::DisconnectCause;
 use crate::loops::{LoopVerdict, Sender};
 use crate::message::MessageView;
@@ -11,7 +11,6 @@ use crate::publish::{Outcome, admission};
 use crate::routes::route::Route;
 use crate::topics::Seen;
 use crate::{groups, loops, publish, stats, trace};
-use nightjar_base::{SessionId, ShardId};
 use nightjar_flow::{Acked, Arrival, SharedMessage, digest};
 use nightjar_mqtt::{
     Disconnect, Frame, Packet, PacketType, PublishRef, QoS, ReasonCode, Version, decode, decode_publish, topic,
@@ -23,7 +22,7 @@ impl Connection {
     /// Handles one packet. Its results are collected and leave at the end of the read.
     pub(crate) fn handle(&mut self, frame: &Frame<'_>) -> Result<(), DisconnectCause> {
         if trace::is_enabled() {
-            trace::received(self.now, self.client.traced(), frame);
+            trace::received(self.results.now, self.client.traced(), frame);
         }
         if frame.kind == PacketType::Publish {
             let publish = decode_publish(frame, self.client.version)?;
@@ -83,7 +82,7 @@ impl Connection {
                 return self.acknowledge(PacketType::PubRec, publish.packet_id, ReasonCode::Success, false);
             }
         }
-        let before = self.ops.len();
+        let before = self.results.ops.len();
         let mut verdict = LoopVerdict::Plain;
         let cut_off = publish.qos > QoS::AtMostOnce
             && (self.broker.cluster.has_lost_quorum() || (self.ending && self.broker.cluster.lacks_quorum_for_now()));
@@ -106,14 +105,21 @@ impl Connection {
                     subscriber: &self.subscriber,
                     is_bridge_connection: self.is_bridge_connection,
                     since: self.client.info.since,
-                    now: self.now,
+                    now: self.results.now,
                 };
                 verdict = loops::check(&self.broker, &from, publish, &route);
             }
             self.accept(publish, arrival, &route, &verdict)?
         };
         if trace::is_enabled() {
-            trace::routed(self.now, self.client.traced(), &route.topic, publish, reason.code, route.receivers());
+            trace::routed(
+                self.results.now,
+                self.client.traced(),
+                &route.topic,
+                publish,
+                reason.code,
+                route.receivers(),
+            );
         }
         if reason.code.is_error() {
             self.log_refused("PUBLISH", &route.topic, reason);
@@ -127,7 +133,8 @@ impl Connection {
             return Err(DisconnectCause::LimitReached(limit));
         }
         // A message that arrived here before is acknowledged when it is durable, as it was then.
-        let durable = self.ops.len() > before || self.waits_for.is_some() || matches!(verdict, LoopVerdict::Known);
+        let durable =
+            self.results.ops.len() > before || self.results.waits_for_earlier || matches!(verdict, LoopVerdict::Known);
         match publish.qos {
             QoS::AtMostOnce => Ok(()),
             QoS::AtLeastOnce => {
@@ -149,12 +156,12 @@ impl Connection {
     #[inline]
     fn note_published(&self, route: &Route, publish: &PublishRef<'_>) {
         let topics = &self.broker.topics;
-        topics.published(route.source, self.now);
+        topics.published(route.source, self.results.now);
         // A request to change users may hold a password.
         if topics.is_followed() && !self.broker.dynsec.is_reserved(&route.topic) {
             let (qos, retain, payload) = (publish.qos, publish.retain, publish.payload);
             let seen = Seen { qos, retain, payload };
-            topics.moved((&route.topic, &self.client.client_id), &seen, self.now);
+            topics.moved((&route.topic, &self.client.client_id), &seen, self.results.now);
         }
     }
 
@@ -252,8 +259,8 @@ impl Connection {
                 _ => Ok(ReasonCode::PayloadFormatInvalid.into()),
             };
         }
-        let now = self.now;
-        let before = self.ops.len();
+        let now = self.results.now;
+        let before = self.results.ops.len();
         self.queued_jobs.forget(|| broker.store.applied());
         let mut queued_jobs = Vec::new();
         let is_outdated = matches!(verdict, LoopVerdict::Outdated(_));
@@ -281,9 +288,9 @@ impl Connection {
                 Err(limit) => Outcome::Refused(limit),
                 Ok(admitted) if publish.retain && !is_outdated => match admission::admit_retained(broker, &source) {
                     Ok(()) => {
-                        let (outcome, position) =
-                            publish::deliver_retained(broker, &source, route, admitted, &mut self.ops, now);
-                        (self.waits_for, self.store_backpressure) = (Some(position), true);
+                        let outcome =
+                            publish::deliver_retained(broker, &source, route, admitted, &mut self.results.ops, now);
+                        (self.results.waits_for_earlier, self.store_backpressure) = (true, true);
                         outcome
                     }
                     Err(limit) => {
@@ -291,7 +298,7 @@ impl Connection {
                         Outcome::Refused(limit)
                     }
                 },
-                Ok(admitted) => publish::deliver_admitted(broker, &source, route, admitted, &mut self.ops, now),
+                Ok(admitted) => publish::deliver_admitted(broker, &source, route, admitted, &mut self.results.ops, now),
             }
         };
         if outcome == Outcome::NoSubscribers {
@@ -299,7 +306,7 @@ impl Connection {
         }
         self.scratch = scratch;
         self.queued_jobs.note(queued_jobs);
-        self.store_backpressure |= self.ops.len() > before || route.remote_routes.is_some();
+        self.store_backpressure |= self.results.ops.len() > before || route.remote_routes.is_some();
         Ok(match outcome {
             Outcome::NoSubscribers if publish.retain => ReasonCode::Success.into(),
             _ => outcome.reason(),
@@ -321,7 +328,7 @@ impl Connection {
         if let Some(of) = self.binding.filter(|of| of.queue) {
             self.record_publication(of, packet_id);
             let session = of.session;
-            self.ops.push((
+            self.results.ops.push((
                 of.shard,
                 match digest {
                     0 => Op::InboundReceived { session, packet_id },
@@ -340,7 +347,7 @@ impl Connection {
         if self.end_exchange(packet_id, known) {
             return self.acknowledge(PacketType::PubComp, packet_id, reason, true);
         }
-        let durable = !self.ops.is_empty() && !self.broker.cluster.is_standalone();
+        let durable = !self.results.ops.is_empty() && !self.broker.cluster.is_standalone();
         self.acknowledge(PacketType::PubComp, packet_id, reason, durable)
     }
 
@@ -348,7 +355,7 @@ impl Connection {
     fn end_exchange(&mut self, packet_id: u16, known: bool) -> bool {
         self.forget_publication(packet_id, known);
         let Some(binding) = self.binding.filter(|binding| binding.queue && known) else { return false };
-        self.ops.push((binding.shard, Op::InboundReleased { session: binding.session, packet_id }));
+        self.results.ops.push((binding.shard, Op::InboundReleased { session: binding.session, packet_id }));
         true
     }
 
@@ -360,7 +367,7 @@ impl Connection {
         durable: bool,
     ) -> Result<(), DisconnectCause> {
         let reason = reason.into();
-        self.acks.push(Ack { durable, pending: PendingAck::Ack { kind, packet_id, reason } });
+        self.results.answer(PendingAck::Ack { kind, packet_id, reason }, durable);
         Ok(())
     }
 
@@ -370,7 +377,7 @@ impl Connection {
         if self.client.version != Version::V5 {
             return Ok(());
         }
-        let in_this_read = self.acks.len();
+        let in_this_read = self.results.answers();
         if self.inbound.held() + in_this_read < usize::from(self.limits.receive_maximum) {
             // Most reads bring fewer messages than the maximum, so those of earlier reads need not be counted.
             if self.limits.receive_maximum > 256 {
@@ -378,14 +385,8 @@ impl Connection {
             }
         }
         let pending = self.client.lock().pending_pubacks();
-        let here = if more == 0 { 0 } else { self.pubacks_in_this_read() };
+        let here = if more == 0 { 0 } else { self.results.durable_pubacks() };
         Ok(self.inbound.check_quota(pending + here, self.client.info.ingress.strict)?)
-    }
-
-    fn pubacks_in_this_read(&self) -> usize {
-        let is_durable_puback =
-            |ack: &&Ack| ack.durable && matches!(ack.pending, PendingAck::Ack { kind: PacketType::PubAck, .. });
-        self.acks.iter().filter(is_durable_puback).count()
     }
 
     /// PUBACK, PUBCOMP, or a PUBREC that refuses the message.
@@ -438,45 +439,24 @@ impl Connection {
     fn record_ack(&mut self, acked: Acked) -> Result<(), DisconnectCause> {
         match (acked, self.binding.filter(|binding| binding.queue)) {
             (Acked::Complete(sequence), Some(binding)) => {
-                self.record_sequence((binding.shard, binding.session), sequence, false);
-                self.window_opened = true;
+                self.results.record_sequence((binding.shard, binding.session), sequence, false);
+                self.results.window_opened = true;
             }
             (Acked::CompleteShared(SharedMessage { queue, sequence }), _) => {
-                self.record_sequence(queue, sequence, false);
-                self.window_opened = true;
+                self.results.record_sequence(queue, sequence, false);
+                self.results.window_opened = true;
             }
             (Acked::ReceivedShared(SharedMessage { queue, sequence }), _) => {
-                self.record_sequence(queue, sequence, true);
+                self.results.record_sequence(queue, sequence, true);
             }
-            (Acked::Complete(_), None) => self.window_opened = true,
+            (Acked::Complete(_), None) => self.results.window_opened = true,
             (Acked::Received(sequence), Some(binding)) => {
-                self.record_sequence((binding.shard, binding.session), sequence, true);
+                self.results.record_sequence((binding.shard, binding.session), sequence, true);
             }
             (Acked::Misplaced, _) => return Err(protocol("an acknowledgement that belongs to another QoS")),
             _ => {}
         }
         Ok(())
-    }
-
-    /// Adds `sequence` to the last op, if that is of the same kind: one op for all acknowledgements in a row.
-    fn record_sequence(&mut self, (shard, session): (ShardId, SessionId), sequence: u64, received: bool) {
-        match self.ops.last_mut() {
-            Some((at, Op::RemoveEntries { sequences, session: of })) if !received && (*at, *of) == (shard, session) => {
-                sequences.push(sequence);
-            }
-            Some((at, Op::PubrecReceived { sequences, session: of })) if received && (*at, *of) == (shard, session) => {
-                sequences.push(sequence);
-            }
-            _ => {
-                let sequences = vec![sequence];
-                let op = if received {
-                    Op::PubrecReceived { session, sequences }
-                } else {
-                    Op::RemoveEntries { session, sequences }
-                };
-                self.ops.push((shard, op));
-            }
-        }
     }
 
     fn disconnect(&mut self, disconnect: &Disconnect) -> DisconnectCause {

@@ -63,12 +63,12 @@ impl Connection {
                     _ => false,
                 }
         };
-        if self.has_publications() && !self.ops.iter().rev().any(noted) {
+        if self.has_publications() && !self.results.ops.iter().rev().any(noted) {
             let message = Arc::new(Message::new("", &[], &[]));
             let (targets, variants) = (Vec::new(), Box::default());
             // Of no message: one that does have receivers here is another one.
-            let note = Op::EnqueueOnce { id, digest: 0, message, targets, variants, now: self.now };
-            self.ops.push((of.shard, note));
+            let note = Op::EnqueueOnce { id, digest: 0, message, targets, variants, now: self.results.now };
+            self.results.ops.push((of.shard, note));
         }
     }
 
@@ -82,7 +82,7 @@ impl Connection {
         let session = (binding.shard, binding.session);
         for shard in (0..self.broker.store.shard_count()).map(ShardId) {
             if may_be_elsewhere || self.broker.store.lock(shard).has_publisher(session) {
-                self.ops.push((shard, Op::ForgetPublications { session, numbers: vec![packet_id.into()] }));
+                self.results.ops.push((shard, Op::ForgetPublications { session, numbers: vec![packet_id.into()] }));
             }
         }
     }

@@ -215,7 +215,7 @@ impl Connection {
 
     fn handle_all(&mut self, input: &[u8]) -> (usize, Result<(), DisconnectCause>) {
         self.refresh_routes();
-        self.now = self.broker.clock.now();
+        self.results.now = self.broker.clock.now();
         let (version, max_packet) = (self.client.version, self.limits.max_packet);
         let is_resuming = self.broker.cluster.is_resuming();
         let mut taken = 0;

@@ -28,7 +28,12 @@ impl Connection {
     /// Remembers the topic of a PUBLISH for which the connection ends.
     #[cold]
     pub(super) fn note_violation(&self, topic: &[u8], end: &DisconnectCause) {
-        self.broker.incidents.violated(&self.client, &String::from_utf8_lossy(topic), &end.describe(), self.now);
+        self.broker.incidents.violated(
+            &self.client,
+            &String::from_utf8_lossy(topic),
+            &end.describe(),
+            self.results.now,
+        );
     }
 
     /// An end that the broker forces on a client is a refusal too, unless what caused it is counted as one.

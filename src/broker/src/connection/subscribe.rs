@@ -3,7 +3,7 @@
 //! The order is: add the route, make the subscription durable, send SUBACK, send the retained messages. So everything
 //! that is published after the SUBACK is delivered, and a crash in between leaves at worst an unused route.
 
-use crate::connection::{Ack, Connection};
+use crate::connection::Connection;
 use crate::deliver::backlog;
 use crate::disconnect::DisconnectCause;
 use crate::limits::overload;
@@ -163,12 +163,12 @@ impl Connection {
         let is_known = known.is_some();
         let filter: Arc<str> = known.unwrap_or_else(|| filter.into());
         routes::add(&self.broker, &self.subscriber, &filter, options);
-        self.needs_barrier |= !self.broker.cluster.is_standalone();
+        self.results.needs_barrier |= !self.broker.cluster.is_standalone();
         self.subscriber.filters().insert(Arc::clone(&filter), options);
         if topic::is_shared(&filter) {
             groups::join(&self.broker, &filter, &self.client);
             // Messages that wait for the group may be for this member.
-            self.window_opened = true;
+            self.results.window_opened = true;
         }
         Ok(Granted { filter, options, replay, is_known })
     }
@@ -212,32 +212,32 @@ impl Connection {
         let replays = || granted.iter().filter(|grant| grant.replay);
         let renewed: HashSet<&str> = replays().filter(|grant| grant.is_known).map(|grant| &*grant.filter).collect();
         self.drop_replays(&renewed);
-        let (first, mut seen) = (self.new_replays.len(), HashSet::new());
+        let (first, mut seen) = (self.results.new_replays.len(), HashSet::new());
         for grant in replays().rev().filter(|grant| !renewed.contains(&*grant.filter) || seen.insert(&*grant.filter)) {
             let mut replay = RetainedReplay::new(Arc::clone(&grant.filter), grant.options, binding.is_some());
             replay.begin_at(since);
             replay.asked_at(retained_until);
-            self.new_replays.push(replay);
+            self.results.new_replays.push(replay);
         }
-        self.new_replays[first..].reverse();
+        self.results.new_replays[first..].reverse();
         let now = self.broker.clock.now();
         if let Some(binding) = binding.filter(|_| !granted.is_empty()) {
             let subscriptions = granted
                 .into_iter()
                 .map(|grant| Subscription { filter: grant.filter, options: grant.options, replay: grant.replay })
                 .collect();
-            self.ops.push((binding.shard, Op::Subscribe { session: binding.session, subscriptions, now }));
-        } else if !self.new_replays.is_empty() && self.broker.store.is_writable() {
+            self.results.ops.push((binding.shard, Op::Subscribe { session: binding.session, subscriptions, now }));
+        } else if !self.results.new_replays.is_empty() && self.broker.store.is_writable() {
             // Messages that were retained before the route was added must be among the retained ones, and those after
             // SUBACK must not be sent twice. On a full disk that wait could last for ever.
-            self.waits_for = Some(self.broker.store.submitted()).filter(|last| *last > self.broker.store.applied());
+            self.results.waits_for_earlier = self.broker.store.submitted() > self.broker.store.applied();
         }
     }
 
     /// Makes the replays of `filters` void, in one pass: a packet may have ten thousand of them.
     fn drop_replays(&mut self, filters: &HashSet<&str>) {
         if !filters.is_empty() {
-            self.new_replays.retain(|replay| !filters.contains(&**replay.filter()));
+            self.results.new_replays.retain(|replay| !filters.contains(&**replay.filter()));
             self.client.lock().drop_replays(filters);
         }
     }
@@ -260,7 +260,7 @@ impl Connection {
             if let Some((filter, _)) = known {
                 routes::remove(&self.broker, &self.subscriber, &filter);
                 if topic::is_shared(&filter) {
-                    groups::leave(&self.broker, &filter, &self.client, &mut self.ops);
+                    groups::leave(&self.broker, &filter, &self.client, &mut self.results.ops);
                 }
                 codes.push(ReasonCode::Success);
                 removed.push(filter);
@@ -273,7 +273,7 @@ impl Connection {
             self.drop_replays(&removed.iter().map(|filter| &**filter).collect());
         }
         if let Some(binding) = self.binding.filter(|binding| binding.queue && !removed.is_empty()) {
-            self.ops.push((binding.shard, Op::Unsubscribe { session: binding.session, filters: removed }));
+            self.results.ops.push((binding.shard, Op::Unsubscribe { session: binding.session, filters: removed }));
         }
         let packet = UnsubAck { packet_id: unsubscribe.packet_id, properties: AckProperties::default(), codes };
         self.answer(&Packet::UnsubAck(packet))
@@ -282,7 +282,7 @@ impl Connection {
     /// Queues an answer behind the operations of this read.
     fn answer(&mut self, packet: &Packet) -> Result<(), DisconnectCause> {
         // While the store is behind, the client is held back: its requests must not gather in memory.
-        self.store_backpressure |= !self.ops.is_empty();
+        self.store_backpressure |= !self.results.ops.is_empty();
         let mut bytes = Vec::new();
         encode(packet, self.client.version, &mut bytes);
         if !self.client.lock().takes(bytes.len()) {
@@ -292,8 +292,8 @@ impl Connection {
                 "the answer is larger than the client takes",
             ));
         }
-        let durable = !self.ops.is_empty() || self.waits_for.is_some();
-        self.acks.push(Ack { durable, pending: PendingAck::Packet(bytes.into_boxed_slice()) });
+        let durable = !self.results.ops.is_empty() || self.results.waits_for_earlier;
+        self.results.answer(PendingAck::Packet(bytes.into_boxed_slice()), durable);
         Ok(())
     }
 }

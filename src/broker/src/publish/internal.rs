@@ -39,7 +39,7 @@ pub(crate) fn publish(
         return publish::deliver_admitted(broker, &source, &route, admitted, ops, now);
     }
     match admission::admit_retained(broker, &source) {
-        Ok(()) => publish::deliver_retained(broker, &source, &route, admitted, ops, now).0,
+        Ok(()) => publish::deliver_retained(broker, &source, &route, admitted, ops, now),
         Err(_) if source.skip_full_queues => {
             publish::deliver_on_newest_route(broker, &source, &route, admitted, ops, now)
         }

@@ -18,7 +18,7 @@ use crate::publish::admission::Admitted;
 use crate::routes::route::Route;
 use crate::sys_topics::is_reserved_topic;
 use crate::{Broker, deliver, groups};
-use nightjar_base::{Position, ShardId, Wall};
+use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::{QoS, ReasonCode};
 use nightjar_policy::Policy;
 use nightjar_proposals::Publication;
@@ -159,12 +159,12 @@ pub(crate) fn deliver_retained(
     admitted: Admitted,
     ops: &mut Vec<(ShardId, Op)>,
     now: Wall,
-) -> (Outcome, Position) {
+) -> Outcome {
     let _delivering = broker.routes.retained_deliveries.read();
     let mut retained = Vec::with_capacity(1);
     retain(broker, source, &mut retained, now);
-    let position = broker.store.submit(&mut retained, None);
-    (deliver_on_newest_route(broker, source, route, admitted, ops, now), position)
+    broker.store.submit(&mut retained, None);
+    deliver_on_newest_route(broker, source, route, admitted, ops, now)
 }
 
 /// Delivers a retained message. A client that has subscribed since `route` was drawn gets it too.

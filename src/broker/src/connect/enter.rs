@@ -1,0 +1,205 @@
+//! A client that has its session is let in: it gets a handle and CONNACK, others find it, and its queue resumes.
+
+use crate::connect::acquire_session::{AuthenticatedClient, SessionStart};
+use crate::connect::authenticate::Authenticated;
+use crate::connection::Connection;
+use crate::connection::start::Start;
+use crate::deliver::backlog;
+use crate::limits::Limits;
+use crate::limits::quotas::UserQuota;
+use crate::loops::{BRIDGE_PROPERTY, CLOCK_PROPERTY, is_nightjar};
+use crate::outbound::client::{ClientHandle, CloseReason, ConnectionInfo};
+use crate::outbound::flush::FlushInbox;
+use crate::outbound::retained_replay::RetainedReplay;
+use crate::outbound::send_state::SendState;
+use crate::registry::ClientLock;
+use crate::session::{SessionBinding, takeover};
+use crate::{Broker, groups, ids, rights, stats, trace};
+use nightjar_auth::shown_user;
+use nightjar_flow::Outbound;
+use nightjar_mqtt::topic::is_shared;
+use nightjar_mqtt::{ConnAck, Connect, Packet, PacketType, ReasonCode, encode};
+use nightjar_policy::Rights;
+use nightjar_shard::Will;
+use nightjar_telemetry::escape;
+use nightjar_transport::Socket;
+use std::sync::{Arc, Weak};
+
+/// Creates the connection and sends CONNACK; the session's messages follow [MQTT-3.2.0-1].
+pub(super) fn connect(
+    broker: &Arc<Broker>,
+    client: AuthenticatedClient,
+    client_lock: &ClientLock<'_>,
+    rights: Rights,
+    will: Option<Will>,
+    mut start: SessionStart,
+    user_quota: UserQuota,
+) -> Connection {
+    let AuthenticatedClient { socket, ingress, tls, inbox, connect, rest, limits, access, authenticated } = client;
+    let Authenticated { identity, method, data } = authenticated;
+    let state = send_state(&connect, &limits, &start, &rights);
+    start.subscriber.set_owner(&identity, rights);
+    let info = ConnectionInfo {
+        ingress,
+        tls: tls.map(Box::new),
+        identity,
+        keep_alive: limits.keep_alive(&connect).unwrap_or(connect.keep_alive),
+        clean_start: connect.clean_start,
+        present: start.present,
+        expiry: limits.expiry(&connect),
+        epoch: start.binding.as_ref().map_or(0, |binding| binding.epoch),
+        since: broker.clock.now(),
+    };
+    let client = new_handle(broker, &start, info, socket, inbox, state);
+    let credentials_expire = client.info.proof_ends(client.info.identity.expires);
+
+    let mut connack = connack(broker, &client, &connect, &limits);
+    (connack.properties.authentication_method, connack.properties.authentication_data) = (method.clone(), data);
+    queue_connack(&client, connack, &mut start);
+    log_connected(broker, &client, &connect);
+
+    client_lock.connect(&client);
+    let shares = subscribe_again(broker, &client, &mut start);
+    rights::catch_up(broker, &client, &start.subscriber, &access);
+    close_if_overtaken(broker, &client, &start);
+    resume_queues(broker, &client, &start, &shares);
+
+    let SessionStart { subscriber, binding, inbound, unconfirmed_ids, .. } = start;
+    let start = Start {
+        client,
+        subscriber,
+        binding,
+        inbound,
+        unconfirmed_ids,
+        will,
+        limits,
+        user_quota,
+        credentials_expire,
+        method,
+        rest,
+    };
+    Connection::new(broker, &connect, start)
+}
+
+/// The state of sending, which goes on where the session's last connection has ended.
+fn send_state(connect: &Connect, limits: &Limits, start: &SessionStart, rights: &Rights) -> SendState {
+    let mut out = Outbound::new(limits.window(connect), start.head, start.subscriber.first_unsent());
+    start.exchanges.packet_ids.iter().for_each(|(sequence, packet_id)| out.keep(*sequence, *packet_id));
+    out.keep_sent(start.exchanges.sent.iter().copied());
+    let mut state = limits.sending_state(connect, out, start.queue());
+    (state.certainly_sent, state.in_flight_before) = (start.certainly_sent, start.exchanges.in_flight_before);
+    state.set_rights(rights, None);
+    state
+}
+
+fn new_handle(
+    broker: &Broker,
+    start: &SessionStart,
+    info: ConnectionInfo,
+    socket: Socket,
+    inbox: Arc<FlushInbox>,
+    mut state: SendState,
+) -> Arc<ClientHandle> {
+    let subscriber = &start.subscriber;
+    // A persistent session's subscriber outlives connections, so each connection gets a number of its own.
+    let id = if start.queue().is_some() { broker.ids.new_id() } else { subscriber.id };
+    let (client_id, backlog_reader) = (Arc::clone(&subscriber.client_id), Arc::clone(&broker.backlog_reader));
+    Arc::new_cyclic(|client| {
+        state.client = Weak::clone(client);
+        ClientHandle::new(id, client_id, state.version, info, socket, inbox, backlog_reader, subscriber, state)
+    })
+}
+
+/// The CONNACK that accepts the client. Another Nightjar learns by it who this one is.
+fn connack(broker: &Broker, client: &ClientHandle, connect: &Connect, limits: &Limits) -> ConnAck {
+    let assigned = connect.client_id.is_empty();
+    let mut connack =
+        limits.connack(connect, &client.client_id, assigned, client.info.present, limits.keep_alive(connect));
+    if is_nightjar(connect) {
+        let clock = broker.loops.clock(broker.clock.now());
+        let told = [(BRIDGE_PROPERTY.to_owned(), ids::broker_id_hex(broker)), (CLOCK_PROPERTY.to_owned(), clock)];
+        connack.properties.user_properties.extend(told);
+    }
+    connack
+}
+
+/// Puts CONNACK into the outbox, and behind it the PUBREL packets that the session owes.
+fn queue_connack(client: &Arc<ClientHandle>, connack: ConnAck, start: &mut SessionStart) {
+    let mut bytes = Vec::new();
+    encode(&Packet::ConnAck(Box::new(connack)), client.version, &mut bytes);
+    let mut state = client.lock();
+    // A CONNACK that is too large for the client cannot be sent [MQTT-3.1.2-24], and nothing can follow without
+    // it.
+    if state.takes(bytes.len()) {
+        state.packet(&bytes);
+    } else {
+        state.close = Some(CloseReason::TooSmall);
+    }
+    for sequence in &start.exchanges.received {
+        let packet_id = state.out.release_again(*sequence);
+        state.acknowledge(PacketType::PubRel, packet_id, ReasonCode::Success);
+    }
+    state.lagging = start.queue().is_some();
+    start.replays.drain(..).for_each(|replay| state.replays.push_back(replay));
+    client.schedule(&mut state);
+}
+
+fn log_connected(broker: &Broker, client: &ClientHandle, connect: &Connect) {
+    stats::add(|s| &s.connections, 1);
+    tracing::info!(
+        client = %escape(&client.client_id), user = %escape(client.info.identity.user.as_deref().map(shown_user).unwrap_or_default()),
+        address = %client.info.ingress.client_address, listener = %client.info.ingress.listener.name,
+        transport = client.info.ingress.transport.name(), version = client.version as u8, clean = connect.clean_start,
+        present = client.info.present, keep_alive = connect.keep_alive, expiry = client.info.expiry, "connected"
+    );
+    if trace::is_enabled() {
+        trace::connected(broker.clock.now(), client.traced(), client.info.present);
+    }
+}
+
+/// Makes the connection that of its subscriber, with the session's subscriptions. Returns the shared ones.
+fn subscribe_again(broker: &Broker, client: &Arc<ClientHandle>, start: &mut SessionStart) -> Vec<Arc<str>> {
+    let session = start.queue();
+    // Those that are muted too: they have no route, and may get one again.
+    let shares: Vec<Arc<str>> = start.filters.keys().filter(|filter| is_shared(filter)).cloned().collect();
+    broker.presence.connected(client);
+    *start.subscriber.filters() = std::mem::take(&mut start.filters);
+    shares.iter().for_each(|share| groups::join(broker, share, client));
+    if let Some(session) = session {
+        // Before any new message: the packet identifiers of these are in use.
+        groups::resume_held(broker, client, session);
+    }
+    start.subscriber.connected(Arc::clone(client));
+    if session.is_some() && !client.lock().replays.is_empty() {
+        // Messages that are retained from here on arrive live, so a resumed replay may leave them out.
+        let ceilings = RetainedReplay::ceilings(broker);
+        client.lock().replays.iter_mut().for_each(|replay| replay.asked_at(&ceilings));
+    }
+    shares
+}
+
+/// Ends a connection at once that cannot be served, or that something has come before.
+fn close_if_overtaken(broker: &Broker, client: &ClientHandle, start: &SessionStart) {
+    let unusable = client.lock().close;
+    // The broker may have begun to stop before this connection was registered.
+    let stopping = broker.drain.is_stopping().then_some(CloseReason::ShuttingDown);
+    // So may a connection of another node.
+    let ours = |of: &SessionBinding| takeover::still_owns(broker, of, &start.subscriber);
+    let lost = start.binding.as_ref().is_some_and(|of| !ours(of)).then_some(CloseReason::TakenOver);
+    if let Some(close) = unusable.or(stopping).or(lost) {
+        client.close(close);
+    }
+}
+
+/// Sends what waits for the client: in the queue of its session, and in those of its shared subscriptions.
+fn resume_queues(broker: &Broker, client: &Arc<ClientHandle>, start: &SessionStart, shares: &[Arc<str>]) {
+    let session = start.queue();
+    if session.is_some() && !start.subscriber.rights().is_open() {
+        // While it was away its rights were not asked for.
+        broker.routes.changed();
+    }
+    if session.is_some() {
+        backlog::read_next_page(broker, client);
+    }
+    shares.iter().filter_map(|share| broker.groups.get(share)).for_each(|group| groups::hand_out(broker, &group));
+}

@@ -1,0 +1,158 @@
+//! What the packets of one read lead to. It leaves at the end of the read: the operations in one submission, and the
+//! answers behind them.
+
+use crate::Broker;
+use crate::connection::subscribe::wait_for_barrier;
+use crate::outbound::client::ClientHandle;
+use crate::outbound::retained_replay::RetainedReplay;
+use crate::outbound::send_state;
+use crate::outbound::send_state::PendingAck;
+use crate::session::SessionBinding;
+use nightjar_base::{Position, SessionId, ShardId, Wall};
+use nightjar_mqtt::PacketType;
+use nightjar_platform::task;
+use nightjar_shard::Op;
+use nightjar_store::Waiter;
+use std::sync::Arc;
+
+/// An acknowledgement of this read, and whether it must wait for the ops of this read.
+struct Ack {
+    durable: bool,
+    pending: PendingAck,
+}
+
+/// The results of one read. A connection keeps one for all its reads, so the memory of the lists is used again.
+#[derive(Default)]
+pub(super) struct ReadResults {
+    /// The time of this read.
+    pub(super) now: Wall,
+    pub(super) ops: Vec<(ShardId, Op)>,
+    acks: Vec<Ack>,
+    /// Something was submitted ahead of this read's ops; its acknowledgements wait for that too.
+    pub(super) waits_for_earlier: bool,
+    /// Replays that this read's SUBSCRIBE packets asked for.
+    pub(super) new_replays: Vec<RetainedReplay>,
+    /// This read contained a SUBSCRIBE. Hold the SUBACK back until all nodes route to the new subscription.
+    pub(super) needs_barrier: bool,
+    /// The client has acknowledged something in this read.
+    pub(super) window_opened: bool,
+}
+
+impl ReadResults {
+    pub(super) fn new(now: Wall) -> Self {
+        Self { now, ..Self::default() }
+    }
+
+    /// Whether there is nothing to submit or to answer.
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.ops.is_empty() && self.acks.is_empty()
+    }
+
+    /// Adds an answer behind the others. If `durable`, it is sent when the ops of this read are.
+    #[inline]
+    pub(super) fn answer(&mut self, pending: PendingAck, durable: bool) {
+        self.acks.push(Ack { durable, pending });
+    }
+
+    /// How many answers there are.
+    #[inline]
+    pub(super) fn answers(&self) -> usize {
+        self.acks.len()
+    }
+
+    /// How many of them are a PUBACK that waits for the store.
+    pub(super) fn durable_pubacks(&self) -> usize {
+        let is_durable_puback =
+            |ack: &&Ack| ack.durable && matches!(ack.pending, PendingAck::Ack { kind: PacketType::PubAck, .. });
+        self.acks.iter().filter(is_durable_puback).count()
+    }
+
+    /// Adds `sequence` to the last op, if that is of the same kind: one op for all acknowledgements in a row.
+    pub(super) fn record_sequence(&mut self, (shard, session): (ShardId, SessionId), sequence: u64, received: bool) {
+        match self.ops.last_mut() {
+            Some((at, Op::RemoveEntries { sequences, session: of })) if !received && (*at, *of) == (shard, session) => {
+                sequences.push(sequence);
+            }
+            Some((at, Op::PubrecReceived { sequences, session: of })) if received && (*at, *of) == (shard, session) => {
+                sequences.push(sequence);
+            }
+            _ => {
+                let sequences = vec![sequence];
+                let op = if received {
+                    Op::PubrecReceived { session, sequences }
+                } else {
+                    Op::RemoveEntries { session, sequences }
+                };
+                self.ops.push((shard, op));
+            }
+        }
+    }
+
+    /// Submits the ops together, and lines up the answers behind them. Returns their position, if there is one to wait for.
+    pub(super) fn submit(
+        &mut self,
+        broker: &Arc<Broker>,
+        client: &Arc<ClientHandle>,
+        binding: Option<&SessionBinding>,
+    ) -> Option<Position> {
+        let store = &broker.store;
+        let needs_barrier = std::mem::take(&mut self.needs_barrier);
+        let waits = needs_barrier || self.acks.iter().any(|ack| ack.durable) || !self.new_replays.is_empty();
+        let waiter = waits.then(|| Arc::clone(client) as Arc<dyn Waiter>);
+        // Held over the submission, so that it cannot become durable before its acknowledgements are lined up.
+        let mut state = client.lock();
+        let position = match waiter {
+            waiter if !self.ops.is_empty() => Some(store.submit(&mut self.ops, waiter)),
+            Some(waiter) => Some(store.barrier(waiter)),
+            None => None,
+        };
+        self.waits_for_earlier = false;
+        for ack in self.acks.drain(..) {
+            let held = needs_barrier && matches!(ack.pending, PendingAck::Packet(_));
+            let position = position.filter(|_| ack.durable || held);
+            state.queue_ack(
+                position.map(|position| if held { send_state::before_barrier(position) } else { position }),
+                ack.pending,
+            );
+        }
+        if let (true, Some(position)) = (needs_barrier, position) {
+            let replays = std::mem::take(&mut self.new_replays);
+            let session = binding.filter(|binding| binding.queue).map(|binding| binding.shard);
+            state.replays_at_barrier += 1;
+            task::spawn(wait_for_barrier(Arc::clone(broker), Arc::clone(client), session, position, replays));
+        }
+        for mut replay in self.new_replays.drain(..) {
+            replay.wait_for(position.unwrap_or_default());
+            state.replays.push_back(replay);
+            self.window_opened = true;
+        }
+        if std::mem::take(&mut state.awaits_replays) {
+            state.end_replays();
+        }
+        if !state.outbox.is_empty() {
+            client.schedule(&mut state);
+        }
+        position
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn acknowledgements_in_a_row_share_an_operation() {
+        let (mut results, shard, session, other) = (ReadResults::default(), ShardId(0), SessionId(1), SessionId(2));
+        for (of, sequence, received) in [(session, 1, false), (session, 2, false), (session, 3, true), (other, 1, true)]
+        {
+            results.record_sequence((shard, of), sequence, received);
+        }
+        let expected = [
+            Op::RemoveEntries { session, sequences: vec![1, 2] },
+            Op::PubrecReceived { session, sequences: vec![3] },
+            Op::PubrecReceived { session: other, sequences: vec![1] },
+        ];
+        assert_eq!(results.ops, expected.map(|op| (shard, op)));
+    }
+}

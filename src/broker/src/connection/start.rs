@@ -1,0 +1,105 @@
+//! The beginning of a connection, when its client has a session and CONNACK is on its way.
+
+use crate::Broker;
+use crate::connection::Connection;
+use crate::connection::queued_jobs::QueuedJobs;
+use crate::connection::reauthentication::Reauthentication;
+use crate::connection::results::ReadResults;
+use crate::connection::unfinished::UnfinishedPacket;
+use crate::limits::Limits;
+use crate::limits::quotas::{Throttle, UserQuota};
+use crate::loops::connects_as_bridge;
+use crate::outbound::client::ClientHandle;
+use crate::outbound::subscriber::Subscriber;
+use crate::routes::route::RouteCache;
+use crate::session::SessionBinding;
+use nightjar_base::Wall;
+use nightjar_flow::{Inbound, Liveness};
+use nightjar_mqtt::{Connect, Version};
+use nightjar_shard::Will;
+use std::sync::Arc;
+
+/// What a connection begins with.
+pub(crate) struct Start {
+    pub(crate) client: Arc<ClientHandle>,
+    pub(crate) subscriber: Arc<Subscriber>,
+    pub(crate) binding: Option<SessionBinding>,
+    /// The QoS 2 messages of the client that are not released, with their digests.
+    pub(crate) inbound: Vec<(u16, u64)>,
+    /// Those of `inbound` that some shards may lack.
+    pub(crate) unconfirmed_ids: Vec<u16>,
+    pub(crate) will: Option<Will>,
+    pub(crate) limits: Arc<Limits>,
+    pub(crate) user_quota: UserQuota,
+    pub(crate) credentials_expire: Option<Wall>,
+    /// The method of an enhanced authentication.
+    pub(crate) method: Option<String>,
+    /// The bytes that came behind CONNECT.
+    pub(crate) rest: Vec<u8>,
+}
+
+impl Connection {
+    /// The connection that `connect` has opened. A bridge counts as one from here on, until [`Self::finish`].
+    pub(crate) fn new(broker: &Arc<Broker>, connect: &Connect, start: Start) -> Self {
+        let Start {
+            client,
+            subscriber,
+            binding,
+            inbound,
+            unconfirmed_ids,
+            will,
+            limits,
+            user_quota,
+            credentials_expire,
+            method,
+            rest,
+        } = start;
+        let (now, is_v5) = (broker.clock.tick(), connect.version == Version::V5);
+        let announced = if is_v5 { limits.receive_maximum.into() } else { 65_535 };
+        let alias_maximum = if is_v5 { limits.topic_alias_maximum } else { 0 };
+        let throttle = Throttle::new(limits.rate, user_quota.as_ref().map(|quota| (limits.user_rate, &quota.rates)));
+        let own = client.info.ingress.listener.settings().bridge;
+        let is_bridge_connection = own || connects_as_bridge(connect);
+        if is_bridge_connection {
+            broker.loops.bridge_connected(&client.client_id, subscriber.id, own);
+        }
+        if subscriber.set_bridge_connection(is_bridge_connection) {
+            broker.routes.changed();
+        }
+        Self {
+            broker: Arc::clone(broker),
+            is_bridge_connection,
+            has_bridge_flag: connect.bridge,
+            subscriber,
+            binding,
+            expiry: client.info.expiry,
+            connect_expiry: if is_v5 { connect.properties.session_expiry } else { 0 },
+            unconfirmed_ids: (!unconfirmed_ids.is_empty()).then(|| Box::new(unconfirmed_ids.into_iter().collect())),
+            inbound: Inbound::new(announced, alias_maximum, inbound),
+            routes: RouteCache::default(),
+            results: ReadResults::new(broker.clock.now()),
+            queued_jobs: QueuedJobs::default(),
+            store_backpressure: false,
+            yield_next: false,
+            yielded: false,
+            ending: false,
+            finished: false,
+            partial: rest,
+            unfinished: UnfinishedPacket::default(),
+            held: 0,
+            received: 0,
+            scratch: Vec::new(),
+            liveness: Liveness::new(client.info.keep_alive, now),
+            timer_slot: None,
+            will,
+            client,
+            pause: None,
+            limits,
+            control_requests: None,
+            throttle,
+            user_quota: user_quota.map(Box::new),
+            credentials_expire,
+            renewal: method.map(|method| Box::new(Reauthentication::new(method))),
+        }
+    }
+}
