@@ -1,0 +1,332 @@
+//! The parts of a node, and what other crates call.
+//!
+//! State lives in a part, with its methods: `broker.routes.changed()`. What needs several parts is a function of its module:
+//! `wills::publish_due(broker, …)`. So no other file has methods of [`Broker`], and this crate calls none of them.
+
+use crate::access::Access;
+use crate::apply_effects::EffectApplier;
+use crate::cluster::Cluster;
+use crate::cluster::api::ClusterHandle;
+use crate::connection::unfinished::UnfinishedPackets;
+use crate::drain::Drain;
+use crate::ids::Ids;
+use crate::incidents::Incidents;
+use crate::limits::Limits;
+use crate::limits::counts::ConnectionCounts;
+use crate::limits::half_sent::HalfSent;
+use crate::limits::overload::Pressure;
+use crate::listener::{Listener, OpenListeners};
+use crate::loops::LoopDetection;
+use crate::outbound::bridge_queue::ExpectedBridges;
+use crate::outbound::client::CloseReason;
+use crate::outbound::lanes::BacklogReader;
+use crate::outbound::local_group::LocalGroups;
+use crate::presence::Presence;
+use crate::publish::forwarded;
+use crate::registry::Registry;
+use crate::rights::Renewals;
+use crate::routes::Routes;
+use crate::session::shard_replacement::ReplacedShards;
+use crate::session::{startup, stored, takeover};
+use crate::stats::CounterRegistry;
+use crate::sys_topics::{PresenceTopics, SysTopics};
+use crate::time::steps::TrustedTime;
+use crate::topics::Topics;
+use crate::users::DynamicSecurity;
+use crate::worker::Worker;
+use crate::{backlog_reader, drain, presence, rights};
+use arc_swap::ArcSwap;
+use nightjar_base::{ShardId, Wall};
+use nightjar_dynsec::UserRange;
+use nightjar_platform::clock::Clock;
+use nightjar_platform::entropy;
+use nightjar_proposals::Forwarded;
+use nightjar_store::{EffectHandler, Store};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// What all connections of a node share.
+///
+/// Every event-loop thread holds an `Arc` of it. Nothing here is locked for longer than one step; the order of locks is in
+/// `docs/dev/architecture.md`.
+pub struct Broker {
+    pub(crate) store: Store,
+    pub(crate) clock: Clock,
+    pub(crate) time: TrustedTime,
+    pub(crate) ids: Ids,
+    pub(crate) cluster: Cluster,
+
+    // What is allowed, and how much of it is taken.
+    pub(crate) limits: ArcSwap<Limits>,
+    pub(crate) access: ArcSwap<Access>,
+    pub(crate) dynsec: DynamicSecurity,
+    pub(crate) renewals: Renewals,
+    pub(crate) pressure: Pressure,
+    pub(crate) counts: ConnectionCounts,
+    pub(crate) half_sent: HalfSent,
+    pub(crate) unfinished: Arc<UnfinishedPackets>,
+
+    // Clients.
+    pub(crate) listeners: OpenListeners,
+    pub(crate) registry: Registry,
+    pub(crate) drain: Drain,
+
+    // The way of messages.
+    pub(crate) routes: Routes,
+    pub(crate) groups: LocalGroups,
+    pub(crate) loops: LoopDetection,
+    pub(crate) expected_bridges: ExpectedBridges,
+    pub(crate) replaced_shards: ReplacedShards,
+    pub(crate) backlog_reader: Arc<BacklogReader>,
+
+    // What operators see.
+    pub(crate) counters: CounterRegistry,
+    pub(crate) incidents: Incidents,
+    pub(crate) topics: Topics,
+    pub(crate) sys: SysTopics,
+    pub(crate) presence: Presence,
+    pub(crate) presence_topics: PresenceTopics,
+}
+
+impl Broker {
+    // The life of a node, and its threads.
+
+    /// A broker over `store`, with the sessions and routes that are stored there. Nothing listens yet.
+    #[must_use]
+    pub fn new(
+        store: Store,
+        clock: Clock,
+        limits: Limits,
+        access: Access,
+        cluster: Option<Arc<dyn ClusterHandle>>,
+    ) -> Arc<Self> {
+        let routes = Routes::new(store.shard_count());
+        let dynsec = DynamicSecurity::new(&store, clock.now());
+        access.auth.use_directory(dynsec.directory.clone());
+        // Epochs grow over restarts too, so that nothing of an earlier process can pass for the present connection.
+        // In a cluster nothing but chance keeps those of two processes apart.
+        let first_epoch = if cluster.is_some() { entropy::u64() } else { clock.now().0 << 16 };
+        let broker = Arc::new(Self {
+            store,
+            time: TrustedTime::new(clock.clone()),
+            clock,
+            ids: Ids::new(first_epoch),
+            cluster: Cluster::new(cluster),
+            limits: ArcSwap::from_pointee(limits),
+            access: ArcSwap::from_pointee(access),
+            dynsec,
+            renewals: Renewals::default(),
+            pressure: Pressure::default(),
+            counts: ConnectionCounts::default(),
+            half_sent: HalfSent::default(),
+            unfinished: Arc::default(),
+            listeners: OpenListeners::default(),
+            registry: Registry::new(),
+            drain: Drain::default(),
+            routes,
+            groups: LocalGroups::default(),
+            loops: LoopDetection::new(first_epoch),
+            expected_bridges: ExpectedBridges::default(),
+            replaced_shards: ReplacedShards::default(),
+            backlog_reader: Arc::default(),
+            counters: CounterRegistry::default(),
+            incidents: Incidents::default(),
+            topics: Topics::default(),
+            sys: SysTopics::default(),
+            presence: Presence::default(),
+            presence_topics: PresenceTopics::default(),
+        });
+        (0..broker.store.shard_count()).for_each(|shard| stored::load(&broker, ShardId(shard)));
+        broker
+    }
+
+    /// Detaches the sessions of connections that no longer exist, so that their wills become due.
+    pub async fn recover_after_restart(&self) {
+        startup::recover(self).await;
+    }
+
+    /// Handles the effects of applied operations.
+    #[must_use]
+    pub fn effect_handler(self: &Arc<Self>) -> Box<dyn EffectHandler> {
+        Box::new(EffectApplier::new(Arc::clone(self)))
+    }
+
+    /// The earlier name of [`Self::effect_handler`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn sink(self: &Arc<Self>) -> Box<dyn EffectHandler> {
+        self.effect_handler()
+    }
+
+    /// Starts the tasks of an event-loop thread, on the runtime of this thread. The first thread also handles expiry
+    /// and `$SYS`.
+    pub fn start_thread(self: &Arc<Self>, first: bool, sys_interval: Option<Duration>) -> Worker {
+        Worker::start(self, first, sys_interval)
+    }
+
+    /// The body of the backlog reader's thread. Returns when the broker stops.
+    pub fn run_backlog_reader(&self) {
+        backlog_reader::run(self);
+    }
+
+    /// Ends the backlog reader's thread.
+    pub fn stop_backlog_reader(&self) {
+        self.backlog_reader.stop();
+    }
+
+    /// Has the presence of clients published, or not. Called before the first client is let in.
+    pub fn publish_presence(&self, is_on: bool) {
+        self.presence.turn(is_on);
+    }
+
+    /// The body of the thread that publishes presence. Returns when the broker has stopped, or if there is nothing to do.
+    pub fn run_presence(&self) {
+        presence::run(self);
+    }
+
+    /// Ends that thread, once it has told what has ended until now.
+    pub fn stop_presence(&self) {
+        self.presence.stop();
+    }
+
+    /// Tells every client that the broker stops, as [MQTT-3.1.4-2] does, and lets no new one in.
+    pub fn begin_stop(&self) {
+        self.drain.stop();
+        for client in self.registry.clients() {
+            client.close(CloseReason::ShuttingDown);
+        }
+    }
+
+    /// Connections now.
+    #[must_use]
+    pub fn connected(&self) -> usize {
+        self.registry.connected()
+    }
+
+    // A reload.
+
+    /// Replaces the limits of the node; those of listeners are replaced with their settings.
+    pub fn replace_limits(&self, limits: Limits) {
+        let before = self.limits.swap(Arc::new(limits));
+        self.routes.changed();
+        if before.queue != self.limits.load().queue && self.cluster.has_group_queues() {
+            let leads = |shard: &ShardId| self.cluster.leads(*shard);
+            (0..self.store.shard_count())
+                .map(ShardId)
+                .filter(leads)
+                .for_each(|shard| stored::update_limits(self, shard));
+        }
+    }
+
+    /// The present authentication and access rules.
+    #[must_use]
+    pub fn access(&self) -> Arc<Access> {
+        self.access.load_full()
+    }
+
+    /// Replaces authentication and access rules, for connected clients too.
+    pub fn replace_access(&self, access: Access) {
+        rights::replace_access(self, access);
+    }
+
+    /// Makes a listener known before a thread accepts for it, so that the clients of one that it replaces can stay.
+    pub fn note_listener(&self, listener: &Arc<Listener>) {
+        self.listeners.opened(listener);
+    }
+
+    /// Disconnects clients whose certificates are no longer accepted, and those of closed listeners that no other would
+    /// let in.
+    pub fn drop_revoked(&self) {
+        rights::drop_revoked(self);
+    }
+
+    // What the cluster asks of this node.
+
+    /// Invalidates cached routes after a change other than of subscriptions.
+    pub fn routes_changed(&self) {
+        self.routes.changed();
+    }
+
+    /// Delivers a message that another node has forwarded to the connections of this one.
+    pub fn deliver_forwarded(&self, forwarded: &Forwarded, now: Wall) {
+        forwarded::deliver(self, forwarded, now);
+    }
+
+    /// Closes the connection that a client has here since `epoch`, because it connects to another node.
+    pub async fn evict_client(&self, client_id: &str, epoch: u64) {
+        takeover::evict_client(self, client_id, epoch).await;
+    }
+
+    /// Ends the connections that wait for an acknowledgement which this node cannot give, or all of them.
+    pub fn close_unacknowledged(&self, all: bool) {
+        takeover::close_unacknowledged(self, all);
+    }
+
+    /// Takes the present time of the clock as that of the cluster.
+    pub fn adopt_time(&self, untrusted_ms: u64) {
+        self.time.adopt(untrusted_ms);
+    }
+
+    /// By how many milliseconds the clock was set forward and is not trusted yet.
+    #[must_use]
+    pub fn untrusted_time(&self) -> u64 {
+        self.time.untrusted()
+    }
+
+    /// Whether this node has yet to follow a change of users. Another node asks that before it answers one.
+    #[must_use]
+    pub fn is_following_users(&self) -> bool {
+        self.dynsec.backlog.has_some()
+    }
+
+    /// The user and the address of each connection that these users have to this node, for another one.
+    #[must_use]
+    pub fn user_connections_here(&self, users: UserRange) -> Vec<(String, String)> {
+        self.dynsec.connections_here(users)
+    }
+
+    /// The number of clients that are connected.
+    pub fn client_count(&self) -> u32 {
+        u32::try_from(self.registry.connected()).unwrap_or(u32::MAX)
+    }
+
+    /// A fault that the simulation has to find: the routes to the sessions of a shard go as soon as a snapshot has
+    /// emptied it.
+    #[cfg(feature = "simulation")]
+    pub fn drop_routes_too_early(&self) {
+        crate::session::shard_replacement::drop_routes_too_early(self);
+    }
+
+    // Clients that have to use another node.
+
+    /// Sets `host:port` of the other nodes for clients that have to go, as far as known.
+    pub fn set_other_nodes(&self, other_nodes: Vec<Arc<str>>) {
+        self.drain.set_other_nodes(other_nodes);
+    }
+
+    /// Starts draining: no client is let in, and [`disconnect_clients`](Self::disconnect_clients) moves the present
+    /// ones.
+    pub fn start_drain(&self, other_nodes: Vec<Arc<str>>) {
+        self.drain.start(other_nodes);
+    }
+
+    /// Clients are let in again, and stay.
+    pub fn end_drain(&self) {
+        self.drain.end();
+    }
+
+    /// Whether the node is being drained, and no client is left.
+    pub fn is_emptied(&self) -> bool {
+        self.drain.is_emptied(&self.registry)
+    }
+
+    /// Tells up to `most` clients to use another node.
+    pub fn disconnect_clients(&self, most: usize) {
+        self.drain.disconnect_clients(&self.registry, most);
+    }
+
+    /// Sends clients to other nodes, because this one cannot acknowledge.
+    pub fn send_elsewhere(&self, others_serve: bool) {
+        drain::send_elsewhere(self, others_serve);
+    }
+}
