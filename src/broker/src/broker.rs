@@ -100,18 +100,18 @@ impl Broker {
         access: Access,
         cluster: Option<Arc<dyn ClusterHandle>>,
     ) -> Arc<Self> {
-        let routes = Routes::new(store.shard_count());
+        let (cluster, routes) = (Cluster::new(cluster), Routes::new(store.shard_count()));
         let dynsec = DynamicSecurity::new(&store, clock.now());
         access.auth.use_directory(dynsec.directory.clone());
         // Epochs grow over restarts too, so that nothing of an earlier process can pass for the present connection.
         // In a cluster nothing but chance keeps those of two processes apart.
-        let first_epoch = if cluster.is_some() { entropy::u64() } else { clock.now().0 << 16 };
+        let first_epoch = if cluster.is_standalone() { clock.now().0 << 16 } else { entropy::u64() };
         let broker = Arc::new(Self {
             store,
             time: TrustedTime::new(clock.clone()),
             clock,
             ids: Ids::new(first_epoch),
-            cluster: Cluster::new(cluster),
+            cluster,
             limits: ArcSwap::from_pointee(limits),
             access: ArcSwap::from_pointee(access),
             dynsec,

@@ -39,7 +39,7 @@ impl Drain {
         *self.other_nodes.lock() = other_nodes;
     }
 
-    /// Starts draining: no client is let in, and [`disconnect_clients`](Self::disconnect_clients) moves the present
+    /// Starts draining: no client is let in, and [`Self::disconnect_clients`] moves the present
     /// ones. `other_nodes` is `host:port` of the nodes for them, as far as known.
     pub(crate) fn start(&self, other_nodes: Vec<Arc<str>>) {
         self.set_other_nodes(other_nodes);

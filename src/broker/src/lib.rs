@@ -107,6 +107,8 @@ pub use nightjar_proposals::{Forwarded, Publication};
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     /// The size of an idle connection besides its socket: the design allows 2 KiB with all the bookkeeping around it.
     /// Eight bytes of the socket are tokio's, whose multi-threaded scheduler openraft enables. Eight more in each of
     /// the two distinguish sessions of a cluster, and eight are for shared subscriptions. Eight keep the order of jobs,
@@ -121,5 +123,39 @@ mod tests {
             size_of::<super::outbound::client::ClientHandle>()
         );
         assert!(super::connect::accept::task_size() <= 200, "{}", super::connect::accept::task_size());
+    }
+
+    /// The code of a file or of all files below a folder, without comments and tests.
+    fn code_of(path: &Path) -> String {
+        if let Ok(folder) = path.read_dir() {
+            return folder.map(|entry| code_of(&entry.expect("sources can be listed").path())).collect();
+        }
+        let text = std::fs::read_to_string(path).expect("each module has a file or a folder");
+        let lines = text.lines().take_while(|line| !line.ends_with("mod tests {"));
+        lines.filter(|line| !line.trim_start().starts_with("//")).collect()
+    }
+
+    #[test]
+    fn modules_use_only_those_before_them() {
+        let this = include_str!("lib.rs");
+        let rows = this.lines().filter_map(|line| line.strip_prefix("//! | `")?.split("` |").next());
+        let order: Vec<&str> = rows.flat_map(|row| row.split("`, `")).collect();
+        for module in
+            this.lines().filter_map(|line| line.trim_start_matches("pub ").strip_prefix("mod ")?.strip_suffix(';'))
+        {
+            let at =
+                order.iter().position(|listed| *listed == module).unwrap_or_else(|| panic!("{module} is not listed"));
+            let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(module);
+            let code = code_of(&if path.is_dir() { path } else { path.with_extension("rs") });
+            assert_eq!(code.contains("impl Broker {"), module == "broker", "the methods of Broker are in one file");
+            for rest in code.split("crate::").skip(1) {
+                let is_other = |c: char| !c.is_alphanumeric() && c != '_';
+                let list =
+                    rest.strip_prefix('{').map_or_else(|| rest.split(is_other).next(), |list| list.split('}').next());
+                for used in list.unwrap_or_default().split(is_other) {
+                    assert!(!order[at + 1..].contains(&used), "{module} uses {used}, which stands behind it");
+                }
+            }
+        }
     }
 }

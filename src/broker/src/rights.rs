@@ -21,7 +21,7 @@ use std::sync::Arc;
 pub(crate) struct Renewals([Mutex<()>; 32]);
 
 /// Gives a session the present rights of its owner, connected or not, and the routes that go with them.
-pub(crate) fn renew(broker: &Broker, subscriber: &Arc<Subscriber>) {
+fn renew(broker: &Broker, subscriber: &Arc<Subscriber>) {
     let locks = &broker.renewals.0;
     let _alone = locks[(subscriber.id % locks.len() as u64) as usize].lock();
     let client = subscriber.client().clone();

@@ -200,17 +200,6 @@ impl Loads {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sys_topics::SysTopics;
-
-    #[test]
-    fn a_value_is_published_only_when_it_changes() {
-        let tree = SysTopics::default();
-        assert!(tree.set("$SYS/broker/uptime", "1 seconds").is_some());
-        assert!(tree.set("$SYS/broker/uptime", "1 seconds").is_none());
-        assert!(tree.set("$SYS/broker/uptime", "2 seconds").is_some());
-        assert_eq!(tree.matching("$SYS/#").len(), 1);
-        assert!(tree.matching("#").is_empty());
-    }
 
     #[test]
     fn a_steady_rate_is_approached() {

@@ -86,3 +86,18 @@ impl PresenceTopics {
         self.bytes.store(bytes, Ordering::Relaxed);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_is_published_only_when_it_changes() {
+        let tree = SysTopics::default();
+        assert!(tree.set("$SYS/broker/uptime", "1 seconds").is_some());
+        assert!(tree.set("$SYS/broker/uptime", "1 seconds").is_none());
+        assert!(tree.set("$SYS/broker/uptime", "2 seconds").is_some());
+        assert_eq!(tree.matching("$SYS/#").len(), 1);
+        assert!(tree.matching("#").is_empty());
+    }
+}

@@ -135,7 +135,7 @@ impl TraceSubscriber {
 }
 
 /// Sends an event to the subscribers. Call it only if [`is_enabled`]: the event is made for them alone.
-pub(crate) fn publish(at: Wall, client: Option<&Arc<str>>, remote: Option<&ClientAddress>, event: Event) {
+fn publish(at: Wall, client: Option<&Arc<str>>, remote: Option<&ClientAddress>, event: Event) {
     for subscriber in HUB.read().iter() {
         if subscriber.sees(client.map(|client| &**client), remote, event.topic.as_deref()) {
             subscriber.show(Event {

@@ -1,10 +1,9 @@
 //! Reads queues and retained messages for connections that are behind.
 //!
-//! Queues in memory are read on the connection's own thread ([`backlog`](crate::deliver::backlog)).
-//! The rest is left to the *backlog reader*, so that no event loop
-//! ever waits for a disk. That has a thread for each [`Lane`], so that what is in memory waits for no disk either. Only one of
-//! them all reads for a connection at a time: `reading_backlog` is set under its lock meanwhile, and entries that are applied
-//! in between only mark the connection as lagging.
+//! Queues in memory are read on the connection's own thread ([`backlog`](crate::deliver::backlog)). The rest is left to the
+//! *backlog reader*, so that no event loop ever waits for a disk. That has a thread for each [`Lane`], so that what is in
+//! memory waits for no disk either. Only one of them all reads for a connection at a time: `reading_backlog` is set under its
+//! lock meanwhile, and entries that are applied in between only mark the connection as lagging.
 
 pub(crate) mod replay;
 pub(crate) mod waiting_memory;

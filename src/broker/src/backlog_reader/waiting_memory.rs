@@ -14,7 +14,7 @@ const PART_ABOVE_MARK: u64 = 16;
 const ROOM: usize = 8;
 
 /// Counts what waits for all clients, and takes from those who hold most until it is within its limit.
-pub(crate) fn limit(broker: &Broker, account: &WaitingMemory) {
+pub(super) fn limit(broker: &Broker, account: &WaitingMemory) {
     account.begin_count();
     overload::check_memory(broker);
     let part = if broker.pressure.memory() { PART_ABOVE_MARK } else { PART };
@@ -74,12 +74,5 @@ mod tests {
     fn the_largest_give_until_they_are_level_with_the_next() {
         let level = |excess| level([100, 60, 10].into_iter(), excess);
         assert_eq!([level(30), level(40), level(60), level(155), level(500)], [70, 60, 50, 5, 0]);
-    }
-
-    #[test]
-    fn a_count_is_asked_for_once_when_the_room_is_used() {
-        let account = WaitingMemory::default();
-        account.end_count(100);
-        assert_eq!([account.add(100), account.add(1), account.add(1)], [false, true, false]);
     }
 }

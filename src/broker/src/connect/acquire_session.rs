@@ -97,7 +97,7 @@ impl AuthenticatedClient {
 }
 
 /// Finds or makes the session, durably where it may outlive the connection.
-pub(crate) async fn acquire(
+pub(super) async fn acquire(
     broker: &Arc<Broker>,
     client: &AuthenticatedClient,
     client_id: &ClientId,
@@ -250,7 +250,7 @@ async fn try_session(
 
 /// Refuses a client whose login was withdrawn after it was checked, or before by a node that was behind. A node with a
 /// lease knows every change of users that was answered.
-pub(crate) fn check_login(broker: &Broker, client: &AuthenticatedClient) -> Result<(), ConnectError> {
+pub(super) fn check_login(broker: &Broker, client: &AuthenticatedClient) -> Result<(), ConnectError> {
     let access = broker.access.load();
     if Arc::ptr_eq(&access, &client.access) && !broker.dynsec.directory.has_been_on() {
         return Ok(());
@@ -264,7 +264,7 @@ pub(crate) fn check_login(broker: &Broker, client: &AuthenticatedClient) -> Resu
 
 /// Refuses a client whose client identifier has a session of another user, unless such sessions end
 /// (`auth.foreign_session`).
-pub(crate) fn check_owner(client: &AuthenticatedClient, owner: Option<&str>) -> Result<(), ConnectError> {
+pub(super) fn check_owner(client: &AuthenticatedClient, owner: Option<&str>) -> Result<(), ConnectError> {
     let is_foreign = belongs_to_another(owner, client.owner().map(|user| &**user));
     if !is_foreign || client.access.other_user == ForeignSession::End {
         return Ok(());
@@ -275,7 +275,7 @@ pub(crate) fn check_owner(client: &AuthenticatedClient, owner: Option<&str>) -> 
 
 /// Refuses a client that takes over a connection, the one at `connected`, if that happens to its client identifier
 /// again and again.
-pub(crate) fn check_takeover(
+pub(super) fn check_takeover(
     broker: &Broker,
     client: &AuthenticatedClient,
     client_id: &ClientId,
@@ -300,7 +300,7 @@ async fn disk_has_room(broker: &Broker) {
 }
 
 /// Waits for `done`, unless the client leaves while the disk is full: then its place is free for others.
-pub(crate) async fn unless_it_leaves<T>(
+pub(super) async fn unless_it_leaves<T>(
     broker: &Broker,
     socket: &Socket,
     done: impl Future<Output = T>,

@@ -29,7 +29,7 @@ pub(crate) struct Authenticated {
 }
 
 /// Authenticates a CONNECT. A client that fails gets a CONNACK that says so.
-pub(crate) async fn client(
+pub(super) async fn client(
     broker: &Broker,
     access: &Access,
     socket: &Socket,

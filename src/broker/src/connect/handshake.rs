@@ -37,7 +37,7 @@ impl ConnectRequest {
 ///
 /// The buffer grows with the bytes that arrive, never with a length that a packet claims. A packet that is larger
 /// than a CONNECT may be is refused as soon as its header is there.
-pub(crate) async fn receive_connect(
+pub(super) async fn receive_connect(
     socket: &Socket,
     limits: &Limits,
     half_sent: &ArrivingShare<'_>,
@@ -83,7 +83,7 @@ async fn answer_bad_connect(stream: &Socket, version: Option<Version>, error: &D
 }
 
 /// Checks a CONNECT against the settings.
-pub(crate) fn check_connect(broker: &Broker, connect: &Connect, limits: &Limits) -> Result<(), ConnectError> {
+pub(super) fn check_connect(broker: &Broker, connect: &Connect, limits: &Limits) -> Result<(), ConnectError> {
     if connect.version == Version::V31 && !limits.allow_v31 {
         return Err(ConnectError::new(
             ReasonCode::UnsupportedProtocolVersion,
@@ -148,7 +148,7 @@ pub(crate) fn check_connect(broker: &Broker, connect: &Connect, limits: &Limits)
 }
 
 /// Appends the next bytes to `buffer`; the end of the stream is an error.
-pub(crate) async fn read_some(
+pub(super) async fn read_some(
     socket: &Socket,
     buffer: &mut Vec<u8>,
     half_sent: &ArrivingShare<'_>,

@@ -99,7 +99,7 @@ fn in_topic(client_id: &str) -> String {
 }
 
 /// A client identifier for a client that has none: `auto-` and a random UUID, as mosquitto makes them.
-pub(crate) fn generated_id() -> String {
+pub(super) fn generated_id() -> String {
     let (high, low) = (entropy::u64(), entropy::u64());
     let bits = |value: u64, shift: u32| (value >> shift) & 0xffff;
     // Version 4, variant 1: nothing but random bits (RFC 9562 section 5.4).

@@ -27,7 +27,7 @@ pub(crate) struct Places {
 }
 
 /// Counts a socket for its address, where addresses are counted.
-pub(crate) fn count_address(broker: &Broker, remote: &ClientAddress) -> Result<AddressPlace, ConnectRefused> {
+pub(super) fn count_address(broker: &Broker, remote: &ClientAddress) -> Result<AddressPlace, ConnectRefused> {
     let limits = broker.limits.load();
     let bounds = QuotaLimits {
         connections: limits.connections_per_address,
@@ -49,7 +49,7 @@ pub(crate) fn count_address(broker: &Broker, remote: &ClientAddress) -> Result<A
 
 /// Counts a client at its listener, its address and its user. It takes over the places of `old`, its connection
 /// that is about to end.
-pub(crate) fn take(
+pub(super) fn take(
     broker: &Broker,
     (listener, mut address): (Arrival, AddressPlace),
     client: &AuthenticatedClient,

@@ -26,7 +26,7 @@ use nightjar_transport::{Socket, TlsInfo};
 use std::sync::Arc;
 
 /// Takes a connection from its CONNECT to the point where packets can flow.
-pub(crate) async fn attach(
+pub(super) async fn attach(
     broker: &Arc<Broker>,
     socket: Socket,
     ingress: Ingress,
@@ -118,7 +118,7 @@ async fn start_session(
     // Where roles decide, the client is let in all the same, as by mosquitto, and its will is never published.
     let will = connect.will.as_ref();
     let will = will.filter(|will| !rights.has_roles() || rights.publish(&will.topic, will.qos, will.retain));
-    let will = will.map(|will| will_of(will));
+    let will = will.map(will_of);
     let start = match acquire_session::acquire(broker, &client, &client_id, will.clone()).await {
         Ok(start) => start,
         Err(refused) => return Err(refuse(&client.socket, connect, refused).await),

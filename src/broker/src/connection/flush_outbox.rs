@@ -9,7 +9,7 @@ use std::io;
 use std::sync::Arc;
 
 /// Reads and drops everything until the client closes.
-pub(crate) async fn discard(client: Arc<ClientHandle>) {
+pub(super) async fn discard(client: Arc<ClientHandle>) {
     loop {
         match BUFFER.with(|buffer| client.read(&mut buffer.borrow_mut())) {
             Ok(0) => return,
@@ -25,7 +25,7 @@ pub(crate) async fn discard(client: Arc<ClientHandle>) {
 }
 
 /// Waits until everything in the outbox is written, by any thread.
-pub(crate) async fn drain(client: Arc<ClientHandle>) {
+pub(super) async fn drain(client: Arc<ClientHandle>) {
     loop {
         client.flush();
         let (over, blocked) = {

@@ -69,6 +69,7 @@ impl ReadResults {
     }
 
     /// Adds `sequence` to the last op, if that is of the same kind: one op for all acknowledgements in a row.
+    #[inline]
     pub(super) fn record_sequence(&mut self, (shard, session): (ShardId, SessionId), sequence: u64, received: bool) {
         match self.ops.last_mut() {
             Some((at, Op::RemoveEntries { sequences, session: of })) if !received && (*at, *of) == (shard, session) => {

@@ -28,7 +28,7 @@ const SUBSCRIPTION_BYTES: usize = 512;
 
 /// Waits until all nodes route to the subscriptions at `position`, which the shard `session` stores if any does. Then SUBACK is
 /// sent, and the retained messages.
-pub(crate) async fn wait_for_barrier(
+pub(super) async fn wait_for_barrier(
     broker: Arc<Broker>,
     client: Arc<ClientHandle>,
     session: Option<ShardId>,

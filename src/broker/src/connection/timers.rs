@@ -29,12 +29,12 @@ thread_local! {
 }
 
 /// When this thread last continued after a pause, as after a suspension of the process.
-pub(crate) fn resumed_at() -> Tick {
+pub(super) fn resumed_at() -> Tick {
     RESUMED.get()
 }
 
 /// Schedules a check of `client` at `deadline`, up to [`RESOLUTION_MS`] later. Returns the slot, for [`cancel`].
-pub(crate) fn schedule(client: &Arc<ClientHandle>, deadline: Tick) -> u64 {
+pub(super) fn schedule(client: &Arc<ClientHandle>, deadline: Tick) -> u64 {
     let slot = deadline.0.div_ceil(RESOLUTION_MS);
     NOTES.with(|notes| notes.borrow_mut().insert((slot, client.id), Arc::clone(client)));
     if slot < NEXT.get() {
@@ -44,7 +44,7 @@ pub(crate) fn schedule(client: &Arc<ClientHandle>, deadline: Tick) -> u64 {
 }
 
 /// Removes the check in `slot`.
-pub(crate) fn cancel(client: &ClientHandle, slot: u64) {
+pub(super) fn cancel(client: &ClientHandle, slot: u64) {
     NOTES.with(|notes| notes.borrow_mut().remove(&(slot, client.id)));
 }
 

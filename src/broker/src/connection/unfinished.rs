@@ -61,7 +61,7 @@ impl Drop for UnfinishedPacket {
 /// Notes that `client` holds `bytes` of a packet of which more is to come. If all hold too much, connections are told to
 /// end; this one may be among them.
 #[inline]
-pub(crate) fn note(broker: &Broker, packet: &mut UnfinishedPacket, client: &Arc<ClientHandle>, bytes: usize) {
+pub(super) fn note(broker: &Broker, packet: &mut UnfinishedPacket, client: &Arc<ClientHandle>, bytes: usize) {
     let bytes = if bytes < SMALL_PACKET { 0 } else { bytes as u64 };
     let before = packet.0.as_ref().map_or(0, |holder| holder.bytes.load(Ordering::Relaxed));
     if bytes == before {

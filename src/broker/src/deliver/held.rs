@@ -66,7 +66,7 @@ pub(crate) fn send(
 }
 
 /// Sends a message again that an earlier connection was sent. Returns false if it has to be read from disk and may not.
-pub(crate) fn send_left(broker: &Broker, left: &LeftMessage, may_read_disk: bool) -> bool {
+pub(super) fn send_left(broker: &Broker, left: &LeftMessage, may_read_disk: bool) -> bool {
     let LeftMessage { group, message: SharedMessage { queue: (shard, queue), sequence }, holder } = left;
     let mut found = Vec::new();
     if may_read_disk {

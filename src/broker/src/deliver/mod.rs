@@ -150,7 +150,7 @@ pub(crate) fn size_in_queue(source: &MessageView<'_>, identifiers: usize) -> u64
 }
 
 /// Appends one copy to a connected client's outbox or queue.
-pub(crate) fn deliver_live(
+fn deliver_live(
     client: &Arc<ClientHandle>,
     source: &MessageView<'_>,
     options: &DeliveryOptions<'_>,

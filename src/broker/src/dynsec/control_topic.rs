@@ -89,7 +89,7 @@ fn may_control(broker: &Broker, client: &ClientHandle, endpoint: Endpoint) -> bo
 }
 
 /// A client as the log is to know it, which decides whether it may change users.
-pub(crate) fn asking_client(broker: &Broker, client: &ClientHandle, origin: &Origin) -> Result<AskingClient, Refusal> {
+pub(super) fn asking_client(broker: &Broker, client: &ClientHandle, origin: &Origin) -> Result<AskingClient, Refusal> {
     let user = client.info.identity.owner().cloned();
     // Read first: if the client may after that, this is the login that has let it in.
     let login = user.as_ref().and_then(|user| broker.dynsec.directory.read().login(user));

@@ -54,7 +54,7 @@ pub(crate) async fn run(broker: Arc<Broker>) {
 }
 
 /// Gives those whom a change concerns at this node their new rights, now or soon.
-pub(crate) fn change(broker: &Broker, concerned: Concerned) {
+pub(super) fn change(broker: &Broker, concerned: Concerned) {
     match few_concerned(broker, &concerned) {
         Some(few) => {
             if few.iter().filter(|subscriber| hold_to_roles(broker, subscriber, &concerned)).count() > 0 {

@@ -27,7 +27,7 @@ fn removed_users(broker: &Broker) -> Vec<Removed> {
 }
 
 /// Begins to end the sessions of removed users, if that is up to this node and no `attempt` is under way.
-pub(crate) fn see_to_removed(broker: &Arc<Broker>, attempt: &mut Option<JoinHandle<()>>) {
+pub(super) fn see_to_removed(broker: &Arc<Broker>, attempt: &mut Option<JoinHandle<()>>) {
     let has_any = broker.dynsec.directory.read().removed().next().is_some();
     let leads = || broker.cluster.leads(SHARD) && broker.cluster.may_acknowledge();
     if has_any && attempt.as_ref().is_none_or(JoinHandle::is_finished) && leads() {
@@ -83,7 +83,7 @@ fn sessions_of(broker: &Broker, user: &Arc<str>) -> Vec<(ShardId, SessionId)> {
 }
 
 /// Waits until the sessions of those have ended who are removed by now.
-pub(crate) async fn removed_are_gone(broker: &Broker) {
+pub(super) async fn removed_are_gone(broker: &Broker) {
     let all = removed_users(broker);
     while broker.dynsec.directory.read().removed().any(|user| all.binary_search(user).is_ok()) {
         task::sleep(POLL_INTERVAL).await;

@@ -175,7 +175,7 @@ async fn holds_everywhere(broker: &Broker) {
 }
 
 /// Why no user can log in by its password although users are on.
-pub(crate) fn why_nobody_logs_in(broker: &Broker) -> Option<&'static str> {
+pub(super) fn why_nobody_logs_in(broker: &Broker) -> Option<&'static str> {
     let (access, listeners) = (broker.access.load(), broker.listeners.all());
     let is_asked = listeners.iter().any(|listener| access.auth.asks_users(listener.settings().methods.as_deref()));
     (broker.dynsec.directory.is_on() && !listeners.is_empty() && !is_asked).then_some(

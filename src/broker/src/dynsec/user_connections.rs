@@ -4,7 +4,7 @@ use crate::{Broker, Handle};
 use nightjar_dynsec::{UserConnections, UserRange};
 
 /// Where these users are connected.
-pub(crate) async fn everywhere(broker: &Broker, users: UserRange) -> UserConnections {
+pub(super) async fn everywhere(broker: &Broker, users: UserRange) -> UserConnections {
     let elsewhere = broker.cluster.user_connections(users.clone()).await;
     let mut connections = UserConnections::default();
     for (user, address) in broker.dynsec.connections_here(users).into_iter().chain(elsewhere) {

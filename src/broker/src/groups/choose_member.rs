@@ -66,7 +66,7 @@ fn options_for<'a>(member: &'a Recipient<Arc<Subscriber>>, qos: QoS, retain: boo
 }
 
 /// Whether a member takes a message of this size. If not, it is for another one [MQTT-3.1.2-25].
-pub(crate) fn fits(state: &SendState, member: &Recipient<Arc<Subscriber>>, message: &Arc<Message>) -> bool {
+pub(super) fn fits(state: &SendState, member: &Recipient<Arc<Subscriber>>, message: &Arc<Message>) -> bool {
     let source = MessageView::of_message(message, Wall::default());
     state.takes_message(&source.parts(), &options_for(member, message.qos, message.retain))
 }
@@ -114,7 +114,7 @@ pub(crate) fn offer(
 }
 
 /// Makes a member with room the holder of a message of the group with `number`, which was published at `qos`.
-pub(crate) fn reserve_for(
+pub(super) fn reserve_for(
     broker: &Broker,
     number: u64,
     member: &Recipient<Arc<Subscriber>>,
@@ -141,7 +141,7 @@ pub(crate) fn queue_limits(broker: &Broker, share: &str) -> Option<QueueLimits> 
 }
 
 /// The room alone, if all members are known already.
-pub(crate) fn queue_limits_with(broker: &Broker, share: &str, members: Option<&GroupMembers>) -> Option<QueueLimits> {
+pub(super) fn queue_limits_with(broker: &Broker, share: &str, members: Option<&GroupMembers>) -> Option<QueueLimits> {
     if !broker.cluster.has_group_queues() {
         return None;
     }
@@ -320,7 +320,7 @@ fn offer_to(
 }
 
 /// Gives a message of a shared subscription to its group again, without the member `leaver`.
-pub(crate) fn redistribute(
+pub(super) fn redistribute(
     broker: &Broker,
     of_group: &SharedInFlight,
     leaver: Option<u64>,

@@ -52,7 +52,7 @@ fn take_all(broker: &Broker, group: &LocalGroup, kept: &mut TransientQueue, now:
 }
 
 /// Moves the messages to the group's queue in the store. When it returns they are submitted, by this thread or another one.
-pub(crate) fn move_to_store(broker: &Broker, group: &Arc<LocalGroup>) {
+pub(super) fn move_to_store(broker: &Broker, group: &Arc<LocalGroup>) {
     if !group.has(Waiting::Memory) {
         return;
     }
@@ -74,7 +74,7 @@ pub(crate) fn move_to_store(broker: &Broker, group: &Arc<LocalGroup>) {
 }
 
 /// Gives the messages to other members, when none is connected here any more.
-pub(crate) fn hand_over(broker: &Broker, group: &Arc<LocalGroup>) {
+pub(super) fn hand_over(broker: &Broker, group: &Arc<LocalGroup>) {
     if !group.has(Waiting::Memory) {
         return;
     }
@@ -120,7 +120,7 @@ fn forward_accepted(broker: &Broker, group: &LocalGroup, source: &MessageView<'_
 }
 
 /// Gives the group a queue in the store, from which the members of all nodes take, if those of this node have stopped.
-pub(crate) fn move_if_stalled(broker: &Broker, group: &Arc<LocalGroup>) {
+pub(super) fn move_if_stalled(broker: &Broker, group: &Arc<LocalGroup>) {
     // An older leader ends a queue without persistent members, with the messages that members hold.
     if broker.cluster.is_standalone() || !broker.cluster.knows_handing_over() || broker.pressure.disk() {
         return;

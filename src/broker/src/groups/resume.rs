@@ -56,7 +56,7 @@ fn resume_in(broker: &Broker, group: &Arc<LocalGroup>, client: &ClientHandle, se
 
 /// A connection's request for the messages of its session is applied. Those that it holds now are sent again; others were
 /// on their way back to the queue. Returns the connection.
-pub(crate) fn confirm_resumed(
+pub(super) fn confirm_resumed(
     broker: &Broker,
     group: &Arc<LocalGroup>,
     round: &mut Round,

@@ -20,7 +20,7 @@ pub(crate) fn queue_ended(broker: &Broker, share: &str) {
 }
 
 /// Ends the transits that are applied.
-pub(crate) fn end_transits(broker: &Broker, group: &Arc<LocalGroup>) {
+pub(super) fn end_transits(broker: &Broker, group: &Arc<LocalGroup>) {
     if !group.has(Waiting::Transit) {
         return;
     }

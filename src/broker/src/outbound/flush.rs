@@ -45,12 +45,12 @@ thread_local! {
 }
 
 /// A buffer from this thread's pool.
-pub(crate) fn buffer() -> Vec<u8> {
+pub(super) fn buffer() -> Vec<u8> {
     QUEUE.with(|queue| queue.borrow_mut().pool.pop()).unwrap_or_else(|| Vec::with_capacity(512))
 }
 
 /// Gives a buffer back to this thread's pool.
-pub(crate) fn return_buffer(mut buffer: Vec<u8>) {
+pub(super) fn return_buffer(mut buffer: Vec<u8>) {
     if buffer.capacity() == 0 || buffer.capacity() > POOL_BUFFER {
         return;
     }
@@ -64,7 +64,7 @@ pub(crate) fn return_buffer(mut buffer: Vec<u8>) {
 }
 
 /// Schedules `client` to be written to at the end of this pass. The caller has set its `scheduled` mark.
-pub(crate) fn schedule_flush(client: &Arc<ClientHandle>) {
+pub(super) fn schedule_flush(client: &Arc<ClientHandle>) {
     QUEUE.with(|queue| {
         let mut queue = queue.borrow_mut();
         queue.scheduled.push(Arc::clone(client));

@@ -1,4 +1,14 @@
-//! Sending to clients: outboxes, windows, queues and retained messages.
+//! The state of sending to clients. These types point at each other, so they lie together; `deliver` and `groups` use them.
+//!
+//! | file | what it has |
+//! | --- | --- |
+//! | `subscriber`, `bridge_queue` | a session as the target of routes, connected or not; what differs for a bridge |
+//! | `client`, `send_state`, `socket_state` | a connected client as other threads see it, and what is behind its lock |
+//! | `outbox`, `flush` | the bytes for a client, and the one write at the end of a pass |
+//! | `transient_queue`, `waiting`, `drops` | what waits in memory, how much that is for all clients, and what was dropped |
+//! | `retained_replay`, `replays` | retained messages that are still to be sent |
+//! | `local_group` | a shared subscription with members here |
+//! | `lanes` | who waits for the backlog reader |
 
 pub(crate) mod bridge_queue;
 pub(crate) mod client;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// One holder's part of the memory of a message.
-pub(crate) fn share_of(message: &Arc<Message>) -> usize {
+pub(super) fn share_of(message: &Arc<Message>) -> usize {
     message.size() / Arc::strong_count(message)
 }
 
@@ -56,5 +56,17 @@ impl WaitingMemory {
     pub(crate) fn end_count(&self, room: usize) {
         self.room.store(room, Ordering::Relaxed);
         self.is_due.store(false, Ordering::Release);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_count_is_asked_for_once_when_the_room_is_used() {
+        let account = WaitingMemory::default();
+        account.end_count(100);
+        assert_eq!([account.add(100), account.add(1), account.add(1)], [false, true, false]);
     }
 }

@@ -93,7 +93,7 @@ fn try_admit(broker: &Broker, source: &MessageView<'_>, route: &Route) -> Result
 }
 
 /// Finds a member with room in each shared subscription, for a message of QoS 1 or 2 that is accepted in any case.
-pub(crate) fn find_members(broker: &Broker, source: &MessageView<'_>, route: &Route) -> Admitted {
+pub(super) fn find_members(broker: &Broker, source: &MessageView<'_>, route: &Route) -> Admitted {
     let mut admitted = Admitted::default();
     if source.qos == QoS::AtMostOnce {
         return admitted;

@@ -140,7 +140,7 @@ pub(crate) fn deliver_admitted(
 }
 
 /// Appends the op that makes this the topic's retained message, or removes it [MQTT-3.3.1-5], [MQTT-3.3.1-6].
-pub(crate) fn retain(broker: &Broker, source: &MessageView<'_>, ops: &mut Vec<(ShardId, Op)>, now: Wall) {
+fn retain(broker: &Broker, source: &MessageView<'_>, ops: &mut Vec<(ShardId, Op)>, now: Wall) {
     let message = Arc::clone(source.message());
     let shard = broker.store.shard_of(message.topic());
     let op = match source.publication {
@@ -168,7 +168,7 @@ pub(crate) fn deliver_retained(
 }
 
 /// Delivers a retained message. A client that has subscribed since `route` was drawn gets it too.
-pub(crate) fn deliver_on_newest_route(
+fn deliver_on_newest_route(
     broker: &Broker,
     source: &MessageView<'_>,
     route: &Route,

@@ -136,7 +136,7 @@ pub(crate) fn add(broker: &Broker, subscriber: &Arc<Subscriber>, filter: &str, o
     }
 }
 
-/// Takes back [`add`](crate::routes::add).
+/// Takes back [`add`].
 pub(crate) fn remove(broker: &Broker, subscriber: &Arc<Subscriber>, filter: &str) {
     let Ok(parsed) = topic::parse_filter(filter) else { return };
     if broker.routes.router.write().unsubscribe(parsed.filter, parsed.share, subscriber.id) {

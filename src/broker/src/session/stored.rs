@@ -24,7 +24,7 @@ pub(crate) fn load(broker: &Broker, shard: ShardId) {
 /// The first sequence of a session's queue that was certainly never sent. After a crash that is unknown: the client may
 /// have acknowledged any number of messages, and been sent others, whose acknowledgements were not on disk yet. So all
 /// carry DUP, which says that they may have been sent [MQTT-3.3.1-1]. A bridge wants a bound.
-pub(crate) fn first_certainly_unsent(broker: &Broker, session: &nightjar_shard::Session) -> u64 {
+pub(super) fn first_certainly_unsent(broker: &Broker, session: &nightjar_shard::Session) -> u64 {
     let next = session.next_sequence();
     let sent = match session.attached() {
         false => 0,
@@ -51,6 +51,6 @@ pub(crate) fn update_limits(broker: &Broker, shard: ShardId) {
 
 /// Whether a session may outlive its connection. The others are stored only so that a client has one connection in the
 /// whole cluster.
-pub(crate) fn is_persistent(session: &Session) -> bool {
+pub(super) fn is_persistent(session: &Session) -> bool {
     session.expiry() > 0 || session.subscription_count() > 0
 }

@@ -58,7 +58,7 @@ pub(crate) struct AttachedSession<'a> {
 /// Fences dead processes on every shard. A process that one shard has fenced may not be fenced on another yet, which
 /// would still apply what it had proposed for a client. So this node proposes that first, before anything of the
 /// client's own.
-pub(crate) fn fence_on_all_shards(store: &Store, shard: ShardId, now: Wall) {
+fn fence_on_all_shards(store: &Store, shard: ShardId, now: Wall) {
     let known: Vec<u64> = store.lock(shard).fenced().take(MAX_FENCED).collect();
     if known.is_empty() {
         return;

@@ -49,7 +49,7 @@ fn will_number(epoch: u64, due: Wall) -> u64 {
 }
 
 /// Whether it is the number of a will that was due before `time`.
-pub(crate) fn is_will_before(number: u64, time: Wall) -> bool {
+pub(super) fn is_will_before(number: u64, time: Wall) -> bool {
     number & WILL_NUMBER != 0 && number < will_number(0, time)
 }
 
@@ -81,7 +81,7 @@ pub(crate) fn publish(
 
 /// Publishes the will of a connection that has ended. The caller submits `ops` together with the operation that
 /// records it. In a cluster that operation follows when all shards have the will, and a repeated will is ignored.
-pub(crate) async fn publish_due(broker: &Broker, due: &DueWill, ops: &mut Vec<(ShardId, Op)>, now: Wall) {
+pub(super) async fn publish_due(broker: &Broker, due: &DueWill, ops: &mut Vec<(ShardId, Op)>, now: Wall) {
     let DueWill { shard, session, epoch, due, client_id, user, message } = due;
     if !broker.access.load().allows_will(client_id, user.as_deref(), message) {
         return;
@@ -99,7 +99,7 @@ pub(crate) async fn publish_due(broker: &Broker, due: &DueWill, ops: &mut Vec<(S
 
 /// Publishes a delayed will, unless its client has come back. The will and the operation that records it become
 /// durable together, so it is published once even after a crash.
-pub(crate) async fn publish_delayed(
+pub(super) async fn publish_delayed(
     broker: &Broker,
     shard: ShardId,
     session: SessionId,

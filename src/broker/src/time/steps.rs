@@ -98,6 +98,7 @@ impl TrustedTime {
     }
 
     /// `now` as it counts for a message that expires at `expires`: no message expires because the clock was set.
+    #[inline]
     pub(crate) fn now_for(&self, expires: Option<Wall>, now: Wall) -> Wall {
         match expires {
             Some(expires) if expires <= now => self.steps().expiry_clock(expires),
@@ -106,6 +107,7 @@ impl TrustedTime {
     }
 
     /// What the wall clock says, trusted or not.
+    #[inline]
     pub(crate) fn now(&self) -> Wall {
         self.clock.now()
     }
