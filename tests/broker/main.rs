@@ -4,18 +4,15 @@
 //! broker must do, room by room. One binary, since linking is the slow part.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
-#[path = "../support/mod.rs"]
-mod support;
-
 mod access;
 mod bad_input;
-mod doors;
 mod field;
-mod flow;
+mod flow_control;
 mod group_queues;
-mod guards;
+mod hardening;
 mod keepalive;
 mod limits;
+mod listeners;
 mod log;
 mod logins;
 mod memory;
@@ -25,15 +22,17 @@ mod queue_model;
 mod queues;
 mod quotas;
 mod reload;
-mod replay;
-mod response;
+mod response_information;
 mod retained;
+mod retained_replay;
 mod secrets;
 mod session;
-mod shared;
+mod shared_subscriptions;
 mod subscribe;
 mod sys;
 mod systemd;
 mod v5_properties;
 mod will;
 mod windows;
+
+use nightjar_test_support as support;

@@ -2,11 +2,10 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
+mod cluster_wide_status;
 mod nodes;
-mod one_look;
-#[path = "../support/mod.rs"]
-mod support;
 
+use nightjar_test_support as support;
 use nodes::{CLUSTER_TIMEOUT, Node, node, text, three, three_present, three_with};
 use support::broker::free_port;
 use support::wire::{Packet, Prop};

@@ -7,11 +7,10 @@ mod engine;
 mod files;
 mod metrics;
 mod pods;
-#[path = "../support/mod.rs"]
-mod support;
+mod prometheus;
 mod up;
-mod watched;
 
+use nightjar_test_support as support;
 use std::fs;
 use std::path::PathBuf;
 use yaml_rust2::{Yaml, YamlLoader};

@@ -18,19 +18,18 @@
 
 #[path = "../crash/checker.rs"]
 mod checker;
-#[path = "../support/mod.rs"]
-mod support;
 
 mod cut;
 mod damage;
 mod failing;
-mod full;
+mod full_disk;
 mod load;
 mod memory;
 mod neighbours;
-mod small;
+mod small_disk;
 mod startup;
 
+use nightjar_test_support as support;
 use std::time::SystemTime;
 use support::Random;
 

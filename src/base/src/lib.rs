@@ -17,3 +17,7 @@ pub use ids::{ClientId, IncarnationId, NodeId, Position, SessionId, ShardId};
 pub use overflow::Overflow;
 pub use tables::{Change, RowVisitor, Tables, TablesError, hex};
 pub use time::{Tick, Wall, millis};
+
+/// The largest packet that a cluster node may accept, in bytes. It is sent to the other nodes in one message, and
+/// everything else of its shard waits meanwhile. The size limit for messages between nodes is derived from this.
+pub const LARGEST_CLUSTER_PACKET: u32 = 16 << 20;

@@ -4,11 +4,13 @@
 
 #![allow(clippy::disallowed_methods, reason = "the bans point to these functions")]
 
+pub mod access;
 pub mod atomic_file;
 pub mod clock;
 pub mod entropy;
 pub mod memory;
 pub mod net;
 pub mod open_files;
+pub mod place;
 pub mod signal;
 pub mod task;
