@@ -6,6 +6,7 @@ mod date;
 mod frozen;
 mod hash;
 mod ids;
+mod overflow;
 pub mod parts;
 mod tables;
 mod time;
@@ -13,6 +14,7 @@ mod time;
 pub use frozen::{ChangedRow, ChangedRows, FrozenRows};
 pub use hash::fnv1a;
 pub use ids::{ClientId, IncarnationId, NodeId, Position, SessionId, ShardId};
+pub use overflow::Overflow;
 pub use tables::{Change, RowVisitor, Tables, TablesError, hex};
 pub use time::{Tick, Wall, millis};
 

@@ -1,17 +1,19 @@
 //! Brings the effects of durable operations to connected clients.
 
-use crate::cluster::takeover::AttachedSession;
+use crate::drop_reason::DropReason;
+use crate::dynsec::follow;
 use crate::outbound::client::ClientHandle;
-use crate::outbound::drops::Reason;
 use crate::outbound::flush;
-use crate::outbound::send_state::OfferResult;
-use crate::session::subscriber::Subscriber;
-use crate::shared_subscription::local_group::LocalGroup;
-use crate::{Broker, stats};
+use crate::outbound::local_group::LocalGroup;
+use crate::outbound::send_state::{OfferResult, queue_entries};
+use crate::outbound::subscriber::Subscriber;
+use crate::session::takeover::AttachedSession;
+use crate::session::{shard_replacement, takeover};
+use crate::{Broker, dynsec, groups, routes, stats};
 use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall};
 use nightjar_mqtt::topic::is_shared;
 use nightjar_mqtt::{PacketType, ReasonCode, SubscriptionOptions};
-use nightjar_shard::{DropReason, Effect, Entry, Holder, Op, PublicationId};
+use nightjar_shard::{DropReason as StoreDrop, Effect, Entry, Holder, Op, PublicationId};
 use nightjar_store::EffectHandler;
 use nightjar_telemetry::escape;
 use std::collections::{HashMap, HashSet};
@@ -27,7 +29,7 @@ pub(crate) struct EffectApplier {
     waiting: Vec<Arc<LocalGroup>>,
     overflowed: HashSet<(ShardId, SessionId)>,
     /// How many messages were dropped from each queue, and why: noted once a batch, since others may hold that lock.
-    lost: HashMap<(ShardId, SessionId, Reason), u64>,
+    lost: HashMap<(ShardId, SessionId, DropReason), u64>,
     entered: bool,
 }
 
@@ -42,14 +44,14 @@ impl EffectApplier {
 
     fn subscriber(&mut self, shard: ShardId, session: SessionId) -> Option<&Arc<Subscriber>> {
         if !matches!(&self.last, Some((s, id, _)) if (*s, *id) == (shard, session)) {
-            let subscriber = self.broker.subscriber(shard, session)?;
+            let subscriber = self.broker.routes.subscriber(shard, session)?;
             self.last = Some((shard, session, subscriber));
         }
         self.last.as_ref().map(|(_, _, subscriber)| subscriber)
     }
 
     fn queued(&mut self, shard: ShardId, session: SessionId, entry: &Entry, now: Wall) {
-        let now = self.broker.now_for(entry.message.expires, now);
+        let now = self.broker.time.now_for(entry.message.expires, now);
         let Some(subscriber) = self.subscriber(shard, session) else { return };
         let offered = subscriber.client().as_ref().map(|client| offer_live(client, entry, now));
         let client = if offered == Some(OfferResult::Taken) { subscriber.client().clone() } else { None };
@@ -58,7 +60,7 @@ impl EffectApplier {
             self.done.push((shard, Op::RemoveEntries { session, sequences }));
         }
         if let Some(client) = client {
-            self.broker.rename_next(&client, &mut client.lock());
+            queue_entries::rename_next(&self.broker, &client, &mut client.lock());
         }
     }
 
@@ -69,7 +71,7 @@ impl EffectApplier {
     /// Sends PUBREL to the member that holds the message of a shared subscription.
     fn received_by_member(&self, holder: &Holder) {
         let client = self.broker.groups.member(holder.connection);
-        let Some(client) = client.filter(|_| holder.incarnation == self.broker.own_incarnation()) else { return };
+        let Some(client) = client.filter(|_| holder.incarnation == self.broker.cluster.incarnation()) else { return };
         let mut state = client.lock();
         if state.out.released_shared(holder.packet_id) {
             state.acknowledge(PacketType::PubRel, holder.packet_id, ReasonCode::Success);
@@ -90,7 +92,7 @@ impl EffectApplier {
 
     /// In a cluster a client may have left another node, which cannot tell any more.
     fn presence_changed(&self, client_id: &ClientId) {
-        if self.broker.cluster.is_some() {
+        if !self.broker.cluster.is_standalone() {
             self.broker.presence.check_later(client_id, &self.broker.clock);
         }
     }
@@ -101,25 +103,26 @@ impl EffectApplier {
         if let Some(policy) = subscriber.as_ref().and_then(|subscriber| subscriber.bridge_queue_policy()) {
             policy.note_overflow();
         }
-        *self.lost.entry((shard, session, Reason::QueueFull)).or_default() += 1;
+        *self.lost.entry((shard, session, DropReason::QueueFull)).or_default() += 1;
         let client = subscriber.and_then(|subscriber| subscriber.client().clone());
         match client {
-            Some(client) => client.lock().drops.note(Reason::QueueFull, b""),
-            None => stats::add(|s| &s.dropped_queue_full, 1),
+            Some(client) => client.lock().drops.note(DropReason::QueueFull, b""),
+            None => stats::dropped(DropReason::QueueFull),
         }
     }
 
     /// A subscription of a persistent session, made by a connection of whichever node.
     fn subscribed(&mut self, shard: ShardId, session: SessionId, filter: &str, options: SubscriptionOptions) {
-        let subscriber = self.broker.subscriber(shard, session).or_else(|| {
+        let subscriber = self.broker.routes.subscriber(shard, session).or_else(|| {
             let store = self.broker.store.lock(shard);
             let session = store.session(session)?;
-            let subscriber = self.broker.add_subscriber(shard, session.id(), session.client_id(), session.user());
-            self.broker.record_node(&subscriber, session);
+            let subscriber =
+                routes::add_subscriber(&self.broker, shard, session.id(), session.client_id(), session.user());
+            subscriber.set_remote_incarnation(self.broker.cluster.elsewhere(session));
             Some(subscriber)
         });
         if let Some(subscriber) = subscriber {
-            self.broker.add_route(&subscriber, filter, options);
+            routes::add(&self.broker, &subscriber, filter, options);
         }
         if is_shared(filter) {
             // What waits in memory here moves to the store, before other nodes put newer messages there.
@@ -132,7 +135,7 @@ impl EffectApplier {
         Some(self.broker.store.lock(shard).session(session)?.client_id().trim_start_matches('\0').to_owned())
     }
 
-    fn overflowed(&mut self, shard: ShardId, session: SessionId, reason: DropReason) {
+    fn overflowed(&mut self, shard: ShardId, session: SessionId, reason: StoreDrop) {
         self.note_overflow(shard, session);
         if self.overflowed.len() >= REMEMBERED_OVERFLOWS {
             self.overflowed.clear();
@@ -142,7 +145,7 @@ impl EffectApplier {
         }
         let Some(name) = self.queue_name(shard, session) else { return };
         let client = escape(&name);
-        if reason == DropReason::TooLarge {
+        if reason == StoreDrop::TooLarge {
             tracing::warn!(%client, "a message is larger than the whole queue may be (session.queue_bytes): dropped");
         } else {
             tracing::warn!(%client, "queue full: messages are dropped as its policy says");
@@ -177,17 +180,17 @@ impl EffectHandler for EffectApplier {
                 Effect::Queued { session, entry } => self.queued(shard, session, &entry, now),
                 Effect::PubrecReceived { holder: Some(holder), .. } => self.received_by_member(&holder),
                 Effect::PubrecReceived { session, sequence, .. } => self.received(shard, session, sequence),
-                Effect::Dropped { session, reason: DropReason::Expired, .. } => {
-                    stats::add(|s| &s.dropped_expired, 1);
-                    *self.lost.entry((shard, session, Reason::Expired)).or_default() += 1;
+                Effect::Dropped { session, reason: StoreDrop::Expired, .. } => {
+                    stats::dropped(DropReason::Expired);
+                    *self.lost.entry((shard, session, DropReason::Expired)).or_default() += 1;
                 }
                 Effect::Dropped { session, reason, .. } => self.overflowed(shard, session, reason),
                 Effect::QueuedForGroup(queued) => {
-                    let group = self.broker.on_queued_for_group(shard, *queued, &mut self.done);
+                    let group = groups::on_queued(&self.broker, shard, *queued, &mut self.done);
                     self.hand_out(group);
                 }
                 Effect::Taken(taken) => {
-                    let group = self.broker.on_take_result(shard, &taken, &mut self.done);
+                    let group = groups::on_take_result(&self.broker, shard, &taken, &mut self.done);
                     self.hand_out(group);
                 }
                 Effect::Returned { share, .. } => {
@@ -196,42 +199,45 @@ impl EffectHandler for EffectApplier {
                     self.hand_out(group);
                 }
                 Effect::Ended { client_id, .. } if client_id.starts_with('\0') => {
-                    self.broker.group_queue_ended(client_id.trim_start_matches('\0'));
+                    groups::queue_ended(&self.broker, client_id.trim_start_matches('\0'));
                 }
                 Effect::Ended { session, client_id, subscriptions } => {
                     self.presence_changed(&client_id);
                     self.last = None;
                     self.overflowed.remove(&(shard, session));
                     let shares = subscriptions.iter().filter(|filter| is_shared(filter));
-                    self.broker.session_ended((shard, session), shares, &mut self.done);
-                    self.broker.remove_subscriber(shard, session, &subscriptions);
+                    groups::session_ended(&self.broker, (shard, session), shares, &mut self.done);
+                    routes::remove_subscriber(&self.broker, shard, session, &subscriptions);
                 }
                 Effect::Attached { session, client_id, incarnation, epoch, present } => {
                     let client_id = &client_id;
-                    self.broker.attached(&AttachedSession { shard, session, client_id, incarnation, epoch, present });
+                    takeover::attached(
+                        &self.broker,
+                        &AttachedSession { shard, session, client_id, incarnation, epoch, present },
+                    );
                 }
-                Effect::NotAttached { incarnation, epoch } => self.broker.not_attached(incarnation, epoch),
+                Effect::NotAttached { incarnation, epoch } => takeover::not_attached(&self.broker, incarnation, epoch),
                 Effect::Detached { session, client_id, incarnation, .. } => {
                     self.presence_changed(&client_id);
-                    self.broker.detached(shard, session, incarnation);
-                    if self.broker.cluster.is_some() && self.broker.store.lock(shard).is_fenced(incarnation) {
-                        self.broker.recent_publications.note_loss();
+                    takeover::detached(&self.broker, shard, session, incarnation);
+                    if !self.broker.cluster.is_standalone() && self.broker.store.lock(shard).is_fenced(incarnation) {
+                        self.broker.cluster.recent_publications.note_loss();
                         // A node that catches up cannot tell when it was.
-                        if !self.broker.has_lost_quorum() {
+                        if !self.broker.cluster.has_lost_quorum() {
                             self.broker.incidents.lost_with_node(&client_id, IncarnationId(incarnation), now);
                         }
                     }
                 }
                 Effect::Subscribed { session, filter, options } => self.subscribed(shard, session, &filter, options),
                 Effect::Unsubscribed { session, filter } => {
-                    if let Some(subscriber) = self.broker.subscriber(shard, session) {
-                        self.broker.remove_route(&subscriber, &filter);
+                    if let Some(subscriber) = self.broker.routes.subscriber(shard, session) {
+                        routes::remove(&self.broker, &subscriber, &filter);
                     }
                 }
-                Effect::UsersChanged(applied) => self.broker.users_changed(*applied),
-                Effect::InboundReleased { session, packet_id } if self.broker.cluster.is_some() => {
+                Effect::UsersChanged(applied) => dynsec::users_changed(&self.broker, *applied),
+                Effect::InboundReleased { session, packet_id } if !self.broker.cluster.is_standalone() => {
                     let id = PublicationId { session: (shard, session), number: packet_id.into() };
-                    self.broker.recent_publications.note_released(id);
+                    self.broker.cluster.recent_publications.note_released(id);
                 }
                 // Those who wait for it wait for the position.
                 Effect::InboundReleased { .. } => {}
@@ -241,19 +247,19 @@ impl EffectHandler for EffectApplier {
 
     fn replacing(&mut self, shard: ShardId) {
         self.last = None;
-        self.broker.recent_publications.note_loss();
-        self.broker.replace_shard(shard);
+        self.broker.cluster.recent_publications.note_loss();
+        shard_replacement::begin(&self.broker, shard);
     }
 
     fn replaced(&mut self, shard: ShardId) {
-        self.broker.shard_replaced(shard);
-        self.broker.follow_replaced(shard);
-        self.broker.groups_replaced(shard, &mut self.done);
+        shard_replacement::end(&self.broker, shard);
+        follow::shard_replaced(&self.broker, shard);
+        groups::shard_replaced(&self.broker, shard, &mut self.done);
     }
 
     fn applied(&mut self, _position: Position) {
         self.last = None;
-        std::mem::take(&mut self.waiting).iter().for_each(|group| self.broker.hand_out(group));
+        std::mem::take(&mut self.waiting).iter().for_each(|group| groups::hand_out(&self.broker, group));
         for ((shard, session, reason), count) in std::mem::take(&mut self.lost) {
             if let Some(name) = self.queue_name(shard, session) {
                 self.broker.incidents.dropped_from_store(&name, reason, count, self.broker.clock.now());
@@ -263,7 +269,7 @@ impl EffectHandler for EffectApplier {
             self.broker.store.submit(&mut self.done, None);
         }
         // Others may have the clients.
-        if !self.broker.is_resuming() {
+        if !self.broker.cluster.is_resuming() {
             flush::flush();
         }
     }

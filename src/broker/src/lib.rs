@@ -1,349 +1,114 @@
 //! The broker: connections, sessions, and the path of every message.
 //!
-//! Read first: [`Broker`], the state that all threads share; `connection::Connection`, the task of one client; and
+//! Read first: [`Broker`], the parts that all threads share; `connection::Connection`, the task of one client; and
 //! `outbound::client::ClientHandle`, that client as other threads see it.
 //!
-//! A PUBLISH goes through `connection/packets.rs` (checks), `publish/route.rs` (who receives it), `publish/mod.rs` (live
-//! or queued), the store, `apply_effects.rs` (durable messages reach connected clients), and `outbound/flush.rs` (one write
-//! for each client).
+//! A PUBLISH goes through `connection/packets.rs` (checks), `publish/mod.rs` (who receives it), `deliver/mod.rs` (live or
+//! queued), the store, `apply_effects.rs` (durable messages reach connected clients), and `outbound/flush.rs` (one write for
+//! each client).
+//!
+//! The modules, lowest first. Each uses only those that stand before it, and the type [`Broker`] to reach their parts.
 //!
 //! | module | what it does |
 //! | --- | --- |
-//! | `connect` | from an accepted socket to a session: handshake, authentication, CONNACK |
+//! | `time`, `names`, `message` | deadlines and timestamps; names as they are kept and shown; a message on its way |
+//! | `drop_reason`, `stats` | why a receiver does not get a message; counters |
+//! | `topics`, `sys_topics` | who publishes what; the broker's own topics |
+//! | `cluster`, `ids` | the other nodes, if there are any; the numbers of brokers, subscribers and connections |
+//! | `handle` | the broker for code in the same process |
+//! | `limits`, `listener`, `access` | limits, quotas and overload; listeners; authentication and access rules in force |
+//! | `refusal`, `trace` | why a client is not let in; the live trace |
+//! | `outbound` | the state of sending: clients, subscribers, outboxes, windows, the members of groups |
+//! | `disconnect`, `registry`, `drain` | how a connection ends; who is connected; clients that have to go |
+//! | `incidents`, `users` | what was refused lately and why; users, groups and roles as they are asked for |
+//! | `routes`, `retained`, `rights` | subscriptions; retained messages in the store; keeps the rights of sessions current |
+//! | `loops` | messages that go round between bridged brokers |
+//! | `deliver` | one message to one subscriber; what waits in a session's queue |
+//! | `groups` | shared subscriptions: which member gets a message |
+//! | `publish` | one message to all recipients, if there is room |
+//! | `backlog_reader` | the threads that read queues and retained messages for clients that are behind |
+//! | `session` | takeover, wills, expiry, recovery, the sessions of bridges |
+//! | `sys`, `presence` | publish `$SYS`, and which clients are connected |
+//! | `dynsec` | changes users, groups and roles at run time |
 //! | `connection` | reads packets, and what each of them leads to; timeouts; the end of a connection |
-//! | `publish` | recipients of a topic, shared subscriptions, loops between brokers |
-//! | `outbound` | outboxes, in-flight windows, queues that are read from the store, retained messages |
-//! | `shared_subscription` | which member of a group gets a message, and the queues of groups |
-//! | `session` | the registry of clients, wills, expiry, sessions of bridges |
-//! | `cluster` | session takeover, forwarding and draining, if there are other nodes |
-//! | `limits`, `access` | quotas and overload protection; access rules |
-//! | `dynsec` | users, groups and roles that change at run time |
-//! | `inspect`, `stats`, `sys`, `trace` | what operators see |
-//! | `incidents`, `topics` | what was refused lately and why; who publishes what |
-//! | `presence` | the topics that tell which clients are connected |
-//! | `handle` | publishes from inside the process |
+//! | `connect` | from an accepted socket to a connection: handshake, authentication, CONNACK |
+//! | `apply_effects` | brings what is durable to connected clients |
+//! | `worker`, `inspect` | the tasks of one event-loop thread; what operators see and do |
+//! | `broker` | the parts, and what other crates call |
 
 mod access;
 mod apply_effects;
-mod clock_steps;
+mod backlog_reader;
+mod broker;
 mod cluster;
 mod connect;
 mod connection;
+mod deliver;
+mod disconnect;
+mod drain;
+mod drop_reason;
 mod dynsec;
+mod groups;
 mod handle;
+mod ids;
 mod incidents;
 pub mod inspect;
 mod limits;
+mod listener;
+mod loops;
+mod message;
+mod names;
 mod outbound;
 mod presence;
 mod publish;
+mod refusal;
+mod registry;
+mod retained;
+mod rights;
+mod routes;
 mod session;
-mod shared_subscription;
 mod stats;
 mod sys;
+mod sys_topics;
+mod time;
 mod topics;
 mod trace;
+mod users;
+mod worker;
 
-pub use crate::cluster::api::{BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, SubscriptionScope};
-pub use crate::cluster::forward::count_dropped;
-pub use crate::connect::accept::{AdoptedSocket, Worker};
-pub use crate::connect::listener::{Listener, ListenerSettings};
-pub use crate::limits::quotas::{RateLimit, Rates};
+pub use crate::access::{Access, DeniedPublish, ForeignSession};
 #[cfg(feature = "simulation")]
-pub use crate::outbound::backlog::run_once as read_backlog_once;
+pub use crate::backlog_reader::run_once as read_backlog_once;
+pub use crate::broker::Broker;
+pub use crate::cluster::api::{BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, SubscriptionScope};
+pub use crate::deliver::forward::count_dropped;
+pub use crate::drop_reason::DropReason;
+pub use crate::dynsec::requests::Origin;
+pub use crate::handle::Handle;
+pub use crate::ids::LASTING;
+pub use crate::limits::Limits;
+pub use crate::limits::quotas::{RateLimit, Rates};
+pub use crate::listener::{Listener, ListenerSettings};
+
+pub use crate::loops::reverse_bridges::OtherWay;
+pub use crate::loops::{BRIDGE_PROPERTY, CLOCK_PROPERTY, LoopDrops, STAMP_PROPERTY};
+pub use crate::outbound::bridge_queue::{ORIGINAL_EXPIRY_PROPERTY, OVERLAPPING_IDENTIFIER, REPLAYED_IDENTIFIER};
 pub use crate::outbound::flush::flush as flush_outboxes;
-pub use crate::publish::loops::{CLOCK_PROPERTY, LoopDrops, OtherWay, STAMP_PROPERTY};
 pub use crate::session::bridge::{
-    BRIDGE_PREFIX, BRIDGE_PROPERTY, BridgeQueue, BridgeSession, BridgeSessionState, ORIGINAL_EXPIRY_PROPERTY,
-    OVERLAPPING_IDENTIFIER, REPLAYED_IDENTIFIER, RETAINED_WITHIN_PROPERTY, RetainedValue, bridge_of,
-    bridge_session_topic, bridge_state_topic, bridge_subscriptions_topic, bridge_values_topic,
+    BridgeQueue, BridgeSession, BridgeSessionState, RETAINED_WITHIN_PROPERTY, RetainedValue,
 };
-pub use access::{Access, DeniedPublish, ForeignSession};
-pub use dynsec::requests::Origin;
-pub use handle::Handle;
-pub use limits::Limits;
+pub use crate::stats::Totals;
+pub use crate::trace::{Event, TraceFilter, TraceStream, subscribe};
+pub use crate::worker::{AdoptedSocket, Worker};
+pub use nightjar_policy::{
+    BRIDGE_PREFIX, bridge_of, bridge_session_topic, bridge_state_topic, bridge_subscriptions_topic, bridge_values_topic,
+};
 pub use nightjar_proposals::{Forwarded, Publication};
-pub use stats::Totals;
-pub use trace::{Event, TraceFilter, TraceStream, subscribe};
-
-use crate::limits::quotas::QuotaTable;
-use crate::session::registry::Registry;
-use crate::session::subscriber::Subscriber;
-use arc_swap::ArcSwap;
-use nightjar_base::{ClientId, SessionId, ShardId};
-use nightjar_mqtt::{SubscriptionOptions, topic};
-use nightjar_platform::clock::Clock;
-use nightjar_platform::entropy;
-use nightjar_router::Router;
-use nightjar_store::Store;
-use parking_lot::{Mutex, RwLock};
-use std::collections::HashMap;
-use std::net::IpAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-
-/// The part of a broker's id that stays when a standalone node becomes a cluster, and when a cluster is recovered as
-/// another one. Remotes recognize our bridges by it, and keep their sessions.
-pub const LASTING: u64 = 0xffff_ffff_0000_0000;
-
-/// What all connections of a node share: the store, the router, the registry of clients, limits and access rules.
-///
-/// Every event-loop thread holds an `Arc` of it. Nothing here is locked for longer than one step; the order of locks is in
-/// `docs/dev/architecture.md`.
-pub struct Broker {
-    pub(crate) store: Store,
-    pub(crate) clock: Clock,
-    clock_steps: Mutex<crate::clock_steps::ClockSteps>,
-    pub(crate) limits: ArcSwap<Limits>,
-    pub(crate) access: ArcSwap<Access>,
-    pub(crate) dynsec: crate::dynsec::DynamicSecurity,
-    pub(crate) pressure: crate::limits::overload::Pressure,
-    half_sent: crate::limits::half_sent::HalfSent,
-    pub(crate) addresses: Arc<QuotaTable<IpAddr>>,
-    pub(crate) users: Arc<QuotaTable<Arc<str>>>,
-    pub(crate) router: RwLock<Router<Arc<Subscriber>>>,
-    /// Counts changes of the router, so that cached routes can be checked.
-    route_version: AtomicU64,
-    pub(crate) registry: Registry,
-    pub(crate) listeners: crate::connect::listener::OpenListeners,
-    pub(crate) loops: crate::publish::loops::LoopDetection,
-    /// Read while a retained message is submitted and delivered. Who writes it knows that none is half delivered.
-    pub(crate) retained_deliveries: RwLock<()>,
-    /// The shared subscriptions that have members here.
-    pub(crate) groups: crate::shared_subscription::local_group::LocalGroups,
-    /// The subscribers of persistent sessions, by shard.
-    subscribers: Vec<Mutex<HashMap<SessionId, Arc<Subscriber>>>>,
-    renewals: crate::session::owner::Renewals,
-    next_id: AtomicU64,
-    next_connection_epoch: AtomicU64,
-    backlog_reader: Arc<crate::outbound::backlog::BacklogReader>,
-    pub(crate) counters: stats::CounterRegistry,
-    pub(crate) sys: sys::SysTopics,
-    pub(crate) incidents: incidents::Incidents,
-    pub(crate) topics: topics::Topics,
-    pub(crate) presence: presence::Presence,
-    /// The other nodes, in a cluster.
-    pub(crate) cluster: Option<Arc<dyn ClusterHandle>>,
-    recent_publications: crate::cluster::recent_publications::RecentPublications,
-    remote_round_robin: AtomicUsize,
-    pending_attaches: crate::cluster::takeover::PendingAttaches,
-    /// Bridges of our own by the client identifiers of their sessions: for how long a message waits, and whether QoS 0 does.
-    expected_bridges: Mutex<HashMap<ClientId, (u64, bool)>>,
-    drain_state: crate::cluster::drain::DrainState,
-    replaced_shards: crate::cluster::shard_replacement::ReplacedShards,
-    stopping: AtomicBool,
-    /// Sockets that have not been let in yet.
-    half_open: AtomicUsize,
-    /// Half-open connections that wait only because the disk is full.
-    waiting_for_disk: AtomicUsize,
-}
-
-impl Broker {
-    /// A broker over `store`, with the sessions and routes that are stored there. Nothing listens yet.
-    #[must_use]
-    pub fn new(
-        store: Store,
-        clock: Clock,
-        limits: Limits,
-        access: Access,
-        cluster: Option<Arc<dyn ClusterHandle>>,
-    ) -> Arc<Self> {
-        let subscribers = (0..store.shard_count()).map(|_| Mutex::default()).collect();
-        let dynsec = crate::dynsec::DynamicSecurity::new(&store, clock.now());
-        access.auth.use_directory(dynsec.directory.clone());
-        // Epochs grow over restarts too, so that nothing of an earlier process can pass for the present connection.
-        // In a cluster nothing but chance keeps those of two processes apart.
-        let first_epoch = if cluster.is_some() { entropy::u64() } else { clock.now().0 << 16 };
-        let broker = Arc::new(Self {
-            store,
-            clock_steps: Mutex::new(crate::clock_steps::ClockSteps::new(clock.now(), clock.tick())),
-            clock,
-            limits: ArcSwap::from_pointee(limits),
-            access: ArcSwap::from_pointee(access),
-            dynsec,
-            pressure: crate::limits::overload::Pressure::default(),
-            half_sent: crate::limits::half_sent::HalfSent::default(),
-            addresses: Arc::default(),
-            users: Arc::default(),
-            router: RwLock::new(Router::new()),
-            route_version: AtomicU64::new(1),
-            registry: Registry::new(),
-            listeners: crate::connect::listener::OpenListeners::default(),
-            groups: crate::shared_subscription::local_group::LocalGroups::default(),
-            loops: crate::publish::loops::LoopDetection::new(first_epoch),
-            retained_deliveries: RwLock::default(),
-            subscribers,
-            renewals: crate::session::owner::Renewals::default(),
-            next_id: AtomicU64::new(1),
-            next_connection_epoch: AtomicU64::new(first_epoch),
-            backlog_reader: Arc::default(),
-            counters: stats::CounterRegistry::default(),
-            sys: sys::SysTopics::default(),
-            incidents: incidents::Incidents::default(),
-            topics: topics::Topics::default(),
-            presence: presence::Presence::default(),
-            cluster,
-            recent_publications: crate::cluster::recent_publications::RecentPublications::default(),
-            remote_round_robin: AtomicUsize::new(0),
-            pending_attaches: crate::cluster::takeover::PendingAttaches::default(),
-            expected_bridges: Mutex::default(),
-            drain_state: crate::cluster::drain::DrainState::default(),
-            replaced_shards: crate::cluster::shard_replacement::ReplacedShards::default(),
-            stopping: AtomicBool::new(false),
-            half_open: AtomicUsize::new(0),
-            waiting_for_disk: AtomicUsize::new(0),
-        });
-        (0..broker.store.shard_count()).for_each(|shard| broker.load_sessions(ShardId(shard)));
-        broker
-    }
-
-    /// Creates the subscribers and routes of a shard's sessions.
-    fn load_sessions(&self, shard: ShardId) {
-        let store = self.store.lock(shard);
-        for session in store
-            .sessions()
-            .filter(|session| self.cluster.is_none() || crate::cluster::takeover::is_persistent(session))
-        {
-            let subscriber = self.add_subscriber(shard, session.id(), session.client_id(), session.user());
-            subscriber.record_first_unsent(self.first_certainly_unsent(session));
-            self.record_node(&subscriber, session);
-            for (filter, subscribed) in session.subscriptions() {
-                self.add_route(&subscriber, filter, subscribed.options);
-            }
-        }
-    }
-
-    /// The subscriber of a persistent session; made if there is none yet.
-    pub(crate) fn add_subscriber(
-        &self,
-        shard: ShardId,
-        session: SessionId,
-        client_id: &Arc<str>,
-        user: Option<&Arc<str>>,
-    ) -> Arc<Subscriber> {
-        let mut sessions = self.subscribers[usize::from(shard.0)].lock();
-        let make = || {
-            let access = self.access.load();
-            let rights = access.rights_of_absent(client_id, user.map(|user| &**user));
-            let granted = access.may_be_granted_more(user.map(|user| &**user));
-            let place = Some((shard, session));
-            let new = Subscriber::new(self.new_id(), Arc::clone(client_id), place, user.cloned(), rights, granted);
-            self.apply_queue_policy(&new);
-            Arc::new(new)
-        };
-        let subscriber = Arc::clone(sessions.entry(session).or_insert_with(make));
-        drop(sessions);
-        self.dynsec.note_owner(user, &subscriber);
-        subscriber
-    }
-
-    /// The subscriber of a persistent session.
-    pub(crate) fn subscriber(&self, shard: ShardId, session: SessionId) -> Option<Arc<Subscriber>> {
-        self.subscribers[usize::from(shard.0)].lock().get(&session).cloned()
-    }
-
-    /// Removes the subscriber of a session that has ended, and its routes.
-    pub(crate) fn remove_subscriber(&self, shard: ShardId, session: SessionId, filters: &[Arc<str>]) {
-        let removed = self.subscribers[usize::from(shard.0)].lock().remove(&session);
-        if let Some(subscriber) = removed {
-            // The newest subscriptions of its connection may not be in the store yet.
-            let own = std::mem::take(&mut *subscriber.filters());
-            for filter in filters.iter().chain(own.keys()) {
-                self.remove_route(&subscriber, filter);
-            }
-        }
-    }
-
-    /// Adds a route from `filter` (as sent, `$share/…/` included) to `subscriber`.
-    pub(crate) fn add_route(&self, subscriber: &Arc<Subscriber>, filter: &str, options: SubscriptionOptions) {
-        // Only filters that passed this check are ever stored.
-        let Ok(parsed) = topic::parse_filter(filter) else { return };
-        if self.dynsec.directory.is_on() && self.mutes(subscriber, filter) {
-            return;
-        }
-        let is_new = self.router.write().subscribe(parsed.filter, parsed.share, subscriber.id, subscriber, options);
-        self.route_version.fetch_add(1, Ordering::SeqCst);
-        // Every node routes to persistent sessions by its own store.
-        if let Some(cluster) = self.cluster.as_ref().filter(|_| is_new && subscriber.session.is_none()) {
-            cluster.route_added(filter);
-        }
-    }
-
-    /// Takes back [`Self::add_route`].
-    pub(crate) fn remove_route(&self, subscriber: &Arc<Subscriber>, filter: &str) {
-        let Ok(parsed) = topic::parse_filter(filter) else { return };
-        if self.router.write().unsubscribe(parsed.filter, parsed.share, subscriber.id) {
-            self.route_version.fetch_add(1, Ordering::SeqCst);
-            if let Some(cluster) = self.cluster.as_ref().filter(|_| subscriber.session.is_none()) {
-                cluster.route_removed(filter);
-            }
-        }
-    }
-
-    /// Invalidates cached routes after a change other than of subscriptions.
-    pub fn routes_changed(&self) {
-        self.route_version.fetch_add(1, Ordering::SeqCst);
-    }
-
-    /// Replaces the limits of the node; those of listeners are replaced with their settings.
-    pub fn replace_limits(&self, limits: Limits) {
-        let before = self.limits.swap(Arc::new(limits));
-        self.routes_changed();
-        if before.queue != self.limits.load().queue && self.has_group_queues() {
-            let leads = |shard: &ShardId| self.cluster.as_ref().is_none_or(|cluster| cluster.leads(*shard));
-            (0..self.store.shard_count()).map(ShardId).filter(leads).for_each(|shard| self.update_limits(shard));
-        }
-    }
-
-    /// The count of changes to the routes.
-    #[inline]
-    pub(crate) fn route_version(&self) -> u64 {
-        self.route_version.load(Ordering::SeqCst)
-    }
-
-    /// A new number for a subscriber, never reused in this process.
-    pub(crate) fn new_id(&self) -> u64 {
-        self.next_id.fetch_add(1, Ordering::Relaxed)
-    }
-
-    /// An epoch for a new connection.
-    pub(crate) fn new_connection_epoch(&self) -> u64 {
-        self.next_connection_epoch.fetch_add(1, Ordering::Relaxed)
-    }
-
-    /// The id of this broker, or of its cluster: no other broker has it. Its [`LASTING`] part is that of the first
-    /// node.
-    pub(crate) fn broker_id(&self) -> u64 {
-        self.cluster.as_ref().map_or(self.store.node(), |cluster| cluster.cluster())
-    }
-
-    /// The id in hexadecimal, as others see it.
-    pub(crate) fn broker_id_hex(&self) -> String {
-        format!("{:016x}", self.broker_id())
-    }
-
-    /// Whether the broker is being stopped.
-    pub(crate) fn is_stopping(&self) -> bool {
-        self.stopping.load(Ordering::Acquire)
-    }
-
-    /// Tells every client that the broker stops, as [MQTT-3.1.4-2] does, and lets no new one in.
-    pub fn begin_stop(&self) {
-        self.stopping.store(true, Ordering::Release);
-        for client in self.registry.clients() {
-            client.close(crate::outbound::client::CloseReason::ShuttingDown);
-        }
-    }
-
-    /// Connections now.
-    #[must_use]
-    pub fn connected(&self) -> usize {
-        self.registry.connected()
-    }
-}
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     /// The size of an idle connection besides its socket: the design allows 2 KiB with all the bookkeeping around it.
     /// Eight bytes of the socket are tokio's, whose multi-threaded scheduler openraft enables. Eight more in each of
     /// the two distinguish sessions of a cluster, and eight are for shared subscriptions. Eight keep the order of jobs,
@@ -358,5 +123,39 @@ mod tests {
             size_of::<super::outbound::client::ClientHandle>()
         );
         assert!(super::connect::accept::task_size() <= 200, "{}", super::connect::accept::task_size());
+    }
+
+    /// The code of a file or of all files below a folder, without comments and tests.
+    fn code_of(path: &Path) -> String {
+        if let Ok(folder) = path.read_dir() {
+            return folder.map(|entry| code_of(&entry.expect("sources can be listed").path())).collect();
+        }
+        let text = std::fs::read_to_string(path).expect("each module has a file or a folder");
+        let lines = text.lines().take_while(|line| !line.ends_with("mod tests {"));
+        lines.filter(|line| !line.trim_start().starts_with("//")).collect()
+    }
+
+    #[test]
+    fn modules_use_only_those_before_them() {
+        let this = include_str!("lib.rs");
+        let rows = this.lines().filter_map(|line| line.strip_prefix("//! | `")?.split("` |").next());
+        let order: Vec<&str> = rows.flat_map(|row| row.split("`, `")).collect();
+        for module in
+            this.lines().filter_map(|line| line.trim_start_matches("pub ").strip_prefix("mod ")?.strip_suffix(';'))
+        {
+            let at =
+                order.iter().position(|listed| *listed == module).unwrap_or_else(|| panic!("{module} is not listed"));
+            let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(module);
+            let code = code_of(&if path.is_dir() { path } else { path.with_extension("rs") });
+            assert_eq!(code.contains("impl Broker {"), module == "broker", "the methods of Broker are in one file");
+            for rest in code.split("crate::").skip(1) {
+                let is_other = |c: char| !c.is_alphanumeric() && c != '_';
+                let list =
+                    rest.strip_prefix('{').map_or_else(|| rest.split(is_other).next(), |list| list.split('}').next());
+                for used in list.unwrap_or_default().split(is_other) {
+                    assert!(!order[at + 1..].contains(&used), "{module} uses {used}, which stands behind it");
+                }
+            }
+        }
     }
 }

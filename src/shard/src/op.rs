@@ -4,7 +4,7 @@
 //! a variant never change.
 
 use crate::assignments::Holder;
-use nightjar_base::{SessionId, ShardId, Wall};
+use nightjar_base::{Overflow, SessionId, ShardId, Wall};
 use nightjar_dynsec::Command;
 use nightjar_mqtt::{Message, QoS, SubscriptionOptions};
 use serde::{Deserialize, Serialize};
@@ -441,6 +441,15 @@ pub struct Will {
     pub delay: u32,
 }
 
+impl Will {
+    /// For how many seconds after the end of its connection it waits, in a session that ends after `expiry` seconds: for
+    /// its delay or the end of the session, whichever is first [MQTT-3.1.2-8], [MQTT-3.1.3-9].
+    #[must_use]
+    pub fn due_after(&self, expiry: u32) -> u32 {
+        self.delay.min(expiry)
+    }
+}
+
 /// One subscription, as a client asked for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscription {
@@ -492,19 +501,4 @@ pub struct QueueLimits {
 impl QueueLimits {
     /// No bounds.
     pub const UNLIMITED: Self = Self { messages: u64::MAX, bytes: u64::MAX, policy: Overflow::DropNewest };
-}
-
-/// What a full queue does with a new message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Overflow {
-    /// Drops the oldest waiting entry.
-    DropOldest,
-    /// Drops the new message.
-    DropNewest,
-    /// Refuses the message, and tells the publisher. That is decided before the operation is made, so an operation that
-    /// arrives here is accepted beyond the limit.
-    Refuse,
-    /// Drops the oldest waiting entry for the new one. If more waits than the limits allow, because they have become
-    /// smaller or messages were returned, the new message is dropped: what was accepted stays.
-    ReplaceOldest,
 }

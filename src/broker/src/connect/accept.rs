@@ -1,151 +1,34 @@
-//! The doors: listeners, one socket of each on every loop thread.
+//! Accepts sockets, counts them, and runs each from its handshake to its end.
 
-use crate::connect::handshake::ConnectRefused;
-use crate::connect::listener::{Arrival, Ingress, Listener};
+use crate::connect::handshake::receive_connect;
 use crate::connect::places::Places;
+use crate::connect::{places, session};
 use crate::connection::Connection;
-use crate::connection::timers;
 use crate::limits::half_sent::ArrivingShare;
 use crate::limits::quotas::Counted;
-use crate::outbound::flush;
+use crate::listener::{Arrival, Ingress, Listener};
 use crate::outbound::flush::FlushInbox;
-use crate::session::expiry;
-use crate::{Broker, stats, sys, trace};
-use nightjar_platform::net::{TcpStream, UnixStream};
+use crate::refusal::ConnectRefused;
+use crate::{Broker, stats, trace};
 use nightjar_platform::task;
 use nightjar_telemetry::{LogThrottle, escape};
-use nightjar_transport::{AcceptError, Acceptor, NewSocket};
-use std::net::SocketAddr;
+use nightjar_transport::{AcceptError, NewSocket};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long to pause when the system has no file descriptors left.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
-
 /// So often it is logged that there are no files for more connections.
 static NO_FILES: LogThrottle = LogThrottle::new(Duration::from_secs(60));
 
-impl Broker {
-    /// Starts the tasks of an event-loop thread, on the runtime of this thread. The first thread also handles expiry
-    /// and `$SYS`.
-    pub fn start_thread(self: &Arc<Self>, first: bool, sys_interval: Option<Duration>) -> Worker {
-        stats::set_thread_counters(self.counters.register_thread());
-        let inbox = Arc::<FlushInbox>::default();
-        task::spawn(flush::flusher(Arc::clone(&inbox)));
-        task::spawn(timers::run(self.clock.clone()));
-        if first {
-            task::spawn(expiry::run(Arc::clone(self)));
-            task::spawn(crate::dynsec::follow::run(Arc::clone(self)));
-            if let Some(interval) = sys_interval {
-                task::spawn(sys::run(Arc::clone(self), interval));
-            }
-        }
-        Worker { broker: Arc::clone(self), inbox }
-    }
-
-    /// The body of the backlog reader's thread. Returns when the broker stops.
-    pub fn run_backlog_reader(&self) {
-        crate::outbound::backlog::run(self);
-    }
-
-    /// Handles the effects of applied operations.
-    #[must_use]
-    pub fn sink(self: &Arc<Self>) -> Box<dyn nightjar_store::EffectHandler> {
-        Box::new(crate::apply_effects::EffectApplier::new(Arc::clone(self)))
-    }
-
-    /// Ends the backlog reader's thread.
-    pub fn stop_backlog_reader(&self) {
-        self.backlog_reader.stop();
-    }
-}
-
-/// One loop thread's part of the broker.
-pub struct Worker {
-    broker: Arc<Broker>,
-    inbox: Arc<FlushInbox>,
-}
-
-impl Worker {
-    /// Accepts connections of `listener` on this thread, until it is closed or the broker stops.
-    pub fn accept(&self, socket: Acceptor, listener: Arc<Listener>) {
-        self.accept_until(socket, listener, std::future::pending());
-    }
-
-    /// The same, or until the listener has `moved` to other sockets. Who waits at this one then is still let in.
-    pub fn accept_until(
-        &self,
-        socket: Acceptor,
-        listener: Arc<Listener>,
-        moved: impl Future<Output = ()> + Send + 'static,
-    ) {
-        let (broker, inbox) = (Arc::clone(&self.broker), Arc::clone(&self.inbox));
-        broker.listeners.opened(&listener);
-        task::spawn(async move {
-            let take = |fresh| {
-                stats::add(|s| &s.sockets_opened, 1);
-                admit(&broker, &inbox, &listener, fresh);
-            };
-            let mut moved = std::pin::pin!(moved);
-            while !broker.is_stopping() {
-                let accepted = tokio::select! {
-                    biased;
-                    () = listener.closed() => return,
-                    () = &mut moved => return socket.close().into_iter().for_each(take),
-                    accepted = socket.accept() => accepted,
-                };
-                match accepted {
-                    Ok(fresh) => take(fresh),
-                    Err(error) => {
-                        tracing::warn!(%error, listener = %listener.name, "cannot accept");
-                        task::sleep(ACCEPT_RETRY_DELAY).await;
-                    }
-                }
-            }
-        });
-    }
-}
-
-/// A socket that was accepted elsewhere, and belongs to no runtime.
-pub enum AdoptedSocket {
-    /// A WebSocket.
-    WebSocket {
-        /// Its socket.
-        stream: std::net::TcpStream,
-        /// Where it comes from.
-        address: SocketAddr,
-        /// The bytes that were read of it already.
-        rest: Vec<u8>,
-    },
-    /// One end of a socket pair whose other end is in this process.
-    Pair(std::os::unix::net::UnixStream),
-}
-
-impl Worker {
-    /// Takes it in as a connection of `listener` on this thread.
-    pub fn adopt(&self, adopted: AdoptedSocket, listener: &Arc<Listener>) {
-        let fresh = match adopted {
-            AdoptedSocket::WebSocket { stream, address, rest } => {
-                TcpStream::from_std(stream).map(|stream| NewSocket::WebSocket(stream, address, rest))
-            }
-            AdoptedSocket::Pair(stream) => UnixStream::from_std(stream).map(NewSocket::Unix),
-        };
-        match fresh {
-            Ok(fresh) => admit(&self.broker, &self.inbox, listener, fresh),
-            Err(error) => tracing::warn!(%error, listener = %listener.name, "a connection cannot be taken over"),
-        }
-    }
-}
-
 /// Lets a socket in, or closes it if there are too many.
-fn admit(broker: &Arc<Broker>, inbox: &Arc<FlushInbox>, listener: &Arc<Listener>, fresh: NewSocket) {
+pub(crate) fn admit(broker: &Arc<Broker>, inbox: &Arc<FlushInbox>, listener: &Arc<Listener>, socket: NewSocket) {
     let (limits, now) = (broker.limits.load(), broker.clock.tick());
-    let half_open = broker.half_open.load(Ordering::Relaxed);
-    let place = if half_open.saturating_sub(broker.waiting_for_disk.load(Ordering::Relaxed)) >= limits.half_open {
+    let half_open = broker.counts.half_open.load(Ordering::Relaxed);
+    let place = if half_open.saturating_sub(broker.counts.waiting_for_disk.load(Ordering::Relaxed)) >= limits.half_open
+    {
         Err("too many connections without CONNECT")
-    } else if broker.connected().saturating_add(half_open) >= limits.max_sockets {
+    } else if broker.registry.connected().saturating_add(half_open) >= limits.max_sockets {
         if let Some(held_back) = NO_FILES.admit(now) {
             tracing::warn!(
                 connections = limits.max_sockets,
@@ -166,7 +49,7 @@ fn admit(broker: &Arc<Broker>, inbox: &Arc<FlushInbox>, listener: &Arc<Listener>
                 Arc::clone(inbox),
                 Arc::clone(listener),
                 place,
-                fresh,
+                socket,
             ))));
         }
         Err(why) => {
@@ -184,16 +67,16 @@ async fn serve<F: Future<Output = Option<(Box<Connection>, Places)>>>(opening: P
     }
 }
 
-/// From the fresh socket to a connection; `None` if it was refused.
+/// From the new socket to a connection; `None` if it was refused.
 async fn open(
     broker: Arc<Broker>,
     inbox: Arc<FlushInbox>,
     listener: Arc<Listener>,
     place: Arrival,
-    fresh: NewSocket,
+    socket: NewSocket,
 ) -> Option<(Box<Connection>, Places)> {
-    let (mut remote, name) = (fresh.remote(), Arc::clone(&listener.name));
-    let result = enter(&broker, &inbox, listener, place, fresh, &mut remote).await;
+    let (mut remote, name) = (socket.remote(), Arc::clone(&listener.name));
+    let result = enter(&broker, &inbox, listener, place, socket, &mut remote).await;
     if let (Err(refusal), true) = (&result, trace::is_enabled()) {
         trace::refused(broker.clock.now(), &remote, refusal.to_string());
     }
@@ -220,21 +103,21 @@ async fn enter(
     inbox: &Arc<FlushInbox>,
     listener: Arc<Listener>,
     place: Arrival,
-    fresh: NewSocket,
+    socket: NewSocket,
     remote: &mut nightjar_transport::ClientAddress,
 ) -> Result<(Connection, Places), ConnectRefused> {
     let settings = listener.settings().clone();
-    let half_open = Counted::new(&broker.half_open);
+    let half_open = Counted::new(&broker.counts.half_open);
     let direct = *remote;
     // The listener may have moved since the socket was accepted.
-    let is_by_network = !direct.is_local() && (!settings.address.is_local() || !fresh.has_local_end());
+    let is_by_network = !direct.is_local() && (!settings.address.is_local() || !socket.has_local_end());
     // Counted before anything is waited for. The address of a proxy is not that of its clients.
     let by_balancer = settings.transport.trusts_proxy(&direct);
-    let counted = if by_balancer { None } else { broker.count_address(&direct)? };
+    let counted = if by_balancer { None } else { places::count_address(broker, &direct)? };
     let half_sent = ArrivingShare::new(broker);
     let opening = async {
         let arrived =
-            nightjar_transport::accept_within(fresh, &settings.transport, &|bytes| half_sent.may_hold(bytes)).await;
+            nightjar_transport::accept_within(socket, &settings.transport, &|bytes| half_sent.may_hold(bytes)).await;
         let arrived = arrived.map_err(|refused| match &refused {
             // As with a wrong password, it is the name that the client claims.
             AcceptError::Certificate { name, .. } => {
@@ -243,13 +126,13 @@ async fn enter(
             _ => refused.into(),
         })?;
         *remote = arrived.remote;
-        let counted = if by_balancer { broker.count_address(remote)? } else { counted };
-        let opening = broker.receive_connect(&arrived.socket, &settings.limits, &half_sent).await?;
-        Ok((arrived, counted, opening))
+        let counted = if by_balancer { places::count_address(broker, remote)? } else { counted };
+        let request = receive_connect(&arrived.socket, &settings.limits, &half_sent).await?;
+        Ok((arrived, counted, request))
     };
     // One deadline for all of it: proxies, handshakes and CONNECT.
     let opened = task::timeout(settings.limits.connect_timeout, opening).await;
-    let (arrived, counted, opening) = opened.unwrap_or(Err(ConnectRefused::Timeout))?;
+    let (arrived, counted, request) = opened.unwrap_or(Err(ConnectRefused::Timeout))?;
     let ingress = Ingress {
         listener,
         strict: settings.strict,
@@ -258,7 +141,8 @@ async fn enter(
         is_local: arrived.is_local,
         is_by_network,
     };
-    let entered = broker.attach(arrived.socket, ingress, arrived.tls, inbox, opening, (place, counted)).await?;
+    let entered =
+        session::attach(broker, arrived.socket, ingress, arrived.tls, inbox, request, (place, counted)).await?;
     drop((half_open, half_sent));
     Ok(entered)
 }

@@ -1,17 +1,16 @@
 //! Authentication of a CONNECT: by password, certificate or token, or by MQTT 5's exchange of AUTH packets.
 
-use crate::Broker;
 use crate::access::Access;
-use crate::connect::handshake::{ConnectRefused, ConnectRequest, client_maximum, read_some, send_connack};
-use crate::connect::listener::Ingress;
-use crate::connection::{Connection, DisconnectCause};
+use crate::connect::handshake::{ConnectRequest, read_some};
+use crate::connection::reauthentication::auth_packet;
 use crate::limits::half_sent::ArrivingShare;
-use crate::stats;
-use nightjar_auth::{Credentials, Denied, Exchange, Identity, Step};
-use nightjar_base::{Wall, millis};
+use crate::listener::Ingress;
+use crate::refusal::{ConnectRefused, client_maximum, send_connack};
+use crate::{Broker, stats};
+use nightjar_auth::{Credentials, Denied, Identity, Step};
+use nightjar_base::millis;
 use nightjar_dynsec::KeptOut;
-use nightjar_mqtt::property::AuthProperties;
-use nightjar_mqtt::{Auth, ConnAck, Connect, Packet, ReasonCode, Version, decode, encode, frame};
+use nightjar_mqtt::{ConnAck, Connect, Packet, ReasonCode, Version, decode, frame};
 use nightjar_platform::task;
 use nightjar_transport::{Socket, TlsInfo};
 use std::sync::Arc;
@@ -29,121 +28,115 @@ pub(crate) struct Authenticated {
     pub(crate) data: Option<Vec<u8>>,
 }
 
-impl Broker {
-    /// Authenticates a CONNECT. A client that fails gets a CONNACK that says so.
-    pub(crate) async fn authenticate(
-        &self,
-        access: &Access,
-        socket: &Socket,
-        ingress: &Ingress,
-        tls: Option<&TlsInfo>,
-        opening: &mut ConnectRequest,
-    ) -> Result<Authenticated, ConnectRefused> {
-        let connect = &opening.connect;
-        let result = match &connect.properties.authentication_method {
-            Some(method) => {
-                let method = method.clone();
-                let data = opening.connect.properties.authentication_data.take().unwrap_or_default();
-                self.exchange(access, socket, ingress, method, data, &mut opening.rest).await
-            }
-            None => Self::by_credentials(access, ingress, tls, connect).await,
-        };
-        let connect = &opening.connect;
-        // Who is disabled, or bound to another client identifier, is kept out whatever way he comes.
-        let result = result.and_then(|found| match access.auth.keeps_out(&found.identity, &connect.client_id) {
-            None => Ok(found),
-            Some(why) => Err(Failed::Denied(Denied::KeptOut(why))),
-        });
-        match result {
-            Ok(authenticated) => Ok(authenticated),
-            Err(Failed::Denied(denied)) => {
-                let reason = reason_of(&denied, connect.version);
-                Err(deny(access, socket, connect, reason, denied.to_string()).await)
-            }
-            Err(Failed::NotLocal) => {
-                Err(deny(access, socket, connect, ReasonCode::NotAuthorized, NOT_LOCAL.to_owned()).await)
-            }
-            Err(Failed::Method) => {
-                let refused = ConnAck::new(false, ReasonCode::BadAuthenticationMethod);
-                send_connack(socket, connect.version, client_maximum(connect), &refused).await;
-                Err(ConnectRefused::Refused("no such authentication method here"))
-            }
-            Err(Failed::Socket(refusal)) => Err(refusal),
+/// Authenticates a CONNECT. A client that fails gets a CONNACK that says so.
+pub(super) async fn client(
+    broker: &Broker,
+    access: &Access,
+    socket: &Socket,
+    ingress: &Ingress,
+    tls: Option<&TlsInfo>,
+    request: &mut ConnectRequest,
+) -> Result<Authenticated, ConnectRefused> {
+    let connect = &request.connect;
+    let result = match &connect.properties.authentication_method {
+        Some(method) => {
+            let method = method.clone();
+            let data = request.connect.properties.authentication_data.take().unwrap_or_default();
+            by_exchange(broker, access, socket, ingress, method, data, &mut request.rest).await
         }
-    }
-
-    async fn by_credentials(
-        access: &Access,
-        ingress: &Ingress,
-        tls: Option<&TlsInfo>,
-        connect: &Connect,
-    ) -> Result<Authenticated, Failed> {
-        let settings = ingress.listener.settings().clone();
-        if let Some(known) = &settings.known {
-            return Ok(Authenticated { identity: Arc::clone(known), method: None, data: None });
+        None => by_credentials(access, ingress, tls, connect).await,
+    };
+    let connect = &request.connect;
+    // Who is disabled, or bound to another client identifier, is kept out whatever way he comes.
+    let result = result.and_then(|found| match access.auth.keeps_out(&found.identity, &connect.client_id) {
+        None => Ok(found),
+        Some(why) => Err(Failed::Denied(Denied::KeptOut(why))),
+    });
+    match result {
+        Ok(authenticated) => Ok(authenticated),
+        Err(Failed::Denied(denied)) => {
+            let reason = reason_of(&denied, connect.version);
+            Err(deny(access, socket, connect, reason, denied.to_string()).await)
         }
-        let attempt = Credentials {
-            client_id: &connect.client_id,
-            user: connect.username.as_deref(),
-            password: connect.password.as_deref(),
-            address: ingress.client_address.ip(),
-            listener: &ingress.listener.name,
-            certificate_user: tls.and_then(|tls| tls.certificate_user.as_deref()),
-            anonymous: access.takes_anonymous(ingress),
-            methods: settings.methods.as_deref(),
-        };
-        let identity = access.auth.authenticate(&attempt).await.map_err(|denied| match denied {
-            Denied::NoCredentials if settings.anonymous && !access.auth.closes(&ingress.listener.name) => {
-                Failed::NotLocal
-            }
-            denied => Failed::Denied(denied),
-        })?;
-        Ok(Authenticated { identity: identity.shared(), method: None, data: None })
+        Err(Failed::NotLocal) => {
+            Err(deny(access, socket, connect, ReasonCode::NotAuthorized, NOT_LOCAL.to_owned()).await)
+        }
+        Err(Failed::Method) => {
+            let refused = ConnAck::new(false, ReasonCode::BadAuthenticationMethod);
+            send_connack(socket, connect.version, client_maximum(connect), &refused).await;
+            Err(ConnectRefused::Refused("no such authentication method here"))
+        }
+        Err(Failed::Socket(refusal)) => Err(refusal),
     }
+}
 
-    /// Enhanced authentication (v5 section 4.12): AUTH packets, until the method is content.
-    async fn exchange(
-        &self,
-        access: &Access,
-        socket: &Socket,
-        ingress: &Ingress,
-        method: String,
-        mut data: Vec<u8>,
-        rest: &mut Vec<u8>,
-    ) -> Result<Authenticated, Failed> {
-        let mut exchange = access
+async fn by_credentials(
+    access: &Access,
+    ingress: &Ingress,
+    tls: Option<&TlsInfo>,
+    connect: &Connect,
+) -> Result<Authenticated, Failed> {
+    let settings = ingress.listener.settings().clone();
+    if let Some(known) = &settings.known {
+        return Ok(Authenticated { identity: Arc::clone(known), method: None, data: None });
+    }
+    let attempt = Credentials {
+        client_id: &connect.client_id,
+        user: connect.username.as_deref(),
+        password: connect.password.as_deref(),
+        address: ingress.client_address.ip(),
+        listener: &ingress.listener.name,
+        certificate_user: tls.and_then(|tls| tls.certificate_user.as_deref()),
+        anonymous: access.takes_anonymous(ingress),
+        methods: settings.methods.as_deref(),
+    };
+    let identity = access.auth.authenticate(&attempt).await.map_err(|denied| match denied {
+        Denied::NoCredentials if settings.anonymous && !access.auth.closes(&ingress.listener.name) => Failed::NotLocal,
+        denied => Failed::Denied(denied),
+    })?;
+    Ok(Authenticated { identity: identity.shared(), method: None, data: None })
+}
+
+/// Enhanced authentication (v5 section 4.12): AUTH packets, until the method is content.
+async fn by_exchange(
+    broker: &Broker,
+    access: &Access,
+    socket: &Socket,
+    ingress: &Ingress,
+    method: String,
+    mut data: Vec<u8>,
+    rest: &mut Vec<u8>,
+) -> Result<Authenticated, Failed> {
+    let mut exchange =
+        access.auth.start_exchange(&method, ingress.listener.settings().methods.as_deref()).ok_or(Failed::Method)?;
+    let limits = ingress.listener.limits();
+    let deadline = broker.clock.tick().plus_millis(millis(limits.connect_timeout));
+    for _ in 0..MOST_STEPS {
+        match access
             .auth
-            .start_exchange(&method, ingress.listener.settings().methods.as_deref())
-            .ok_or(Failed::Method)?;
-        let limits = ingress.listener.limits();
-        let deadline = self.clock.tick().plus_millis(millis(limits.connect_timeout));
-        for _ in 0..MOST_STEPS {
-            match access
-                .auth
-                .continue_exchange(&mut exchange, ingress.client_address.ip(), &data)
-                .map_err(Failed::Denied)?
-            {
-                Step::Done(identity, data) => {
-                    return Ok(Authenticated { identity: Arc::new(identity), method: Some(method), data });
-                }
-                Step::Failed => break,
-                Step::Continue(challenge) => {
-                    let packet = auth_packet(ReasonCode::ContinueAuthentication, &method, Some(challenge));
-                    // A fresh socket has room for these few bytes.
-                    socket.writable().await.map_err(|error| Failed::Socket(error.into()))?;
-                    let sent = socket.try_write(&packet).and_then(|_| socket.try_flush());
-                    sent.map_err(|error| Failed::Socket(error.into()))?;
-                    stats::add(|s| &s.packets_sent, 1);
-                    let left = deadline.since(self.clock.tick());
-                    let half_sent = ArrivingShare::new(self);
-                    let answer = read_auth(socket, rest, &method, limits.max_connect, &half_sent);
-                    let answer = task::timeout(std::time::Duration::from_millis(left), answer).await;
-                    data = answer.unwrap_or(Err(ConnectRefused::Timeout)).map_err(Failed::Socket)?;
-                }
+            .continue_exchange(&mut exchange, ingress.client_address.ip(), &data)
+            .map_err(Failed::Denied)?
+        {
+            Step::Done(identity, data) => {
+                return Ok(Authenticated { identity: Arc::new(identity), method: Some(method), data });
+            }
+            Step::Failed => break,
+            Step::Continue(challenge) => {
+                let packet = auth_packet(ReasonCode::ContinueAuthentication, &method, Some(challenge));
+                // A fresh socket has room for these few bytes.
+                socket.writable().await.map_err(|error| Failed::Socket(error.into()))?;
+                let sent = socket.try_write(&packet).and_then(|_| socket.try_flush());
+                sent.map_err(|error| Failed::Socket(error.into()))?;
+                stats::add(|s| &s.packets_sent, 1);
+                let left = deadline.since(broker.clock.tick());
+                let half_sent = ArrivingShare::new(broker);
+                let answer = read_auth(socket, rest, &method, limits.max_connect, &half_sent);
+                let answer = task::timeout(std::time::Duration::from_millis(left), answer).await;
+                data = answer.unwrap_or(Err(ConnectRefused::Timeout)).map_err(Failed::Socket)?;
             }
         }
-        Err(Failed::Denied(Denied::BadCredentials))
     }
+    Err(Failed::Denied(Denied::BadCredentials))
 }
 
 /// Why authentication failed.
@@ -178,17 +171,6 @@ pub(super) fn reason_of(denied: &Denied, version: Version) -> ReasonCode {
     }
 }
 
-fn auth_packet(reason: ReasonCode, method: &str, data: Option<Vec<u8>>) -> Vec<u8> {
-    let properties = AuthProperties {
-        authentication_method: Some(method.to_owned()),
-        authentication_data: data,
-        ..AuthProperties::default()
-    };
-    let mut bytes = Vec::new();
-    encode(&Packet::Auth(Auth { reason, properties }), Version::V5, &mut bytes);
-    bytes
-}
-
 /// The next AUTH of the client, which must go on with `method` [MQTT-4.12.0-5].
 async fn read_auth(
     socket: &Socket,
@@ -212,64 +194,5 @@ async fn read_auth(
             return Ok(auth.properties.authentication_data.unwrap_or_default());
         }
         read_some(socket, rest, half_sent).await?;
-    }
-}
-
-/// The state of a re-authentication, or the method of a connection that could begin one.
-pub(crate) struct Reauthentication {
-    pub(crate) method: String,
-    exchange: Option<Exchange>,
-}
-
-impl Reauthentication {
-    pub(crate) fn new(method: String) -> Self {
-        Self { method, exchange: None }
-    }
-}
-
-impl Connection {
-    /// AUTH on a connection that was authenticated by an exchange [MQTT-4.12.1-1].
-    pub(crate) fn auth(&mut self, auth: &Auth) -> Result<(), DisconnectCause> {
-        let violation = |what| DisconnectCause::Violation(ReasonCode::ProtocolError, what);
-        let Some(renewal) = &mut self.renewal else { return Err(violation("AUTH without enhanced authentication")) };
-        if auth.properties.authentication_method.as_deref() != Some(&renewal.method) {
-            return Err(violation("AUTH with another method than CONNECT [MQTT-4.12.1-1]"));
-        }
-        match auth.reason {
-            ReasonCode::ReAuthenticate => {
-                let settings = self.client.info.ingress.listener.settings().clone();
-                renewal.exchange =
-                    self.broker.access.load().auth.start_exchange(&renewal.method, settings.methods.as_deref());
-            }
-            ReasonCode::ContinueAuthentication if renewal.exchange.is_some() => {}
-            _ => return Err(violation("AUTH out of place")),
-        }
-        let data = auth.properties.authentication_data.as_deref().unwrap_or_default();
-        let step = match &mut renewal.exchange {
-            Some(exchange) => {
-                let address = self.client.info.ingress.client_address.ip();
-                self.broker.access.load().auth.continue_exchange(exchange, address, data).unwrap_or(Step::Failed)
-            }
-            None => Step::Failed,
-        };
-        let packet = match step {
-            Step::Continue(data) => auth_packet(ReasonCode::ContinueAuthentication, &renewal.method, Some(data)),
-            Step::Done(identity, data) if identity.user == self.client.info.identity.user => {
-                renewal.exchange = None;
-                self.credentials_expire = self.client.info.proof_ends(identity.expires);
-                auth_packet(ReasonCode::Success, &renewal.method, data)
-            }
-            // [MQTT-4.12.1-2]: a client that fails, or proves to be another user, is disconnected.
-            _ => return Err(DisconnectCause::Violation(ReasonCode::NotAuthorized, "re-authentication failed")),
-        };
-        let mut state = self.client.lock();
-        state.packet(&packet);
-        self.client.schedule(&mut state);
-        Ok(())
-    }
-
-    /// Whether the client's credentials have expired at `now`.
-    pub(crate) fn credentials_expired(&self, now: Wall) -> bool {
-        self.credentials_expire.is_some_and(|at| at <= now)
     }
 }

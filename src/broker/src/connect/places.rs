@@ -3,15 +3,12 @@
 //! Clients are counted, not sockets. A client that comes back while the broker still has its old connection takes over
 //! the place of that one, which is about to end [MQTT-3.1.4-3]. Half-open connections have as many places again.
 
-use crate::Broker;
 use crate::connect::acquire_session::AuthenticatedClient;
-use crate::connect::handshake::ConnectRefused;
-use crate::connect::listener::{Arrival, ConnectionPermit, Ingress};
-use crate::limits::Limits;
 use crate::limits::quotas::{QuotaExceeded, QuotaGuard, QuotaLimits, RateLimit, UserQuota};
+use crate::listener::{Arrival, ConnectionPermit, Ingress};
 use crate::outbound::client::ClientHandle;
-use crate::stats;
-use nightjar_auth::Identity;
+use crate::refusal::{ConnectError, ConnectRefused};
+use crate::{Broker, stats};
 use nightjar_mqtt::ReasonCode;
 use nightjar_platform::net::network;
 use nightjar_transport::ClientAddress;
@@ -29,74 +26,60 @@ pub(crate) struct Places {
     _address: AddressPlace,
 }
 
-impl Broker {
-    /// Counts a socket for its address, where addresses are counted.
-    pub(crate) fn count_address(&self, remote: &ClientAddress) -> Result<AddressPlace, ConnectRefused> {
-        let limits = self.limits.load();
-        let bounds = QuotaLimits {
-            connections: limits.connections_per_address,
-            arrivals: limits.connect_rate_per_address,
-            rate: RateLimit::default(),
-        };
-        let Some(address) = remote.ip().map(network).filter(|_| !bounds.is_unlimited()) else { return Ok(None) };
-        match self.addresses.arrive(address, &bounds, self.clock.tick()) {
-            Ok(place) => Ok(Some(Box::new(place))),
-            Err(why) => {
-                stats::add(|s| &s.refused_address, 1);
-                Err(ConnectRefused::TooMany(match why {
-                    QuotaExceeded::Connections => TOO_MANY_OF_ADDRESS,
-                    QuotaExceeded::Arrivals => "too many new connections of this address at once",
-                }))
-            }
+/// Counts a socket for its address, where addresses are counted.
+pub(super) fn count_address(broker: &Broker, remote: &ClientAddress) -> Result<AddressPlace, ConnectRefused> {
+    let limits = broker.limits.load();
+    let bounds = QuotaLimits {
+        connections: limits.connections_per_address,
+        arrivals: limits.connect_rate_per_address,
+        rate: RateLimit::default(),
+    };
+    let Some(address) = remote.ip().map(network).filter(|_| !bounds.is_unlimited()) else { return Ok(None) };
+    match broker.counts.addresses.arrive(address, &bounds, broker.clock.tick()) {
+        Ok(place) => Ok(Some(Box::new(place))),
+        Err(why) => {
+            stats::add(|s| &s.refused_address, 1);
+            Err(ConnectRefused::TooMany(match why {
+                QuotaExceeded::Connections => TOO_MANY_OF_ADDRESS,
+                QuotaExceeded::Arrivals => "too many new connections of this address at once",
+            }))
         }
     }
+}
 
-    /// Counts a client at its listener, its address and its user. It takes over the places of `old`, its connection
-    /// that is about to end.
-    pub(crate) fn take_places(
-        &self,
-        (listener, mut address): (Arrival, AddressPlace),
-        newcomer: &AuthenticatedClient,
-        old: Option<&ClientHandle>,
-    ) -> Result<(Places, UserQuota), (ReasonCode, &'static str)> {
-        let AuthenticatedClient { ingress, limits, authenticated, .. } = newcomer;
-        let identity = &authenticated.identity;
-        if old.is_none() && self.connected().saturating_sub(self.loops.own_connected()) >= limits.max_connections {
-            return Err((ReasonCode::ServerBusy, "too many connections"));
-        }
-        let old = old.map(|old| &old.info);
-        let same_listener = old.is_some_and(|old| Arc::ptr_eq(&old.ingress.listener, &ingress.listener));
-        let listener = listener.connect(same_listener).map_err(|why| (ReasonCode::QuotaExceeded, why))?;
-        if let Some(address) = &mut address {
-            let of = |ingress: &Ingress| ingress.client_address.ip().map(network);
-            let same_address = old.is_some_and(|old| of(&old.ingress) == of(ingress));
-            address.connect(same_address).map_err(|_| {
-                stats::add(|s| &s.refused_address, 1);
-                (ReasonCode::QuotaExceeded, TOO_MANY_OF_ADDRESS)
-            })?;
-        }
-        let same_user = old.is_some_and(|old| old.identity.owner() == identity.owner());
-        let user_quota = self.count_user(identity, limits, limits.connections_per_user, same_user).map_err(|_| {
-            stats::add(|s| &s.refused_user, 1);
-            (ReasonCode::QuotaExceeded, "too many connections of this user")
+/// Counts a client at its listener, its address and its user. It takes over the places of `old`, its connection
+/// that is about to end.
+pub(super) fn take(
+    broker: &Broker,
+    (listener, mut address): (Arrival, AddressPlace),
+    client: &AuthenticatedClient,
+    old: Option<&ClientHandle>,
+) -> Result<(Places, UserQuota), ConnectError> {
+    let AuthenticatedClient { ingress, limits, authenticated, .. } = client;
+    let identity = &authenticated.identity;
+    if old.is_none()
+        && broker.registry.connected().saturating_sub(broker.loops.own_connected()) >= limits.max_connections
+    {
+        return Err(ConnectError::new(ReasonCode::ServerBusy, "too many connections"));
+    }
+    let old = old.map(|old| &old.info);
+    let same_listener = old.is_some_and(|old| Arc::ptr_eq(&old.ingress.listener, &ingress.listener));
+    let listener = listener.connect(same_listener).map_err(|why| ConnectError::new(ReasonCode::QuotaExceeded, why))?;
+    if let Some(address) = &mut address {
+        let of = |ingress: &Ingress| ingress.client_address.ip().map(network);
+        let same_address = old.is_some_and(|old| of(&old.ingress) == of(ingress));
+        address.connect(same_address).map_err(|_| {
+            stats::add(|s| &s.refused_address, 1);
+            ConnectError::new(ReasonCode::QuotaExceeded, TOO_MANY_OF_ADDRESS)
         })?;
-        Ok((Places { _listener: listener, _address: address }, user_quota))
     }
-
-    /// Counts a client that came in before its user was counted.
-    pub(crate) fn count_late(&self, identity: &Identity, limits: &Limits) -> UserQuota {
-        self.count_user(identity, limits, usize::MAX, false).ok().flatten()
-    }
-
-    fn count_user(
-        &self,
-        identity: &Identity,
-        limits: &Limits,
-        connections: usize,
-        replaces: bool,
-    ) -> Result<UserQuota, QuotaExceeded> {
-        let bounds = QuotaLimits { connections, arrivals: 0, rate: limits.user_rate };
-        let Some(user) = identity.owner().filter(|_| !bounds.is_unlimited()) else { return Ok(None) };
-        self.users.enter(Arc::clone(user), &bounds, replaces, self.clock.tick()).map(Some)
-    }
+    let same_user = old.is_some_and(|old| old.identity.owner() == identity.owner());
+    let user_quota = broker
+        .counts
+        .count_user(identity, limits, limits.connections_per_user, same_user, &broker.clock)
+        .map_err(|_| {
+            stats::add(|s| &s.refused_user, 1);
+            ConnectError::new(ReasonCode::QuotaExceeded, "too many connections of this user")
+        })?;
+    Ok((Places { _listener: listener, _address: address }, user_quota))
 }

@@ -1,103 +1,25 @@
 //! The end of a connection: its will, its session, its routes.
 
-use crate::connection::{Connection, SessionBinding};
-use crate::limits::reached::LimitReached;
+use crate::connection::Connection;
+use crate::disconnect::DisconnectCause;
 use crate::outbound::client::CloseReason;
-use crate::session::bridge::is_bridge;
-use crate::session::subscriber::{Filters, Subscriber};
-use crate::session::will::DueWill;
-use crate::{Broker, stats};
-use nightjar_base::{SessionId, ShardId, Wall};
-use nightjar_mqtt::{DecodeError, ReasonCode};
+use crate::outbound::subscriber::{Filters, Subscriber};
+use crate::session::{SessionBinding, takeover, wills};
+use crate::{Broker, groups, rights, routes, stats};
+use nightjar_base::{ShardId, Wall};
 use nightjar_shard::{FIRST_UNSENT_IS_EXACT, Op, Will};
-use std::io;
 use std::sync::Arc;
-
-/// Why a connection ended whose client, or another one with its identifier, has connected again.
-pub(crate) const TAKEN_OVER: &str = "another connection took over the client id";
-
-/// How a connection ended.
-#[derive(Debug)]
-pub(crate) enum DisconnectCause {
-    /// DISCONNECT without will.
-    Disconnected,
-    /// DISCONNECT 0x04: the will must be published.
-    WithWill,
-    /// The stream ended without DISCONNECT.
-    Closed,
-    Io(io::Error),
-    Decode(DecodeError),
-    /// The client violated the protocol or a limit.
-    Violation(ReasonCode, &'static str),
-    /// A limit has refused a message, and before MQTT 5 an acknowledgement cannot say so.
-    LimitReached(LimitReached),
-    KeepAlive,
-    PacketTimeout,
-    WriteTimeout,
-    Told(CloseReason),
-    /// Its code failed.
-    Panicked,
-}
-
-impl DisconnectCause {
-    /// The reason code for a v5 client [MQTT-4.13.1-1].
-    pub(super) fn reason(&self) -> Option<ReasonCode> {
-        match self {
-            Self::Disconnected | Self::WithWill | Self::Closed | Self::Io(_) | Self::WriteTimeout => None,
-            Self::Decode(error) => Some(error.reason),
-            Self::Violation(reason, _) => Some(*reason),
-            Self::LimitReached(_) => Some(ReasonCode::QuotaExceeded),
-            Self::KeepAlive => Some(ReasonCode::KeepAliveTimeout),
-            Self::PacketTimeout => Some(ReasonCode::MaximumConnectTime),
-            Self::Told(close) => Some(close.reason()),
-            Self::Panicked => Some(ReasonCode::UnspecifiedError),
-        }
-    }
-
-    pub(crate) fn describe(&self) -> String {
-        match self {
-            Self::Disconnected => "client disconnected".into(),
-            Self::WithWill => "client disconnected, with will".into(),
-            Self::Closed => "closed by the client without DISCONNECT".into(),
-            Self::Io(error) => format!("socket: {error}"),
-            Self::Decode(error) => error.to_string(),
-            Self::Violation(reason, what) => format!("{what} (0x{:02x})", reason.as_u8()),
-            Self::LimitReached(limit) => {
-                format!("a message was refused by {} (0x{:02x})", limit.setting(), ReasonCode::QuotaExceeded.as_u8())
-            }
-            Self::KeepAlive => "no packet for one and a half keep alives".into(),
-            Self::PacketTimeout => "one packet took too long to arrive".into(),
-            Self::WriteTimeout => "the client read nothing for too long".into(),
-            Self::Panicked => "a fault in the broker".into(),
-            Self::Told(CloseReason::TakenOver) => TAKEN_OVER.into(),
-            Self::Told(CloseReason::ShuttingDown) => "the broker stops".into(),
-            Self::Told(CloseReason::QueueFull) => "its queue was full".into(),
-            Self::Told(CloseReason::TooSlow) => "too much waited to be sent to it".into(),
-            Self::Told(CloseReason::MemoryShort) => {
-                "it held most of the memory for connections, a part of limits.memory_high_watermark".into()
-            }
-            Self::Told(CloseReason::TooSmall) => "its maximum packet size is too small for CONNACK".into(),
-            Self::Told(CloseReason::StoreFailed) => "its queue cannot be read".into(),
-            Self::Told(CloseReason::Revoked) => "its credentials do not stand any more".into(),
-            Self::Told(CloseReason::Expired) => "its credentials have expired".into(),
-            Self::Told(CloseReason::RightsChanged) => "its user, roles or groups have changed".into(),
-            Self::Told(CloseReason::Kicked) => "disconnected by an operator".into(),
-            Self::Told(CloseReason::CutOff) => "this node cannot acknowledge for now".into(),
-            Self::Told(CloseReason::Moved) => "this node is being drained".into(),
-        }
-    }
-}
 
 impl Connection {
     /// Cleans up after the connection. Nothing here waits: on a standalone node the order of submissions is enough,
-    /// since the next connection submits after this one. For a cluster see [`Broker::submit_after_pending`].
+    /// since the next connection submits after this one. For a cluster see [`submit_after_pending`].
     pub(crate) fn finish(&mut self, end: &DisconnectCause) {
         self.cancel_deadline();
         stats::add(|s| &s.disconnections, 1);
         if self.is_bridge_connection {
             let own = self.client.info.ingress.listener.settings().bridge;
             self.broker.loops.bridge_disconnected(&self.client.client_id, self.subscriber.id, own);
-            self.broker.routes_changed();
+            self.broker.routes.changed();
         }
         let (shared, sent, is_exact, drops) = {
             let mut state = self.client.lock();
@@ -106,33 +28,33 @@ impl Connection {
             (state.finish(), sent, sent <= state.out.next().max(state.certainly_sent), drops)
         };
         // Before its routes go: with the last of them, what waits behind these is passed on.
-        self.broker.return_to_groups(shared);
+        groups::take_back(&self.broker, shared);
         self.broker.incidents.ended(&self.client, &end.describe(), &drops, self.broker.clock.now());
         let filters = self.subscriber.disconnected(&self.client, sent);
         // All nodes queue the same for it, and the others do not know what its credentials grant. One of them may even have let
         // somebody in while this connection was here.
         let may_differ = |of| {
             self.broker.access.load().may_be_granted_more(self.subscriber.user().as_deref())
-                || !self.broker.still_owns(&of, &self.subscriber)
+                || !takeover::still_owns(&self.broker, &of, &self.subscriber)
         };
-        if self.broker.cluster.is_some() && self.binding.filter(|of| of.queue).is_some_and(may_differ) {
-            self.broker.follow_login(&self.subscriber, false);
+        if !self.broker.cluster.is_standalone() && self.binding.filter(|of| of.queue).is_some_and(may_differ) {
+            rights::follow_login(&self.broker, &self.subscriber, false);
         }
         if self.subscriber.session.is_some() && !self.subscriber.rights().is_open() {
-            self.broker.routes_changed();
+            self.broker.routes.changed();
         }
-        self.broker.drop_routes(&self.subscriber, &filters);
+        drop_routes(&self.broker, &self.subscriber, &filters);
         let now = self.broker.clock.now();
-        let mut ops = std::mem::take(&mut self.ops);
+        let mut ops = std::mem::take(&mut self.results.ops);
         let goes_on = self.expiry > 0 && self.binding.is_some_and(|binding| binding.queue);
-        self.broker.leave_groups(&self.client, goes_on, &mut ops);
+        groups::leave_all(&self.broker, &self.client, goes_on, &mut ops);
         let mut last = Vec::new();
         if let Some(binding) = self.binding {
             // Not if it has not reached everything that an earlier one may have sent.
             let certainty = if is_exact { FIRST_UNSENT_IS_EXACT } else { 0 };
             self.detach(binding, end, sent | certainty, &mut last, now);
         }
-        self.broker.submit_after_pending(ops, last);
+        submit_after_pending(&self.broker, ops, last);
         self.broker.registry.disconnected(&self.client);
         self.broker.presence.ended(&self.client, end, &self.broker.clock);
         self.client.set_closed();
@@ -150,14 +72,14 @@ impl Connection {
         let mut discard_will = self.loses_will(end);
         // In a cluster the leader of the session's shard publishes it, as if this node had died.
         if let Some(will) = self.will.take()
-            && self.broker.cluster.is_none()
+            && self.broker.cluster.is_standalone()
             && !discard_will
             && self.publishes_now(&will, end)
         {
             let message = &will.message;
             // The right may have been revoked since CONNECT.
             if self.subscriber.rights().publish(message.topic(), message.qos, message.retain) {
-                self.broker.publish_will(message, None, ops, now);
+                wills::publish(&self.broker, message, None, ops, now);
             } else {
                 stats::add(|s| &s.denied_publish, 1);
             }
@@ -190,92 +112,44 @@ impl Connection {
         match end {
             // The subscribers are disconnected too, so they get it after the restart.
             DisconnectCause::Told(CloseReason::ShuttingDown) => false,
-            // [MQTT-3.1.3-9]: at the end of the delay or of the session, whichever is first.
-            _ => will.delay == 0 || self.expiry == 0,
+            _ => will.due_after(self.expiry) == 0,
         }
     }
 }
 
-impl Broker {
-    /// Removes the routes of a connection that has ended, unless its session keeps them, or a new one is about to come.
-    fn drop_routes(&self, subscriber: &Arc<Subscriber>, filters: &Filters) {
-        let is_replaced = |(shard, _)| self.is_being_replaced(shard);
-        if (self.cluster.is_none() || subscriber.session.is_some_and(is_replaced)) && self.is_kept(subscriber) {
-            return;
-        }
-        let store = subscriber.session.map(|(shard, id)| (self.store.lock(shard), id));
-        // The session may have ended, or its shard may have been replaced, in the meantime.
-        let session = store.as_ref().filter(|_| self.is_kept(subscriber)).and_then(|(store, id)| store.session(*id));
-        // In a cluster, a subscription that is not applied yet may never be. If it is, its route is added then.
-        let stays = |filter| session.is_some_and(|of| of.subscription(filter).is_some());
-        filters.keys().filter(|filter| !stays(filter)).for_each(|filter| self.remove_route(subscriber, filter));
+/// Removes the routes of a connection that has ended, unless its session keeps them, or a new one is about to come.
+fn drop_routes(broker: &Broker, subscriber: &Arc<Subscriber>, filters: &Filters) {
+    let is_replaced = |(shard, _)| broker.replaced_shards.contains(shard);
+    if (broker.cluster.is_standalone() || subscriber.session.is_some_and(is_replaced))
+        && broker.routes.is_kept(subscriber)
+    {
+        return;
     }
+    let store = subscriber.session.map(|(shard, id)| (broker.store.lock(shard), id));
+    // The session may have ended, or its shard may have been replaced, in the meantime.
+    let session =
+        store.as_ref().filter(|_| broker.routes.is_kept(subscriber)).and_then(|(store, id)| store.session(*id));
+    // In a cluster, a subscription that is not applied yet may never be. If it is, its route is added then.
+    let stays = |filter| session.is_some_and(|of| of.subscription(filter).is_some());
+    filters.keys().filter(|filter| !stays(filter)).for_each(|filter| routes::remove(broker, subscriber, filter));
+}
 
-    /// Submits `ops`, and then `last`, which says that a connection has ended.
-    ///
-    /// In a cluster each shard has its own leader, and operations for one shard may be delayed while those for another
-    /// are committed. A client whose session has no connection may connect to any node without asking this one. What it
-    /// had published here would then come after what it publishes there, or be published twice. So the session keeps
-    /// its connection until everything that was submitted here is applied.
-    fn submit_after_pending(&self, mut ops: Vec<(ShardId, Op)>, mut last: Vec<(ShardId, Op)>) {
-        let is_settled = self.cluster.is_none() || (ops.is_empty() && self.store.applied() >= self.store.submitted());
-        if is_settled || last.is_empty() {
-            ops.append(&mut last);
-        }
-        if !ops.is_empty() {
-            self.store.submit(&mut ops, None);
-        }
-        if !last.is_empty() {
-            self.store.submit_after_pending(last);
-        }
+/// Submits `ops`, and then `last`, which says that a connection has ended.
+///
+/// In a cluster each shard has its own leader, and operations for one shard may be delayed while those for another
+/// are committed. A client whose session has no connection may connect to any node without asking this one. What it
+/// had published here would then come after what it publishes there, or be published twice. So the session keeps
+/// its connection until everything that was submitted here is applied.
+fn submit_after_pending(broker: &Broker, mut ops: Vec<(ShardId, Op)>, mut last: Vec<(ShardId, Op)>) {
+    let is_settled =
+        broker.cluster.is_standalone() || (ops.is_empty() && broker.store.applied() >= broker.store.submitted());
+    if is_settled || last.is_empty() {
+        ops.append(&mut last);
     }
-
-    /// Finishes what an earlier connection left behind, before its session is resumed or ended. Publishes its will if
-    /// that is due, or if the session ends now [MQTT-3.1.3-9]. Gives the messages of shared subscriptions in the queue
-    /// of an ending session to other members.
-    pub(crate) async fn finish_previous_connection(
-        &self,
-        shard: ShardId,
-        session: SessionId,
-        resumes: bool,
-        ops: &mut Vec<(ShardId, Op)>,
-    ) {
-        if !resumes {
-            self.redistribute_queue(shard, session, true).await;
-        }
-        let now = self.clock.now();
-        let due = {
-            let store = self.store.lock(shard);
-            let fires = |session: &&nightjar_shard::Session| {
-                !session.attached() && session.owes_will(resumes, self.now_for(session.will_due(), now))
-            };
-            let session = store.session(session).filter(fires);
-            session.and_then(|session| {
-                let message = Arc::clone(&session.will()?.message);
-                let (epoch, due, client_id) = (session.epoch(), session.will_due()?, Arc::clone(session.client_id()));
-                let (session, user) = (session.id(), session.user().cloned());
-                Some(DueWill { shard, session, epoch, due, client_id, user, message })
-            })
-        };
-        if let Some(due) = due {
-            self.publish_due_will(&due, ops, now).await;
-            ops.push((shard, Op::WillDone { session, epoch: due.epoch }));
-        }
+    if !ops.is_empty() {
+        broker.store.submit(&mut ops, None);
     }
-
-    /// The first sequence of a session's queue that was certainly never sent. After a crash that is unknown: the client may
-    /// have acknowledged any number of messages, and been sent others, whose acknowledgements were not on disk yet. So all
-    /// carry DUP, which says that they may have been sent [MQTT-3.3.1-1]. A bridge wants a bound.
-    pub(crate) fn first_certainly_unsent(&self, session: &nightjar_shard::Session) -> u64 {
-        let next = session.next_sequence();
-        let sent = match session.attached() {
-            false => 0,
-            true if is_bridge(session.client_id()) => {
-                let window = u64::from(self.limits.load().max_inflight);
-                next.min(session.first_unfinished().max(session.in_flight_end()) + window)
-            }
-            true => next,
-        };
-        session.first_unsent().max(sent)
+    if !last.is_empty() {
+        broker.store.submit_after_pending(last);
     }
 }

@@ -2,13 +2,14 @@
 
 use crate::connection::read::BUFFER;
 use crate::outbound::client::ClientHandle;
+use crate::outbound::socket_state::SocketState;
 use nightjar_platform::task;
 use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
 
 /// Reads and drops everything until the client closes.
-pub(crate) async fn discard(client: Arc<ClientHandle>) {
+pub(super) async fn discard(client: Arc<ClientHandle>) {
     loop {
         match BUFFER.with(|buffer| client.read(&mut buffer.borrow_mut())) {
             Ok(0) => return,
@@ -24,13 +25,13 @@ pub(crate) async fn discard(client: Arc<ClientHandle>) {
 }
 
 /// Waits until everything in the outbox is written, by any thread.
-pub(crate) async fn drain(client: Arc<ClientHandle>) {
+pub(super) async fn drain(client: Arc<ClientHandle>) {
     loop {
         client.flush();
         let (over, blocked) = {
             let state = client.lock();
-            let written = state.outbox.is_empty() && !state.writing && !client.stream.holds_back();
-            (state.broken || written, state.blocked)
+            let written = state.outbox.is_empty() && !state.socket.is_writing() && !client.stream.holds_back();
+            (state.socket == SocketState::Broken || written, state.socket.is_full())
         };
         if over {
             return;

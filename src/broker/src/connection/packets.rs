@@ -1,45 +1,28 @@
 //! Handles the packets of a client.
 
 use crate::access::{DeniedPublish, MayPublish};
-use crate::connection::{Ack, Connection, DisconnectCause};
+use crate::connection::Connection;
+use crate::disconnect::DisconnectCause;
+use crate::loops::{LoopVerdict, Sender};
+use crate::message::MessageView;
 use crate::outbound::client::CloseReason;
 use crate::outbound::send_state::{AckReason, PendingAck};
-use crate::publish::loops::LoopVerdict;
-use crate::publish::message_view::MessageView;
-use crate::publish::{Outcome, Route};
+use crate::publish::{Outcome, admission};
+use crate::routes::route::Route;
 use crate::topics::Seen;
-use crate::{stats, trace};
-use nightjar_base::{SessionId, ShardId};
-use nightjar_flow::{Acked, Arrival, SharedMessage, Violation, digest};
+use crate::{groups, loops, publish, stats, trace};
+use nightjar_flow::{Acked, Arrival, SharedMessage, digest};
 use nightjar_mqtt::{
     Disconnect, Frame, Packet, PacketType, PublishRef, QoS, ReasonCode, Version, decode, decode_publish, topic,
 };
 use nightjar_shard::Op;
 use std::sync::Arc;
 
-impl From<Violation> for DisconnectCause {
-    fn from(violation: Violation) -> Self {
-        match violation {
-            Violation::ReceiveMaximum => {
-                Self::Violation(ReasonCode::ReceiveMaximumExceeded, "more under way than the receive maximum")
-            }
-            Violation::AliasInvalid => Self::Violation(ReasonCode::TopicAliasInvalid, "topic alias out of range"),
-            Violation::AliasUnknown => Self::Violation(ReasonCode::ProtocolError, "topic alias that was never set"),
-        }
-    }
-}
-
-impl From<nightjar_mqtt::DecodeError> for DisconnectCause {
-    fn from(error: nightjar_mqtt::DecodeError) -> Self {
-        Self::Decode(error)
-    }
-}
-
 impl Connection {
     /// Handles one packet. Its results are collected and leave at the end of the read.
     pub(crate) fn handle(&mut self, frame: &Frame<'_>) -> Result<(), DisconnectCause> {
         if trace::is_enabled() {
-            trace::received(self.now, &self.client, frame);
+            trace::received(self.results.now, self.client.traced(), frame);
         }
         if frame.kind == PacketType::Publish {
             let publish = decode_publish(frame, self.client.version)?;
@@ -99,10 +82,10 @@ impl Connection {
                 return self.acknowledge(PacketType::PubRec, publish.packet_id, ReasonCode::Success, false);
             }
         }
-        let before = self.ops.len();
-        let mut passage = LoopVerdict::Plain;
+        let before = self.results.ops.len();
+        let mut verdict = LoopVerdict::Plain;
         let cut_off = publish.qos > QoS::AtMostOnce
-            && (self.broker.has_lost_quorum() || (self.ending && self.broker.lacks_quorum_for_now()));
+            && (self.broker.cluster.has_lost_quorum() || (self.ending && self.broker.cluster.lacks_quorum_for_now()));
         if cut_off {
             // Any answer would make the client throw the message away, which another node can store.
             return Err(DisconnectCause::Told(CloseReason::CutOff));
@@ -118,12 +101,25 @@ impl Connection {
             denied?.into()
         } else {
             if self.is_bridge_connection || route.has_bridge_receiver {
-                passage = self.check_loop(publish, &route);
+                let from = Sender {
+                    subscriber: &self.subscriber,
+                    is_bridge_connection: self.is_bridge_connection,
+                    since: self.client.info.since,
+                    now: self.results.now,
+                };
+                verdict = loops::check(&self.broker, &from, publish, &route);
             }
-            self.accept(publish, arrival, &route, &passage)?
+            self.accept(publish, arrival, &route, &verdict)?
         };
         if trace::is_enabled() {
-            trace::routed(self.now, &self.client, &route.topic, publish, reason.code, route.receivers());
+            trace::routed(
+                self.results.now,
+                self.client.traced(),
+                &route.topic,
+                publish,
+                reason.code,
+                route.receivers(),
+            );
         }
         if reason.code.is_error() {
             self.log_refused("PUBLISH", &route.topic, reason);
@@ -137,7 +133,8 @@ impl Connection {
             return Err(DisconnectCause::LimitReached(limit));
         }
         // A message that arrived here before is acknowledged when it is durable, as it was then.
-        let durable = self.ops.len() > before || self.waits_for.is_some() || matches!(passage, LoopVerdict::Known);
+        let durable =
+            self.results.ops.len() > before || self.results.waits_for_earlier || matches!(verdict, LoopVerdict::Known);
         match publish.qos {
             QoS::AtMostOnce => Ok(()),
             QoS::AtLeastOnce => {
@@ -159,12 +156,12 @@ impl Connection {
     #[inline]
     fn note_published(&self, route: &Route, publish: &PublishRef<'_>) {
         let topics = &self.broker.topics;
-        topics.published(route.source, self.now);
+        topics.published(route.source, self.results.now);
         // A request to change users may hold a password.
         if topics.is_followed() && !self.broker.dynsec.is_reserved(&route.topic) {
             let (qos, retain, payload) = (publish.qos, publish.retain, publish.payload);
             let seen = Seen { qos, retain, payload };
-            topics.moved((&route.topic, &self.client.client_id), &seen, self.now);
+            topics.moved((&route.topic, &self.client.client_id), &seen, self.results.now);
         }
     }
 
@@ -232,7 +229,7 @@ impl Connection {
         if !self.limits.takes_topic(name) {
             return Err(DisconnectCause::Violation(ReasonCode::TopicNameInvalid, "topic too long or too deep"));
         }
-        let mut route = self.broker.route(name, self.subscriber.id);
+        let mut route = publish::find_route(&self.broker, name, self.subscriber.id);
         route.may_publish = MayPublish::of(&self.subscriber.rights(), name);
         route.source = self.broker.topics.publisher(name, &self.client.client_id);
         let route = Arc::new(route);
@@ -246,9 +243,9 @@ impl Connection {
         publish: &PublishRef<'_>,
         arrival: Arrival,
         route: &Arc<Route>,
-        passage: &LoopVerdict,
+        verdict: &LoopVerdict,
     ) -> Result<AckReason, DisconnectCause> {
-        if matches!(passage, LoopVerdict::Known) {
+        if matches!(verdict, LoopVerdict::Known) {
             return Ok(ReasonCode::Success.into());
         }
         let broker = &*self.broker;
@@ -262,14 +259,14 @@ impl Connection {
                 _ => Ok(ReasonCode::PayloadFormatInvalid.into()),
             };
         }
-        let now = self.now;
-        let before = self.ops.len();
+        let now = self.results.now;
+        let before = self.results.ops.len();
         self.queued_jobs.forget(|| broker.store.applied());
         let mut queued_jobs = Vec::new();
-        let is_outdated = matches!(passage, LoopVerdict::Outdated(_));
+        let is_outdated = matches!(verdict, LoopVerdict::Outdated(_));
         let mut scratch = std::mem::take(&mut self.scratch);
         let outcome = {
-            let properties = match passage {
+            let properties = match verdict {
                 LoopVerdict::Stamped(properties) | LoopVerdict::Outdated(properties) => properties,
                 _ => publish.properties.forwarded(&mut scratch),
             };
@@ -280,27 +277,28 @@ impl Connection {
             source.publication = self.publication(publish, arrival, &source);
             source.queued_jobs = self.queued_jobs.shares();
             let admitted = if self.is_bridge_connection {
-                broker.admit_bridged(&mut source, route)
+                admission::admit_bridged(broker, &mut source, route)
             } else {
-                broker.admit(&source, route)
+                admission::admit(broker, &source, route)
             };
             if let Ok(admitted) = &admitted {
                 queued_jobs.extend(admitted.queued_groups().cloned());
             }
             match admitted {
                 Err(limit) => Outcome::Refused(limit),
-                Ok(admitted) if publish.retain && !is_outdated => match broker.admit_retained(&source) {
+                Ok(admitted) if publish.retain && !is_outdated => match admission::admit_retained(broker, &source) {
                     Ok(()) => {
-                        let (outcome, position) = broker.deliver_retained(&source, route, admitted, &mut self.ops, now);
-                        (self.waits_for, self.store_backpressure) = (Some(position), true);
+                        let outcome =
+                            publish::deliver_retained(broker, &source, route, admitted, &mut self.results.ops, now);
+                        (self.results.waits_for_earlier, self.store_backpressure) = (true, true);
                         outcome
                     }
                     Err(limit) => {
-                        broker.withdraw(admitted);
+                        admission::withdraw(broker, admitted);
                         Outcome::Refused(limit)
                     }
                 },
-                Ok(admitted) => broker.deliver_admitted(&source, route, admitted, &mut self.ops, now),
+                Ok(admitted) => publish::deliver_admitted(broker, &source, route, admitted, &mut self.results.ops, now),
             }
         };
         if outcome == Outcome::NoSubscribers {
@@ -308,7 +306,7 @@ impl Connection {
         }
         self.scratch = scratch;
         self.queued_jobs.note(queued_jobs);
-        self.store_backpressure |= self.ops.len() > before || route.remote_routes.is_some();
+        self.store_backpressure |= self.results.ops.len() > before || route.remote_routes.is_some();
         Ok(match outcome {
             Outcome::NoSubscribers if publish.retain => ReasonCode::Success.into(),
             _ => outcome.reason(),
@@ -330,7 +328,7 @@ impl Connection {
         if let Some(of) = self.binding.filter(|of| of.queue) {
             self.record_publication(of, packet_id);
             let session = of.session;
-            self.ops.push((
+            self.results.ops.push((
                 of.shard,
                 match digest {
                     0 => Op::InboundReceived { session, packet_id },
@@ -349,7 +347,7 @@ impl Connection {
         if self.end_exchange(packet_id, known) {
             return self.acknowledge(PacketType::PubComp, packet_id, reason, true);
         }
-        let durable = !self.ops.is_empty() && self.broker.cluster.is_some();
+        let durable = !self.results.ops.is_empty() && !self.broker.cluster.is_standalone();
         self.acknowledge(PacketType::PubComp, packet_id, reason, durable)
     }
 
@@ -357,7 +355,7 @@ impl Connection {
     fn end_exchange(&mut self, packet_id: u16, known: bool) -> bool {
         self.forget_publication(packet_id, known);
         let Some(binding) = self.binding.filter(|binding| binding.queue && known) else { return false };
-        self.ops.push((binding.shard, Op::InboundReleased { session: binding.session, packet_id }));
+        self.results.ops.push((binding.shard, Op::InboundReleased { session: binding.session, packet_id }));
         true
     }
 
@@ -369,7 +367,7 @@ impl Connection {
         durable: bool,
     ) -> Result<(), DisconnectCause> {
         let reason = reason.into();
-        self.acks.push(Ack { durable, pending: PendingAck::Ack { kind, packet_id, reason } });
+        self.results.answer(PendingAck::Ack { kind, packet_id, reason }, durable);
         Ok(())
     }
 
@@ -379,7 +377,7 @@ impl Connection {
         if self.client.version != Version::V5 {
             return Ok(());
         }
-        let in_this_read = self.acks.len();
+        let in_this_read = self.results.answers();
         if self.inbound.held() + in_this_read < usize::from(self.limits.receive_maximum) {
             // Most reads bring fewer messages than the maximum, so those of earlier reads need not be counted.
             if self.limits.receive_maximum > 256 {
@@ -387,14 +385,8 @@ impl Connection {
             }
         }
         let pending = self.client.lock().pending_pubacks();
-        let here = if more == 0 { 0 } else { self.pubacks_in_this_read() };
+        let here = if more == 0 { 0 } else { self.results.durable_pubacks() };
         Ok(self.inbound.check_quota(pending + here, self.client.info.ingress.strict)?)
-    }
-
-    fn pubacks_in_this_read(&self) -> usize {
-        let is_durable_puback =
-            |ack: &&Ack| ack.durable && matches!(ack.pending, PendingAck::Ack { kind: PacketType::PubAck, .. });
-        self.acks.iter().filter(is_durable_puback).count()
     }
 
     /// PUBACK, PUBCOMP, or a PUBREC that refuses the message.
@@ -411,7 +403,7 @@ impl Connection {
             (acked, state.take_full_mark())
         };
         if was_full {
-            self.broker.note_room(&self.client);
+            groups::note_room(&self.client);
         }
         self.record_ack(acked)
     }
@@ -447,45 +439,24 @@ impl Connection {
     fn record_ack(&mut self, acked: Acked) -> Result<(), DisconnectCause> {
         match (acked, self.binding.filter(|binding| binding.queue)) {
             (Acked::Complete(sequence), Some(binding)) => {
-                self.record_sequence((binding.shard, binding.session), sequence, false);
-                self.window_opened = true;
+                self.results.record_sequence((binding.shard, binding.session), sequence, false);
+                self.results.window_opened = true;
             }
             (Acked::CompleteShared(SharedMessage { queue, sequence }), _) => {
-                self.record_sequence(queue, sequence, false);
-                self.window_opened = true;
+                self.results.record_sequence(queue, sequence, false);
+                self.results.window_opened = true;
             }
             (Acked::ReceivedShared(SharedMessage { queue, sequence }), _) => {
-                self.record_sequence(queue, sequence, true);
+                self.results.record_sequence(queue, sequence, true);
             }
-            (Acked::Complete(_), None) => self.window_opened = true,
+            (Acked::Complete(_), None) => self.results.window_opened = true,
             (Acked::Received(sequence), Some(binding)) => {
-                self.record_sequence((binding.shard, binding.session), sequence, true);
+                self.results.record_sequence((binding.shard, binding.session), sequence, true);
             }
             (Acked::Misplaced, _) => return Err(protocol("an acknowledgement that belongs to another QoS")),
             _ => {}
         }
         Ok(())
-    }
-
-    /// Adds `sequence` to the last op, if that is of the same kind: one op for all acknowledgements in a row.
-    fn record_sequence(&mut self, (shard, session): (ShardId, SessionId), sequence: u64, received: bool) {
-        match self.ops.last_mut() {
-            Some((at, Op::RemoveEntries { sequences, session: of })) if !received && (*at, *of) == (shard, session) => {
-                sequences.push(sequence);
-            }
-            Some((at, Op::PubrecReceived { sequences, session: of })) if received && (*at, *of) == (shard, session) => {
-                sequences.push(sequence);
-            }
-            _ => {
-                let sequences = vec![sequence];
-                let op = if received {
-                    Op::PubrecReceived { session, sequences }
-                } else {
-                    Op::RemoveEntries { session, sequences }
-                };
-                self.ops.push((shard, op));
-            }
-        }
     }
 
     fn disconnect(&mut self, disconnect: &Disconnect) -> DisconnectCause {

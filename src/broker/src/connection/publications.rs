@@ -2,9 +2,10 @@
 //! again through another node when only some shards have it. A standalone node that was restored from a cluster's backup ends
 //! the open ones in the same way.
 
-use crate::connection::{Connection, SessionBinding};
-use crate::publish::loops::has_new_stamp;
-use crate::publish::message_view::MessageView;
+use crate::connection::Connection;
+use crate::loops::has_new_stamp;
+use crate::message::MessageView;
+use crate::session::SessionBinding;
 use nightjar_base::ShardId;
 use nightjar_flow::Arrival;
 use nightjar_mqtt::{Message, PublishRef, QoS};
@@ -15,7 +16,7 @@ use std::sync::Arc;
 impl Connection {
     /// Whether its QoS 2 messages are remembered as publications.
     fn has_publications(&self) -> bool {
-        self.broker.cluster.is_some() || self.unconfirmed_ids.is_some()
+        !self.broker.cluster.is_standalone() || self.unconfirmed_ids.is_some()
     }
 
     /// Whether a QoS 2 message that an earlier connection brought is published once more: of several shards only some may
@@ -37,7 +38,8 @@ impl Connection {
         let binding = self.binding.filter(|binding| binding.queue)?;
         let id = PublicationId { session: (binding.shard, binding.session), number: publish.packet_id.into() };
         // The session knows its open exchanges. Only a process that was lost may have passed one on that it does not know.
-        let again = arrival == Arrival::Repeat || (publish.dup && !self.broker.recent_publications.is_released(id));
+        let again =
+            arrival == Arrival::Repeat || (publish.dup && !self.broker.cluster.recent_publications.is_released(id));
         if !has_new_stamp(source.message()) {
             return Some(Publication::new(id.session, id.number, source.message(), again));
         }
@@ -61,12 +63,12 @@ impl Connection {
                     _ => false,
                 }
         };
-        if self.has_publications() && !self.ops.iter().rev().any(noted) {
+        if self.has_publications() && !self.results.ops.iter().rev().any(noted) {
             let message = Arc::new(Message::new("", &[], &[]));
             let (targets, variants) = (Vec::new(), Box::default());
             // Of no message: one that does have receivers here is another one.
-            let note = Op::EnqueueOnce { id, digest: 0, message, targets, variants, now: self.now };
-            self.ops.push((of.shard, note));
+            let note = Op::EnqueueOnce { id, digest: 0, message, targets, variants, now: self.results.now };
+            self.results.ops.push((of.shard, note));
         }
     }
 
@@ -80,7 +82,7 @@ impl Connection {
         let session = (binding.shard, binding.session);
         for shard in (0..self.broker.store.shard_count()).map(ShardId) {
             if may_be_elsewhere || self.broker.store.lock(shard).has_publisher(session) {
-                self.ops.push((shard, Op::ForgetPublications { session, numbers: vec![packet_id.into()] }));
+                self.results.ops.push((shard, Op::ForgetPublications { session, numbers: vec![packet_id.into()] }));
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Logs which messages and subscriptions were refused, and the setting that decided.
 
-use super::{Connection, DisconnectCause};
+use crate::connection::Connection;
+use crate::disconnect::DisconnectCause;
 use crate::incidents::Kind;
 use crate::outbound::client::CloseReason;
 use crate::outbound::send_state::AckReason;
@@ -27,7 +28,12 @@ impl Connection {
     /// Remembers the topic of a PUBLISH for which the connection ends.
     #[cold]
     pub(super) fn note_violation(&self, topic: &[u8], end: &DisconnectCause) {
-        self.broker.incidents.violated(&self.client, &String::from_utf8_lossy(topic), &end.describe(), self.now);
+        self.broker.incidents.violated(
+            &self.client,
+            &String::from_utf8_lossy(topic),
+            &end.describe(),
+            self.results.now,
+        );
     }
 
     /// An end that the broker forces on a client is a refusal too, unless what caused it is counted as one.

@@ -3,15 +3,17 @@
 //! The order is: add the route, make the subscription durable, send SUBACK, send the retained messages. So everything
 //! that is published after the SUBACK is delivered, and a crash in between leaves at worst an unused route.
 
-use crate::connection::{Ack, Connection, DisconnectCause};
+use crate::connection::Connection;
+use crate::deliver::backlog;
+use crate::disconnect::DisconnectCause;
+use crate::limits::overload;
 use crate::limits::overload::Lasting;
 use crate::limits::reached::LimitReached;
-use crate::outbound::backlog;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::retained_replay::RetainedReplay;
 use crate::outbound::send_state::{AckReason, PendingAck};
 use crate::session::bridge::RETAINED_WITHIN_PROPERTY;
-use crate::{Broker, SubscriptionScope, stats};
+use crate::{Broker, SubscriptionScope, groups, retained, routes, stats};
 use nightjar_base::{Position, ShardId, Wall};
 use nightjar_mqtt::property::AckProperties;
 use nightjar_mqtt::{
@@ -26,17 +28,16 @@ const SUBSCRIPTION_BYTES: usize = 512;
 
 /// Waits until all nodes route to the subscriptions at `position`, which the shard `session` stores if any does. Then SUBACK is
 /// sent, and the retained messages.
-pub(crate) async fn wait_for_barrier(
+pub(super) async fn wait_for_barrier(
     broker: Arc<Broker>,
     client: Arc<ClientHandle>,
     session: Option<ShardId>,
     position: Position,
     mut replays: Vec<RetainedReplay>,
 ) {
-    let Some(cluster) = &broker.cluster else { return };
     broker.store.wait(position).await;
     let retained = replays.iter().flat_map(|replay| replay.shards(&broker)).collect();
-    cluster.subscription_barrier_for(SubscriptionScope { session, retained }).await;
+    broker.cluster.subscription_barrier_for(SubscriptionScope { session, retained }).await;
     // Messages that were retained before any node knew the subscription are here by now. Newer ones arrive live.
     let ceilings = RetainedReplay::ceilings(&broker);
     if let Some(subscriber) = client.subscriber.upgrade() {
@@ -85,7 +86,7 @@ impl Connection {
         let broker = Arc::clone(&self.broker);
         // Meanwhile no message is retained and not delivered yet. So each reaches the client once: live, or among the
         // retained ones.
-        let between_deliveries = broker.retained_deliveries.write();
+        let between_deliveries = broker.routes.retained_deliveries.write();
         self.client.lock().awaits_replays = true;
         let retained_until = RetainedReplay::ceilings(&broker);
         for ((filter, _), answer) in subscribe.filters.iter().zip(answers) {
@@ -121,7 +122,7 @@ impl Connection {
                 "No Local on a shared subscription [MQTT-3.8.3-4]",
             ));
         }
-        if self.broker.has_lost_quorum() {
+        if self.broker.cluster.has_lost_quorum() {
             return Err(DisconnectCause::Told(CloseReason::CutOff));
         }
         let limits = &self.limits;
@@ -161,13 +162,13 @@ impl Connection {
             };
         let is_known = known.is_some();
         let filter: Arc<str> = known.unwrap_or_else(|| filter.into());
-        self.broker.add_route(&self.subscriber, &filter, options);
-        self.needs_barrier |= self.broker.cluster.is_some();
+        routes::add(&self.broker, &self.subscriber, &filter, options);
+        self.results.needs_barrier |= !self.broker.cluster.is_standalone();
         self.subscriber.filters().insert(Arc::clone(&filter), options);
         if topic::is_shared(&filter) {
-            self.broker.join_group(&filter, &self.client);
+            groups::join(&self.broker, &filter, &self.client);
             // Messages that wait for the group may be for this member.
-            self.window_opened = true;
+            self.results.window_opened = true;
         }
         Ok(Granted { filter, options, replay, is_known })
     }
@@ -180,10 +181,10 @@ impl Connection {
             let is_of_node = self.limits.max_subscriptions == node.max_subscriptions;
             return Some(if is_of_node { LimitReached::Subscriptions } else { LimitReached::ListenerSubscriptions });
         }
-        if total != usize::MAX && self.broker.router.read().len() >= total {
+        if total != usize::MAX && self.broker.routes.router().len() >= total {
             return Some(LimitReached::SubscriptionsTotal);
         }
-        (!self.broker.has_memory_for(Lasting::Subscription, filter.len() + SUBSCRIPTION_BYTES))
+        (!overload::has_memory_for(&self.broker, Lasting::Subscription, filter.len() + SUBSCRIPTION_BYTES))
             .then_some(LimitReached::Memory)
     }
 
@@ -202,41 +203,41 @@ impl Connection {
     fn subscribed(&mut self, mut granted: Vec<Granted>, since: Wall, retained_until: &[u64]) {
         let binding = self.binding.filter(|binding| binding.queue);
         // In a cluster, other nodes may have acknowledged messages that are not here yet.
-        if self.broker.cluster.is_none() {
+        if self.broker.cluster.is_standalone() {
             for grant in granted.iter_mut().filter(|grant| grant.replay) {
-                grant.replay = !self.broker.nothing_retained(&grant.filter);
+                grant.replay = !retained::none_for(&self.broker, &grant.filter);
             }
         }
         // A replay in progress for the same filter is replaced, also one of this packet.
         let replays = || granted.iter().filter(|grant| grant.replay);
         let renewed: HashSet<&str> = replays().filter(|grant| grant.is_known).map(|grant| &*grant.filter).collect();
         self.drop_replays(&renewed);
-        let (first, mut seen) = (self.new_replays.len(), HashSet::new());
+        let (first, mut seen) = (self.results.new_replays.len(), HashSet::new());
         for grant in replays().rev().filter(|grant| !renewed.contains(&*grant.filter) || seen.insert(&*grant.filter)) {
             let mut replay = RetainedReplay::new(Arc::clone(&grant.filter), grant.options, binding.is_some());
             replay.begin_at(since);
             replay.asked_at(retained_until);
-            self.new_replays.push(replay);
+            self.results.new_replays.push(replay);
         }
-        self.new_replays[first..].reverse();
+        self.results.new_replays[first..].reverse();
         let now = self.broker.clock.now();
         if let Some(binding) = binding.filter(|_| !granted.is_empty()) {
             let subscriptions = granted
                 .into_iter()
                 .map(|grant| Subscription { filter: grant.filter, options: grant.options, replay: grant.replay })
                 .collect();
-            self.ops.push((binding.shard, Op::Subscribe { session: binding.session, subscriptions, now }));
-        } else if !self.new_replays.is_empty() && self.broker.store.is_writable() {
+            self.results.ops.push((binding.shard, Op::Subscribe { session: binding.session, subscriptions, now }));
+        } else if !self.results.new_replays.is_empty() && self.broker.store.is_writable() {
             // Messages that were retained before the route was added must be among the retained ones, and those after
             // SUBACK must not be sent twice. On a full disk that wait could last for ever.
-            self.waits_for = Some(self.broker.store.submitted()).filter(|last| *last > self.broker.store.applied());
+            self.results.waits_for_earlier = self.broker.store.submitted() > self.broker.store.applied();
         }
     }
 
     /// Makes the replays of `filters` void, in one pass: a packet may have ten thousand of them.
     fn drop_replays(&mut self, filters: &HashSet<&str>) {
         if !filters.is_empty() {
-            self.new_replays.retain(|replay| !filters.contains(&**replay.filter()));
+            self.results.new_replays.retain(|replay| !filters.contains(&**replay.filter()));
             self.client.lock().drop_replays(filters);
         }
     }
@@ -257,9 +258,9 @@ impl Connection {
             }
             let known = self.subscriber.filters().remove_entry(&**filter);
             if let Some((filter, _)) = known {
-                self.broker.remove_route(&self.subscriber, &filter);
+                routes::remove(&self.broker, &self.subscriber, &filter);
                 if topic::is_shared(&filter) {
-                    self.broker.leave_group(&filter, &self.client, &mut self.ops);
+                    groups::leave(&self.broker, &filter, &self.client, &mut self.results.ops);
                 }
                 codes.push(ReasonCode::Success);
                 removed.push(filter);
@@ -272,7 +273,7 @@ impl Connection {
             self.drop_replays(&removed.iter().map(|filter| &**filter).collect());
         }
         if let Some(binding) = self.binding.filter(|binding| binding.queue && !removed.is_empty()) {
-            self.ops.push((binding.shard, Op::Unsubscribe { session: binding.session, filters: removed }));
+            self.results.ops.push((binding.shard, Op::Unsubscribe { session: binding.session, filters: removed }));
         }
         let packet = UnsubAck { packet_id: unsubscribe.packet_id, properties: AckProperties::default(), codes };
         self.answer(&Packet::UnsubAck(packet))
@@ -281,7 +282,7 @@ impl Connection {
     /// Queues an answer behind the operations of this read.
     fn answer(&mut self, packet: &Packet) -> Result<(), DisconnectCause> {
         // While the store is behind, the client is held back: its requests must not gather in memory.
-        self.store_backpressure |= !self.ops.is_empty();
+        self.store_backpressure |= !self.results.ops.is_empty();
         let mut bytes = Vec::new();
         encode(packet, self.client.version, &mut bytes);
         if !self.client.lock().takes(bytes.len()) {
@@ -291,8 +292,8 @@ impl Connection {
                 "the answer is larger than the client takes",
             ));
         }
-        let durable = !self.ops.is_empty() || self.waits_for.is_some();
-        self.acks.push(Ack { durable, pending: PendingAck::Packet(bytes.into_boxed_slice()) });
+        let durable = !self.results.ops.is_empty() || self.results.waits_for_earlier;
+        self.results.answer(PendingAck::Packet(bytes.into_boxed_slice()), durable);
         Ok(())
     }
 }

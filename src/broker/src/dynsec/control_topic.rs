@@ -1,25 +1,21 @@
 //! Requests on `$CONTROL`: they are taken out of the path of messages, and never reach a subscriber, a queue, a bridge or the
 //! retained messages.
 
-use super::audit;
-use super::requests::{Asking, Origin};
 use crate::Broker;
-use crate::connect::listener::Listener;
-use crate::connection::{Connection, DisconnectCause};
+use crate::dynsec::requests::{Asking, Origin};
+use crate::dynsec::{audit, requests};
+use crate::listener::Listener;
+use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
-use crate::outbound::send_state::{AckReason, DeliveryOptions};
-use crate::publish::message_view::MessageView;
-use crate::session::subscriber::Subscriber;
+use crate::outbound::send_state::DeliveryOptions;
+use crate::outbound::subscriber::Subscriber;
 use nightjar_config::ListenAddress;
 use nightjar_dynsec::{Act, AskingClient, Endpoint, OpenListener, Refusal, Response, answer_about_broker};
-use nightjar_mqtt::{Message, PublishRef, QoS, ReasonCode};
-use nightjar_platform::task;
+use nightjar_mqtt::{Message, QoS};
 use nightjar_router::Recipient;
 use std::sync::Arc;
-use tokio::sync::mpsc::{Receiver, Sender, channel};
+use tokio::sync::mpsc::{Receiver, Sender};
 
-/// Requests of one connection that may wait for those before them.
-const MAX_WAITING: usize = 32;
 /// Bytes of a PUBLISH beside its payload, for an answer.
 const HEAD_BYTES: usize = 256;
 /// What an asker gets in place of an answer that is larger than it takes.
@@ -28,66 +24,35 @@ const TOO_LARGE: &str = r#"{"responses":[{"command":"Unknown command","error":"T
 /// The requests of one connection, which are served in order.
 pub(crate) type ControlRequests = Sender<(Endpoint, Box<[u8]>)>;
 
-impl Connection {
-    /// A PUBLISH on a topic that is reserved for the control of the broker. The acknowledgement says that it was taken.
-    pub(crate) fn control_request(
-        &mut self,
-        publish: &PublishRef<'_>,
-        topic: &str,
-    ) -> Result<AckReason, DisconnectCause> {
-        if !self.subscriber.rights().allows_by_name(Act::Send, topic) {
-            if Endpoint::of(topic) == Some(Endpoint::Users) {
-                audit::log_denied(&origin_of(&self.client), self.broker.clock.tick());
-            }
-            return Ok(self.denied()?.into());
-        }
-        let Some(endpoint) = Endpoint::of(topic) else {
-            // Tools ask on other topics too, and cannot read an answer that is none of theirs.
-            return Ok(ReasonCode::Success.into());
-        };
-        let (broker, client) = (&self.broker, &self.client);
-        let requests = self.control_requests.get_or_insert_with(|| {
-            let (requests, waiting) = channel(MAX_WAITING);
-            task::spawn(serve(Arc::clone(broker), Arc::clone(client), waiting));
-            requests
-        });
-        if requests.try_send((endpoint, publish.payload.into())).is_err() {
-            return Err(DisconnectCause::Violation(ReasonCode::QuotaExceeded, "too many requests at once"));
-        }
-        if requests.capacity() == 0 {
-            // The client is not read until one of them is done.
-            let requests = requests.clone();
-            self.pause = Some(Box::pin(async move { drop(requests.reserve().await) }));
-        }
-        Ok(ReasonCode::Success.into())
-    }
-}
-
 /// Serves the requests of a connection, and those that it leaves behind.
-async fn serve(broker: Arc<Broker>, client: Arc<ClientHandle>, mut requests: Receiver<(Endpoint, Box<[u8]>)>) {
+pub(crate) async fn serve(
+    broker: Arc<Broker>,
+    client: Arc<ClientHandle>,
+    mut requests: Receiver<(Endpoint, Box<[u8]>)>,
+) {
     let origin = origin_of(&client);
     while let Some((endpoint, request)) = requests.recv().await {
         // Somebody may have taken its rights while the request waited.
-        if !broker.may_control(&client, endpoint) {
+        if !may_control(&broker, &client, endpoint) {
             return audit::log_denied(&origin, broker.clock.tick());
         }
         // Before the request, which may take the asker's own rights.
-        let own = broker.listeners_of(endpoint).into_iter().find(|receiver| is_of(receiver, &client));
+        let own = listeners_of(&broker, endpoint).into_iter().find(|receiver| is_of(receiver, &client));
         let response = match endpoint {
             Endpoint::Users => {
-                broker.serve_users_request(&request, Asking { origin: &origin, client: Some(&client) }).await
+                requests::serve(&broker, &request, Asking { origin: &origin, client: Some(&client) }).await
             }
             Endpoint::Broker => {
                 let listeners: Vec<_> = broker.listeners.all().iter().flat_map(|one| entries_of(one)).collect();
                 answer_about_broker(&request, &listeners)
             }
         };
-        broker.answer(&client, own, endpoint, response);
+        answer(&broker, &client, own, endpoint, response);
         broker.dynsec.answered(&client);
     }
 }
 
-fn origin_of(client: &ClientHandle) -> Origin {
+pub(crate) fn origin_of(client: &ClientHandle) -> Origin {
     let user = client.info.identity.user.as_deref().map(nightjar_auth::shown_user).unwrap_or_default();
     let who = format!("user {user}, client {}", client.client_id);
     Origin { who, address: client.info.ingress.client_address.to_string() }
@@ -116,67 +81,65 @@ fn entries_of(listener: &Listener) -> Vec<OpenListener> {
     protocols.into_iter().filter(|(_, is_served)| *is_served).map(|(protocol, _)| entry(protocol)).collect()
 }
 
-impl Broker {
-    /// Whether whoever sent a request may do so now.
-    fn may_control(&self, client: &ClientHandle, endpoint: Endpoint) -> bool {
-        let (access, identity) = (self.access.load(), &client.info.identity);
-        access.check_again(identity, &client.client_id, &client.info.ingress).is_ok()
-            && access.rights(&client.client_id, identity).allows_by_name(Act::Send, endpoint.topic())
-    }
+/// Whether whoever sent a request may do so now.
+fn may_control(broker: &Broker, client: &ClientHandle, endpoint: Endpoint) -> bool {
+    let (access, identity) = (broker.access.load(), &client.info.identity);
+    access.check_again(identity, &client.client_id, &client.info.ingress).is_ok()
+        && access.rights(&client.client_id, identity).allows_by_name(Act::Send, endpoint.topic())
+}
 
-    /// A client as the log is to know it, which decides whether it may change users.
-    pub(super) fn asking_client(&self, client: &ClientHandle, origin: &Origin) -> Result<AskingClient, Refusal> {
-        let user = client.info.identity.owner().cloned();
-        // Read first: if the client may after that, this is the login that has let it in.
-        let login = user.as_ref().and_then(|user| self.dynsec.directory.read().login(user));
-        if !self.may_control(client, Endpoint::Users) {
-            audit::log_denied(origin, self.clock.tick());
-            return Err(Refusal::NOT_AUTHORIZED);
+/// A client as the log is to know it, which decides whether it may change users.
+pub(super) fn asking_client(broker: &Broker, client: &ClientHandle, origin: &Origin) -> Result<AskingClient, Refusal> {
+    let user = client.info.identity.owner().cloned();
+    // Read first: if the client may after that, this is the login that has let it in.
+    let login = user.as_ref().and_then(|user| broker.dynsec.directory.read().login(user));
+    if !may_control(broker, client, Endpoint::Users) {
+        audit::log_denied(origin, broker.clock.tick());
+        return Err(Refusal::NOT_AUTHORIZED);
+    }
+    Ok(AskingClient { user, client_id: Arc::clone(&client.client_id), login })
+}
+
+/// Those at this node who have subscribed to the answers of `endpoint`, and may have them.
+fn listeners_of(broker: &Broker, endpoint: Endpoint) -> Vec<Recipient<Arc<Subscriber>>> {
+    let topic = endpoint.response_topic();
+    let mut receivers = broker.routes.router().plan(topic, 0).receivers;
+    receivers.retain(|receiver| {
+        receiver.handle.rights().allows_by_name(Act::Receive, topic) && !receiver.handle.is_bridge_connection()
+    });
+    receivers
+}
+
+/// Sends the answer to the connection that asked, if it has subscribed to answers, and otherwise to all that have: a tool
+/// in one window may ask, and one in another listen. `own` is its subscription at the time of the request.
+fn answer(
+    broker: &Broker,
+    asker: &ClientHandle,
+    own: Option<Recipient<Arc<Subscriber>>>,
+    endpoint: Endpoint,
+    response: Response,
+) {
+    // Others would take it for the answer to a request of theirs.
+    let is_private = own.is_some() || response.is_denied();
+    let mut receivers = own.map_or_else(|| listeners_of(broker, endpoint), |own| vec![own]);
+    if is_private || receivers.iter().any(|receiver| is_of(receiver, asker)) {
+        receivers.retain(|receiver| is_of(receiver, asker));
+    }
+    let message = |text: &str| Arc::new(Message::new(endpoint.response_topic(), &[], text.as_bytes()));
+    let (whole, too_large) = (message(&response.to_text()), message(TOO_LARGE));
+    drop(response);
+    for receiver in &receivers {
+        let Some(client) = receiver.handle.client().clone() else { continue };
+        let mut state = client.lock();
+        let message = if state.takes(whole.payload().len() + HEAD_BYTES) { &whole } else { &too_large };
+        let identifiers = receiver.identifiers.as_slice();
+        let options = DeliveryOptions { qos: QoS::AtMostOnce, retain: false, identifiers, share: None };
+        if state.deliver_answer(&MessageView::of_message(message, broker.clock.now()), &options) {
+            client.schedule(&mut state);
         }
-        Ok(AskingClient { user, client_id: Arc::clone(&client.client_id), login })
-    }
-
-    /// Those at this node who have subscribed to the answers of `endpoint`, and may have them.
-    fn listeners_of(&self, endpoint: Endpoint) -> Vec<Recipient<Arc<Subscriber>>> {
-        let topic = endpoint.response_topic();
-        let mut receivers = self.router.read().plan(topic, 0).receivers;
-        receivers.retain(|receiver| {
-            receiver.handle.rights().allows_by_name(Act::Receive, topic) && !receiver.handle.is_bridge_connection()
-        });
-        receivers
-    }
-
-    /// Sends the answer to the connection that asked, if it has subscribed to answers, and otherwise to all that have: a tool
-    /// in one window may ask, and one in another listen. `own` is its subscription at the time of the request.
-    fn answer(
-        &self,
-        asker: &ClientHandle,
-        own: Option<Recipient<Arc<Subscriber>>>,
-        endpoint: Endpoint,
-        response: Response,
-    ) {
-        // Others would take it for the answer to a request of theirs.
-        let is_private = own.is_some() || response.is_denied();
-        let mut receivers = own.map_or_else(|| self.listeners_of(endpoint), |own| vec![own]);
-        if is_private || receivers.iter().any(|receiver| is_of(receiver, asker)) {
-            receivers.retain(|receiver| is_of(receiver, asker));
-        }
-        let message = |text: &str| Arc::new(Message::new(endpoint.response_topic(), &[], text.as_bytes()));
-        let (whole, too_large) = (message(&response.to_text()), message(TOO_LARGE));
-        drop(response);
-        for receiver in &receivers {
-            let Some(client) = receiver.handle.client().clone() else { continue };
-            let mut state = client.lock();
-            let message = if state.takes(whole.payload().len() + HEAD_BYTES) { &whole } else { &too_large };
-            let identifiers = receiver.identifiers.as_slice();
-            let copy = DeliveryOptions { qos: QoS::AtMostOnce, retain: false, identifiers, share: None };
-            if state.deliver_answer(&MessageView::of_message(message, self.clock.now()), &copy) {
-                client.schedule(&mut state);
-            }
-            if state.close.is_some() {
-                drop(state);
-                client.close_now();
-            }
+        if state.close.is_some() {
+            drop(state);
+            client.close_now();
         }
     }
 }

@@ -1,10 +1,10 @@
 //! What has happened at this node, in sentences.
 
-use super::names::{messages, named};
-use super::story::by_rule;
-use super::{Sentence, Story};
 use crate::Handle;
-use crate::incidents::{Cause, Kind, Run, host};
+use crate::incidents::{Cause, Kind, Run, host, node_lost};
+use crate::inspect::story::by_rule;
+use crate::inspect::{Sentence, Story};
+use crate::names::{messages, named};
 use nightjar_mqtt::{QoS, ReasonCode, topic};
 use nightjar_policy::Action;
 use std::collections::BTreeMap;
@@ -46,11 +46,11 @@ impl Handle {
         let user = run.user.as_deref().map_or_else(String::new, |user| format!(" as {}", named(user)));
         let rule = self.deciding_rule(name, run).unwrap_or_default();
         let were = if count == 1 { "was" } else { "were" };
-        let lost_node = match (&run.cause, &self.broker.cluster) {
-            (Cause::NodeLost(incarnation), Some(cluster)) => cluster.former_node_name(*incarnation),
+        let lost_node = match &run.cause {
+            Cause::NodeLost(incarnation) => self.broker.cluster.former_node_name(*incarnation),
             _ => None,
         };
-        let cause = lost_node.as_ref().map_or(cause, |node| format!("its node {} was lost", named(node)));
+        let cause = lost_node.as_ref().map_or(cause, |node| node_lost(Some(node)));
         let text = match run.kind {
             Kind::PublishRefused => format!("{who} was refused{times} to publish{}: {cause}{rule}.", on("on")),
             Kind::SubscribeRefused => format!("{who} was refused{times} to subscribe{}: {cause}{rule}.", on("to")),

@@ -1,12 +1,13 @@
 //! Queues and limits that are full now: what an operator should know without asking.
 
-use super::Trouble;
-use super::names::short;
+use crate::Handle;
+use crate::inspect::Trouble;
 use crate::limits::reached::LimitReached;
-use crate::session::subscriber::Subscriber;
-use crate::{BRIDGE_PREFIX, Handle};
+use crate::names::short;
+use crate::outbound::subscriber::Subscriber;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::topic::is_shared;
+use nightjar_policy::BRIDGE_PREFIX;
 use nightjar_shard::{Overflow, QueueLimits, Session};
 use serde::{Deserialize, Serialize};
 
@@ -135,7 +136,7 @@ impl Handle {
             }
             found.extend(store.groups().filter_map(|(share, queue)| Queue::stored(queue).if_full(share)));
         }
-        let all: Vec<SessionId> = self.broker.subscribers[usize::from(shard.0)].lock().keys().copied().collect();
+        let all: Vec<SessionId> = self.broker.routes.of_shard(shard).keys().copied().collect();
         for some in all.chunks(AT_A_TIME) {
             if found.len() >= ENOUGH {
                 return;
@@ -150,11 +151,11 @@ impl Handle {
     #[must_use]
     pub fn full_limits(&self) -> Vec<FullLimit> {
         let (broker, limits) = (&*self.broker, self.broker.limits.load());
-        let (stored, most) = (broker.store.stored(), broker.presence.beside(limits.total()));
+        let (stored, most) = (broker.store.stored(), broker.presence_topics.beside(limits.total()));
         let (queued, retained) = ((stored.queued, stored.queued_bytes), (stored.retained, stored.retained_bytes));
         let no_queue = "messages of QoS 1 and 2 for persistent sessions are refused";
         let no_topic = "new retained topics are refused";
-        let subscriptions = broker.router.read().len();
+        let subscriptions = broker.routes.router().len();
         [
             (LimitReached::Disk, broker.pressure.disk(), "messages that would be stored are refused", false),
             (LimitReached::QueuedMessagesTotal, is_full(queued, (most.queued, u64::MAX)), no_queue, true),

@@ -1,8 +1,8 @@
 //! Retained messages.
 
-use super::{Order, Page, SortValue, Sorting, Time};
 use crate::Handle;
-use crate::publish::InternalPublish;
+use crate::inspect::{Order, Page, SortValue, Sorting, Time};
+use crate::publish::internal::InternalPublish;
 use crate::topics::text_of;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -106,7 +106,7 @@ impl Handle {
             })?;
             let is_there = |found: &&RetainedMessage| {
                 let message = &found.message;
-                !message.is_expired(self.broker.now_for(message.expires, now))
+                !message.is_expired(self.broker.time.now_for(message.expires, now))
             };
             items.extend(page.iter().filter(is_there).map(RetainedSummary::new));
             match looked {
@@ -172,7 +172,8 @@ impl Handle {
         let store = &self.broker.store;
         let now = self.broker.clock.now();
         let found = store.read(store.shard_of(topic), |shard, tables| shard.retained(tables, topic))?;
-        let Some((before, _)) = found.filter(|(of, _)| !of.is_expired(self.broker.now_for(of.expires, now))) else {
+        let Some((before, _)) = found.filter(|(of, _)| !of.is_expired(self.broker.time.now_for(of.expires, now)))
+        else {
             return Ok(None);
         };
         let mut message = Message::new(topic, before.properties(), payload);
@@ -188,7 +189,7 @@ impl Handle {
         let store = &self.broker.store;
         let now = self.broker.clock.now();
         let found = store.read(store.shard_of(topic), |shard, tables| shard.retained(tables, topic))?;
-        let found = found.filter(|(message, _)| !message.is_expired(self.broker.now_for(message.expires, now)));
+        let found = found.filter(|(message, _)| !message.is_expired(self.broker.time.now_for(message.expires, now)));
         Ok(found.map(|(message, _)| {
             let mut detail = RetainedDetail {
                 topic: topic.to_owned(),
@@ -231,10 +232,13 @@ impl Handle {
     /// When the tables cannot be read.
     pub async fn delete_retained(&self, topic: &str, notify: bool) -> Result<Option<ReasonCode>, TablesError> {
         if !notify {
-            let incarnation = self.incarnation();
+            let incarnation = self.broker.cluster.incarnation();
             let was_there = self.forget_retained(topic).await?;
-            let code =
-                if incarnation == self.incarnation() { ReasonCode::Success } else { ReasonCode::UnspecifiedError };
+            let code = if incarnation == self.broker.cluster.incarnation() {
+                ReasonCode::Success
+            } else {
+                ReasonCode::UnspecifiedError
+            };
             return Ok(was_there.then_some(code));
         }
         let store = &self.broker.store;
@@ -243,6 +247,12 @@ impl Handle {
         let mut message = Message::new(topic, &[], &[]);
         (message.qos, message.retain) = (before.qos, true);
         Ok(Some(self.publish_with(message, InternalPublish { publication: None, skip_full_queues: true }).await))
+    }
+
+    /// Whether there may be topics that tell the presence of clients.
+    #[must_use]
+    pub fn has_presence_topics(&self) -> bool {
+        self.retained(crate::presence::ALL, None, 1).is_ok_and(|page| !page.items.is_empty() || page.next.is_some())
     }
 }
 

@@ -3,18 +3,17 @@
 //! What holds now is told by one node: the one that the client is connected to, or else the one that was asked. What
 //! happened is told by each node that it happened at.
 
-use super::names::{is_cut, messages, named, short};
-use super::queues::{Queue, queue_settings};
-use super::{ClientFilter, SubscriptionOfClient, Time, Unnamed};
-use crate::Handle;
 use crate::incidents::{Kind, Run};
+use crate::inspect::queues::{Queue, queue_settings};
+use crate::inspect::{ClientFilter, SubscriptionOfClient, Time, Unnamed};
+use crate::names::{is_cut, messages, named, short};
 use crate::outbound::client::ClientHandle;
-use crate::session::bridge::is_bridge;
-use crate::session::subscriber::Subscriber;
+use crate::outbound::subscriber::Subscriber;
+use crate::{Handle, retained, routes};
 use nightjar_auth::shown_user;
 use nightjar_base::Wall;
 use nightjar_mqtt::{QoS, topic};
-use nightjar_policy::{Action, Verdict};
+use nightjar_policy::{Action, Verdict, is_bridge};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -143,7 +142,7 @@ impl Handle {
 
     fn client_story(&self, client_id: &str) -> Story {
         // Alerts and events have a long identifier as it is kept.
-        let whole = || self.broker.all_subscribers().into_iter().find(|of| short(&of.client_id) == client_id);
+        let whole = || routes::all_subscribers(&self.broker).into_iter().find(|of| short(&of.client_id) == client_id);
         let subscriber = self.subscriber_of(client_id).or_else(|| is_cut(client_id).then(whole)?);
         let client = subscriber.as_ref().and_then(|subscriber| subscriber.client().clone());
         let mut story = Story { is_here: client.is_some(), is_known: subscriber.is_some(), ..Story::default() };
@@ -305,7 +304,7 @@ impl Handle {
             }
             Kind::ConnectRefused | Kind::Disconnected => false,
         });
-        if let Some((retained, _)) = self.broker.retained_message(name) {
+        if let Some((retained, _)) = retained::message(&self.broker, name) {
             let bytes = retained.payload().len();
             let text = format!("It has a retained message of {bytes} bytes: new subscribers get it.");
             story.state.push(Sentence::new("retained", None, text));

@@ -1,11 +1,10 @@
 //! The limits of connections and sessions, from the checked configuration.
 
+pub(crate) mod counts;
 pub(crate) mod half_sent;
 pub(crate) mod overload;
 pub(crate) mod quotas;
 pub(crate) mod reached;
-pub(crate) mod unfinished;
-pub(crate) mod waiting;
 
 use crate::limits::quotas::RateLimit;
 use nightjar_base::millis;
@@ -119,10 +118,7 @@ impl Limits {
         let queue = QueueLimits {
             messages: bridge.queue_messages.unwrap_or(node.queue.messages),
             bytes: bridge.queue_bytes.unwrap_or(node.queue.bytes),
-            policy: match bridge.queue_overflow {
-                nightjar_config::QueueOverflow::DropOldest => Overflow::DropOldest,
-                nightjar_config::QueueOverflow::DropNewest => Overflow::DropNewest,
-            },
+            policy: bridge.queue_overflow,
         };
         Self {
             queue,
@@ -213,11 +209,7 @@ impl Limits {
 
     fn of_node(config: &Config) -> Self {
         let (mqtt, session, limits) = (&config.mqtt, &config.session, &config.limits);
-        let overflow = match session.queue_overflow {
-            nightjar_config::Overflow::DropOldest => Overflow::DropOldest,
-            nightjar_config::Overflow::DropNewest => Overflow::DropNewest,
-            nightjar_config::Overflow::Refuse => Overflow::Refuse,
-        };
+        let overflow = session.queue_overflow;
         Self {
             connect_timeout: limits.connect_timeout,
             transfer: TransferLimits {

@@ -1,9 +1,10 @@
 //! A queue in memory, for messages beyond the window of a transient session, or of a group without persistent members.
 //! It ends with them, and has limits like the queues on disk.
 
-use crate::limits::waiting::share_of;
-use crate::outbound::drops::{Drops, Reason};
+use crate::drop_reason::DropReason;
+use crate::outbound::drops::Drops;
 use crate::outbound::send_state::DeliveryOptions;
+use crate::outbound::waiting::share_of;
 use nightjar_base::Wall;
 use nightjar_mqtt::{Message, QoS};
 use nightjar_shard::{Overflow, Quantity, QueueLimits};
@@ -52,7 +53,7 @@ impl TransientQueue {
     pub(crate) fn push(
         &mut self,
         message: &Arc<Message>,
-        copy: &DeliveryOptions<'_>,
+        options: &DeliveryOptions<'_>,
         limits: &QueueLimits,
         now: Wall,
         drops: &mut Drops,
@@ -62,12 +63,12 @@ impl TransientQueue {
             let makes_room = limits.policy == Overflow::DropOldest && !hopeless;
             let oldest = if makes_room { self.pop() } else { None };
             let dropped = oldest.as_ref().map_or(message, |oldest| &oldest.message);
-            drops.note(Reason::QueueFull, dropped.topic_bytes());
+            drops.note(DropReason::QueueFull, dropped.topic_bytes());
             if oldest.is_none() {
                 return limits.policy != Overflow::Refuse;
             }
         }
-        let waiting = self.add(message, copy);
+        let waiting = self.add(message, options);
         self.new_memory = self.new_memory.saturating_add(waiting.memory());
         let next = self.next_number.max(FIRST_NUMBER);
         self.messages.push_back((next, waiting));
@@ -76,21 +77,21 @@ impl TransientQueue {
     }
 
     /// Puts a message back that was taken before all that wait. It was accepted, so no limit applies.
-    pub(crate) fn push_front(&mut self, message: &Arc<Message>, copy: &DeliveryOptions<'_>) {
-        let waiting = self.add(message, copy);
+    pub(crate) fn push_front(&mut self, message: &Arc<Message>, options: &DeliveryOptions<'_>) {
+        let waiting = self.add(message, options);
         let number = self.messages.front().map_or(self.next_number.max(FIRST_NUMBER), |(first, _)| *first) - 1;
         self.messages.push_front((number, waiting));
     }
 
-    fn add(&mut self, message: &Arc<Message>, copy: &DeliveryOptions<'_>) -> TransientMessage {
+    fn add(&mut self, message: &Arc<Message>, options: &DeliveryOptions<'_>) -> TransientMessage {
         self.bytes += message.size() as u64;
         self.next_expiry = self.next_expiry.into_iter().chain(message.expires).min();
         TransientMessage {
             message: Arc::clone(message),
-            qos: copy.qos,
-            retain: copy.retain,
-            identifiers: copy.identifiers.into(),
-            share: copy.share.cloned(),
+            qos: options.qos,
+            retain: options.retain,
+            identifiers: options.identifiers.into(),
+            share: options.share.cloned(),
         }
     }
 
@@ -123,7 +124,7 @@ impl TransientQueue {
         for (number, waiting) in std::mem::take(&mut self.messages) {
             if waiting.message.is_expired(now) {
                 self.bytes -= waiting.message.size() as u64;
-                drops.note(Reason::Expired, waiting.message.topic_bytes());
+                drops.note(DropReason::Expired, waiting.message.topic_bytes());
             } else {
                 self.messages.push_back((number, waiting));
             }
@@ -179,7 +180,7 @@ impl TransientQueue {
                 continue;
             }
             self.bytes -= waiting.message.size() as u64;
-            drops.note(Reason::QueueFull, waiting.message.topic_bytes());
+            drops.note(DropReason::QueueFull, waiting.message.topic_bytes());
         }
         for message in kept.into_iter().rev() {
             if is_newest_first { self.messages.push_back(message) } else { self.messages.push_front(message) }
@@ -213,8 +214,8 @@ mod tests {
             let mut message = Message::new("t", &[], &vec![0; size]);
             // Every message of an odd size expires at once.
             message.expires = (size % 2 == 1).then_some(Wall(1));
-            let copy = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, identifiers: &[], share: None };
-            stays &= queue.push(&Arc::new(message), &copy, &limits, Wall(9), &mut Drops::default());
+            let options = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, identifiers: &[], share: None };
+            stays &= queue.push(&Arc::new(message), &options, &limits, Wall(9), &mut Drops::default());
         }
         (queue.into_messages().map(|waiting| waiting.message.payload().len()).collect(), stays)
     }
@@ -233,9 +234,9 @@ mod tests {
             let (mut queue, limits) = (TransientQueue::default(), QueueLimits::UNLIMITED);
             let share: Arc<str> = "$share/g/t".into();
             for (topic, share) in [("job", Some(&share)), ("a", None), ("b", None), ("c", None)] {
-                let copy = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, identifiers: &[], share };
+                let options = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, identifiers: &[], share };
                 let message = Arc::new(Message::new(topic, &[], &[0; 1_000]));
-                queue.push(&message, &copy, &limits, Wall(0), &mut Drops::default());
+                queue.push(&message, &options, &limits, Wall(0), &mut Drops::default());
             }
             queue.shrink((6, 10), policy, &mut Drops::default());
             queue.into_messages().map(|waiting| waiting.message.topic().to_owned()).collect::<Vec<_>>()
@@ -248,16 +249,16 @@ mod tests {
     #[test]
     fn no_number_is_given_twice() {
         let limits = QueueLimits { messages: 9, bytes: 1_000, policy: Overflow::Refuse };
-        let copy = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, identifiers: &[], share: None };
+        let options = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, identifiers: &[], share: None };
         let message = |topic: &str| Arc::new(Message::new(topic, &[], b""));
         let (mut queue, mut next) = (TransientQueue::default(), 0);
-        ["second", "first"].iter().for_each(|topic| queue.push_front(&message(topic), &copy));
+        ["second", "first"].iter().for_each(|topic| queue.push_front(&message(topic), &options));
         let mut take = |queue: &mut TransientQueue| {
             let taken = queue.take_from(&mut next, |message| message.topic() != "first");
             taken.map(|waiting| waiting.message.topic().to_owned())
         };
         assert_eq!(take(&mut queue).as_deref(), Some("second"));
-        assert!(queue.push(&message("third"), &copy, &limits, Wall(0), &mut Drops::default()));
+        assert!(queue.push(&message("third"), &options, &limits, Wall(0), &mut Drops::default()));
         assert_eq!(take(&mut queue).as_deref(), Some("third"));
     }
 

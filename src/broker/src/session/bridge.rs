@@ -1,103 +1,24 @@
 //! The session of a bridge. It is persistent, exists before the remote is ever reached, and has a queue with its own
 //! limits.
 
-use crate::cluster::takeover::AttachRequest;
+use crate::loops::with_stamp;
 use crate::outbound::flush;
-use crate::publish::loops::with_stamp;
-use crate::session::subscriber::Subscriber;
-use crate::{Broker, Handle};
+use crate::outbound::subscriber::Subscriber;
+use crate::refusal::ConnectError;
+use crate::session::takeover::AttachRequest;
+use crate::session::{stored, takeover};
+use crate::{Broker, Handle, ids, loops, retained, routes};
 use nightjar_auth::Identity;
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_flow::sequence_of;
-use nightjar_mqtt::property::append_user;
-use nightjar_mqtt::{Connect, Message, QoS, RetainHandling, SubscriptionOptions, topic};
-use nightjar_policy::{Published, Stamp, overlaps};
-use nightjar_shard::{NEVER, Op, QueueLimits, RetainedMessage, Session, Subscription, Target};
+use nightjar_mqtt::{Message, QoS, RetainHandling, SubscriptionOptions};
+use nightjar_policy::{Published, Stamp};
+use nightjar_shard::{NEVER, Op, QueueLimits, Session, Subscription, Target};
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-
-/// The prefix of bridges' client identifiers. Other clients may not use it.
-pub const BRIDGE_PREFIX: &str = "$bridge/";
-
-/// The user property by which Nightjars know each other's bridges: CONNECT and CONNACK carry the node's id.
-pub const BRIDGE_PROPERTY: &str = "nightjar-bridge";
-
-/// Whether a client says that it is a bridge of another Nightjar.
-pub(crate) fn is_nightjar(connect: &Connect) -> bool {
-    connect.properties.user_properties.iter().any(|(name, _)| name == BRIDGE_PROPERTY)
-}
 
 /// The user property of a SUBSCRIBE by which a bridge asks for retained messages of the last given seconds only.
 pub const RETAINED_WITHIN_PROPERTY: &str = "nightjar-retained-within";
-
-/// The beginning and the end of the topic of a bridge's state.
-const STATE_BEFORE: &str = "$SYS/broker/connection/";
-const STATE_BEHIND: &str = "/state";
-
-/// The topic on which the bridge called `name` tells its state, as mosquitto's bridges do; the filter for all of them, if
-/// the name is `+`.
-#[must_use]
-pub fn bridge_state_topic(name: &str) -> String {
-    format!("{STATE_BEFORE}{name}{STATE_BEHIND}")
-}
-
-/// The topic where the bridge called `name` stores what it knows of its session at the remote.
-#[must_use]
-pub fn bridge_session_topic(name: &str) -> String {
-    format!("{STATE_BEFORE}{name}/session")
-}
-
-/// The topic where the bridge called `name` stores a part of what the remote last had for each topic.
-#[must_use]
-pub fn bridge_values_topic(name: &str, part: usize) -> String {
-    format!("{STATE_BEFORE}{name}/values/{part}")
-}
-
-/// The topic where the bridge called `name` stores the filters that it has subscribed to at the remote.
-#[must_use]
-pub fn bridge_subscriptions_topic(name: &str) -> String {
-    format!("{STATE_BEFORE}{name}/subscriptions")
-}
-
-/// The bridge that tells its state on `topic`, if it is such a topic.
-#[must_use]
-pub fn bridge_of(topic: &str) -> Option<&str> {
-    let name = topic.strip_prefix(STATE_BEFORE)?.strip_suffix(STATE_BEHIND)?;
-    Some(name).filter(|name| !name.is_empty() && !name.contains('/'))
-}
-
-/// Whether `client_id` is a bridge's.
-pub(crate) fn is_bridge(client_id: &str) -> bool {
-    client_id.starts_with(BRIDGE_PREFIX)
-}
-
-/// How the queue of a bridge differs from others.
-#[derive(Debug, Default)]
-pub(crate) struct BridgeQueuePolicy {
-    /// Milliseconds after which a queued message is dropped; 0 for never.
-    max_age: AtomicU64,
-    /// Whether QoS 0 waits too: 1 or 0.
-    qos0: AtomicU64,
-    /// Messages that were dropped because it was full.
-    overflowed: AtomicU64,
-}
-
-impl BridgeQueuePolicy {
-    pub(crate) fn keeps_qos0(&self) -> bool {
-        self.qos0.load(Ordering::Relaxed) != 0
-    }
-
-    /// When a message that is queued at `now` is too old.
-    pub(crate) fn too_old(&self, now: Wall) -> Option<Wall> {
-        let age = self.max_age.load(Ordering::Relaxed);
-        (age > 0).then(|| Wall(now.0.saturating_add(age)))
-    }
-
-    pub(crate) fn note_overflow(&self) {
-        self.overflowed.fetch_add(1, Ordering::Relaxed);
-    }
-}
 
 /// The session that a bridge wants.
 #[derive(Clone, Debug)]
@@ -157,7 +78,7 @@ impl Handle {
     /// The id in the stamps of this broker's messages.
     #[must_use]
     pub fn broker_id(&self) -> u64 {
-        self.broker.broker_id()
+        ids::broker_id(&self.broker)
     }
 
     /// Creates or updates the session as `wanted`, durably, before any connection has it. Closes a present connection.
@@ -169,11 +90,11 @@ impl Handle {
             client.close(crate::outbound::client::CloseReason::TakenOver);
             client.wait_closed().await;
         }
-        if let Err((_, why)) = broker.take_over_session(&client_id, |_, _| Ok(())).await {
+        if let Err(ConnectError { why, .. }) = takeover::take_over(broker, &client_id, |_, _| Ok(())).await {
             tracing::warn!(client = %client_id, why, "a bridge's session cannot be had");
         }
         let shard = broker.store.shard_of(&client_id);
-        let epoch = broker.new_connection_epoch();
+        let epoch = broker.ids.new_connection_epoch();
         let attach = AttachRequest {
             client_id: Arc::clone(&client_id),
             user: wanted.identity.owner().cloned(),
@@ -185,18 +106,18 @@ impl Handle {
             // The configuration says whose it is.
             takes_foreign: true,
         };
-        let position = broker.store.submit(&mut vec![(shard, broker.attach_op(attach))], None);
+        let position = broker.store.submit(&mut vec![(shard, takeover::attach_op(broker, attach))], None);
         broker.store.wait(position).await;
         let Some(id) = broker.store.lock(shard).session_id_by_client(&client_id) else {
             return BridgeSessionState::default();
         };
-        let subscriber = broker.add_subscriber(shard, id, &client_id, wanted.identity.owner());
+        let subscriber = routes::add_subscriber(broker, shard, id, &client_id, wanted.identity.owner());
         subscriber.set_owner(&wanted.identity, broker.access.load().rights(&client_id, &wanted.identity));
         subscriber.set_bridge_queue_policy(wanted.max_age, wanted.queue_qos0);
-        let mut ops = broker.resubscribe(shard, id, &subscriber, &wanted.filters);
+        let mut ops = resubscribe(broker, shard, id, &subscriber, &wanted.filters);
         let now = broker.clock.now();
         ops.push((shard, Op::Detach { session: id, epoch, expiry: None, discard_will: true, first_unsent: 0, now }));
-        broker.routes_changed();
+        broker.routes.changed();
         let position = broker.store.submit(&mut ops, None);
         flush::flush();
         broker.store.wait(position).await;
@@ -204,7 +125,7 @@ impl Handle {
         let session = store.session(id);
         BridgeSessionState {
             head: session.map_or(1, |session| session.first_unfinished()),
-            first_unsent: session.map_or(1, |session| broker.first_certainly_unsent(session)),
+            first_unsent: session.map_or(1, |session| stored::first_certainly_unsent(broker, session)),
         }
     }
 
@@ -212,12 +133,12 @@ impl Handle {
     /// as it wants.
     pub fn expect_bridge(&self, wanted: &BridgeSession) {
         let client_id: ClientId = wanted.client_id.as_str().into();
-        self.broker.expected_bridges.lock().insert(Arc::clone(&client_id), (wanted.max_age, wanted.queue_qos0));
+        self.broker.expected_bridges.expect(Arc::clone(&client_id), wanted.max_age, wanted.queue_qos0);
         let shard = self.broker.store.shard_of(&client_id);
         let session = self.broker.store.lock(shard).session_id_by_client(&client_id);
-        if let Some(subscriber) = session.and_then(|session| self.broker.subscriber(shard, session)) {
-            self.broker.apply_queue_policy(&subscriber);
-            self.broker.routes_changed();
+        if let Some(subscriber) = session.and_then(|session| self.broker.routes.subscriber(shard, session)) {
+            self.broker.expected_bridges.apply_queue_policy(&subscriber);
+            self.broker.routes.changed();
         }
     }
 
@@ -257,9 +178,9 @@ impl Handle {
             };
             (Some(session.id()), queue)
         });
-        let subscriber = id.and_then(|id| self.broker.subscriber(self.broker.store.shard_of(client_id), id));
+        let subscriber = id.and_then(|id| self.broker.routes.subscriber(self.broker.store.shard_of(client_id), id));
         if let Some(policy) = subscriber.as_ref().and_then(|subscriber| subscriber.bridge_queue_policy()) {
-            queue.overflowed = policy.overflowed.load(Ordering::Relaxed);
+            queue.overflowed = policy.overflowed();
         }
         queue
     }
@@ -285,14 +206,14 @@ impl Handle {
     /// The payload that is retained on `topic`, and since when.
     #[must_use]
     pub fn retained_payload(&self, topic: &str) -> Option<(Vec<u8>, Wall)> {
-        self.broker.retained_message(topic).map(|(message, at)| (message.payload().to_vec(), at))
+        retained::message(&self.broker, topic).map(|(message, at)| (message.payload().to_vec(), at))
     }
 
     /// What is retained on `topic`.
     #[must_use]
     pub fn retained_value(&self, topic: &str) -> Option<RetainedValue> {
-        let (message, at) = self.broker.retained_message(topic)?;
-        let published = self.broker.published(&message, at, self.broker.clock.now());
+        let (message, at) = retained::message(&self.broker, topic)?;
+        let published = loops::published(&self.broker, &message, at, self.broker.clock.now());
         Some(RetainedValue { message, at, published })
     }
 
@@ -300,14 +221,14 @@ impl Handle {
     /// `older`: the stamp of what the remote has.
     pub fn send_retained_again(&self, client_id: &str, topic: &str, qos: QoS, older: Option<Stamp>) {
         let (store, now) = (&self.broker.store, self.broker.clock.now());
-        let message = match self.broker.retained_message(topic) {
-            Some((message, at)) => self.broker.retained_for_bridge(&message, at),
+        let message = match retained::message(&self.broker, topic) {
+            Some((message, at)) => loops::retained_for_bridge(&self.broker, &message, at),
             None => {
                 let mut deletion = Message::new(topic, &[], &[]);
                 (deletion.qos, deletion.retain) = (qos, true);
                 match older.filter(|older| older.published(now).is_some()) {
                     Some(older) => with_stamp(&deletion, &older.of_deletion(self.broker_id())),
-                    None => self.broker.stamped(&Arc::new(deletion)),
+                    None => loops::stamped(&self.broker, &Arc::new(deletion)),
                 }
             }
         };
@@ -352,125 +273,44 @@ impl Handle {
     }
 }
 
-impl Broker {
-    /// The message that is retained on `topic`, and since when.
-    pub(crate) fn retained_message(&self, topic: &str) -> Option<(Arc<Message>, Wall)> {
-        let mut found = Vec::new();
-        let read = self.store.read(self.store.shard_of(topic), |shard, tables| {
-            found.clear();
-            shard.retained_page(tables, topic, None, 1, 1, &mut found)
-        });
-        read.ok()?;
-        let RetainedMessage { message, at, .. } = found.pop()?;
-        let is_there = !message.is_expired(self.now_for(message.expires, self.clock.now()));
-        is_there.then_some((message, at))
-    }
-
-    /// Keeps the queue of a bridge of our own as that wants it.
-    pub(crate) fn apply_queue_policy(&self, subscriber: &Subscriber) {
-        if !is_bridge(&subscriber.client_id) {
-            return;
-        }
-        if let Some((max_age, queue_qos0)) = self.expected_bridges.lock().get(&subscriber.client_id) {
-            subscriber.set_bridge_queue_policy(*max_age, *queue_qos0);
-        }
-    }
-
-    /// Changes the subscriptions of a session without a connection to `wanted`, and returns the operations. The
-    /// retained messages of a new filter are sent when a connection comes.
-    fn resubscribe(
-        &self,
-        shard: ShardId,
-        session: SessionId,
-        subscriber: &Arc<Subscriber>,
-        wanted: &[(String, SubscriptionOptions)],
-    ) -> Vec<(ShardId, Op)> {
-        let mut known: HashMap<Arc<str>, SubscriptionOptions> = {
-            let store = self.store.lock(shard);
-            let subscriptions = store.session(session).into_iter().flat_map(|session| session.subscriptions());
-            subscriptions.map(|(filter, of)| (Arc::clone(filter), of.options)).collect()
+/// Changes the subscriptions of a session without a connection to `wanted`, and returns the operations. The
+/// retained messages of a new filter are sent when a connection comes.
+fn resubscribe(
+    broker: &Broker,
+    shard: ShardId,
+    session: SessionId,
+    subscriber: &Arc<Subscriber>,
+    wanted: &[(String, SubscriptionOptions)],
+) -> Vec<(ShardId, Op)> {
+    let mut known: HashMap<Arc<str>, SubscriptionOptions> = {
+        let store = broker.store.lock(shard);
+        let subscriptions = store.session(session).into_iter().flat_map(|session| session.subscriptions());
+        subscriptions.map(|(filter, of)| (Arc::clone(filter), of.options)).collect()
+    };
+    let mut subscriptions = Vec::new();
+    for (filter, options) in wanted {
+        let options = SubscriptionOptions { retain_handling: RetainHandling::Never, ..*options };
+        let before = known.remove(filter.as_str());
+        // The route may be missing even if the subscription exists: the session may have been removed and made
+        // again.
+        let filter: Arc<str> = filter.as_str().into();
+        routes::add(broker, subscriber, &filter, options);
+        let same = |known: SubscriptionOptions| {
+            let known = SubscriptionOptions { retain_handling: options.retain_handling, ..known };
+            known == options
         };
-        let mut subscriptions = Vec::new();
-        for (filter, options) in wanted {
-            let options = SubscriptionOptions { retain_handling: RetainHandling::Never, ..*options };
-            let before = known.remove(filter.as_str());
-            // The route may be missing even if the subscription exists: the session may have been removed and made
-            // again.
-            let filter: Arc<str> = filter.as_str().into();
-            self.add_route(subscriber, &filter, options);
-            let same = |known: SubscriptionOptions| {
-                let known = SubscriptionOptions { retain_handling: options.retain_handling, ..known };
-                known == options
-            };
-            if !before.is_some_and(same) {
-                subscriptions.push(Subscription { filter, options, replay: before.is_none() });
-            }
+        if !before.is_some_and(same) {
+            subscriptions.push(Subscription { filter, options, replay: before.is_none() });
         }
-        let mut ops = Vec::new();
-        if !subscriptions.is_empty() {
-            ops.push((shard, Op::Subscribe { session, subscriptions, now: self.clock.now() }));
-        }
-        let removed: Vec<Arc<str>> = known.into_keys().collect();
-        removed.iter().for_each(|filter| self.remove_route(subscriber, filter));
-        if !removed.is_empty() {
-            ops.push((shard, Op::Unsubscribe { session, filters: removed }));
-        }
-        ops
     }
-}
-
-/// The subscription identifier with which a bridge of our own gets a message that was retained before, and the one if several
-/// of its filters bring it. Its other messages have none.
-pub const REPLAYED_IDENTIFIER: u32 = 1;
-/// See [`REPLAYED_IDENTIFIER`].
-pub const OVERLAPPING_IDENTIFIER: u32 = 2;
-
-/// The filters that overlap the one whose retained messages a bridge of our own gets, with their QoS. `None` for other clients.
-#[derive(Debug, Default)]
-pub(crate) struct OverlappingRules(Option<Vec<(Arc<str>, QoS)>>);
-
-impl OverlappingRules {
-    /// The options of a retained message on `name`. Each copy has the highest QoS, since the bridge sends only the first.
-    pub(crate) fn options(&self, options: SubscriptionOptions, name: &str) -> SubscriptionOptions {
-        let Some(others) = &self.0 else { return options };
-        let best = others.iter().filter(|(filter, _)| topic::matches(filter, name)).map(|(_, qos)| *qos).max();
-        let identifier = Some(if best.is_some() { OVERLAPPING_IDENTIFIER } else { REPLAYED_IDENTIFIER });
-        SubscriptionOptions { qos: options.qos.max(best.unwrap_or_default()), identifier, ..options }
+    let mut ops = Vec::new();
+    if !subscriptions.is_empty() {
+        ops.push((shard, Op::Subscribe { session, subscriptions, now: broker.clock.now() }));
     }
-}
-
-impl Subscriber {
-    /// What overlaps `filter`, if this is a bridge of our own.
-    pub(crate) fn overlapping_rules(&self, filter: &str) -> OverlappingRules {
-        if !is_bridge(&self.client_id) {
-            return OverlappingRules::default();
-        }
-        let filters = self.filters();
-        let others = filters.iter().filter(|(other, _)| &***other != filter && overlaps(other, filter));
-        OverlappingRules(Some(others.map(|(other, options)| (Arc::clone(other), options.qos)).collect()))
+    let removed: Vec<Arc<str>> = known.into_keys().collect();
+    removed.iter().for_each(|filter| routes::remove(broker, subscriber, filter));
+    if !removed.is_empty() {
+        ops.push((shard, Op::Unsubscribe { session, filters: removed }));
     }
-
-    fn set_bridge_queue_policy(&self, max_age: u64, queue_qos0: bool) {
-        let policy = self.bridge_queue_policy_or_default();
-        self.set_bridge_connection(true);
-        policy.max_age.store(max_age, Ordering::Relaxed);
-        policy.qos0.store(queue_qos0.into(), Ordering::Relaxed);
-    }
-}
-
-/// The user property with a message's own expiry time (Unix ms, empty if none). In a bridge's queue, the message's
-/// expiry is replaced by the queue's age limit. The bridge removes the property again.
-pub const ORIGINAL_EXPIRY_PROPERTY: &str = "nightjar-expires";
-
-/// `message` with `too_old` as its expiry time, for a queue with an age limit.
-pub(crate) fn with_queue_age(message: &Arc<Message>, too_old: Wall) -> Arc<Message> {
-    if message.expires.is_some_and(|expires| expires <= too_old) {
-        return Arc::clone(message);
-    }
-    let own = message.expires.map(|expires| expires.0.to_string()).unwrap_or_default();
-    let mut properties = message.properties().to_vec();
-    append_user(ORIGINAL_EXPIRY_PROPERTY, &own, &mut properties);
-    let mut queued = Message::new(message.topic(), &properties, message.payload());
-    (queued.qos, queued.retain, queued.expires) = (message.qos, message.retain, Some(too_old));
-    Arc::new(queued)
+    ops
 }

@@ -3,17 +3,12 @@
 mod acks;
 mod held;
 mod live_retained;
-mod queue_entries;
+pub(crate) mod queue_entries;
 mod receivable;
 mod send_stats;
 mod shared_in_flight;
 mod slow_reader;
 mod types;
-
-use crate::outbound::send_state::held::Membership;
-use crate::outbound::send_state::live_retained::LiveRetained;
-use crate::outbound::send_state::queue_entries::Blocked;
-use crate::outbound::send_state::slow_reader::Lag;
 
 pub(crate) use crate::outbound::send_state::acks::before_barrier;
 pub(crate) use crate::outbound::send_state::held::{HeldMessage, HeldOutcome, LeftMessage};
@@ -22,15 +17,22 @@ pub(crate) use crate::outbound::send_state::types::{
     AckReason, DeliveryOptions, OfferResult, PendingAck, Readiness, SendLimits, SharedInFlight,
 };
 pub(crate) use receivable::MutedFilters;
-use receivable::Receivable;
 
+use crate::drop_reason::DropReason;
+use crate::message::MessageView;
 use crate::outbound::client::{ClientHandle, CloseReason};
-use crate::outbound::drops::{Drops, Reason};
+use crate::outbound::drops::Drops;
 use crate::outbound::outbox::{MIN_REFERENCED, MIN_REFERENCED_WHILE_BLOCKED, Outbox};
 use crate::outbound::replays::Replays;
+use crate::outbound::send_state::held::Membership;
+use crate::outbound::send_state::live_retained::LiveRetained;
+use crate::outbound::send_state::queue_entries::Blocked;
+use crate::outbound::send_state::receivable::Receivable;
+use crate::outbound::send_state::slow_reader::Lag;
+use crate::outbound::socket_state::SocketState;
 use crate::outbound::transient_queue::{TransientMessage, TransientQueue};
-use crate::publish::message_view::MessageView;
-use crate::{Broker, stats, trace};
+use crate::time::steps::TrustedTime;
+use crate::{stats, trace};
 use nightjar_base::{Position, SessionId, ShardId};
 use nightjar_flow::{Aliases, Outbound};
 use nightjar_mqtt::{
@@ -45,22 +47,13 @@ use std::sync::{Arc, Weak};
 
 /// Everything about sending to one client, behind the lock of its [`ClientHandle`].
 ///
-/// ```text
-/// idle ─ something is appended ─► scheduled ─ end of the pass ─► writing ─┬─► idle
-///                                                  ▲                      ├─► blocked: the socket is full
-///                                                  └── socket has space ──┘─► broken: the socket failed
-/// ```
+/// Whoever appends to the outbox schedules the client. At the end of the pass it is written, if [`SocketState`] allows it.
 pub(crate) struct SendState {
     pub(crate) version: Version,
     pub(crate) outbox: Outbox,
     /// Scheduled by a thread, which flushes it at the end of its event-loop pass.
     pub(crate) scheduled: bool,
-    /// Some thread is in a system call with the outbox's bytes.
-    pub(crate) writing: bool,
-    /// The socket was full; the connection's task waits for it.
-    pub(crate) blocked: bool,
-    /// The socket failed; nothing more is written.
-    pub(crate) broken: bool,
+    pub(crate) socket: SocketState,
     /// The connection is over: nothing more is appended.
     pub(crate) closed: bool,
     pub(crate) close: Option<CloseReason>,
@@ -121,9 +114,7 @@ impl SendState {
             version,
             outbox: Outbox::default(),
             scheduled: false,
-            writing: false,
-            blocked: false,
-            broken: false,
+            socket: SocketState::Ready,
             closed: false,
             close: None,
             explains_refusals: false,
@@ -159,12 +150,12 @@ impl SendState {
     }
 
     /// Counts and remembers a message that the client is not sent.
-    fn dropped(&mut self, reason: Reason, topic: &[u8]) {
+    fn dropped(&mut self, reason: DropReason, topic: &[u8]) {
         self.drops.note(reason, topic);
         if trace::is_enabled()
             && let Some(client) = self.client.upgrade()
         {
-            trace::dropped(clock::wall(), &client, topic, reason.name());
+            trace::dropped(clock::wall(), client.traced(), topic, reason.name());
         }
     }
 
@@ -172,7 +163,7 @@ impl SendState {
     pub(crate) fn may_receive(&mut self, topic: &str) -> bool {
         let may = self.rights.as_ref().is_none_or(|of| of.rights.receive(topic));
         if !may {
-            self.dropped(Reason::Denied, topic.as_bytes());
+            self.dropped(DropReason::Denied, topic.as_bytes());
         }
         may
     }
@@ -249,7 +240,7 @@ impl SendState {
     /// Whether nothing can be sent any more.
     #[inline]
     pub(crate) fn is_over(&self) -> bool {
-        self.closed || self.broken
+        self.closed || self.socket == SocketState::Broken
     }
 
     /// Whether the backlog reader has something to do for this connection.
@@ -276,16 +267,21 @@ impl SendState {
     }
 
     /// Delivers the answer to a request of the client, even if that request has taken its rights.
-    pub(crate) fn deliver_answer(&mut self, source: &MessageView<'_>, copy: &DeliveryOptions<'_>) -> bool {
+    pub(crate) fn deliver_answer(&mut self, source: &MessageView<'_>, options: &DeliveryOptions<'_>) -> bool {
         let rights = self.rights.take();
-        let has_grown = self.deliver(source, copy, false);
+        let has_grown = self.deliver(source, options, false);
         self.rights = rights;
         has_grown
     }
 
     /// Delivers a live message: any at QoS 0, all of a transient session. Returns whether the outbox has grown.
-    pub(crate) fn deliver(&mut self, source: &MessageView<'_>, copy: &DeliveryOptions<'_>, by_reference: bool) -> bool {
-        if self.closed || self.broken {
+    pub(crate) fn deliver(
+        &mut self,
+        source: &MessageView<'_>,
+        options: &DeliveryOptions<'_>,
+        by_reference: bool,
+    ) -> bool {
+        if self.is_over() {
             return false;
         }
         // The route of a persistent session may have been drawn while it was away, and its rights were not known.
@@ -295,35 +291,40 @@ impl SendState {
         {
             return false;
         }
-        if copy.qos == QoS::AtMostOnce {
+        if options.qos == QoS::AtMostOnce {
             if self.has_fallen_behind(source.parts().payload.len()) {
-                self.dropped(Reason::Slow, source.parts().topic);
+                self.dropped(DropReason::Slow, source.parts().topic);
                 return false;
             }
-            return self.send(source, copy, 0, false, by_reference);
+            return self.send(source, options, 0, false, by_reference);
         }
         if self.has_waiting() || !self.has_room() {
-            self.queue_transient(source.message(), copy);
+            self.queue_transient(source.message(), options);
             return false;
         }
-        self.send_acknowledged(source, copy, by_reference)
+        self.send_acknowledged(source, options, by_reference)
     }
 
-    fn send_acknowledged(&mut self, source: &MessageView<'_>, copy: &DeliveryOptions<'_>, by_reference: bool) -> bool {
-        if !self.fits(&source.parts(), copy) {
+    fn send_acknowledged(
+        &mut self,
+        source: &MessageView<'_>,
+        options: &DeliveryOptions<'_>,
+        by_reference: bool,
+    ) -> bool {
+        if !self.fits(&source.parts(), options) {
             return false;
         }
-        let (sequence, packet_id) = self.out.assign(copy.qos);
-        if let Some(share) = copy.share {
-            self.membership.get_or_insert_default().in_flight.push(sequence, source, copy.qos, share);
+        let (sequence, packet_id) = self.out.assign(options.qos);
+        if let Some(share) = options.share {
+            self.membership.get_or_insert_default().in_flight.push(sequence, source, options.qos, share);
         }
-        self.send(source, copy, packet_id, false, by_reference)
+        self.send(source, options, packet_id, false, by_reference)
     }
 
     /// Puts a message of a transient session into its queue, which is bounded.
-    fn queue_transient(&mut self, message: &Arc<Message>, copy: &DeliveryOptions<'_>) {
+    fn queue_transient(&mut self, message: &Arc<Message>, options: &DeliveryOptions<'_>) {
         let queue = self.waiting.get_or_insert_default();
-        if !queue.push(message, copy, &self.limits.waiting, clock::wall(), &mut self.drops) {
+        if !queue.push(message, options, &self.limits.waiting, clock::wall(), &mut self.drops) {
             self.close.get_or_insert(CloseReason::QueueFull);
         }
         if let Some(bytes) = queue.take_new_memory()
@@ -335,26 +336,26 @@ impl SendState {
 
     /// Sends messages from a transient session's queue, as far as the window allows. Returns whether the outbox has
     /// grown.
-    pub(crate) fn send_queued(&mut self, broker: &Broker) -> bool {
-        let (wall, mut grown) = (broker.clock.now(), false);
+    pub(crate) fn send_queued(&mut self, time: &TrustedTime) -> bool {
+        let (wall, mut grown) = (time.now(), false);
         while self.has_room() {
             let Some(waiting) = self.next_waiting() else { break };
-            let now = broker.now_for(waiting.message.expires, wall);
+            let now = time.now_for(waiting.message.expires, wall);
             if waiting.message.is_expired(now) {
-                self.dropped(Reason::Expired, waiting.message.topic_bytes());
+                self.dropped(DropReason::Expired, waiting.message.topic_bytes());
                 continue;
             }
             if !self.may_receive(waiting.message.topic()) {
                 continue;
             }
             let source = MessageView::of_message(&waiting.message, now);
-            let copy = DeliveryOptions {
+            let options = DeliveryOptions {
                 qos: waiting.qos,
                 retain: waiting.retain,
                 identifiers: &waiting.identifiers,
                 share: waiting.share.as_ref(),
             };
-            grown |= self.send_acknowledged(&source, &copy, true);
+            grown |= self.send_acknowledged(&source, &options, true);
         }
         grown
     }
@@ -375,35 +376,36 @@ impl SendState {
 
     /// Whether the packet is within the client's Maximum Packet Size [MQTT-3.1.2-24]; a larger one is never sent
     /// [MQTT-3.1.2-25].
-    pub(crate) fn takes_message(&self, parts: &PublishParts<'_>, copy: &DeliveryOptions<'_>) -> bool {
+    pub(crate) fn takes_message(&self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> bool {
         if self.limits.packet == usize::MAX {
             return true;
         }
         let delivery = Delivery {
-            qos: copy.qos,
-            retain: copy.retain,
+            qos: options.qos,
+            retain: options.retain,
             dup: false,
             packet_id: 1,
-            identifiers: copy.identifiers,
+            identifiers: options.identifiers,
             alias: None,
         };
         publish_size(self.version, parts, &delivery) <= self.limits.packet
     }
 
     /// The same; a message that is too large is counted as dropped.
-    fn fits(&mut self, parts: &PublishParts<'_>, copy: &DeliveryOptions<'_>) -> bool {
-        let fits = self.takes_message(parts, copy);
+    fn fits(&mut self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> bool {
+        let fits = self.takes_message(parts, options);
         if !fits {
-            self.dropped(Reason::TooLarge, parts.topic);
+            self.dropped(DropReason::TooLarge, parts.topic);
         }
         fits
     }
 
     /// The alias for the topic. A new one makes the packet larger: not where that could be too large.
-    fn alias(&mut self, parts: &PublishParts<'_>, copy: &DeliveryOptions<'_>) -> Option<(u16, bool)> {
+    fn alias(&mut self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> Option<(u16, bool)> {
         let limit = self.limits.packet;
         let aliases = self.aliases.as_mut()?;
-        let most = parts.topic.len() + parts.properties.len() + parts.payload.len() + 5 * copy.identifiers.len() + 32;
+        let most =
+            parts.topic.len() + parts.properties.len() + parts.payload.len() + 5 * options.identifiers.len() + 32;
         if limit != usize::MAX && most > limit && !aliases.knows(parts.topic) {
             return None;
         }
@@ -416,20 +418,27 @@ impl SendState {
     fn send(
         &mut self,
         source: &MessageView<'_>,
-        copy: &DeliveryOptions<'_>,
+        options: &DeliveryOptions<'_>,
         packet_id: u16,
         dup: bool,
         by_reference: bool,
     ) -> bool {
         let parts = source.parts();
-        if copy.qos == QoS::AtMostOnce && !self.fits(&parts, copy) {
+        if options.qos == QoS::AtMostOnce && !self.fits(&parts, options) {
             return false;
         }
-        let alias = self.alias(&parts, copy);
-        let delivery =
-            Delivery { qos: copy.qos, retain: copy.retain, dup, packet_id, identifiers: copy.identifiers, alias };
+        let alias = self.alias(&parts, options);
+        let delivery = Delivery {
+            qos: options.qos,
+            retain: options.retain,
+            dup,
+            packet_id,
+            identifiers: options.identifiers,
+            alias,
+        };
         let shared = parts.properties.len() + parts.payload.len();
-        if by_reference && shared >= MIN_REFERENCED_WHILE_BLOCKED && (self.blocked || shared >= MIN_REFERENCED) {
+        if by_reference && shared >= MIN_REFERENCED_WHILE_BLOCKED && (self.socket.is_full() || shared >= MIN_REFERENCED)
+        {
             encode_publish_own(self.version, &parts, &delivery, self.outbox.buffer());
             self.outbox.reference(Arc::clone(source.message()), self.version == Version::V5);
         } else {
@@ -440,7 +449,7 @@ impl SendState {
         if trace::is_enabled()
             && let Some(client) = self.client.upgrade()
         {
-            trace::sent(clock::wall(), &client, parts.topic, copy.qos as u8, packet_id, parts.payload.len());
+            trace::sent(clock::wall(), client.traced(), parts.topic, options.qos as u8, packet_id, parts.payload.len());
         }
         stats::add(|s| &s.publish_sent, 1);
         stats::add(|s| &s.packets_sent, 1);

@@ -1,10 +1,10 @@
 //! Entries of a persistent session's queue on their way to the client.
 
 use crate::Broker;
+use crate::drop_reason::DropReason;
+use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
-use crate::outbound::drops::Reason;
 use crate::outbound::send_state::{DeliveryOptions, OfferResult, SendState};
-use crate::publish::message_view::MessageView;
 use nightjar_base::{Position, Wall};
 use nightjar_flow::Offer;
 use nightjar_mqtt::QoS;
@@ -55,7 +55,7 @@ impl SendState {
 
     /// Offers the next entry of the persistent session's queue.
     pub(crate) fn offer_entry(&mut self, entry: &Entry, now: Wall) -> OfferResult {
-        if self.closed || self.broken {
+        if self.is_over() {
             return OfferResult::Later;
         }
         if entry.pubrec_received {
@@ -73,14 +73,14 @@ impl SendState {
             || entry.sequence < self.in_flight_before
             || (entry.qos == QoS::ExactlyOnce && entry.sequence < self.out.sent());
         let identifiers = entry.identifiers.as_deref().unwrap_or_default();
-        let copy = DeliveryOptions { qos: entry.qos, retain: entry.retain, identifiers, share: None };
+        let options = DeliveryOptions { qos: entry.qos, retain: entry.retain, identifiers, share: None };
         let source = MessageView::of_message(&entry.message, now);
         if !self.may_read_queue() {
             return OfferResult::Later;
         }
         let expired = !begun && entry.message.is_expired(now);
         if expired {
-            self.dropped(Reason::Expired, entry.message.topic_bytes());
+            self.dropped(DropReason::Expired, entry.message.topic_bytes());
         }
         let denied = !expired && self.rights.as_ref().is_some_and(|of| !of.allows(entry));
         if denied {
@@ -88,21 +88,21 @@ impl SendState {
             if self.close.is_some() {
                 return OfferResult::Later;
             }
-            self.dropped(Reason::Denied, entry.message.topic_bytes());
+            self.dropped(DropReason::Denied, entry.message.topic_bytes());
         }
-        if expired || denied || !self.fits(&source.parts(), &copy) {
+        if expired || denied || !self.fits(&source.parts(), &options) {
             self.out.skip_to(entry.sequence + 1);
             return OfferResult::Done;
         }
         if entry.qos == QoS::AtMostOnce {
             self.out.skip_to(entry.sequence + 1);
-            self.send(&source, &copy, 0, false, true);
+            self.send(&source, &options, 0, false, true);
             return OfferResult::Done;
         }
         match self.out.offer(entry.sequence, entry.qos) {
             Offer::Publish { packet_id, dup } => {
                 self.blocked_by = None;
-                self.send(&source, &copy, packet_id, dup, true);
+                self.send(&source, &options, packet_id, dup, true);
                 OfferResult::Sent
             }
             Offer::Known => OfferResult::Sent,
@@ -118,20 +118,18 @@ impl SendState {
     }
 }
 
-impl Broker {
-    /// If the next entry of the queue waits for a packet identifier that a message has which takes long, it gets another
-    /// one. That is durable before it is used, since a message keeps its identifier after a crash [MQTT-4.4.0-1].
-    pub(crate) fn rename_next(&self, client: &Arc<ClientHandle>, state: &mut SendState) {
-        let Some((shard, session)) = state.session else { return };
-        if state.blocked_by != Some(Blocked::Identifier) || !self.knows_identifiers() {
-            return;
-        }
-        let packet_ids = state.out.rename(state.out.next());
-        if packet_ids.is_empty() {
-            return;
-        }
-        let op = Op::SetPacketIds { session, packet_ids };
-        let position = self.store.submit(&mut vec![(shard, op)], Some(Arc::clone(client) as _));
-        state.blocked_by = Some(Blocked::Renamed(position));
+/// If the next entry of the queue waits for a packet identifier that a message has which takes long, it gets another
+/// one. That is durable before it is used, since a message keeps its identifier after a crash [MQTT-4.4.0-1].
+pub(crate) fn rename_next(broker: &Broker, client: &Arc<ClientHandle>, state: &mut SendState) {
+    let Some((shard, session)) = state.session else { return };
+    if state.blocked_by != Some(Blocked::Identifier) || !broker.cluster.knows_identifiers() {
+        return;
     }
+    let packet_ids = state.out.rename(state.out.next());
+    if packet_ids.is_empty() {
+        return;
+    }
+    let op = Op::SetPacketIds { session, packet_ids };
+    let position = broker.store.submit(&mut vec![(shard, op)], Some(Arc::clone(client) as _));
+    state.blocked_by = Some(Blocked::Renamed(position));
 }

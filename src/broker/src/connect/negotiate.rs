@@ -1,0 +1,109 @@
+//! The answer to CONNECT: keep alive, session expiry, limits for sending, and the CONNACK.
+
+use crate::limits::Limits;
+use crate::outbound::send_state::{SendLimits, SendState};
+use crate::refusal::client_maximum;
+use nightjar_base::{SessionId, ShardId};
+use nightjar_flow::{Aliases, Outbound};
+use nightjar_mqtt::property::ConnAckProperties;
+use nightjar_mqtt::{ConnAck, Connect, QoS, ReasonCode, Version};
+use nightjar_platform::entropy;
+
+impl Limits {
+    /// The session expiry interval that the connection gets, in seconds.
+    pub(crate) fn expiry(&self, connect: &Connect) -> u32 {
+        let asked = match connect.version {
+            Version::V5 => connect.properties.session_expiry,
+            _ if connect.clean_start => 0,
+            _ => self.expiry_v3,
+        };
+        asked.min(self.max_expiry)
+    }
+
+    /// How many messages of QoS 1 and 2 the client takes at a time.
+    pub(crate) fn window(&self, connect: &Connect) -> u16 {
+        let receive_maximum = if connect.version == Version::V5 { connect.properties.receive_maximum } else { 65_535 };
+        receive_maximum.min(self.max_inflight)
+    }
+
+    pub(crate) fn sending_state(
+        &self,
+        connect: &Connect,
+        out: Outbound,
+        session: Option<(ShardId, SessionId)>,
+    ) -> SendState {
+        let limits = SendLimits {
+            packet: client_maximum(connect),
+            outbox_high: self.outbox_high,
+            outbox_max: self.outbox_max,
+            memory: self.memory_mark,
+            waiting: self.waiting,
+        };
+        // No client before v5 has any.
+        let aliases = connect.properties.topic_alias_maximum.min(self.topic_alias_maximum_out);
+        let aliases = (aliases > 0).then(|| Aliases::new(aliases));
+        let mut state = SendState::new(connect.version, out, aliases, limits, session);
+        state.explains_refusals = connect.version == Version::V5 && connect.properties.request_problem_information;
+        state
+    }
+
+    /// The keep alive that replaces the client's own [MQTT-3.2.2-21]; clients before v5 cannot be told.
+    pub(crate) fn keep_alive(&self, connect: &Connect) -> Option<u16> {
+        if connect.version != Version::V5 {
+            return None;
+        }
+        let too_long = |max: u16| (connect.keep_alive == 0 || connect.keep_alive > max).then_some(max);
+        self.server_keep_alive.or_else(|| self.max_keep_alive.and_then(too_long))
+    }
+
+    pub(crate) fn connack(
+        &self,
+        connect: &Connect,
+        client_id: &str,
+        is_assigned: bool,
+        session_present: bool,
+        keep_alive: Option<u16>,
+    ) -> ConnAck {
+        let mut connack = ConnAck::new(session_present, ReasonCode::Success);
+        if connect.version != Version::V5 {
+            return connack;
+        }
+        let limits = self;
+        let expiry = self.expiry(connect);
+        connack.properties = ConnAckProperties {
+            session_expiry: (expiry != connect.properties.session_expiry).then_some(expiry),
+            receive_maximum: (limits.receive_maximum != u16::MAX).then_some(limits.receive_maximum),
+            maximum_qos: (limits.max_qos < QoS::ExactlyOnce).then_some(limits.max_qos),
+            retain_available: (!limits.retain_available).then_some(false),
+            // Some clients refuse a value above the largest remaining length, so unlimited is not announced.
+            maximum_packet_size: u32::try_from(limits.max_packet).ok().filter(|size| *size < 268_435_455),
+            assigned_client_id: is_assigned.then(|| client_id.to_owned()),
+            topic_alias_maximum: (limits.topic_alias_maximum > 0).then_some(limits.topic_alias_maximum),
+            server_keep_alive: keep_alive,
+            // [MQTT-3.1.2-28]: only to a client that asks.
+            response_information: limits
+                .response_information
+                .as_ref()
+                .filter(|_| connect.properties.request_response_information)
+                .map(|prefix| prefix.replace("%c", &in_topic(client_id))),
+            ..ConnAckProperties::default()
+        };
+        connack
+    }
+}
+
+/// `client_id` as a part of a topic name, which has no wildcards [MQTT-3.3.2-14]. They are percent-encoded, and the percent
+/// sign too, so that no two clients are told the same topic.
+fn in_topic(client_id: &str) -> String {
+    client_id.replace('%', "%25").replace('+', "%2B").replace('#', "%23")
+}
+
+/// A client identifier for a client that has none: `auto-` and a random UUID, as mosquitto makes them.
+pub(super) fn generated_id() -> String {
+    let (high, low) = (entropy::u64(), entropy::u64());
+    let bits = |value: u64, shift: u32| (value >> shift) & 0xffff;
+    // Version 4, variant 1: nothing but random bits (RFC 9562 section 5.4).
+    let (version, variant) = (bits(high, 0) & 0x0fff | 0x4000, bits(low, 48) & 0x3fff | 0x8000);
+    let node = low & 0xffff_ffff_ffff;
+    format!("auto-{:08x}-{:04x}-{version:04x}-{variant:04x}-{node:012x}", high >> 32, bits(high, 16))
+}

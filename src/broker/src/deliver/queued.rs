@@ -1,0 +1,101 @@
+//! The queued deliveries of one message, by shard, and their operations.
+
+use crate::cluster::forward_targets::ForwardTargets;
+use crate::message::MessageView;
+use crate::outbound::bridge_queue::with_queue_age;
+use crate::outbound::send_state::DeliveryOptions;
+use crate::outbound::subscriber::Subscriber;
+use nightjar_base::{SessionId, ShardId, Wall};
+use nightjar_proposals::Publication;
+use nightjar_shard::{GroupTarget, Op, PublishDetails, Target};
+use std::sync::Arc;
+
+/// The durable deliveries of one message, by shard.
+#[derive(Default)]
+pub(crate) struct QueuedDeliveries {
+    /// Whether QoS 0 is queued for absent sessions.
+    pub(crate) queue_qos0: bool,
+    /// Live subscribers have had it.
+    pub(crate) skip_live: bool,
+    /// The other processes that get the message.
+    pub(crate) forward_targets: ForwardTargets,
+    /// The token under which places were reserved for it; 0 if none were.
+    pub(crate) reservation_token: u64,
+    shards: Vec<(ShardId, Vec<Target>)>,
+    groups: Vec<(ShardId, GroupTarget)>,
+    /// Recipients that keep the message only until the given time.
+    age_limited: Vec<(ShardId, Target, Wall)>,
+    now: Wall,
+}
+
+impl QueuedDeliveries {
+    pub(crate) fn at(now: Wall) -> Self {
+        Self { now, ..Self::default() }
+    }
+
+    pub(crate) fn now(&self) -> Wall {
+        self.now
+    }
+
+    /// Adds the queue of a shared subscription.
+    pub(crate) fn add_group(&mut self, shard: ShardId, target: GroupTarget) {
+        self.groups.push((shard, target));
+    }
+
+    pub(crate) fn add(
+        &mut self,
+        subscriber: &Subscriber,
+        (shard, session): (ShardId, SessionId),
+        options: DeliveryOptions<'_>,
+    ) {
+        let DeliveryOptions { qos, retain, identifiers, share } = options;
+        let target = Target { session, qos, retain, identifiers: identifiers.to_vec(), share: share.cloned() };
+        if let Some(too_old) = subscriber.bridge_queue_policy().and_then(|policy| policy.too_old(self.now)) {
+            self.age_limited.push((shard, target, too_old));
+            return;
+        }
+        match self.shards.iter_mut().find(|(of, _)| *of == shard) {
+            Some((_, targets)) => targets.push(target),
+            None => self.shards.push((shard, vec![target])),
+        }
+    }
+
+    /// In a cluster one op for each shard: a second one of the same publication would be taken for the first.
+    pub(crate) fn into_ops(self, source: &MessageView<'_>, now: Wall, ops: &mut Vec<(ShardId, Op)>) {
+        let is_plain = self.groups.is_empty() && self.reservation_token == 0;
+        if is_plain && self.age_limited.is_empty() && source.publication.is_none() {
+            for (shard, targets) in self.shards {
+                ops.push((shard, Op::Enqueue { message: Arc::clone(source.message()), targets, now }));
+            }
+            return;
+        }
+        let Self { mut shards, groups, age_limited: variants, reservation_token, .. } = self;
+        for shard in variants.iter().map(|(shard, ..)| shard).chain(groups.iter().map(|(shard, _)| shard)) {
+            if !shards.iter().any(|(of, _)| of == shard) {
+                shards.push((*shard, Vec::new()));
+            }
+        }
+        for (shard, targets) in shards {
+            let of_shard = variants.iter().filter(|(of, ..)| *of == shard);
+            let variants =
+                of_shard.map(|(_, target, too_old)| (with_queue_age(source.message(), *too_old), vec![target.clone()]));
+            let message = Arc::clone(source.message());
+            let groups: Vec<GroupTarget> =
+                groups.iter().filter(|(of, _)| *of == shard).map(|(_, group)| group.clone()).collect();
+            let publication = source.publication.map(|Publication { id, digest, .. }| (id, digest));
+            ops.push((
+                shard,
+                match publication {
+                    Some((id, digest)) if is_plain => {
+                        Op::EnqueueOnce { id, digest, message, targets, variants: variants.collect(), now }
+                    }
+                    _ => {
+                        let details =
+                            PublishDetails { publication, variants: variants.collect(), groups, reservation_token };
+                        Op::Publish { message, targets, details: Box::new(details), now }
+                    }
+                },
+            ));
+        }
+    }
+}

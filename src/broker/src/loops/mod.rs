@@ -1,0 +1,378 @@
+//! Loop detection: messages that travel in circles between bridged brokers are dropped.
+//!
+//! A message that a bridge will carry away gets a stamp, and a message that a bridge brings is checked for one. The stamp
+//! says when the message was published, so an older value does not replace a newer retained one either. A
+//! *bridge connection* is one of our own bridges, or of another broker's. The latter says so by the bridge flag before
+//! MQTT 5, and by a user property from then on.
+
+pub(crate) mod reverse_bridges;
+
+use crate::drop_reason::DropReason;
+use crate::loops::reverse_bridges::ReverseBridges;
+use crate::outbound::subscriber::Subscriber;
+use crate::routes::route::Route;
+use crate::sys_topics::is_reserved_topic;
+use crate::{Broker, Handle, ids, retained, stats};
+use nightjar_base::{ClientId, Tick, Wall};
+use nightjar_mqtt::property::{Forwarded, append_user, forwarded_in};
+use nightjar_mqtt::{Connect, Message, PublishRef, QoS, without_user};
+use nightjar_policy::{LoopGuard, Published, PublisherKind, Quality, Stamp, Way, bridge_of, is_bridge};
+use nightjar_telemetry::escape;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+/// The user property that carries a stamp.
+pub const STAMP_PROPERTY: &str = "nightjar";
+
+/// The user property of CONNACK by which a bridge learns the highest number of the remote's stamps: what it publishes from
+/// then on is newer, even if its clock is behind.
+pub const CLOCK_PROPERTY: &str = "nightjar-clock";
+
+/// For how many milliseconds a message is recognized by its content, and how many bridges it may pass, unless one of
+/// our own bridges sets this.
+const WINDOW: u64 = 10_000;
+const HOPS: u8 = 8;
+
+/// How often a bridge is logged that brings messages by a second way, in milliseconds.
+const REPORT_INTERVAL_MS: u64 = 3_600_000;
+/// Bridges whose dropped messages are counted at a time.
+const MAX_WAYS: usize = 1_024;
+/// The part of a number that tells the processes of a cluster apart.
+const PROCESS_BITS: u64 = 0x3f_f000;
+
+/// What a bridge has brought that had come by another way.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LoopDrops {
+    /// How many messages were dropped for it.
+    pub messages: u64,
+    /// The topic of the last one.
+    pub topic: String,
+    reported_at: Option<Tick>,
+}
+
+/// The state of loop detection.
+pub(crate) struct LoopDetection {
+    guard: Mutex<LoopGuard>,
+    pub(crate) reverse_bridges: ReverseBridges,
+    /// Bridges of our own.
+    own: AtomicUsize,
+    /// Connections of bridges of others.
+    incoming: AtomicUsize,
+    /// Milliseconds; 0 for not at all.
+    window: AtomicU64,
+    hops: AtomicU64,
+    /// The number of the last stamp, or a higher one that was seen.
+    last_number: AtomicU64,
+    process: u64,
+    /// By the client identifier of the bridge.
+    drops: Mutex<HashMap<ClientId, LoopDrops>>,
+    /// Connected bridges by client identifier, with the numbers of their subscribers.
+    bridge_connections: Mutex<HashMap<ClientId, u64>>,
+}
+
+/// The result of checking a message.
+pub(crate) enum LoopVerdict {
+    /// Pass it on unchanged.
+    Plain,
+    /// Pass it on with these properties.
+    Stamped(Vec<u8>),
+    /// The same, but not as the retained message: that is newer.
+    Outdated(Vec<u8>),
+    /// It was here before.
+    Known,
+}
+
+impl LoopDetection {
+    /// Nothing is remembered yet. `process` is random in a cluster.
+    pub(crate) fn new(process: u64) -> Self {
+        Self {
+            guard: Mutex::default(),
+            reverse_bridges: ReverseBridges::default(),
+            own: AtomicUsize::new(0),
+            incoming: AtomicUsize::new(0),
+            window: AtomicU64::new(WINDOW),
+            hops: AtomicU64::new(HOPS.into()),
+            last_number: AtomicU64::new(0),
+            process: process & PROCESS_BITS,
+            drops: Mutex::default(),
+            bridge_connections: Mutex::default(),
+        }
+    }
+
+    /// Sets the number of our bridges, how long content is remembered (ms, 0 = off), and the maximum number of hops.
+    pub(crate) fn set(&self, bridges: usize, window: u64, hops: u8) {
+        self.own.store(bridges, Ordering::Relaxed);
+        self.window.store(if bridges == 0 { WINDOW } else { window }, Ordering::Relaxed);
+        self.hops.store(if bridges == 0 { HOPS } else { hops }.into(), Ordering::Relaxed);
+    }
+
+    /// Records that a bridge has connected: `own` for one of ours.
+    pub(crate) fn bridge_connected(&self, client_id: &ClientId, subscriber: u64, own: bool) {
+        self.bridge_connections.lock().insert(Arc::clone(client_id), subscriber);
+        if !own {
+            self.incoming.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// The number of our own connected bridges, which do not count as clients.
+    pub(crate) fn own_connected(&self) -> usize {
+        self.bridge_connections.lock().keys().filter(|client_id| is_bridge(client_id)).count()
+    }
+
+    pub(crate) fn bridge_disconnected(&self, client_id: &ClientId, subscriber: u64, own: bool) {
+        let mut ids = self.bridge_connections.lock();
+        if ids.get(client_id) == Some(&subscriber) {
+            ids.remove(client_id);
+            // The connection that is left carries everything again.
+            self.reverse_bridges.forget(client_id);
+        }
+        if !own {
+            self.incoming.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+
+    fn bridge_count(&self) -> usize {
+        self.own.load(Ordering::Relaxed) + self.incoming.load(Ordering::Relaxed)
+    }
+
+    fn window(&self) -> u64 {
+        self.window.load(Ordering::Relaxed)
+    }
+
+    fn stamp(&self, node: u64, payload: &[u8], qos: QoS, now: Wall) -> Stamp {
+        let first = Stamp::first_number(now) | self.process;
+        let next = |last: u64| first.max((last | 1).saturating_add(1)) | u64::from(qos > QoS::AtMostOnce);
+        let last = self.last_number.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
+        let number = next(last.unwrap_or_else(|last| last));
+        Stamp { node, number, hops: 0, payload_hash: Stamp::hash_payload(payload), is_timed: true }
+    }
+
+    /// What is published from now on is newer than a message with this number.
+    fn observe(&self, number: u64) {
+        self.last_number.fetch_max(number, Ordering::Relaxed);
+    }
+
+    /// The highest number so far, for [`CLOCK_PROPERTY`].
+    pub(crate) fn clock(&self, now: Wall) -> String {
+        format!("{:x}", self.last_number.load(Ordering::Relaxed).max(Stamp::first_number(now)))
+    }
+
+    /// Counts a message that was dropped because it had come by another way than this `client`.
+    fn count_drop(&self, client: &ClientId, topic: &str, now: Tick) {
+        let mut drops = self.drops.lock();
+        if drops.len() >= MAX_WAYS && !drops.contains_key(client) {
+            drops.retain(|client, _| is_bridge(client));
+        }
+        let of_client = drops.entry(Arc::clone(client)).or_default();
+        of_client.messages += 1;
+        of_client.topic.clear();
+        of_client.topic.push_str(topic);
+        if of_client.reported_at.is_none_or(|at| now.since(at) >= REPORT_INTERVAL_MS) {
+            of_client.reported_at = Some(now);
+            tracing::info!(
+                client = %escape(client), topic = %escape(topic),
+                "this bridge brings messages that have come by another way: each is taken once"
+            );
+        }
+    }
+
+    /// Whether the content shows that the message arrived on another way before. With one bridge connection there is no
+    /// other way.
+    fn is_known(
+        &self,
+        content: (&str, &[u8]),
+        (by, stamp): (PublisherKind, Option<&Stamp>),
+        (quality, is_repeated): (Quality, bool),
+        now: Tick,
+    ) -> bool {
+        let window = self.window();
+        if window == 0 || self.bridge_count() <= 1 {
+            return false;
+        }
+        let mut guard = self.guard.lock();
+        let known = match stamp {
+            // A repetition is no other message.
+            _ if is_repeated && guard.has_come_by(content, by) => false,
+            Some(stamp) if stamp.is_timed => guard.is_repetition_of_original(content, by, quality, now, window),
+            _ => guard.is_repetition(content, (by, stamp.is_some()), quality, now, window),
+        };
+        if guard.first_report() {
+            tracing::warn!(
+                topic = %escape(content.0),
+                "messages come by several ways: bridges make a circle; of messages without a stamp that are alike, one is \
+                 taken from now on"
+            );
+        }
+        known
+    }
+}
+
+/// Whether a CONNECT is that of another broker's bridge. In MQTT 5, mosquitto's bridges are recognized only by their
+/// will on the topic of their state.
+pub(crate) fn connects_as_bridge(connect: &Connect) -> bool {
+    let tells_state = connect.will.as_ref().is_some_and(|will| bridge_of(&will.topic).is_some());
+    connect.bridge || tells_state || is_nightjar(connect)
+}
+
+impl Handle {
+    /// What was dropped of a bridge's messages because they had come by another way.
+    #[must_use]
+    pub fn loop_drops(&self, client_id: &str) -> LoopDrops {
+        self.broker.loops.drops.lock().get(client_id).cloned().unwrap_or_default()
+    }
+
+    /// Whether there are several bridges, ours and those of others, so that a message may have two ways.
+    #[must_use]
+    pub fn has_several_bridges(&self) -> bool {
+        self.broker.loops.bridge_count() > 1
+    }
+
+    /// A remote has told the highest number of its stamps, by [`CLOCK_PROPERTY`].
+    pub fn observe_clock(&self, told: &str) {
+        let (node, now) = (ids::broker_id(&self.broker), self.broker.clock.now());
+        let number = u64::from_str_radix(told, 16).unwrap_or_default();
+        let stamp = Stamp { node, number, hops: 0, payload_hash: 0, is_timed: true };
+        if stamp.published(now).is_some() {
+            self.broker.loops.observe(number);
+        }
+    }
+
+    /// A remote took this many milliseconds to answer.
+    pub fn record_round_trip(&self, time: u64) {
+        self.broker.loops.guard.lock().record_round_trip(time, self.broker.clock.tick());
+    }
+}
+
+/// The stamp of a stored message.
+fn stamp_of(message: &Message) -> Option<Stamp> {
+    forwarded_in(message.properties()).find_map(|property| match property {
+        Forwarded::User(STAMP_PROPERTY, value) => value.parse().ok(),
+        _ => None,
+    })
+}
+
+/// Whether a message has got its stamp at this node.
+pub(crate) fn has_new_stamp(message: &Message) -> bool {
+    stamp_of(message).is_some_and(|stamp| stamp.hops == 0)
+}
+
+/// What is published from now on is newer than the value of `topic`, even if that came before the start, by a clock that is ahead.
+fn observe_retained(broker: &Broker, topic: &str, now: Wall) {
+    let stamp = retained::message(broker, topic).and_then(|(message, _)| stamp_of(&message));
+    if let Some(stamp) = stamp.filter(|stamp| stamp.published(now).is_some()) {
+        broker.loops.observe(stamp.number);
+    }
+}
+
+/// When the message was published that is retained on `topic`.
+fn retained_since(broker: &Broker, topic: &str, now: Wall) -> Option<Published> {
+    let (message, at) = retained::message(broker, topic)?;
+    published(broker, &message, at, now)
+}
+
+/// When a message was published that was retained here `at` this time. Without a stamp it is a client's of this broker.
+pub(crate) fn published(broker: &Broker, message: &Message, at: Wall, now: Wall) -> Option<Published> {
+    let of_client = || Stamp::of_retained(ids::broker_id(broker), at, message.topic(), message.payload());
+    stamp_of(message).unwrap_or_else(of_client).published(now)
+}
+
+/// A message that was retained `at` this time, for a bridge, which tells the other broker how old it is.
+pub(crate) fn retained_for_bridge(broker: &Broker, message: &Arc<Message>, at: Wall) -> Arc<Message> {
+    if stamp_of(message).is_some() || is_reserved_topic(message.topic()) {
+        return Arc::clone(message);
+    }
+    let stamp = Stamp::of_retained(ids::broker_id(broker), at, message.topic(), message.payload());
+    with_stamp(message, &stamp)
+}
+
+/// A message from inside (a will, an operator's), stamped if bridges may carry it away.
+pub(crate) fn stamped(broker: &Broker, message: &Arc<Message>) -> Arc<Message> {
+    if broker.loops.bridge_count() == 0 || is_reserved_topic(message.topic()) {
+        return Arc::clone(message);
+    }
+    with_stamp(message, &broker.loops.stamp(ids::broker_id(broker), message.payload(), message.qos, broker.clock.now()))
+}
+
+pub(crate) fn with_stamp(message: &Message, stamp: &Stamp) -> Arc<Message> {
+    let mut properties = Vec::new();
+    without_user(message.properties(), STAMP_PROPERTY, &mut properties);
+    append_user(STAMP_PROPERTY, &stamp.to_string(), &mut properties);
+    let mut stamped = Message::new(message.topic(), &properties, message.payload());
+    (stamped.qos, stamped.retain, stamped.expires) = (message.qos, message.retain, message.expires);
+    Arc::new(stamped)
+}
+
+/// The user property by which Nightjars know each other's bridges: CONNECT and CONNACK carry the node's id.
+pub const BRIDGE_PROPERTY: &str = "nightjar-bridge";
+
+/// Whether a client says that it is a bridge of another Nightjar.
+pub(crate) fn is_nightjar(connect: &Connect) -> bool {
+    connect.properties.user_properties.iter().any(|(name, _)| name == BRIDGE_PROPERTY)
+}
+
+/// The connection that a message has come by.
+pub(crate) struct Sender<'a> {
+    pub(crate) subscriber: &'a Subscriber,
+    pub(crate) is_bridge_connection: bool,
+    /// When it has connected.
+    pub(crate) since: Wall,
+    /// When the message was read.
+    pub(crate) now: Wall,
+}
+
+/// Checks a message that a bridge brought, that a bridge will carry away, or that has a stamp.
+pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &PublishRef<'_>, route: &Route) -> LoopVerdict {
+    let (loops, now) = (&broker.loops, broker.clock.tick());
+    let (topic, content) = (&*route.topic, (&*route.topic, publish.payload));
+    let by = if from.is_bridge_connection { PublisherKind::Bridge(from.subscriber.id) } else { PublisherKind::Client };
+    // Only a bridge is believed, and only for the message that it was put on.
+    let carried = if from.is_bridge_connection { publish.properties.user(STAMP_PROPERTY) } else { None };
+    let stamp = carried.and_then(|text| text.parse::<Stamp>().ok());
+    let stamp = stamp.filter(|stamp| stamp.payload_hash == Stamp::hash_payload(publish.payload));
+    let quality = Quality::new(publish.qos, publish.retain).with_stamp(stamp.as_ref());
+    if from.is_bridge_connection && loops.reverse_bridges.record_arrival(from.subscriber.id, content) {
+        broker.routes.changed();
+    }
+    let known = match &stamp {
+        Some(stamp) => {
+            // A message of this node's own has come back.
+            stamp.node == ids::broker_id(broker) || u64::from(stamp.hops) >= loops.hops.load(Ordering::Relaxed) || {
+                let way = Way { bridge: from.subscriber.id, connection: from.since.0 };
+                loops.guard.lock().is_duplicate(stamp, topic, way, quality)
+            }
+        }
+        None => false,
+    };
+    let counts = from.is_bridge_connection || route.has_bridge_receiver;
+    if known || (counts && loops.is_known(content, (by, stamp.as_ref()), (quality, publish.dup), now)) {
+        stats::dropped(DropReason::Loop);
+        loops.count_drop(&from.subscriber.client_id, topic, now);
+        return LoopVerdict::Known;
+    }
+    loops.reverse_bridges.record_routed(route, publish, now);
+    let stamp = match stamp {
+        Some(stamp) => Stamp { hops: stamp.hops.saturating_add(1), ..stamp },
+        None if route.has_bridge_receiver || (publish.retain && from.is_bridge_connection) => {
+            // When a message of a remote was published is not known: it may have waited there.
+            let is_timed = !from.is_bridge_connection;
+            if is_timed && publish.retain && !loops.guard.lock().knows_value(topic) {
+                observe_retained(broker, topic, from.now);
+            }
+            Stamp { is_timed, ..loops.stamp(ids::broker_id(broker), publish.payload, publish.qos, from.now) }
+        }
+        None => return LoopVerdict::Plain,
+    };
+    let mut properties = Vec::new();
+    publish.properties.forwarded_with(STAMP_PROPERTY, &stamp.to_string(), &mut properties);
+    let Some(published) = stamp.published(from.now) else { return LoopVerdict::Stamped(properties) };
+    loops.observe(stamp.number);
+    if !publish.retain {
+        return LoopVerdict::Stamped(properties);
+    }
+    // What a client publishes here is the newest value.
+    let stored = if carried.is_some() { retained_since(broker, topic, from.now) } else { None };
+    let is_outdated = loops.guard.lock().is_outdated(topic, published, stored);
+    if is_outdated && carried.is_some() { LoopVerdict::Outdated(properties) } else { LoopVerdict::Stamped(properties) }
+}

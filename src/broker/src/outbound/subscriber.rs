@@ -1,0 +1,259 @@
+//! Subscribers: the sessions that the router leads to, connected or not.
+
+use crate::outbound::bridge_queue::BridgeQueuePolicy;
+use crate::outbound::client::ClientHandle;
+use nightjar_auth::Identity;
+use nightjar_base::{ClientId, IncarnationId, SessionId, ShardId};
+use nightjar_mqtt::{QoS, SubscriptionOptions};
+use nightjar_policy::Rights;
+use nightjar_shard::QueueOwner;
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+/// Subscriptions by their filters, as sent.
+pub(crate) type Filters = HashMap<Arc<str>, SubscriptionOptions, foldhash::fast::RandomState>;
+
+/// The owner of a session, and its rights.
+struct OwnerRights {
+    user: Option<Arc<str>>,
+    rights: Rights,
+    /// Whether the last login had groups or grants, or may have had some.
+    granted: bool,
+    source: Source,
+}
+
+/// Where rights come from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    /// A login at this node.
+    Login,
+    /// Rules and roles alone.
+    Stored {
+        /// Whether credentials may grant more. That is unknown until the owner connects here.
+        may_be_more: bool,
+    },
+}
+
+impl OwnerRights {
+    fn of_login(identity: &Identity, rights: Rights) -> Self {
+        let granted = identity.grants.is_some() || !identity.groups.is_empty();
+        Self { user: identity.owner().cloned(), rights, granted, source: Source::Login }
+    }
+}
+
+/// A session as the router knows it: the target of a route.
+///
+/// For a transient session it exists as long as the connection, for a persistent one as long as the session.
+pub(crate) struct Subscriber {
+    /// Unique in this process, and never used again: nothing done late for one can touch another.
+    pub(crate) id: u64,
+    pub(crate) client_id: ClientId,
+    /// Where the queue is, if the session is persistent.
+    pub(crate) session: Option<(ShardId, SessionId)>,
+    owner: Mutex<OwnerRights>,
+    /// The subscriptions of the present connection; when there is none, those of a persistent session are in the store.
+    filters: Mutex<Filters>,
+    client: Mutex<Option<Arc<ClientHandle>>>,
+    /// The process of another node that has the session's connection; else 0.
+    incarnation: AtomicU64,
+    first_unsent: AtomicU64,
+    /// The policy of its queue, if it is a bridge's.
+    bridge_queue: OnceLock<Box<BridgeQueuePolicy>>,
+    /// Whether it is a bridge's, of our own or of another broker.
+    is_bridge_connection: AtomicBool,
+    /// Whether a message of QoS 0 may be on its way to its queue.
+    has_queued_qos0: AtomicBool,
+}
+
+impl Subscriber {
+    pub(crate) fn new(
+        id: u64,
+        client_id: ClientId,
+        session: Option<(ShardId, SessionId)>,
+        user: Option<Arc<str>>,
+        rights: Rights,
+        may_be_more: bool,
+    ) -> Self {
+        let owner = Mutex::new(OwnerRights { user, rights, granted: true, source: Source::Stored { may_be_more } });
+        let filters = Mutex::default();
+        let (client, bridge_queue) = (Mutex::new(None), OnceLock::new());
+        let (incarnation, first_unsent, is_bridge_connection) =
+            (AtomicU64::new(0), AtomicU64::new(0), AtomicBool::new(false));
+        Self {
+            id,
+            client_id,
+            session,
+            owner,
+            filters,
+            client,
+            incarnation,
+            first_unsent,
+            bridge_queue,
+            is_bridge_connection,
+            has_queued_qos0: AtomicBool::new(false),
+        }
+    }
+
+    /// The process of another node that has its connection.
+    pub(crate) fn remote_incarnation(&self) -> Option<IncarnationId> {
+        Some(IncarnationId(self.incarnation.load(Ordering::Relaxed))).filter(|incarnation| incarnation.0 != 0)
+    }
+
+    /// Sets the process of another node that has the connection; `None` if none has.
+    pub(crate) fn set_remote_incarnation(&self, incarnation: Option<IncarnationId>) {
+        self.incarnation.store(incarnation.map_or(0, |incarnation| incarnation.0), Ordering::Relaxed);
+    }
+
+    /// Whether it is a bridge's.
+    pub(crate) fn is_bridge_connection(&self) -> bool {
+        self.is_bridge_connection.load(Ordering::Relaxed)
+    }
+
+    /// Sets whether this is a bridge's connection. Returns true if that changed.
+    pub(crate) fn set_bridge_connection(&self, is_bridge_connection: bool) -> bool {
+        self.is_bridge_connection.swap(is_bridge_connection, Ordering::Relaxed) != is_bridge_connection
+    }
+
+    /// The policy of its queue, if it is a bridge's.
+    #[inline]
+    pub(crate) fn bridge_queue_policy(&self) -> Option<&BridgeQueuePolicy> {
+        self.bridge_queue.get().map(|bridge_queue| &**bridge_queue)
+    }
+
+    pub(crate) fn bridge_queue_policy_or_default(&self) -> &BridgeQueuePolicy {
+        self.bridge_queue.get_or_init(Box::default)
+    }
+
+    /// The subscriptions of the present connection. Locked only while they are read or changed.
+    pub(crate) fn filters(&self) -> MutexGuard<'_, Filters> {
+        self.filters.lock()
+    }
+
+    /// The owner's rights.
+    pub(crate) fn rights(&self) -> Rights {
+        self.owner.lock().rights.clone()
+    }
+
+    /// Whether the owner may receive messages on `topic`.
+    pub(crate) fn may_receive(&self, topic: &str) -> bool {
+        self.owner.lock().rights.receive(topic)
+    }
+
+    /// Whether the absent owner may come back with credentials that grant more than the known rights.
+    pub(crate) fn may_have_more_rights(&self) -> bool {
+        self.session.is_some() && self.owner.lock().source == Source::Stored { may_be_more: true }
+    }
+
+    /// The owner may come back by a listener without rules.
+    pub(crate) fn expect_more_rights(&self) {
+        self.owner.lock().granted = true;
+    }
+
+    /// Whether its rights are those of a login at this node.
+    pub(crate) fn has_rights_of_login(&self) -> bool {
+        self.owner.lock().source == Source::Login
+    }
+
+    /// Sets the rights of `client`, unless its connection has ended.
+    pub(crate) fn set_rights_of(&self, client: &Arc<ClientHandle>, rights: Rights) {
+        let current = self.client.lock();
+        if current.as_ref().is_some_and(|current| Arc::ptr_eq(current, client)) {
+            self.set_owner(&client.info.identity, rights);
+        }
+    }
+
+    /// Sets the owner and its rights by rules and roles, unless it is connected here.
+    pub(crate) fn set_rights_while_away(&self, user: Option<Arc<str>>, rights: Rights, may_be_granted_more: bool) {
+        let client = self.client.lock();
+        if client.is_none() {
+            let mut owner = self.owner.lock();
+            let source = Source::Stored { may_be_more: owner.granted && may_be_granted_more };
+            *owner = OwnerRights { user, rights, granted: owner.granted, source };
+        }
+    }
+
+    /// The owner has logged in elsewhere. Returns whether the rights went by an earlier login here.
+    pub(crate) fn forget_login(&self) -> bool {
+        let mut owner = self.owner.lock();
+        !std::mem::replace(&mut owner.granted, true) || owner.source == Source::Login
+    }
+
+    /// The owner's user name, if it has one.
+    pub(crate) fn user(&self) -> Option<Arc<str>> {
+        self.owner.lock().user.clone()
+    }
+
+    /// Another connection takes the session.
+    pub(crate) fn set_owner(&self, identity: &Identity, rights: Rights) {
+        *self.owner.lock() = OwnerRights::of_login(identity, rights);
+    }
+
+    /// The connection, if there is one. Held only while something is appended to its outbox.
+    #[inline]
+    pub(crate) fn client(&self) -> MutexGuard<'_, Option<Arc<ClientHandle>>> {
+        self.client.lock()
+    }
+
+    /// The QoS of a copy that would be sent at `qos`. A retained message is a state that is not published again, so our
+    /// own bridges always get it acknowledged.
+    #[inline]
+    pub(crate) fn copy_qos(&self, qos: QoS, retain: bool) -> QoS {
+        if retain && self.bridge_queue_policy().is_some() { qos.max(QoS::AtLeastOnce) } else { qos }
+    }
+
+    /// A place in its queue was reserved for a message of QoS 0.
+    pub(crate) fn note_queued_qos0(&self) {
+        self.has_queued_qos0.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether a message of QoS 0 may be on its way to its queue. Call with the lock of its shard, which tells whether any
+    /// place `is_reserved`.
+    pub(crate) fn expects_qos0(&self, is_reserved: bool) -> bool {
+        self.has_queued_qos0.fetch_and(is_reserved, Ordering::Relaxed) && is_reserved
+    }
+
+    /// The kind of owner that its queue has, for reservations.
+    pub(crate) fn as_queue_owner(&self) -> QueueOwner {
+        let is_connected = self.client().is_some() || self.remote_incarnation().is_some();
+        if is_connected { QueueOwner::Connected } else { QueueOwner::Absent }
+    }
+
+    pub(crate) fn connected(&self, client: Arc<ClientHandle>) {
+        *self.client.lock() = Some(client);
+    }
+
+    /// The connection `client` has ended. `first_unsent` is the first sequence of the queue that was never sent.
+    /// Returns its subscriptions.
+    pub(crate) fn disconnected(&self, client: &Arc<ClientHandle>, first_unsent: u64) -> Filters {
+        self.record_first_unsent(first_unsent);
+        let mut current = self.client.lock();
+        if current.as_ref().is_none_or(|current| !Arc::ptr_eq(current, client)) {
+            return Filters::default();
+        }
+        *current = None;
+        std::mem::take(&mut *self.filters.lock())
+    }
+
+    /// Messages before this sequence may have been sent before: sent again, they carry DUP [MQTT-3.3.1-1].
+    pub(crate) fn first_unsent(&self) -> u64 {
+        self.first_unsent.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn record_first_unsent(&self, first_unsent: u64) {
+        self.first_unsent.fetch_max(first_unsent, Ordering::Relaxed);
+    }
+
+    /// Whether a subscription brings nothing, since it is not allowed any more. What a token allows is unknown while its owner
+    /// is not here.
+    pub(crate) fn mutes(&self, filter: &str) -> bool {
+        self.rights().mutes(filter) && !self.may_have_more_rights()
+    }
+
+    /// Whether to route messages on `topic` to it. The credentials of an absent owner may grant more than the
+    /// rules, which is unknown until it connects. So the message is queued, and the right is checked again when it is sent.
+    pub(crate) fn is_for(&self, topic: &str) -> bool {
+        self.may_receive(topic) || self.may_have_more_rights()
+    }
+}

@@ -1,0 +1,161 @@
+//! The recipients of a topic, and a connection's cache of routes.
+
+use crate::access::MayPublish;
+use crate::cluster::api::ClusterRoutes;
+use crate::outbound::subscriber::Subscriber;
+use crate::topics::Publisher as Source;
+use nightjar_router::{Recipient, Recipients};
+use nightjar_shard::QueueLimits;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// The number of routes that one connection caches, and of their recipients. Beyond it the cache is cleared.
+const CACHED_ROUTES: usize = 1024;
+
+const CACHED_RECEIVERS: u32 = 16_384;
+
+/// Bytes of topics that a connection's routes may hold: each is there twice.
+const CACHED_TOPICS: u32 = 256 * 1024;
+
+/// A topic and its recipients.
+pub(crate) struct Route {
+    /// The count of changes to the routes when it was drawn, and for whom.
+    pub(crate) version: u64,
+    pub(crate) publisher: u64,
+    pub(crate) topic: Arc<str>,
+    /// The topic and its publisher as [`Topics`](crate::topics::Topics) remembers them.
+    pub(crate) source: Source,
+    pub(crate) plan: Recipients<Arc<Subscriber>>,
+    /// Clients may not publish here.
+    pub(crate) is_reserved_topic: bool,
+    /// The rights of the publisher on this topic.
+    pub(crate) may_publish: MayPublish,
+    /// The room in the queue of each group of the plan, if that is in the store.
+    pub(crate) group_queues: Vec<Option<QueueLimits>>,
+    pub(crate) queue_qos0: bool,
+    /// Whether places in queues can be reserved: all nodes of a cluster must know the operation.
+    pub(crate) may_reserve: bool,
+    /// Whether the digest of a QoS 2 message can be stored with its packet identifier.
+    pub(crate) has_digests: bool,
+    /// Whether a limit may leave no room for a message, so that the publisher must be told.
+    pub(crate) may_refuse: bool,
+    /// Whether a bridge is among the recipients.
+    pub(crate) has_bridge_receiver: bool,
+    /// Other nodes with transient subscribers, if there are any.
+    pub(crate) remote_routes: Option<Box<ClusterRoutes>>,
+}
+
+impl Route {
+    /// The number of recipients; a shared subscription counts as one.
+    pub(crate) fn receivers(&self) -> usize {
+        self.plan.receivers.len()
+            + self.plan.groups.len()
+            + self.remote_routes.as_ref().map_or(0, |remote_routes| remote_routes.plain.len())
+    }
+
+    pub(crate) fn plan(&self) -> &Recipients<Arc<Subscriber>> {
+        &self.plan
+    }
+
+    /// Whether a recipient has a queue in the store.
+    pub(crate) fn has_queues(&self) -> bool {
+        let has_session = |receiver: &Recipient<Arc<Subscriber>>| receiver.handle.session.is_some();
+        self.plan.receivers.iter().any(has_session)
+            || self.plan.groups.iter().any(|group| group.members.iter().any(has_session))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.plan.is_empty() && self.remote_routes.is_none()
+    }
+}
+
+/// The cached routes of one publisher, valid as long as no subscription changes.
+#[derive(Default)]
+pub(crate) struct RouteCache {
+    version: u64,
+    last: Option<Arc<Route>>,
+    /// Receivers that all remembered routes hold together.
+    receivers: u32,
+    /// Bytes of their topics.
+    topics: u32,
+    routes: HashMap<Box<[u8]>, Arc<Route>, foldhash::fast::RandomState>,
+}
+
+impl RouteCache {
+    /// Clears the cache if routes have changed since the last `version`. Returns whether they have.
+    #[inline]
+    pub(crate) fn update_version(&mut self, version: u64) -> bool {
+        let changed = self.version != version;
+        if changed {
+            self.version = version;
+            self.clear();
+        }
+        changed
+    }
+
+    fn clear(&mut self) {
+        self.last = None;
+        self.receivers = 0;
+        self.topics = 0;
+        self.routes.clear();
+    }
+
+    /// The remembered route of the topic with these bytes.
+    #[inline]
+    pub(crate) fn get(&mut self, topic: &[u8]) -> Option<Arc<Route>> {
+        if let Some(last) = &self.last
+            && last.topic.as_bytes() == topic
+        {
+            return Some(Arc::clone(last));
+        }
+        let route = self.routes.get(topic)?;
+        self.last = Some(Arc::clone(route));
+        Some(Arc::clone(route))
+    }
+
+    pub(crate) fn insert(&mut self, route: &Arc<Route>) {
+        let small = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
+        let topic = small(route.topic.len());
+        if self.routes.len() >= CACHED_ROUTES
+            || self.receivers >= CACHED_RECEIVERS
+            || self.topics.saturating_add(topic) > CACHED_TOPICS
+        {
+            self.clear();
+        }
+        self.topics = self.topics.saturating_add(topic);
+        self.receivers = self.receivers.saturating_add(small(route.plan.receivers.len()));
+        self.routes.insert(route.topic.as_bytes().into(), Arc::clone(route));
+        self.last = Some(Arc::clone(route));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remembered_routes_hold_few_bytes_however_long_their_topics() {
+        let mut cache = RouteCache::default();
+        for number in 0..CACHED_ROUTES {
+            let route = Route {
+                version: 0,
+                publisher: 0,
+                topic: format!("{number}/{}", "t".repeat(60_000)).into(),
+                source: Source::default(),
+                plan: Recipients { receivers: Vec::new(), groups: Vec::new() },
+                is_reserved_topic: false,
+                may_publish: MayPublish::ALL,
+                group_queues: Vec::new(),
+                queue_qos0: false,
+                may_reserve: false,
+                has_digests: false,
+                may_refuse: false,
+                has_bridge_receiver: false,
+                remote_routes: None,
+            };
+            cache.insert(&Arc::new(route));
+            let held: usize = cache.routes.keys().map(|topic| topic.len()).sum();
+            assert!(held <= CACHED_TOPICS as usize, "{held}");
+        }
+    }
+}

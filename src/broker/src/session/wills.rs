@@ -1,0 +1,137 @@
+//! Wills, from CONNECT to publication.
+//!
+//! A will is stored with the attachment of its session ([`Op::Attach`]). When the connection ends, it is published at
+//! once or waits, as [`Will::due_after`](nightjar_shard::Will::due_after) says; after a crash it waits too. The leader of
+//! the shard publishes it when it is due, in one submission with `Detach` or `WillDone`, and under a publication number of
+//! its own, so it is published once. In a cluster, `cluster/reconcile` detaches the sessions of a dead node, which makes
+//! their wills due.
+
+use crate::Broker;
+use crate::outbound::flush;
+use crate::publish::internal;
+use crate::publish::internal::InternalPublish;
+use crate::topics::BY_WILL;
+use nightjar_base::{ClientId, SessionId, ShardId, Wall};
+use nightjar_mqtt::Message;
+use nightjar_proposals::Publication;
+use nightjar_shard::Op;
+use std::sync::Arc;
+
+/// A will that must be published now.
+pub(crate) struct DueWill {
+    pub(crate) shard: ShardId,
+    pub(crate) session: SessionId,
+    pub(crate) epoch: u64,
+    /// When it was due.
+    pub(crate) due: Wall,
+    pub(crate) client_id: ClientId,
+    pub(crate) user: Option<Arc<str>>,
+    pub(crate) message: Arc<Message>,
+}
+
+/// Among the numbers of a session's publications, wills have this bit.
+const WILL_NUMBER: u64 = 1 << 63;
+
+/// Bits of the epoch in the number of a will: connections that follow each other at a node have epochs that do.
+const EPOCH_BITS: u32 = 28;
+
+/// A will's expiry interval, as a time since 0. `Message::expires` holds it until the will is published;
+/// [`as_published`] then adds the time.
+pub(crate) fn interval_as_expiry(seconds: u32) -> Wall {
+    Wall::default().plus_seconds(seconds.into())
+}
+
+/// The publication number of a will: the same on whichever node publishes it, and no other will's. It contains the time
+/// when the will was due, so that its deduplication entry can be removed later.
+fn will_number(epoch: u64, due: Wall) -> u64 {
+    let seconds = (due.0 / 1_000) << EPOCH_BITS;
+    WILL_NUMBER | seconds | (epoch & ((1 << EPOCH_BITS) - 1))
+}
+
+/// Whether it is the number of a will that was due before `time`.
+pub(super) fn is_will_before(number: u64, time: Wall) -> bool {
+    number & WILL_NUMBER != 0 && number < will_number(0, time)
+}
+
+/// The will's message as it is published at `now`: its expiry interval begins.
+fn as_published(will: &Arc<Message>, now: Wall) -> Arc<Message> {
+    let Some(interval) = will.expires else { return Arc::clone(will) };
+    let mut message = Message::clone(will);
+    message.expires = Some(Wall(now.0.saturating_add(interval.0)));
+    Arc::new(message)
+}
+
+/// Publishes a will. Full queues are skipped. If no more messages may be retained, only the subscribers get it.
+pub(crate) fn publish(
+    broker: &Broker,
+    will: &Arc<Message>,
+    publication: Option<Publication>,
+    ops: &mut Vec<(ShardId, Op)>,
+    now: Wall,
+) {
+    broker.topics.published_inside(will, BY_WILL, now);
+    internal::publish(
+        broker,
+        &as_published(will, now),
+        InternalPublish { publication, skip_full_queues: true },
+        ops,
+        now,
+    );
+}
+
+/// Publishes the will of a connection that has ended. The caller submits `ops` together with the operation that
+/// records it. In a cluster that operation follows when all shards have the will, and a repeated will is ignored.
+pub(super) async fn publish_due(broker: &Broker, due: &DueWill, ops: &mut Vec<(ShardId, Op)>, now: Wall) {
+    let DueWill { shard, session, epoch, due, client_id, user, message } = due;
+    if !broker.access.load().allows_will(client_id, user.as_deref(), message) {
+        return;
+    }
+    if broker.cluster.is_standalone() {
+        return publish(broker, message, None, ops, now);
+    }
+    let publication = Publication::new((*shard, *session), will_number(*epoch, *due), message, true);
+    let mut published = Vec::new();
+    publish(broker, message, Some(publication), &mut published, now);
+    flush::flush();
+    let position = broker.store.submit(&mut published, None);
+    broker.store.wait(position).await;
+}
+
+/// Publishes a delayed will, unless its client has come back. The will and the operation that records it become
+/// durable together, so it is published once even after a crash.
+pub(super) async fn publish_delayed(
+    broker: &Broker,
+    shard: ShardId,
+    session: SessionId,
+    client_id: &ClientId,
+    epoch: u64,
+) {
+    let _client_lock = broker.registry.lock_client(client_id).await;
+    let will = {
+        let store = broker.store.lock(shard);
+        let is_due = |session: &&nightjar_shard::Session| session.epoch() == epoch && !session.attached();
+        let session = store.session(session).filter(is_due);
+        session.and_then(|s| Some((Arc::clone(&s.will()?.message), s.will_due()?, s.user().cloned())))
+    };
+    let Some((message, due, user)) = will else { return };
+    let due = DueWill { shard, session, epoch, due, client_id: Arc::clone(client_id), user, message };
+    let mut ops = Vec::new();
+    publish_due(broker, &due, &mut ops, broker.clock.now()).await;
+    ops.push((shard, Op::WillDone { session, epoch }));
+    let position = broker.store.submit(&mut ops, None);
+    broker.store.wait(position).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_will_has_a_number_of_its_own_that_says_when_it_was_due() {
+        let (due, later) = (Wall(1_800_000_000_000), Wall(1_800_000_001_000));
+        let numbers = [will_number(6, due), will_number(7, due), will_number(u64::MAX, due), will_number(0, later)];
+        assert!(numbers.is_sorted_by(|one, other| one < other), "{numbers:x?}");
+        assert_eq!(numbers.map(|number| is_will_before(number, later)), [true, true, true, false]);
+        assert!(!is_will_before(u64::from(u16::MAX), later), "a packet identifier");
+    }
+}

@@ -1,0 +1,46 @@
+//! The sessions of each user, so that a change of one user need not look at all sessions.
+
+use crate::outbound::subscriber::Subscriber;
+use nightjar_dynsec::UserRange;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+
+/// Sessions by user, connected or not. Kept from the time when users, groups and roles first count.
+#[derive(Default)]
+pub(crate) struct Owners(Mutex<Sessions>);
+
+#[derive(Default)]
+struct Sessions {
+    /// By user and the number of the subscriber: all devices may share one user.
+    by_user: BTreeMap<(Arc<str>, u64), Weak<Subscriber>>,
+    /// The number of entries at which those of ended sessions are forgotten.
+    sweep_at: usize,
+}
+
+impl Owners {
+    pub(crate) fn note(&self, user: &Arc<str>, subscriber: &Arc<Subscriber>) {
+        let Sessions { by_user, sweep_at } = &mut *self.0.lock();
+        by_user.insert((Arc::clone(user), subscriber.id), Arc::downgrade(subscriber));
+        if by_user.len() > *sweep_at {
+            by_user.retain(|_, of| of.strong_count() > 0);
+            *sweep_at = 2 * by_user.len() + 64;
+        }
+    }
+
+    /// Up to `most` sessions of these users.
+    pub(crate) fn of_users(&self, users: &BTreeSet<Arc<str>>, most: usize) -> Vec<Arc<Subscriber>> {
+        users.iter().flat_map(|user| self.of(Arc::clone(user)..=Arc::clone(user), most)).take(most).collect()
+    }
+
+    /// The sessions of these users, and no more than `most`. One may have another owner by now.
+    pub(crate) fn of(&self, users: UserRange, most: usize) -> Vec<Arc<Subscriber>> {
+        let (first, last) = users.into_inner();
+        // A range that ends before it begins is none to the map.
+        if first > last {
+            return Vec::new();
+        }
+        let sessions = self.0.lock();
+        sessions.by_user.range((first, 0)..=(last, u64::MAX)).filter_map(|(_, of)| of.upgrade()).take(most).collect()
+    }
+}
