@@ -112,6 +112,22 @@ fn a_remote_that_closes_at_the_state_topic_gets_all_messages() {
 }
 
 #[test]
+fn a_connection_that_is_lost_at_connect_costs_no_retain_flag() {
+    for (version, lost) in ["5", "3.1.1", "auto"].into_iter().flat_map(|version| [1, 2, 3].map(|lost| (version, lost)))
+    {
+        let (connects, (flags, seen)) = (AtomicUsize::new(0), channel());
+        let (port, _arrived) = start_remote(version != "3.1.1", move |first, body| match first >> 4 {
+            1 if connects.fetch_add(1, Ordering::Relaxed) < lost => Reaction::Close,
+            3 if has(body, "kept") => flags.send(first & 1 == 1).map_or(Reaction::Close, |()| Reaction::Usual),
+            _ => Reaction::Usual,
+        });
+        let broker = bridged(&hub(port, r#"["kept out 1"]"#, &format!("version = \"{version}\"")));
+        broker.v5("client").retain("kept", "x", 1);
+        assert_eq!(seen.recv_timeout(WAIT_TIMEOUT), Ok(true), "MQTT {version}, {lost} lost");
+    }
+}
+
+#[test]
 fn a_bridge_without_notifications_names_no_topic_of_its_own() {
     let is_named = Arc::new(AtomicBool::new(false));
     let named = Arc::clone(&is_named);

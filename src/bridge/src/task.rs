@@ -297,7 +297,7 @@ impl BridgeTask {
             }
             Err(ConnectError::NoAnswer) if self.traits.closed_without_answer(state_topic.is_some()) => {
                 // Or at a will. If the remote is starting, the next attempt may succeed for that reason.
-                (self.protocol.index, self.protocol.is_guess) = (0, variants.len() > 1);
+                (self.protocol.index, self.protocol.is_guess) = (0, true);
                 false
             }
             Err(error) if self.cannot_leave(&error) => {
