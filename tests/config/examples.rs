@@ -12,7 +12,8 @@ const FOLDERS: [&str; 2] = ["/etc/nightjar", "/run/secrets"];
 /// The README and every page, with its name.
 fn pages() -> Vec<(String, String)> {
     let root = Path::new(".");
-    let docs = fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().path());
+    let folders = ["docs", "docs/dev"].into_iter().flat_map(|folder| fs::read_dir(root.join(folder)).unwrap());
+    let docs = folders.map(|entry| entry.unwrap().path());
     let pages = docs.filter(|path| path.extension().is_some_and(|of| of == "md")).chain([root.join("README.md")]);
     pages.map(|path| (path.display().to_string(), fs::read_to_string(path).unwrap())).collect()
 }

@@ -1,0 +1,149 @@
+//! The pages about several nodes.
+
+use crate::reader::Reader;
+use crate::sandbox::Job;
+use crate::support::{ms, secs, wait_until};
+use serde_json::Value;
+use std::fs;
+use yaml_rust2::YamlLoader;
+
+/// Starts a node at the address of its host `nodeN`, with its data in `dataN`.
+fn start(reader: &Reader, number: usize, config: &str) -> Job {
+    reader.shell.write(&format!("node{number}.toml"), &config.replace("0.0.0.0", &format!("127.0.0.1{number}")));
+    reader
+        .shell
+        .start(&format!("nightjar serve --config node{number}.toml --data data{number} --set admin.address=off"))
+}
+
+/// Lets `nightjar ctl` ask this node.
+fn go_to(reader: &Reader, number: usize) {
+    reader.enter(&format!("ln -sfn data{number} nightjar-data"));
+    reader.shell.until("nightjar ctl cluster status");
+}
+
+/// Waits until these are the cluster's nodes, and all of them vote.
+#[track_caller]
+fn wait_for_voters(reader: &Reader, names: [&str; 3]) {
+    wait_until(&format!("{names:?} vote"), secs(60), || {
+        std::thread::sleep(ms(100));
+        let status: Value = serde_json::from_str(&reader.shell.run("nightjar ctl --json cluster status")).unwrap();
+        let votes = |name: &str| {
+            let named = |node: &&Value| node["name"].as_str().unwrap().starts_with(name);
+            let votes = |node: &Value| node["up"] == true && node["votes"] == 1 && node["control"] != "follower";
+            status["nodes"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .filter(named)
+                .any(|node| node["stage"] == "active" && votes(node))
+        };
+        names.into_iter().all(votes)
+    });
+}
+
+pub(crate) fn cluster(reader: &Reader) {
+    let first = reader.take("toml [node]").text;
+    let listed = first.lines().find(|line| line.starts_with("nodes = ")).unwrap();
+    let config = |number: usize, nodes: &str| {
+        first.replace(listed, "NODES").replace("node1", &format!("node{number}")).replace("NODES", nodes)
+    };
+    reader.follow("sh nightjar cert dev");
+    reader.enter("nightjar cert dev tls --node node4 && cp tls/* /etc/nightjar");
+
+    let [one, two, three] = [1, 2, 3].map(|number| start(reader, number, &config(number, listed)));
+    go_to(reader, 1);
+    wait_for_voters(reader, ["node1", "node2", "node3"]);
+    reader.follow("sh nightjar ctl cluster status")[0].prints("node3");
+    reader.enter("mosquitto_pub -h node2 -q 1 -r -t kept -m hello");
+    reader.follow("sh nightjar ctl cluster replicas");
+
+    reader.shell.stop(&three);
+    reader.enter("rm -r data3");
+    reader.follow("sh nightjar ctl cluster replace node3\n");
+    let three = start(reader, 3, &config(3, listed));
+    reader.shell.until("nightjar health --data data3");
+    wait_for_voters(reader, ["node1", "node2", "node3"]);
+
+    reader.shell.stop(&three);
+    let four = start(reader, 4, &config(4, &listed.replace(']', ", \"node4:7883\"]")));
+    reader.shell.until("nightjar health --data data4");
+    reader.follow("sh nightjar ctl cluster replace node3 node4");
+    wait_for_voters(reader, ["node1", "node2", "node4"]);
+
+    [one, two, four].iter().for_each(|node| reader.shell.stop(node));
+    recover(reader);
+    let one = start(reader, 1, &config(1, listed));
+    reader.shell.until("mosquitto_sub -h node1 -t kept -C 1 -W 5 | grep hello");
+    reader.shell.stop(&one);
+
+    reader.enter("rm -r data?");
+    let _nodes = [1, 2, 3].map(|number| start(reader, number, &config(number, "")));
+    let by_command = reader.take("sh nightjar ctl cluster form").steps();
+    for (number, step) in [(1, &by_command[0]), (2, &by_command[1]), (3, &by_command[1])] {
+        go_to(reader, number);
+        reader.step(step);
+    }
+    go_to(reader, 1);
+    wait_for_voters(reader, ["node1", "node2", "node3"]);
+    reader.follow("sh nightjar ctl cluster drain");
+}
+
+/// The data of the first node was moved to `damaged`. It is put back, and becomes a cluster of its own.
+fn recover(reader: &Reader) {
+    reader.enter("mv data1 /var/lib/nightjar/damaged && cd /var/lib/nightjar && mkdir sled && touch cluster journal-1");
+    reader.enter(&reader.take("sh cd /var/lib/nightjar").text);
+
+    let compare = &reader.take("console $ nightjar store recover").steps()[0];
+    let without_numbers = |table: &str| -> Vec<String> {
+        table.split_whitespace().filter(|word| word.parse::<u64>().is_err()).map(String::from).collect()
+    };
+    let printed = reader.shell.start(&compare.command);
+    printed.expect(&compare.output, |output| without_numbers(output).starts_with(&without_numbers(&compare.output)));
+    printed.wait();
+
+    reader.follow("sh nightjar store recover");
+    reader.enter("mv /var/lib/nightjar data1");
+}
+
+pub(crate) fn alerts(reader: &Reader) {
+    reader.shell.write("rules", "deny everyone to publish on hall/#\n");
+    let [_, _, third] = [1, 2, 3].map(|number| {
+        let config = format!(
+            "access.rules = 'rules'\nlisteners.main = {{ address = '0.0.0.0:1883', anonymous = true }}\n[cluster]\n\
+             name = 'n{number}'\nlisten = '0.0.0.0:7883'\nadvertise = 'node{number}:7883'\ninsecure = true\n\
+             nodes = ['node1:7883', 'node2:7883', 'node3:7883']\n"
+        );
+        start(reader, number, &config)
+    });
+    go_to(reader, 1);
+    wait_for_voters(reader, ["n1", "n2", "n3"]);
+    reader.enter("mosquitto_pub -h node1 -i press-1 -q 1 -t hall/temp -m 21 --repeat 71");
+    reader.shell.stop(&third);
+
+    reader.shell.until("nightjar ctl status | grep '3 things'");
+    reader.follow("console $ nightjar ctl status");
+}
+
+/// There is no Kubernetes here: of `kubectl`, only the files for its Secrets are checked.
+pub(crate) fn kubernetes(reader: &Reader) {
+    for step in
+        ["sh nightjar passwd add", "sh cp nightjar-cluster-ca.key"].map(|at| reader.take(at).steps()).iter().flatten()
+    {
+        if step.command.starts_with("kubectl") {
+            for file in step.command.split(' ').filter_map(|word| word.strip_prefix("--from-file=")) {
+                reader.enter(&format!("test -s {file} && test ! -e {file}/cluster-ca.key"));
+            }
+        } else {
+            reader.step(step);
+        }
+    }
+    reader.enter("test -s tls/nightjar-4.nightjar-nodes.pem");
+
+    let certificate = YamlLoader::load_from_str(&reader.take("yaml apiVersion: cert-manager").text).unwrap();
+    let manifest = |name: &str| fs::read_to_string(format!("deploy/kubernetes/{name}.yaml")).unwrap();
+    let secret = certificate[0]["spec"]["secretName"].as_str().unwrap();
+    assert!(manifest("statefulset").contains(&format!("secretName: {secret}\n")));
+    let hosts = certificate[0]["spec"]["dnsNames"].as_vec().unwrap().iter();
+    let nodes: Vec<String> = hosts.map(|host| format!("{}:7883", host.as_str().unwrap())).collect();
+    assert!(manifest("configmap").contains(&format!("nodes = {nodes:?}")));
+}

@@ -1,0 +1,82 @@
+//! The examples that no walk takes, and why.
+
+use crate::pages::{self, Block};
+use std::fs;
+
+/// How an example is tested.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Tested {
+    /// The walk of its page runs it, loads it, or compares it with what the program prints.
+    ByWalk,
+    /// A configuration: `tests/config/examples.rs` has `nightjar check-config` check each one.
+    ByCheckConfig,
+    /// Another test reads it from the page, and runs it.
+    Elsewhere,
+    /// Nothing runs it. `commands` checks that what it names exists.
+    NamesOnly,
+    /// It is no command, and nothing can load it.
+    Not,
+}
+
+use Tested::{Elsewhere, NamesOnly, Not};
+
+const API: &str = "tests/interop/api.rs";
+const README: &str = "tests/interop/readme.rs";
+/// Part of `make test-packages`.
+const PACKAGE: &str = "tests/package/manual.py";
+
+/// The page, how the blocks begin, and the test that runs them or the reason why none does.
+const EXCEPTIONS: &[(&str, &str, Tested, &str)] = &[
+    ("README.md", "sh mosquitto_sub", Elsewhere, README),
+    ("docs/access-rules.md", "text allow|deny", Not, "a grammar"),
+    ("docs/api.md", "console ", Elsewhere, API),
+    ("docs/backup-and-upgrade.md", "sh nightjar serve --data first", Elsewhere, "tests/backup/manual.rs"),
+    ("docs/backup-and-upgrade.md", "ini [Service]", Not, "for systemd"),
+    ("docs/bridges-operating.md", "console ", Elsewhere, API),
+    ("docs/bridges.md", "text PATTERN", Not, "a grammar"),
+    ("docs/browser-clients.md", "js ", Elsewhere, README),
+    ("docs/cluster.md", "sh sudo install", Elsewhere, PACKAGE),
+    ("docs/cluster.md", "sh sudo systemctl disable", Elsewhere, PACKAGE),
+    ("docs/deployment.md", "sh docker ", NamesOnly, "needs Docker; `make test-containers` does the like"),
+    ("docs/deployment.md", "sh echo secret | docker", NamesOnly, "needs Docker"),
+    ("docs/deployment.md", "sh sh deploy/compose", NamesOnly, "needs Docker; `make test-containers` does the like"),
+    ("docs/deployment.md", "sh cd deploy/compose", NamesOnly, "needs Docker; `make test-containers` does the like"),
+    ("docs/deployment.md", "text published at", Elsewhere, "tests/deploy/compose.rs"),
+    ("docs/deployment.md", "sh kubectl ", NamesOnly, "needs Kubernetes"),
+    ("docs/install.md", "console $ make packages", Elsewhere, PACKAGE),
+    ("docs/install.md", "sh sudo nightjar passwd", Elsewhere, PACKAGE),
+    ("docs/install.md", "console $ cargo install", NamesOnly, "a build; `make test-packages` does the like"),
+    ("docs/migrating-from-mosquitto.md", "console $ sudo nightjar import", Elsewhere, PACKAGE),
+    ("docs/transports.md", "text listen mqtt", Elsewhere, PACKAGE),
+    ("docs/transports.md", "text     option httpchk", Elsewhere, PACKAGE),
+    ("docs/dev/architecture.md", "text ", Not, "drawings"),
+    ("docs/dev/releasing.md", "console $ sudo ", NamesOnly, "installs packages"),
+    ("docs/dev/testing.md", "sh sudo apt", NamesOnly, "installs packages"),
+    ("docs/dev/testing.md", "sh node tests/page", NamesOnly, "starts other tests"),
+];
+
+/// Whether a command builds something or starts other tests.
+fn is_build(command: &str) -> bool {
+    matches!(command.split(' ').find(|word| !word.contains('=')), Some("cargo" | "make"))
+}
+
+pub(crate) fn tested(block: &Block) -> Tested {
+    let exception = EXCEPTIONS.iter().find(|(page, beginning, ..)| block.page == *page && block.begins(beginning));
+    match exception {
+        Some(&(_, _, how, _)) => how,
+        None if block.language == "toml" => Tested::ByCheckConfig,
+        None if block.language == "sh" && block.steps().iter().all(|step| is_build(&step.command)) => NamesOnly,
+        None => Tested::ByWalk,
+    }
+}
+
+#[test]
+fn each_exception_has_its_example_and_its_test() {
+    for &(page, beginning, how, by) in EXCEPTIONS {
+        assert!(pages::blocks(page).iter().any(|block| block.begins(beginning)), "{page} has no `{beginning}`");
+        if how == Elsewhere {
+            let name = page.trim_start_matches("docs/");
+            assert!(fs::read_to_string(by).unwrap().contains(&format!("{name}\"")), "{by} does not read {page}");
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Each example of the manual is tested as it stands there.
+//!
+//! A walk does what a reader of one page does, in a sandbox. A block that no walk takes needs a line in `exceptions`.
+#![allow(clippy::unwrap_used, clippy::disallowed_methods)]
+
+mod bridges;
+mod clusters;
+mod commands;
+mod exceptions;
+mod operation;
+mod pages;
+mod reader;
+mod sandbox;
+mod security;
+
+use exceptions::{Tested, tested};
+use nightjar_test_support as support;
+use reader::Reader;
+use std::collections::BTreeMap;
+
+/// Makes a test of each walk, and the list of the pages that have one.
+macro_rules! walks {
+    ($($page:literal => $module:ident::$walk:ident,)*) => {
+        const WALKED: &[&str] = &[$($page),*];
+        $(#[test]
+        fn $walk() {
+            let reader = Reader::open($page);
+            $module::$walk(&reader);
+            reader.assert_nothing_is_left();
+        })*
+    };
+}
+
+walks! {
+    "docs/access-rules.md" => security::access_rules,
+    "docs/alerts.md" => clusters::alerts,
+    "docs/api.md" => operation::api,
+    "docs/authentication.md" => security::authentication,
+    "docs/backup-and-upgrade.md" => operation::backup,
+    "docs/backup-format.md" => operation::backup_format,
+    "docs/bridge-presets.md" => bridges::presets,
+    "docs/bridges-operating.md" => bridges::bridges_at_run_time,
+    "docs/bridges.md" => bridges::first_bridge,
+    "docs/cluster.md" => clusters::cluster,
+    "docs/configuration.md" => operation::configuration,
+    "docs/ctl.md" => operation::ctl,
+    "docs/dashboard.md" => operation::dashboard,
+    "docs/deployment.md" => clusters::kubernetes,
+    "docs/dynamic-security.md" => security::dynamic_security,
+    "docs/install.md" => operation::install,
+    "docs/metrics.md" => operation::metrics,
+    "docs/migrating-from-mosquitto.md" => operation::import_report,
+    "docs/queues.md" => operation::queues,
+    "docs/sys-topics.md" => operation::sys_topics,
+    "docs/transports.md" => security::tls,
+    "docs/troubleshooting.md" => operation::troubleshooting,
+}
+
+/// With `--nocapture` it prints how many examples are tested in which way.
+#[test]
+fn each_example_has_a_walk_or_an_exception() {
+    let mut counts: BTreeMap<Tested, usize> = BTreeMap::new();
+    for block in pages::all().iter().flat_map(|page| pages::blocks(page)) {
+        let how = tested(&block);
+        assert!(how != Tested::ByWalk || WALKED.contains(&&*block.page), "{block} needs a walk, or an exception");
+        *counts.entry(how).or_default() += 1;
+    }
+    println!("{counts:?}");
+}

@@ -1,0 +1,111 @@
+//! The pages about one node: setting it up, asking it, moving its data.
+
+use crate::reader::Reader;
+use yaml_rust2::YamlLoader;
+
+pub(crate) fn api(reader: &Reader) {
+    reader.follow("sh nightjar serve");
+    reader.enter("nightjar ctl sessions show lamp");
+}
+
+pub(crate) fn backup(reader: &Reader) {
+    let old = reader.enter("nightjar serve --data old");
+    reader.enter("mosquitto_sub -i gateway-01 -c -q 1 -t orders -E").succeeds();
+    reader.enter("mosquitto_pub -q 1 -t orders -m chairs && mosquitto_pub -q 1 -r -t sensors/1 -m 21.5");
+    reader.enter("nightjar ctl --data old backup nightjar.backup");
+    reader.shell.stop(&old);
+
+    let serve = "nightjar serve --data /var/lib/nightjar";
+    let mut service = reader.enter(serve);
+    for step in reader.take("sh sudo systemctl stop").steps() {
+        match &*step.command {
+            "sudo systemctl stop nightjar" => reader.shell.stop(&service),
+            "sudo systemctl start nightjar" => service = reader.enter(serve),
+            command => drop(reader.enter(command)),
+        }
+    }
+    reader.enter("nightjar ctl --data /var/lib/nightjar retained show sensors/1").prints("21.5");
+    reader.shell.stop(&service);
+
+    reader.enter("nightjar serve");
+    reader.follow("sh nightjar store export");
+    reader.enter("nightjar ctl retained show sensors/1").prints("21.5");
+    reader.enter("nightjar store export --data new").prints("chairs");
+}
+
+pub(crate) fn backup_format(reader: &Reader) {
+    let lines = reader.take("json").text;
+    reader.shell.write("lines.jsonl", &lines);
+    reader.enter("nightjar store import lines.jsonl --data new");
+    let export = reader.enter("nightjar store export --data new");
+    // The first line has the time of the export.
+    lines.lines().skip(1).for_each(|line| export.prints(line));
+}
+
+pub(crate) fn configuration(reader: &Reader) {
+    reader.shell.write("/etc/nightjar/nightjar.toml", &reader.take("toml include").text);
+    reader.enter("cd /etc/nightjar && mkdir conf.d && touch passwords && echo a-token-of-some-length > admin-token");
+    reader.follow("sh nightjar check-config")[1].prints("0.0.0.0:1883");
+}
+
+pub(crate) fn ctl(reader: &Reader) {
+    // One broker is in all three folders.
+    reader.enter("ln -s /var/lib/nightjar nightjar-data && ln -s /var/lib/nightjar /srv/nightjar");
+    reader.enter("nightjar serve --data /var/lib/nightjar");
+    reader.follow("sh nightjar ctl status");
+}
+
+pub(crate) fn dashboard(reader: &Reader) {
+    reader.enter("nightjar serve");
+    let token = reader.follow("sh cat")[0].output();
+    reader.enter(&format!("curl -f -H 'Authorization: Bearer {}' http://127.0.0.1:9883/api/v1/log", token.trim()));
+}
+
+pub(crate) fn install(reader: &Reader) {
+    reader.shell.write("nightjar.toml", &reader.take("toml [node]").text);
+    reader.enter("nightjar passwd add /etc/nightjar/passwords ann");
+    reader.enter("nightjar serve --config nightjar.toml");
+    reader.follow("console $ nightjar health");
+    reader.follow("console $ nightjar completions");
+    reader.enter("source /etc/bash_completion.d/nightjar && complete -p nightjar && test -s man/nightjar.1");
+}
+
+pub(crate) fn metrics(reader: &Reader) {
+    reader.enter("nightjar serve");
+    reader.follow(" curl")[0].prints("nightjar_ready 1");
+    let config = YamlLoader::load_from_str(&reader.take("yaml").text).unwrap();
+    let target = config[0]["scrape_configs"][0]["static_configs"][0]["targets"][0].as_str().unwrap();
+    reader.enter(&format!("curl -f http://{target}/metrics"));
+}
+
+pub(crate) fn import_report(reader: &Reader) {
+    // The options are in the lines that the report names.
+    let config = "\n\nlistener 8883 0.0.0.0\ncertfile tls/server.crt\nkeyfile tls/server.key\nallow_anonymous true\n\n\n\
+                  max_queued_bytes 1048576\n\n\npid_file mosquitto.pid\n";
+    reader.shell.write("/etc/mosquitto/mosquitto.conf", config);
+    reader.enter("nightjar cert dev tls");
+    let import = reader.enter("nightjar import mosquitto --conf /etc/mosquitto/mosquitto.conf --dry-run");
+    reader.take("text /etc/mosquitto").text.lines().for_each(|line| import.prints(line));
+}
+
+pub(crate) fn queues(reader: &Reader) {
+    reader.enter("nightjar serve");
+    reader.enter("mosquitto_sub -c -i ID -q 1 -t news -E").succeeds();
+    reader.follow("sh nightjar ctl sessions")[0].prints("news");
+}
+
+pub(crate) fn sys_topics(reader: &Reader) {
+    reader.enter("nightjar serve --set sys.presence=true");
+    reader.follow("sh mosquitto_sub")[0].prints("$SYS/broker/version");
+    reader.enter("mosquitto_sub -i press-1 -t commands");
+    reader.follow("console $ mosquitto_sub");
+}
+
+pub(crate) fn troubleshooting(reader: &Reader) {
+    reader.enter("nightjar serve");
+    reader.enter("mosquitto_sub -i CLIENT -t TOPIC");
+    reader.enter("mosquitto_sub -i NAME -t other");
+    for step in reader.take("sh nightjar ctl status").steps() {
+        reader.enter(&step.command.replace("--for 30s", "--for 1s"));
+    }
+}

@@ -1,0 +1,72 @@
+//! The pages of the manual, and the examples in them.
+
+use std::{fmt, fs};
+
+/// A fenced block.
+#[derive(Clone, Debug)]
+pub(crate) struct Block {
+    pub(crate) page: String,
+    line: usize,
+    pub(crate) language: String,
+    pub(crate) text: String,
+}
+
+/// A command of a block, without its comment, and what the block shows as its output.
+pub(crate) struct Step {
+    pub(crate) command: String,
+    pub(crate) output: String,
+}
+
+impl Block {
+    /// A block is named by how it begins: `sh nightjar serve` is one for the shell that begins with this command.
+    pub(crate) fn begins(&self, beginning: &str) -> bool {
+        format!("{} {}", self.language, self.text).starts_with(beginning)
+    }
+
+    /// The commands; none if the block is not for the shell.
+    pub(crate) fn steps(&self) -> Vec<Step> {
+        let prompt = match &*self.language {
+            "sh" | "" => "",
+            "console" => "$ ",
+            _ => return Vec::new(),
+        };
+        let mut steps: Vec<Step> = Vec::new();
+        for line in self.text.replace("\\\n", " ").lines().filter(|line| !line.is_empty()) {
+            if let Some(command) = line.strip_prefix(prompt) {
+                // A comment has two spaces before it, which a `#` in a topic rule has not.
+                let command = command.split("  # ").next().unwrap().trim().to_owned();
+                steps.push(Step { command, output: String::new() });
+            } else {
+                let step = steps.last_mut().unwrap_or_else(|| panic!("{self} has output without a command"));
+                step.output += &format!("{line}\n");
+            }
+        }
+        steps
+    }
+}
+
+impl fmt::Display for Block {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "the example at {}:{}", self.page, self.line)
+    }
+}
+
+/// The paths of all pages.
+pub(crate) fn all() -> Vec<String> {
+    let files = ["docs", "docs/dev"].into_iter().flat_map(|folder| fs::read_dir(folder).unwrap());
+    let paths = files.map(|file| file.unwrap().path()).filter(|path| path.extension().is_some_and(|end| end == "md"));
+    paths.map(|path| path.display().to_string()).chain(["README.md", "CONTRIBUTING.md"].map(String::from)).collect()
+}
+
+/// The blocks of a page, also those inside a list.
+pub(crate) fn blocks(page: &str) -> Vec<Block> {
+    let text = fs::read_to_string(page).unwrap();
+    let (mut lines, mut blocks) = (text.lines().zip(1..), Vec::new());
+    while let Some((fence, line)) = lines.next() {
+        let Some((indent, language)) = fence.split_once("```") else { continue };
+        let inside = lines.by_ref().map(|(text, _)| text).take_while(|text| text.trim() != "```");
+        let text = inside.map(|text| text.strip_prefix(indent).unwrap_or(text).to_owned() + "\n").collect();
+        blocks.push(Block { page: page.to_owned(), line, language: language.to_owned(), text });
+    }
+    blocks
+}

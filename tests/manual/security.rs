@@ -1,0 +1,77 @@
+//! The pages about who may connect, and what each may do.
+
+use crate::reader::Reader;
+use crate::support::{Broker, Connect};
+use serde_json::Value;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
+
+pub(crate) fn access_rules(reader: &Reader) {
+    reader.shell.write("nightjar.toml", &reader.take("toml [access]").text);
+    reader.shell.write("/etc/nightjar/rules", &reader.take("text group").text);
+    reader.enter("nightjar serve --config nightjar.toml");
+    reader.follow("console $ nightjar ctl acl test");
+}
+
+pub(crate) fn authentication(reader: &Reader) {
+    reader.shell.write("nightjar.toml", &reader.take("toml [auth]\npassword_file").text);
+    reader.enter("nightjar passwd add /etc/nightjar/passwords bob");
+    reader.enter("nightjar serve --config nightjar.toml");
+    reader.follow("sh nightjar passwd add /etc");
+
+    reader.enter("nightjar passwd remove /etc/nightjar/passwords ann");
+    reader.follow("sh nightjar passwd add --scram");
+    reader.enter("grep -i ^ann:.*scram /etc/nightjar/passwords");
+
+    let mut shown: Value = serde_json::from_str(&reader.take("json").text).unwrap();
+    shown["address"] = "127.0.0.1".into();
+    assert_eq!(request_to_the_service(), shown);
+}
+
+/// What the broker asks an HTTP service about the client of the example.
+fn request_to_the_service() -> Value {
+    let service = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/mqtt", service.local_addr().unwrap());
+    let answering = std::thread::spawn(move || {
+        let socket = service.accept().unwrap().0;
+        let mut request = BufReader::new(&socket);
+        (&mut request).lines().find(|line| line.as_ref().unwrap().is_empty());
+        let body = serde_json::Deserializer::from_reader(request).into_iter().next().unwrap().unwrap();
+        write!(&socket, "HTTP/1.1 200 OK\r\nContent-Length: 15\r\n\r\n{{\"allow\": true}}").unwrap();
+        body
+    });
+    let config = format!("[auth]\nhttp_url = \"{url}\"\n[listeners.main]\naddress = \"127.0.0.1:{{port}}\"\n");
+    Connect::v5("gw-1").user("ann", Some(b"secret")).open(&Broker::configured(&config, &[]));
+    answering.join().unwrap()
+}
+
+pub(crate) fn dynamic_security(reader: &Reader) {
+    reader.enter("nightjar cert dev tls --name broker.example.org && cp tls/ca.crt ca.pem");
+    let broker = reader.enter(
+        "nightjar serve --set listeners.main.address=127.0.0.1:1883 --set listeners.tls.address=127.0.0.1:8883 \
+         --set listeners.tls.certificate=tls/server.crt --set listeners.tls.key=tls/server.key",
+    );
+    reader.follow("sh nightjar ctl user init");
+    reader.follow("sh mosquitto_sub")[0].prints("\n7\n");
+    reader.follow("console $ nightjar ctl acl test");
+    reader.follow("console $ curl");
+
+    // It would ask the terminal for the password.
+    let list = reader.take("sh mosquitto_ctrl").text.replace(" dynsec ", " -P secret dynsec ");
+    reader.enter(&list).prints("pump");
+
+    reader.enter("nightjar ctl user export > dynamic-security.json");
+    reader.follow("sh nightjar ctl user import");
+    reader.enter("grep pump dynamic-security.json");
+
+    let audit = reader.take("text INFO users changed").text;
+    let fields = |line: &str| -> Vec<String> {
+        line.split(' ').filter_map(|word| Some(word.split_once('=')?.0.to_owned())).collect()
+    };
+    let log = broker.output();
+    assert_eq!(fields(log.lines().find(|line| line.contains("INFO users changed")).unwrap()), fields(&audit));
+}
+
+pub(crate) fn tls(reader: &Reader) {
+    reader.follow("sh nightjar cert dev");
+}
