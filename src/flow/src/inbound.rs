@@ -8,6 +8,7 @@
 //! message, as in mosquitto.
 
 use std::collections::HashMap;
+use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::Arc;
 
 /// The receiving half of one connection's protocol state.
@@ -23,9 +24,28 @@ pub struct Inbound {
 /// The QoS 2 messages between PUBLISH and PUBREL.
 #[derive(Debug, Default)]
 struct Taken {
-    by_id: HashMap<u16, Exchange>,
+    by_id: HashMap<u16, Exchange, BuildHasherDefault<IdHasher>>,
     /// How many of them this connection has brought: the quota begins anew with each (v5 section 4.9).
     counted: usize,
+}
+
+/// Hashes a packet identifier by one multiplication. It needs no secret: of 65,535 a client can choose at most 256 that meet
+/// in a table that has room for them.
+#[derive(Debug, Default)]
+struct IdHasher(u16);
+
+impl Hasher for IdHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 = bytes.iter().fold(self.0, |id, byte| id << 8 | u16::from(*byte));
+    }
+
+    fn write_u16(&mut self, id: u16) {
+        self.0 = id;
+    }
+
+    fn finish(&self) -> u64 {
+        u64::from(self.0).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -45,18 +65,15 @@ pub fn digest(parts: &[&[u8]]) -> u64 {
         let product = u128::from(one) * u128::from(other);
         (product as u64) ^ (product >> 64) as u64
     };
-    let word = |bytes: &[u8]| {
-        let mut word = [0; 8];
-        word[..bytes.len()].copy_from_slice(bytes);
-        u64::from_le_bytes(word)
-    };
+    let add = |state: u64, chunk: u128| mix(chunk as u64 ^ FIRST, (chunk >> 64) as u64 ^ state);
     let mut state = FIRST;
     for part in parts {
         // With its length, so that nothing moves from one part to the next.
         state = mix(state ^ part.len() as u64, SECOND);
-        for chunk in part.chunks(16) {
-            let (low, high) = chunk.split_at(chunk.len().min(8));
-            state = mix(word(low) ^ FIRST, word(high) ^ state);
+        let (chunks, rest) = part.as_chunks::<16>();
+        state = chunks.iter().fold(state, |state, chunk| add(state, u128::from_le_bytes(*chunk)));
+        if !rest.is_empty() {
+            state = add(state, rest.iter().rev().fold(0, |chunk, byte| chunk << 8 | u128::from(*byte)));
         }
     }
     state.max(1)
@@ -90,7 +107,7 @@ impl Inbound {
     #[must_use]
     pub fn new(receive_maximum: u32, alias_maximum: u16, taken: impl IntoIterator<Item = (u16, u64)>) -> Self {
         let exchange = |(packet_id, digest)| (packet_id, Exchange { digest, counts: false });
-        let by_id: HashMap<u16, Exchange> = taken.into_iter().map(exchange).collect();
+        let by_id: HashMap<u16, Exchange, _> = taken.into_iter().map(exchange).collect();
         let taken = (!by_id.is_empty()).then(|| Box::new(Taken { by_id, counted: 0 }));
         Self { receive_maximum, taken, alias_maximum, aliases: Vec::new() }
     }

@@ -274,14 +274,19 @@ impl Connection {
             let mut source =
                 MessageView::arrived(&route.topic, properties, publish.payload, publish.qos, publish.retain, expiry);
             source.is_outdated = is_outdated;
-            source.publication = self.publication(publish, arrival, &source);
+            // Not an assignment of `None` over `None`: copying its bytes stalls the processor at every message.
+            if let Some(publication) = self.publication(publish, arrival, &source) {
+                source.publication = Some(publication);
+            }
             source.queued_jobs = self.queued_jobs.shares();
             let admitted = if self.is_bridge_connection {
                 admission::admit_bridged(broker, &mut source, route)
             } else {
                 admission::admit(broker, &source, route)
             };
-            if let Ok(admitted) = &admitted {
+            if let Ok(admitted) = &admitted
+                && !admitted.groups.is_empty()
+            {
                 queued_jobs.extend(admitted.queued_groups().cloned());
             }
             match admitted {
@@ -305,7 +310,9 @@ impl Connection {
             stats::add(|s| &s.unmatched, 1);
         }
         self.scratch = scratch;
-        self.queued_jobs.note(queued_jobs);
+        if !queued_jobs.is_empty() {
+            self.queued_jobs.note(queued_jobs);
+        }
         self.store_backpressure |= self.results.ops.len() > before || route.remote_routes.is_some();
         Ok(match outcome {
             Outcome::NoSubscribers if publish.retain => ReasonCode::Success.into(),

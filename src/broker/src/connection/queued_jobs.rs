@@ -34,9 +34,6 @@ impl QueuedJobs {
 
     /// Messages are about to be submitted for the queues of `shares`.
     pub(super) fn note(&mut self, shares: Vec<Arc<str>>) {
-        if shares.is_empty() {
-            return;
-        }
         let queued = self.0.get_or_insert_default();
         queued.submitted = None;
         queued.shares.extend(shares);

@@ -33,6 +33,12 @@ impl QueuedDeliveries {
         Self { now, ..Self::default() }
     }
 
+    /// Whether no queue gets the message.
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.shards.is_empty() && self.groups.is_empty() && self.age_limited.is_empty()
+    }
+
     pub(crate) fn now(&self) -> Wall {
         self.now
     }

@@ -45,7 +45,13 @@ impl Admitted {
 ///
 /// # Errors
 /// When a limit leaves no room, and the publisher must be told. Nothing has changed then.
+#[inline]
 pub(crate) fn admit(broker: &Broker, source: &MessageView<'_>, route: &Route) -> Result<Admitted, LimitReached> {
+    // Most messages need neither a place nor a member.
+    let is_plain = || route.plan().groups.is_empty() && !route.may_refuse && !broker.pressure.disk();
+    if source.qos == QoS::AtMostOnce || is_plain() {
+        return Ok(Admitted::default());
+    }
     try_admit(broker, source, route).inspect_err(|limit| limit.count_message())
 }
 

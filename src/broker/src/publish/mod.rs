@@ -134,8 +134,12 @@ pub(crate) fn deliver_admitted(
     if let Some(remote_routes) = &route.remote_routes {
         taken |= forward::add_targets(broker, remote_routes, &route.plan.groups, &mut queued.forward_targets);
     }
-    forward::to_other_nodes(broker, source, std::mem::take(&mut queued.forward_targets), 0);
-    queued.into_ops(source, now, ops);
+    if !queued.forward_targets.is_empty() {
+        forward::to_other_nodes(broker, source, std::mem::take(&mut queued.forward_targets), 0);
+    }
+    if !queued.is_empty() {
+        queued.into_ops(source, now, ops);
+    }
     if taken { Outcome::Matched } else { Outcome::NoSubscribers }
 }
 
