@@ -3,7 +3,7 @@
 
 use super::lying::{packet, start_fake_remote};
 use super::support::broker::free_port;
-use super::support::{ABSENCE_TIME, Broker, Connect, Mosquitto, Publish, secs, wait_until};
+use super::support::{ABSENCE_TIME, Broker, Connect, Mosquitto, Proxy, Publish, secs, wait_until};
 use super::{WAIT_TIMEOUT, bridged, config, hub, publish, queued, subscriber, wait_state};
 use std::io::Write as _;
 use std::process::Command;
@@ -113,10 +113,9 @@ fn a_remote_that_closes_at_the_state_topic_gets_all_messages() {
 
 #[test]
 fn a_connection_that_is_lost_at_connect_costs_no_retain_flag() {
-    for (version, lost) in ["5", "3.1.1", "auto"].into_iter().flat_map(|version| [1, 2, 3].map(|lost| (version, lost)))
-    {
+    for (version, lost) in ["5", "3.1.1"].into_iter().flat_map(|version| [1, 2, 3].map(|lost| (version, lost))) {
         let (connects, (flags, seen)) = (AtomicUsize::new(0), channel());
-        let (port, _arrived) = start_remote(version != "3.1.1", move |first, body| match first >> 4 {
+        let (port, _arrived) = start_remote(version == "5", move |first, body| match first >> 4 {
             1 if connects.fetch_add(1, Ordering::Relaxed) < lost => Reaction::Close,
             3 if has(body, "kept") => flags.send(first & 1 == 1).map_or(Reaction::Close, |()| Reaction::Usual),
             _ => Reaction::Usual,
@@ -125,6 +124,24 @@ fn a_connection_that_is_lost_at_connect_costs_no_retain_flag() {
         broker.v5("client").retain("kept", "x", 1);
         assert_eq!(seen.recv_timeout(WAIT_TIMEOUT), Ok(true), "MQTT {version}, {lost} lost");
     }
+}
+
+#[test]
+fn a_retain_flag_that_was_left_out_by_chance_is_back_at_the_next_connection() {
+    let (connects, (flags, seen)) = (AtomicUsize::new(0), channel());
+    let (port, _arrived) = start_remote(true, move |first, body| match first >> 4 {
+        // The first one, and the second look at the whole CONNECT.
+        1 if [0, 2].contains(&connects.fetch_add(1, Ordering::Relaxed)) => Reaction::Close,
+        3 if has(body, "kept") => flags.send(first & 1 == 1).map_or(Reaction::Close, |()| Reaction::Usual),
+        _ => Reaction::Usual,
+    });
+    let link = Proxy::to(port);
+    let broker = bridged(&hub(link.port(), r#"["kept out 1"]"#, "version = \"5\""));
+    broker.v5("client").retain("kept", "x", 1);
+    assert_eq!(seen.recv_timeout(WAIT_TIMEOUT), Ok(false));
+    wait_until("it is acknowledged", WAIT_TIMEOUT, || queued(&broker) == 0);
+    link.cut();
+    assert!(std::iter::from_fn(|| seen.recv_timeout(WAIT_TIMEOUT).ok()).any(|is_retained| is_retained));
 }
 
 #[test]

@@ -381,7 +381,10 @@ impl BridgeTask {
             }
             Err(why) => RelayEnd::Lost(why),
         };
-        if guessed {
+        if guessed && self.traits.form == ConnectForm::WillNotRetained {
+            // Two connections may be lost by chance, and values without their flag are too much to pay for an hour.
+            self.memory.gaps.has_dropped = true;
+        } else if guessed {
             // The second look was no better, so that the next connection begins with this variant.
             self.traits.learned(self.clock.tick());
         }
