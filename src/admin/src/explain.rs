@@ -128,7 +128,8 @@ fn join(kind: &'static str, name: &str, stories: Vec<(Option<String>, Story)>) -
     let last =
         sentences.iter().filter(|sentence| sentence.about == "published").map(|sentence| sentence.at.clone()).max();
     sentences.retain(|sentence| sentence.about != "published" || Some(&sentence.at) == last.as_ref());
-    if kind == "topic" {
+    // What the broker publishes by itself is not noted.
+    if kind == "topic" && !name.starts_with('$') {
         sentences.extend(why_nothing_arrives(&sentences, last.flatten().as_deref()));
     }
     if kind == "topic" && !sentences.iter().any(|sentence| sentence.about == "receivers") {
@@ -154,6 +155,7 @@ fn why_nothing_arrives(sentences: &[Sentence], published: Option<&str>) -> Optio
             let text = format!("The last message for it has reached nobody: {who} was refused.");
             Some(Sentence { client_id: refused.client_id.clone(), ..Sentence::new("published", false, text) })
         }
+        None if sentences.iter().any(|of| of.about == "retained") => None,
         None => published.is_none().then(|| Sentence::new("published", None, "No message on it is known.")),
     }
 }

@@ -232,7 +232,7 @@ metrics! {
     "nightjar_bridge_connected" Gauge "" "bridge" "1 if the bridge is connected to its remote, else 0."
         |f| by_bridge(f, |bridge| u64::from(bridge.is_connected()));
     "nightjar_bridge_state" Gauge "" "bridge, state" "1 for the state that the bridge is in, else 0." bridge_states;
-    "nightjar_bridge_queue_messages" Gauge "" "bridge" "Messages that wait for the remote, those under way included."
+    "nightjar_bridge_queue_messages" Gauge "" "bridge" "Messages that wait for the remote, those in flight included."
         |f| by_bridge(f, |bridge| bridge.queue.messages);
     "nightjar_bridge_queue_bytes" Gauge "bytes" "bridge" "Their bytes." |f| by_bridge(f, |bridge| bridge.queue.bytes);
     "nightjar_bridge_oldest_waiting_seconds" Gauge "seconds" "bridge" "How long the oldest of them has waited, to a second; 0 if none waits. It is counted anew from a restart, and from when another node takes the bridge over."

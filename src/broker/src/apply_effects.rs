@@ -19,7 +19,7 @@ use nightjar_telemetry::escape;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-/// Handles the effects of applied operations. It runs on the journal's thread, so it must never wait.
+/// Handles the effects of applied operations. It runs on the journal's thread, or the cluster's, so it must never wait.
 pub(crate) struct EffectApplier {
     broker: Arc<Broker>,
     /// The last session looked up: a batch often has many messages for one.

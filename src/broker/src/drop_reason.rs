@@ -1,7 +1,8 @@
 //! Why a receiver does not get a message: the one table of reasons.
 //!
 //! A row gives the counter in [`Totals`](crate::Totals), the label of the metric, the value in the API, the line in the manual,
-//! and the words of `explain`. [`stats::dropped`](crate::stats::dropped) counts one. A test of the dashboard asks for its text.
+//! and the words of `explain`. [`stats::dropped`](crate::stats::dropped) counts one. A test of the dashboard asks for its text,
+//! and `make config-docs` writes the manual. `admin/lately.rs` says which reasons need attention.
 
 /// Hands the table to the macro `$with`, behind `$before`. The names are values of a label and of the API: they stay.
 macro_rules! drop_reasons {

@@ -3,7 +3,7 @@
 //! ```text
 //!  lock the client id -> close the old connection -> Attach durable -> CONNACK -> queue resumes
 //! ```
-//! A transient session without a will stores nothing, so it waits for nothing.
+//! On a standalone node a transient session without a will stores nothing, so it waits for nothing.
 
 use crate::connect::acquire_session::{AuthenticatedClient, FOREIGN_SESSION};
 use crate::connect::handshake::ConnectRequest;
@@ -157,7 +157,7 @@ fn will_of(will: &nightjar_mqtt::Will) -> Will {
     let mut message = Message::new(&will.topic, &will.properties, &will.payload);
     message.qos = will.qos;
     message.retain = will.retain;
-    // [MQTT-3.3.2-6]: the will's expiry interval counts from its publication, see `leave`.
+    // [MQTT-3.3.2-6]: the will's expiry interval counts from its publication, see `wills::as_published`.
     message.expires = will.message_expiry.map(interval_as_expiry);
     Will { message: Arc::new(message), delay: will.delay }
 }

@@ -134,7 +134,7 @@ pub struct DroppedRun {
     pub at: Time,
     /// The topic; `null` where it is not known any more.
     pub topic: Option<String>,
-    /// Why: `slow`, `queue_full`, `too_large`, `expired` or `denied`.
+    /// Why: a value of the label `reason` of the metric `nightjar_messages_dropped_total`.
     pub reason: &'static str,
     /// How many.
     pub count: u64,

@@ -2,7 +2,7 @@
 //!
 //! A will is stored with the attachment of its session ([`Op::Attach`]). When the connection ends, it is published at
 //! once or waits, as [`Will::due_after`](nightjar_shard::Will::due_after) says; after a crash it waits too. The leader of
-//! the shard publishes it when it is due, in one submission with `Detach` or `WillDone`, and under a publication number of
+//! the shard publishes it when it is due, with `Detach` or `WillDone` (in a cluster: before), and under a publication number of
 //! its own, so it is published once. In a cluster, `cluster/reconcile` detaches the sessions of a dead node, which makes
 //! their wills due.
 
