@@ -4,12 +4,16 @@ use fiemap::{Fiemap, FiemapExtentFlags};
 use rustix::fs::{Advice, FallocateFlags, FlockOperation, fadvise, fallocate, flock, statvfs};
 use std::fs::{DirBuilder, OpenOptions};
 use std::io::{self, Read, Seek, Write};
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::StoreError;
 use super::segment_pool::is_spare;
+
+/// What work in the background asks of the disk at a time: a sync of the journal waits behind it. Twice a full record, so
+/// that such work is faster than the journal where a sync takes long.
+pub(crate) const STEP_BYTES: u64 = 2 << 20;
 
 /// One open file.
 pub(crate) trait File: Send + Sync {
@@ -35,6 +39,11 @@ pub(crate) trait Files: Send + Sync {
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
+    /// Removes a file that nobody needs after a crash, [`STEP_BYTES`] at a time: a file system that tells the disk of freed
+    /// blocks at once keeps it busy for some 20 ms with a whole segment.
+    fn remove_in_steps(&self, name: &str) -> io::Result<()> {
+        self.remove(name)
+    }
     /// All files with their lengths, sorted by name.
     fn list(&self) -> io::Result<Vec<(String, u64)>>;
     /// Makes the folder's names durable.
@@ -149,6 +158,15 @@ impl Files for DiskFiles {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         std::fs::remove_file(self.folder.join(name))
+    }
+
+    fn remove_in_steps(&self, name: &str) -> io::Result<()> {
+        let file = Self::options().open(self.folder.join(name))?;
+        self.remove(name)?;
+        let left = file.metadata()?;
+        // A copy that was made of hard links keeps its content.
+        let steps = if left.nlink() == 0 { left.len() / STEP_BYTES } else { 0 };
+        (0..steps).rev().try_for_each(|step| file.set_len(step * STEP_BYTES))
     }
 
     fn list(&self) -> io::Result<Vec<(String, u64)>> {

@@ -4,7 +4,7 @@ use super::files::{File, Files, is_full};
 use super::record::RecordBuilder;
 use super::segment::{self, ChecksumSalt, HEADER_BLOCK, Header};
 use crate::group_log::DiskLocation;
-use crate::segment_pool::SegmentPool;
+use crate::segment_pool::{Pace, SegmentPool};
 use nightjar_base::ShardId;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -310,7 +310,7 @@ impl Journal {
         let length = if small_segment { preferred.min(SMALL_SEGMENT_BYTES) } else { preferred }.max(needed);
         let (name, length) = match self.segment_pool.take_spare(needed) {
             Some(spare) => spare,
-            None => (self.segment_pool.create(length).map_err(AppendError::from_create)?, length),
+            None => (self.segment_pool.create(length, Pace::AtOnce).map_err(AppendError::from_create)?, length),
         };
         let salt = ChecksumSalt { node: self.node, first_record: self.next_record };
         let header = Header { salt, shards: self.shards(), length, replicated: self.replicated, is_older: false };

@@ -1,7 +1,7 @@
 //! Preallocated segments: files filled with zeros by a thread of their own, or recycled from the trimmed journal.
 //! Overwriting existing blocks halves the time of a sync, and filling a file takes tens of milliseconds.
 
-use crate::files::{Files, is_full};
+use crate::files::{Files, STEP_BYTES, is_full};
 use crate::journal::JournalSize;
 use parking_lot::{Condvar, Mutex};
 use std::io;
@@ -59,6 +59,15 @@ struct PoolState {
     stop: bool,
 }
 
+/// How a file is filled.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pace {
+    /// Somebody waits for it.
+    AtOnce,
+    /// Beside the journal, with a sync after each [`STEP_BYTES`]. It is given up when the store stops.
+    InSteps,
+}
+
 impl SegmentPool {
     /// Adopts the preallocated files of an earlier process if they have the first length. Deletes the others and
     /// unfinished ones.
@@ -111,7 +120,7 @@ impl SegmentPool {
 
     fn make_start_reserve(&self) -> io::Result<()> {
         if self.start_reserve_length() > 0 {
-            self.fill(START_RESERVE_FILE, self.start_reserve_length())?;
+            self.fill(START_RESERVE_FILE, self.start_reserve_length(), Pace::AtOnce)?;
         }
         self.state.lock().has_start_reserve = true;
         Ok(())
@@ -172,10 +181,10 @@ impl SegmentPool {
     }
 
     /// Creates a file of this length, syncs it, and returns its name.
-    pub(crate) fn create(&self, length: u64) -> io::Result<String> {
+    pub(crate) fn create(&self, length: u64, pace: Pace) -> io::Result<String> {
         let name = self.new_name();
         let unfinished = format!("{name}.new");
-        self.fill(&unfinished, length)?;
+        self.fill(&unfinished, length, pace)?;
         self.files.rename(&unfinished, &name).inspect_err(|_| drop(self.files.remove(&unfinished)))?;
         Ok(name)
     }
@@ -187,7 +196,7 @@ impl SegmentPool {
     }
 
     /// Creates a file of this length, on disk when this returns. Nothing is left of it if that fails.
-    fn fill(&self, name: &str, length: u64) -> io::Result<()> {
+    fn fill(&self, name: &str, length: u64, pace: Pace) -> io::Result<()> {
         let write = || {
             let file = self.files.create(name)?;
             let zeros = vec![0; FILL_BLOCK_BYTES];
@@ -196,31 +205,40 @@ impl SegmentPool {
                 let size = (length - at).min(FILL_BLOCK_BYTES as u64);
                 file.write_at(at, &zeros[..usize::try_from(size).unwrap_or(FILL_BLOCK_BYTES)])?;
                 at += size;
+                if pace == Pace::InSteps && at < length && at.is_multiple_of(STEP_BYTES) {
+                    file.sync()?;
+                    if self.state.lock().stop {
+                        return Err(io::ErrorKind::Interrupted.into());
+                    }
+                }
             }
             file.sync()
         };
         write().inspect_err(|_| drop(self.files.remove(name)))
     }
 
-    /// Deletes a segment that the journal no longer needs, or renames it for [`Self::reuse`]. The caller must sync the folder
-    /// then.
-    pub(crate) fn retire(&self, segment: &str, length: u64) -> io::Result<Option<(String, u64)>> {
-        let is_wanted = {
-            let state = self.state.lock();
-            length == state.next_length && state.ready.len() < MAX_READY_FILES
-        };
-        if !is_wanted {
-            return self.files.remove(segment).map(|()| None);
-        }
+    /// Renames a segment that the journal no longer needs, for [`Self::take_back`]; or deletes it, where a full disk has no room
+    /// for another name. The caller must sync the folder then.
+    pub(crate) fn retire(&self, segment: &str) -> io::Result<Option<String>> {
         let name = self.new_name();
-        self.files.rename(segment, &name)?;
-        Ok(Some((name, length)))
+        match self.files.rename(segment, &name) {
+            Err(error) if is_full(&error) => self.files.remove(segment).map(|()| None),
+            renamed => renamed.map(|()| Some(name)),
+        }
     }
 
-    /// Adds a retired segment to the preallocated files. Its new name is durable: otherwise a crash could restore the old
-    /// name with a new header.
-    pub(crate) fn reuse(&self, file: (String, u64)) {
-        self.state.lock().ready.push(file);
+    /// Adds a retired segment to the preallocated files, or deletes it. Its new name is durable: otherwise a crash could
+    /// restore the old name with a new header, or with a part of its records.
+    pub(crate) fn take_back(&self, name: String, length: u64) {
+        {
+            let mut state = self.state.lock();
+            if length == state.next_length && state.ready.len() < MAX_READY_FILES {
+                return state.ready.push((name, length));
+            }
+        }
+        if let Err(error) = self.files.remove_in_steps(&name) {
+            tracing::warn!(%error, segment = %name, "cannot remove a segment of the journal");
+        }
     }
 
     /// Deletes the reserve and all preallocated files but one. Returns whether that freed anything.
@@ -255,6 +273,7 @@ impl SegmentPool {
             let prepared = self.fill_pool();
             if let Err(error) = &prepared
                 && !is_full(error)
+                && error.kind() != io::ErrorKind::Interrupted
             {
                 tracing::warn!(%error, "cannot prepare a journal segment");
             }
@@ -278,12 +297,12 @@ impl SegmentPool {
         };
         let space = self.files.free_space()?;
         if ready < MIN_READY_FILES && space > length + self.floor() / 2 {
-            let name = self.create(length)?;
+            let name = self.create(length, Pace::InSteps)?;
             self.state.lock().ready.push((name, length));
         }
         if !reserve && space > self.reserve_length() + self.floor() {
             let length = self.reserve_length();
-            self.fill(RESERVE_FILE, length)?;
+            self.fill(RESERVE_FILE, length, Pace::InSteps)?;
             self.state.lock().reserve = length;
         }
         if !self.state.lock().has_start_reserve && space > self.start_reserve_length() + self.floor() {
@@ -292,5 +311,45 @@ impl SegmentPool {
         let state = self.state.lock();
         let has_reserves = (state.reserve > 0 || self.reserve_bytes == 0) && state.has_start_reserve;
         Ok(state.ready.len() >= MIN_READY_FILES && has_reserves)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::files::DiskFiles;
+    use crate::simulated_disk::SimDisk;
+
+    const LENGTH: u64 = 4 * STEP_BYTES;
+
+    #[test]
+    fn a_file_that_nobody_waits_for_is_synced_in_steps_until_the_store_stops() {
+        let disk = SimDisk::new(1);
+        let pool = SegmentPool::open(Arc::new(disk.clone()), LENGTH, 0, 0, 0).unwrap();
+        for (pace, syncs) in [(Pace::AtOnce, 1), (Pace::InSteps, 4)] {
+            let before = disk.syncs();
+            pool.create(LENGTH, pace).unwrap();
+            assert_eq!(disk.syncs() - before, syncs);
+        }
+        pool.stop();
+        assert!(pool.create(LENGTH, Pace::InSteps).is_err());
+        assert_eq!(disk.used(), 2 * LENGTH);
+    }
+
+    #[test]
+    fn a_segment_that_is_not_wanted_is_given_back_unless_it_has_another_name() {
+        let (folder, copies) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let files = Arc::new(DiskFiles::new(folder.path()).unwrap());
+        let pool = SegmentPool::open(files.clone(), LENGTH, 0, 0, 0).unwrap();
+        for (is_linked, left) in [(false, 0), (true, LENGTH)] {
+            let name = pool.create(LENGTH, Pace::AtOnce).unwrap();
+            let file = std::fs::File::open(folder.path().join(&name)).unwrap();
+            if is_linked {
+                std::fs::hard_link(folder.path().join(&name), copies.path().join("copy")).unwrap();
+            }
+            pool.take_back(pool.retire(&name).unwrap().unwrap(), LENGTH);
+            assert_eq!((files.list().unwrap(), file.metadata().unwrap().len()), (Vec::new(), left));
+        }
     }
 }
