@@ -66,9 +66,11 @@ impl Shard {
                 session.queue.close_window(u64::MAX);
                 session.rows.queue_dirty = true;
                 (session.user, session.expiry, session.incarnation, session.epoch) = (user, expiry, incarnation, epoch);
-                (session.will, session.limits, session.attached) = (will, limits, true);
+                (session.will, session.limits) = (will, limits);
+                let was_attached = std::mem::replace(&mut session.attached, true);
                 session.rows.session_row_dirty = true;
                 mark_dirty(&mut self.dirty_sessions, session);
+                self.sessions.attached += usize::from(!was_attached);
                 effects.push(Effect::Attached { session: id, client_id, incarnation, epoch, present: true });
                 return;
             }
@@ -118,11 +120,7 @@ impl Shard {
         now: Wall,
         effects: &mut Vec<Effect>,
     ) {
-        let Some(session) = self.sessions.get_mut(&id).filter(|session| session.attached && session.epoch == epoch)
-        else {
-            return;
-        };
-        session.attached = false;
+        let Some(session) = self.sessions.detach(id, epoch) else { return };
         session.queue.close_window(session.first_unsent());
         session.rows.queue_dirty = true;
         let incarnation = std::mem::replace(&mut session.incarnation, STANDALONE);

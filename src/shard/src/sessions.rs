@@ -32,11 +32,13 @@ impl Hasher for IdHasher {
 pub(crate) struct Sessions {
     by_id: HashMap<SessionId, Box<Session>, BuildHasherDefault<IdHasher>>,
     pub(crate) freezer: Freezer,
+    /// How many of them a connection has. Whoever attaches one that was there counts it.
+    pub(crate) attached: usize,
 }
 
 impl Sessions {
     pub(crate) fn new(shard: ShardId) -> Self {
-        Self { by_id: HashMap::default(), freezer: Freezer::new(shard) }
+        Self { by_id: HashMap::default(), freezer: Freezer::new(shard), attached: 0 }
     }
 
     pub(crate) fn get(&self, id: &SessionId) -> Option<&Session> {
@@ -50,12 +52,23 @@ impl Sessions {
         Some(session)
     }
 
+    /// Takes a session from its connection of this `epoch`, if that still has it.
+    pub(crate) fn detach(&mut self, id: SessionId, epoch: u64) -> Option<&mut Session> {
+        let session = self.by_id.get_mut(&id).filter(|session| session.attached && session.epoch == epoch)?;
+        self.freezer.write_before_change(session);
+        session.attached = false;
+        self.attached -= 1;
+        Some(session)
+    }
+
     pub(crate) fn insert(&mut self, id: SessionId, session: Box<Session>) {
+        self.attached += usize::from(session.attached);
         self.by_id.insert(id, session);
     }
 
     pub(crate) fn remove(&mut self, id: &SessionId) -> Option<Box<Session>> {
         let mut session = self.by_id.remove(id)?;
+        self.attached -= usize::from(session.attached);
         self.freezer.write_before_change(&mut session);
         Some(session)
     }

@@ -232,7 +232,7 @@ impl Shard {
     /// How many sessions a connection has.
     #[must_use]
     pub fn attached_count(&self) -> usize {
-        self.sessions.values().filter(|session| session.attached).count()
+        self.sessions.attached
     }
 
     /// How many sessions there are.

@@ -14,6 +14,7 @@ use super::stats::Counters;
 use crate::table_engine::{AppliedState, EngineError, frozen_chunks};
 use crate::unlocked_reads::FetchedRows;
 use nightjar_base::{FrozenRows, ShardId};
+use nightjar_platform::memory;
 use nightjar_shard::Change;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
@@ -207,6 +208,8 @@ impl Checkpointer {
     /// The changes up to now, the state that they lead to, and what it holds. They are gathered in steps, so that operations need not wait.
     fn freeze_group(&self, number: usize) -> Result<(AppliedState, ShardTotals, FrozenRows), CheckpointAborted> {
         let replicated = self.core.replicated.get().is_some();
+        // The last checkpoint has freed all its rows.
+        memory::settle_allocator();
         while !self.core.with_state(number, |state, _| state.prepare_freeze(FREEZE_WORK)) {}
         let (applied_state, totals) = self.core.with_state(number, |state, applied_state| {
             state.begin_freeze();
@@ -318,7 +321,7 @@ impl Checkpointer {
     fn trim_journal(&self) -> Result<(), CheckpointAborted> {
         while let Some(old) = self.core.segments.take_obsolete(&self.unneeded_indexes()) {
             let name = segment::file_name(old.first_record);
-            let retired = match self.core.segment_pool.retire(&name, old.length) {
+            let retired = match self.core.segment_pool.retire(&name) {
                 Ok(retired) => retired,
                 // Otherwise it would stand before all later ones for ever.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
@@ -332,7 +335,7 @@ impl Checkpointer {
             if let Err(error) = self.core.files.sync_folder() {
                 return Err(self.fail(&format!("the data folder could not be synced: {error}")));
             }
-            retired.into_iter().for_each(|file| self.core.segment_pool.reuse(file));
+            retired.into_iter().for_each(|name| self.core.segment_pool.take_back(name, old.length));
         }
         self.core.segments.note_kept_for_followers(&self.previous);
         self.core.note_journal();

@@ -14,6 +14,7 @@ impl Replica {
     pub fn check_all(&self, model: &Naive, dice: &mut Dice) {
         let (groups, sessions): (Vec<_>, Vec<_>) = model.sessions.iter().partition(|(_, of)| of.group.is_some());
         assert_eq!(self.shard.session_count(), sessions.len());
+        assert_eq!(self.shard.attached_count(), self.shard.sessions().filter(|session| session.attached()).count());
         let ids: Vec<u64> = self.shard.sessions().map(|session| session.id().0).collect();
         assert_eq!(ids, sessions.iter().map(|(id, _)| **id).collect::<Vec<_>>());
         assert_eq!(self.shard.groups().count(), groups.len());
