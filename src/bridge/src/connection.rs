@@ -18,6 +18,8 @@ pub(super) struct MqttConnection {
     pub(super) socket: Socket,
     /// Received bytes that are not handled yet.
     pub(super) input: Vec<u8>,
+    /// What is read into. Room in `input` would have to be filled with zeros for each read.
+    chunk: Vec<u8>,
     /// Output; bytes before `sent` are written already.
     pub(super) output: Vec<u8>,
     sent: usize,
@@ -41,18 +43,26 @@ pub(super) enum ConnectionError {
 
 impl MqttConnection {
     pub(super) fn new(socket: Socket) -> Self {
-        Self { socket, input: Vec::new(), output: Vec::new(), sent: 0, written: 0, in_segments: false, is_plain: false }
+        Self {
+            socket,
+            input: Vec::new(),
+            chunk: vec![0; READ_BYTES],
+            output: Vec::new(),
+            sent: 0,
+            written: 0,
+            in_segments: false,
+            is_plain: false,
+        }
     }
 
     /// Reads available bytes. False if there were none.
     pub(super) fn read(&mut self) -> Result<bool, ConnectionError> {
-        let length = self.input.len();
-        self.input.resize(length + READ_BYTES, 0);
-        let result = self.socket.try_read(&mut self.input[length..]);
-        self.input.truncate(length + *result.as_ref().unwrap_or(&0));
-        match result {
+        match self.socket.try_read(&mut self.chunk) {
             Ok(0) => Err(ConnectionError::Closed),
-            Ok(_) => Ok(true),
+            Ok(count) => {
+                self.input.extend_from_slice(&self.chunk[..count]);
+                Ok(true)
+            }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(false),
             Err(error) => Err(error.into()),
         }

@@ -127,6 +127,7 @@ pub(crate) fn subscription_identifier(cursor: &mut Cursor<'_>) -> Result<u32, De
 
 /// Appends a user property, encoded, to forwarded properties.
 pub fn append_user(name: &str, value: &str, properties: &mut Vec<u8>) {
+    properties.reserve(5 + name.len() + value.len());
     properties.push(id::USER);
     wire::put_string(properties, name);
     wire::put_string(properties, value);

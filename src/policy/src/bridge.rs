@@ -189,7 +189,7 @@ impl TopicRule {
         }
         // `a/#` also matches `a`, which is shorter than the prefix `a/`.
         match name.strip_prefix(from.as_str()) {
-            Some(rest) => Some(format!("{to}{rest}")).filter(|name| !name.is_empty()),
+            Some(rest) => Some([to, rest].concat()).filter(|name| !name.is_empty()),
             None => to.strip_suffix('/').filter(|name| !name.is_empty()).map(str::to_owned),
         }
     }

@@ -7,13 +7,15 @@
 //! message had QoS 1 or 2 when it got the stamp.
 
 use nightjar_base::{Wall, fnv1a};
-use std::fmt;
+use std::fmt::{self, Write};
 use std::str::FromStr;
 
 /// The bits of a number behind the time.
 const COUNTER_BITS: u32 = 22;
 /// A stamp from further in the future than this is not believed: some ten years, in milliseconds.
 const MAX_AHEAD_MS: u64 = 10 * 366 * 24 * 3_600_000;
+/// The longest stamp: `16/16/4/8` digits.
+const MAX_TEXT_BYTES: usize = 47;
 
 /// The origin of a message and how far it has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -50,6 +52,15 @@ impl Stamp {
     #[must_use]
     pub fn hash_payload(payload: &[u8]) -> u32 {
         payload.iter().fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))
+    }
+
+    /// The stamp as a message carries it. Unlike `to_string` this allocates once: each bridged message needs it.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let mut text = String::with_capacity(MAX_TEXT_BYTES);
+        // Writing to a string cannot fail.
+        let _ = write!(text, "{self}");
+        text
     }
 
     /// The lowest number of a message that is published at `now`.
@@ -121,7 +132,7 @@ mod tests {
         for (is_timed, hops) in [(true, 0), (true, 7), (true, 255), (false, 0), (false, 10)] {
             let payload_hash = Stamp::hash_payload(b"x");
             let stamp = Stamp { node: 0xabc, number: u64::MAX, hops, payload_hash, is_timed };
-            assert_eq!(stamp.to_string().parse(), Ok(stamp));
+            assert_eq!(stamp.text().parse(), Ok(stamp));
         }
         for text in ["", "1/2", "1/2/3", "1/2/3/4/5", "x/2/3/4", "1/2/300/4", "1/2/-1/4"] {
             assert_eq!(text.parse::<Stamp>(), Err(()), "{text}");
@@ -132,7 +143,7 @@ mod tests {
     #[test]
     fn an_older_nightjar_reads_the_hops_and_loses_only_the_time() {
         let stamp = Stamp::of_retained(7, Wall(1_800_000_000_000), "a", b"x");
-        let text = stamp.to_string();
+        let text = stamp.text();
         let parts: Vec<&str> = text.split('/').collect();
         assert_eq!(parts[2].parse::<u8>(), Ok(0));
         let passed_on = format!("{}/{}/{}/{}", parts[0], parts[1], 1, parts[3]);

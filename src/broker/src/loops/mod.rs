@@ -298,7 +298,7 @@ pub(crate) fn stamped(broker: &Broker, message: &Arc<Message>) -> Arc<Message> {
 pub(crate) fn with_stamp(message: &Message, stamp: &Stamp) -> Arc<Message> {
     let mut properties = Vec::new();
     without_user(message.properties(), STAMP_PROPERTY, &mut properties);
-    append_user(STAMP_PROPERTY, &stamp.to_string(), &mut properties);
+    append_user(STAMP_PROPERTY, &stamp.text(), &mut properties);
     let mut stamped = Message::new(message.topic(), &properties, message.payload());
     (stamped.qos, stamped.retain, stamped.expires) = (message.qos, message.retain, message.expires);
     Arc::new(stamped)
@@ -365,7 +365,7 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &PublishRef<'_>
         None => return LoopVerdict::Plain,
     };
     let mut properties = Vec::new();
-    publish.properties.forwarded_with(STAMP_PROPERTY, &stamp.to_string(), &mut properties);
+    publish.properties.forwarded_with(STAMP_PROPERTY, &stamp.text(), &mut properties);
     let Some(published) = stamp.published(from.now) else { return LoopVerdict::Stamped(properties) };
     loops.observe(stamp.number);
     if !publish.retain {
