@@ -148,8 +148,7 @@ fn join(kind: &'static str, name: &str, stories: Vec<(Option<String>, Story)>) -
 
 /// What the subscribers of a topic wait for in vain, whatever is said of them. `published`: the time of its last message.
 fn why_nothing_arrives(sentences: &[Sentence], published: Option<&str>) -> Option<Sentence> {
-    let refused = sentences.iter().filter(|of| of.about == "refused_publish").max_by_key(|of| &of.at);
-    match refused.filter(|refused| refused.at.as_deref() > published) {
+    match refused_since(sentences, published) {
         Some(refused) => {
             let who = refused.client_id.as_deref().map_or_else(|| "its publisher".to_owned(), named);
             let text = format!("The last message for it has reached nobody: {who} was refused.");
@@ -158,6 +157,12 @@ fn why_nothing_arrives(sentences: &[Sentence], published: Option<&str>) -> Optio
         None if sentences.iter().any(|of| of.about == "retained") => None,
         None => published.is_none().then(|| Sentence::new("published", None, "No message on it is known.")),
     }
+}
+
+/// The last publisher that was refused, if no message was accepted after that.
+fn refused_since<'a>(sentences: &'a [Sentence], published: Option<&str>) -> Option<&'a Sentence> {
+    let refused = sentences.iter().filter(|of| of.about == "refused_publish").max_by_key(|of| &of.at);
+    refused.filter(|refused| refused.at.as_deref() > published)
 }
 
 /// Puts sentences into the order in which things happen. Among publishers and receivers those come first that have a problem.
@@ -341,10 +346,10 @@ async fn ask_node(state: &Arc<AdminState>, node: &str, client: &str, name: &str)
 /// Adds who published on the topic and who was refused: a client that gets nothing may miss what was never accepted.
 fn add_publishers(pair: &mut Pair, sentences: &[Sentence]) {
     let published = sentences.iter().find(|sentence| sentence.about == "published" && sentence.at.is_some());
-    let (ok, detail) = match (sentences.iter().find(|sentence| sentence.about == "refused_publish"), published) {
-        (Some(refused), last) if last.is_none_or(|last| refused.at > last.at) => (None, refused.text.clone()),
-        (_, Some(last)) => (Some(true), format!("{} (at {})", last.text, last.at.as_deref().unwrap_or_default())),
-        (_, None) => return,
+    let (ok, detail) = match (refused_since(sentences, published.and_then(|last| last.at.as_deref())), published) {
+        (Some(refused), _) => (None, refused.text.clone()),
+        (None, Some(last)) => (Some(true), format!("{} (at {})", last.text, last.at.as_deref().unwrap_or_default())),
+        (None, None) => return,
     };
     if ok.is_none() && pair.summary == "nothing stands between them" {
         pair.summary = format!("it would, but publishers: {detail}");
