@@ -66,7 +66,7 @@ config-docs:
 
 # The description of the admin API, from its table of operations and its types.
 openapi:
-	$(CARGO) run -p nightjar-admin --features openapi --example openapi --profile generate $(CARGOFLAGS)
+	$(CARGO) run -p nightjar-admin --features openapi --example openapi --profile quick $(CARGOFLAGS)
 
 # The code of the protocol between nodes, from proto/.
 proto:
