@@ -4,6 +4,7 @@
 //! its own since a node stops by a signal to its process.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
+mod enums;
 mod signatures;
 
 use nightjar::config::Sources;

@@ -1,7 +1,9 @@
 //! The public functions of `nightjar` and `nightjar-mqtt` at 5e8adba, with their arguments. The compiler checks them.
 
+use nightjar::broker;
 use nightjar::cli::{self, Failure};
 use nightjar::config::{self, Config, ConfigErrors, Loaded, Sources};
+use nightjar::import::{ImportError, ImportPlan, Request};
 use nightjar::node;
 use nightjar::platform::clock::Clock;
 use nightjar::transport::{self, AcceptError, Accepted, NewSocket, Options};
@@ -16,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 #[expect(unused_imports, reason = "that the names exist is the check")]
-use nightjar::{admin, auth, bridge, broker, cluster, env, import, node::ReloadError, store, telemetry};
+use nightjar::{admin, auth, bridge, cluster, env, node::ReloadError, store, telemetry};
 
 type Decoded<T> = Result<T, DecodeError>;
 
@@ -34,7 +36,13 @@ const _: fn(&Sources) -> Option<PathBuf> = Sources::file;
 const _: fn(&Path) -> Result<String, String> = config::access::read_text;
 const _: fn(&Path) -> Result<(), String> = config::access::check_folder;
 const _: fn(&Path, &str, &std::io::Error) -> String = config::access::explain;
+const _: fn(Vec<u8>) -> Result<String, String> = config::access::decode_text;
 const _: u32 = config::LARGEST_CLUSTER_PACKET;
+const _: fn(&Request, Wall) -> Result<ImportPlan, ImportError> = ImportPlan::new;
+const _: fn(&ImportPlan) -> &str = ImportPlan::config;
+const _: &str = broker::BRIDGE_PREFIX;
+const _: fn(&str) -> Option<&str> = broker::bridge_of;
+const _: [fn(&str) -> String; 2] = [broker::bridge_state_topic, broker::bridge_subscriptions_topic];
 
 async fn _accept(socket: NewSocket, options: &Options) -> Result<Accepted, AcceptError> {
     transport::accept(socket, options).await

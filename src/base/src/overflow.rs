@@ -1,4 +1,4 @@
-//! The policy of a full queue, as settings name it and shards keep it.
+//! The policy of a full queue, as shards keep it.
 
 use serde::{Deserialize, Serialize};
 

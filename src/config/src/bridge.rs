@@ -9,7 +9,6 @@ use crate::value::network::{Hidden, Secret, Texts, UserName};
 use crate::value::{
     Count, FilePath, Flag, KeepAlive, Or, OrUnlimited, Plain, RawValue, Sha256, Size, Span, ValueType, Word,
 };
-use nightjar_base::Overflow;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -61,11 +60,30 @@ pub enum Version {
     V5,
 }
 
+/// What happens to a new message if the bridge's queue is full.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QueueOverflow {
+    /// The oldest message in the queue is dropped.
+    DropOldest,
+    /// The new message is not queued for this bridge.
+    DropNewest,
+}
+
+impl From<QueueOverflow> for nightjar_base::Overflow {
+    fn from(setting: QueueOverflow) -> Self {
+        match setting {
+            QueueOverflow::DropOldest => Self::DropOldest,
+            QueueOverflow::DropNewest => Self::DropNewest,
+        }
+    }
+}
+
 const MODE: Word<Mode> = Word(&[("running", Mode::Running), ("paused", Mode::Paused), ("draining", Mode::Draining)]);
 const START: Word<Start> = Word(&[("automatic", Start::Automatic), ("lazy", Start::Lazy), ("once", Start::Once)]);
 const VERSION: Word<Version> =
     Word(&[("auto", Version::Auto), ("3.1", Version::V31), ("3.1.1", Version::V311), ("5", Version::V5)]);
-const OVERFLOW: Word<Overflow> = Word(&[("drop_oldest", Overflow::DropOldest), ("drop_newest", Overflow::DropNewest)]);
+const OVERFLOW: Word<QueueOverflow> =
+    Word(&[("drop_oldest", QueueOverflow::DropOldest), ("drop_newest", QueueOverflow::DropNewest)]);
 
 macro_rules! bridge {
     ($( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $default:expr, $kind:expr; )+) => {
@@ -209,7 +227,7 @@ bridge! {
     queue_age: Option<Duration> = None, Or("unlimited", Span(SECOND, MAX_EXPIRY));
     /// What happens to a message for a full queue: `"drop_oldest"` or `"drop_newest"`. Dropped messages are counted and
     /// logged.
-    queue_overflow: Overflow = Overflow::DropOldest, OVERFLOW;
+    queue_overflow: QueueOverflow = QueueOverflow::DropOldest, OVERFLOW;
     /// Queues QoS 0 messages too.
     queue_qos0: bool = false, Flag;
     /// The largest number of unacknowledged QoS 1 and 2 messages to the remote. A smaller Receive Maximum of the remote

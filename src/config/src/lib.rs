@@ -32,7 +32,7 @@ mod value;
 pub use crate::access_sections::{Access, Admin, Auth, DeniedPublish, ForeignSession, TokenIn};
 pub use crate::error::{ConfigError, ConfigErrors};
 pub use crate::value::network::{ListenAddress, Secret, shown_address};
-pub use bridge::{Bridge, Mode, Start, Version};
+pub use bridge::{Bridge, Mode, QueueOverflow, Start, Version};
 pub use cluster::{Cluster, is_host};
 pub use effective::Changes;
 pub use layers::Sources;
@@ -40,16 +40,13 @@ pub use limits::{Limits, RatePolicy};
 pub use listener::{Anonymous, Identity, Listener};
 #[doc(hidden)]
 pub use nightjar_base::LARGEST_CLUSTER_PACKET;
-pub use nightjar_base::Overflow;
-#[doc(hidden)]
-pub use nightjar_base::Overflow as QueueOverflow;
 #[doc(hidden)]
 pub use nightjar_platform::access;
 pub use overlay::{BridgeOverrides, OverridesFile, parse_argument};
 pub use preset::Preset;
 pub use reader::Origin;
 pub use remote::{Remote, Scheme};
-pub use sections::{Backup, Durability, Format, Level, Log, Mqtt, Node, Session, Store, Sys};
+pub use sections::{Backup, Durability, Format, Level, Log, Mqtt, Node, Overflow, Session, Store, Sys};
 
 use reader::Reader;
 use sections::Section;

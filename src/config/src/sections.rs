@@ -5,7 +5,6 @@
 
 use super::reader::Reader;
 use crate::value::{Count, FilePath, Flag, KeepAlive, Or, OrUnlimited, Size, Span, TopicPrefix, Word};
-use nightjar_base::Overflow;
 use nightjar_platform::task;
 use std::fmt;
 use std::path::PathBuf;
@@ -106,6 +105,27 @@ pub enum Durability {
 impl fmt::Display for Durability {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(DURABILITY.word(self))
+    }
+}
+
+/// What happens to a new message if a session's queue is full.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Overflow {
+    /// The oldest message in the queue is dropped.
+    DropOldest,
+    /// The new message is not queued for this session.
+    DropNewest,
+    /// The publisher gets reason code 0x97 in MQTT 5. Before that its connection is closed without an acknowledgement.
+    Refuse,
+}
+
+impl From<Overflow> for nightjar_base::Overflow {
+    fn from(setting: Overflow) -> Self {
+        match setting {
+            Overflow::DropOldest => Self::DropOldest,
+            Overflow::DropNewest => Self::DropNewest,
+            Overflow::Refuse => Self::Refuse,
+        }
     }
 }
 

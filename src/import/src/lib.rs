@@ -78,6 +78,8 @@ pub struct ImportPlan {
     force: bool,
     head: String,
     toml: Toml,
+    /// The text of `head` and `toml`.
+    config: String,
     needs_passwords: bool,
     needs_rules: bool,
     conversion: Option<Conversion>,
@@ -137,6 +139,7 @@ impl ImportPlan {
             out,
             data,
             force: request.force,
+            config: toml.finish(&head),
             head,
             toml,
             needs_passwords,
@@ -156,18 +159,20 @@ impl ImportPlan {
 
     /// The text of the config file.
     #[must_use]
-    pub fn config(&self) -> String {
-        self.toml.finish(&self.head)
+    pub fn config(&self) -> &str {
+        &self.config
     }
 
     /// Lets the configuration name another path for each file of mosquitto's for which `place` has one.
     pub fn replace_paths(&mut self, place: impl FnMut(&Path) -> Option<PathBuf>) {
         self.toml.replace_paths(place);
+        self.config = self.toml.finish(&self.head);
     }
 
     /// Lets each listener on a Unix socket have another path, if `place` has one.
     pub fn replace_sockets(&mut self, place: impl FnMut(&Path) -> Option<PathBuf>) {
         self.toml.replace_sockets(place);
+        self.config = self.toml.finish(&self.head);
     }
 
     /// The path of the config file.
@@ -230,7 +235,7 @@ impl ImportPlan {
         };
         fs::create_dir_all(&self.out).map_err(failed(&self.out))?;
         let mut unfinished = UnfinishedOutput { config: self.out.join(format!("{CONFIG_FILE}.new")), data: Vec::new() };
-        write_file(&unfinished.config, &self.config()).map_err(failed(&unfinished.config))?;
+        write_file(&unfinished.config, &self.config).map_err(failed(&unfinished.config))?;
         // Check the generated configuration.
         let sources = Sources { file: Some(unfinished.config.clone()), ..Sources::default() };
         let config = Config::load(&sources).map_err(ImportError::InvalidResult)?.config;
@@ -464,5 +469,5 @@ fn set_subscription_limit(translation: &mut Translation, counts: Counts) {
 
 fn queue_limits(config: &Config) -> QueueLimits {
     let session = &config.session;
-    QueueLimits { messages: session.queue_messages, bytes: session.queue_bytes, policy: session.queue_overflow }
+    QueueLimits { messages: session.queue_messages, bytes: session.queue_bytes, policy: session.queue_overflow.into() }
 }

@@ -118,7 +118,7 @@ impl Limits {
         let queue = QueueLimits {
             messages: bridge.queue_messages.unwrap_or(node.queue.messages),
             bytes: bridge.queue_bytes.unwrap_or(node.queue.bytes),
-            policy: bridge.queue_overflow,
+            policy: bridge.queue_overflow.into(),
         };
         Self {
             queue,
@@ -209,7 +209,7 @@ impl Limits {
 
     fn of_node(config: &Config) -> Self {
         let (mqtt, session, limits) = (&config.mqtt, &config.session, &config.limits);
-        let overflow = session.queue_overflow;
+        let overflow = Overflow::from(session.queue_overflow);
         Self {
             connect_timeout: limits.connect_timeout,
             transfer: TransferLimits {
