@@ -1,6 +1,7 @@
 //! Who is connected.
 
 use crate::Handle;
+use crate::inspect::order::columns;
 use crate::inspect::page::Paging;
 use crate::inspect::{Order, Page, SortValue, Sorting, SubscriptionOfClient, Time, WillSummary};
 use crate::outbound::client::{ClientHandle, CloseReason};
@@ -152,6 +153,20 @@ struct Stored {
     limits: Option<(u64, u64)>,
 }
 
+// What the list is sorted by. The OpenAPI document lists these.
+columns! {
+    ClientId = "client_id",
+    User = "user",
+    Address = "address",
+    Listener = "listener",
+    Version = "version",
+    ConnectedAt = "connected_at",
+    Subscriptions = "subscriptions",
+    Queued = "queued",
+    Inflight = "inflight",
+    Node = "node",
+}
+
 impl Handle {
     /// Connected clients, sorted by client identifier.
     #[must_use]
@@ -166,19 +181,8 @@ impl Handle {
         paging.page().map(|client| ClientSummary { node: node.clone(), ..self.summary(&client).0 })
     }
 
-    /// The columns that [`Self::clients_by`] sorts by. The OpenAPI document lists them.
-    pub const CLIENT_COLUMNS: &[&str] = &[
-        "client_id",
-        "user",
-        "address",
-        "listener",
-        "version",
-        "connected_at",
-        "subscriptions",
-        "queued",
-        "inflight",
-        "node",
-    ];
+    /// The columns that [`Self::clients_by`] sorts by.
+    pub const CLIENT_COLUMNS: &[&str] = Column::NAMES;
 
     /// Connected clients, sorted by a column.
     #[must_use]
@@ -190,51 +194,51 @@ impl Handle {
         limit: usize,
     ) -> Page<ClientSummary> {
         let node = self.own_node();
-        let mut sorting = Sorting::new(order, cursor, limit);
+        let (column, mut sorting) = (Column::of(order), Sorting::new(order, cursor, limit));
         for client in self.broker.registry.clients().into_iter().filter(|client| who.fits(client)) {
-            let value = match order.column.as_str() {
-                "node" => SortValue::Text(node.clone().unwrap_or_default()),
-                column => self.sort_value(&client, column),
-            };
+            let value = self.sort_value(&client, column, node.as_deref());
             sorting.offer(value, client.client_id.to_string(), || Arc::clone(&client));
         }
         sorting.page().map(|client| ClientSummary { node: node.clone(), ..self.summary(&client).0 })
     }
 
     /// What a client is sorted by: the field of its summary, without the others.
-    fn sort_value(&self, client: &Arc<ClientHandle>, column: &str) -> SortValue {
+    fn sort_value(&self, client: &Arc<ClientHandle>, column: Column, node: Option<&str>) -> SortValue {
         let info = &client.info;
         let text = |text: &str| SortValue::Text(text.to_owned());
         match column {
-            "user" => text(info.identity.user.as_deref().map(shown_user).unwrap_or_default()),
-            "address" => SortValue::Text(info.ingress.client_address.to_string()),
-            "listener" => text(&info.ingress.listener.name),
-            "version" => text(version(client.version)),
-            "connected_at" => SortValue::Number(info.since.0),
-            "subscriptions" | "queued" | "inflight" => SortValue::Number(self.count_of(client, column)),
-            _ => text(&client.client_id),
+            Column::User => text(info.identity.user.as_deref().map(shown_user).unwrap_or_default()),
+            Column::Address => SortValue::Text(info.ingress.client_address.to_string()),
+            Column::Listener => text(&info.ingress.listener.name),
+            Column::Version => text(version(client.version)),
+            Column::ConnectedAt => SortValue::Number(info.since.0),
+            Column::Subscriptions | Column::Queued | Column::Inflight => {
+                SortValue::Number(self.count_of(client, column))
+            }
+            Column::ClientId => text(&client.client_id),
+            Column::Node => text(node.unwrap_or_default()),
         }
     }
 
     /// The figures of a summary that change all the time.
-    fn count_of(&self, client: &Arc<ClientHandle>, column: &str) -> u64 {
+    fn count_of(&self, client: &Arc<ClientHandle>, column: Column) -> u64 {
         let (session, send_stats) = {
             let state = client.lock();
             (state.session, state.send_stats())
         };
         let in_flight = send_stats.in_flight as u64;
-        if column == "inflight" {
+        if column == Column::Inflight {
             return in_flight;
         }
         if let Some((shard, session)) = session {
             let store = self.broker.store.lock(shard);
             return store.session(session).map_or(0, |session| match column {
-                "queued" => session.queued().saturating_sub(in_flight),
+                Column::Queued => session.queued().saturating_sub(in_flight),
                 _ => session.subscription_count() as u64,
             });
         }
         match column {
-            "queued" => send_stats.waiting as u64,
+            Column::Queued => send_stats.waiting as u64,
             _ => client.subscriber.upgrade().map_or(0, |subscriber| subscriber.filters().len() as u64),
         }
     }

@@ -17,6 +17,24 @@ pub struct Order {
     pub descending: bool,
 }
 
+/// Makes the enum of a list's columns. A `match` on it says what each sorts by, so none can be left out.
+macro_rules! columns {
+    ($($variant:ident = $name:literal,)+) => {
+        #[derive(Clone, Copy, PartialEq, Eq)]
+        enum Column { $($variant,)+ }
+
+        impl Column {
+            const NAMES: &[&str] = &[$($name,)+];
+
+            /// The column that an order names, or the first one.
+            fn of(order: &Order) -> Self {
+                [$(Self::$variant,)+][Self::NAMES.iter().position(|name| *name == order.column).unwrap_or(0)]
+            }
+        }
+    };
+}
+pub(super) use columns;
+
 /// What an item is sorted by.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SortValue {

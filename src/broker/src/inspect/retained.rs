@@ -1,6 +1,7 @@
 //! Retained messages.
 
 use crate::Handle;
+use crate::inspect::order::columns;
 use crate::inspect::{Order, Page, SortValue, Sorting, Time};
 use crate::publish::internal::InternalPublish;
 use crate::topics::text_of;
@@ -75,6 +76,16 @@ pub struct UserProperty {
     pub value: String,
 }
 
+// What the list is sorted by. The OpenAPI document lists these.
+columns! {
+    Topic = "topic",
+    PayloadPreview = "payload_preview",
+    Bytes = "bytes",
+    Qos = "qos",
+    RetainedAt = "retained_at",
+    ExpiresAt = "expires_at",
+}
+
 impl Handle {
     /// Retained messages whose topics match `filter`, shard by shard, each in the order of its topics.
     ///
@@ -122,8 +133,8 @@ impl Handle {
         Ok(Page { items, next })
     }
 
-    /// The columns that [`Self::retained_by`] sorts by. The OpenAPI document lists them.
-    pub const RETAINED_COLUMNS: &[&str] = &["topic", "payload_preview", "bytes", "qos", "retained_at", "expires_at"];
+    /// The columns that [`Self::retained_by`] sorts by.
+    pub const RETAINED_COLUMNS: &[&str] = Column::NAMES;
 
     /// Retained messages whose topics match `filter`, sorted by a column; `None` if there are too many to sort.
     ///
@@ -136,19 +147,19 @@ impl Handle {
         cursor: Option<&str>,
         limit: usize,
     ) -> Result<Option<Page<RetainedSummary>>, TablesError> {
-        let mut sorting = Sorting::new(order, cursor, limit);
+        let (column, mut sorting) = (Column::of(order), Sorting::new(order, cursor, limit));
         let (mut from, mut seen) = (None, 0);
         for _ in 0..MAX_SORTED / SCANNED {
             let page = self.retained(filter, from.as_deref(), SCANNED)?;
             seen += page.items.len();
             for summary in page.items {
-                let value = match order.column.as_str() {
-                    "payload_preview" => SortValue::Text(summary.payload_preview.clone().unwrap_or_default()),
-                    "bytes" => SortValue::Number(summary.bytes as u64),
-                    "qos" => SortValue::Number(summary.qos.into()),
-                    "retained_at" => SortValue::Number(summary.retained_at.0.0),
-                    "expires_at" => SortValue::Number(summary.expires_at.map_or(u64::MAX, |at| at.0.0)),
-                    _ => SortValue::Text(summary.topic.clone()),
+                let value = match column {
+                    Column::PayloadPreview => SortValue::Text(summary.payload_preview.clone().unwrap_or_default()),
+                    Column::Bytes => SortValue::Number(summary.bytes as u64),
+                    Column::Qos => SortValue::Number(summary.qos.into()),
+                    Column::RetainedAt => SortValue::Number(summary.retained_at.0.0),
+                    Column::ExpiresAt => SortValue::Number(summary.expires_at.map_or(u64::MAX, |at| at.0.0)),
+                    Column::Topic => SortValue::Text(summary.topic.clone()),
                 };
                 sorting.offer(value, summary.topic.clone(), || summary);
             }

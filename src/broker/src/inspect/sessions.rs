@@ -1,6 +1,7 @@
 //! Persistent sessions, with and without a connection.
 
 use crate::Handle;
+use crate::inspect::order::columns;
 use crate::inspect::page::Paging;
 use crate::inspect::{Order, Page, SortValue, Sorting, SubscriptionOfClient, Time};
 use crate::outbound::client::CloseReason;
@@ -86,6 +87,18 @@ impl WillSummary {
     }
 }
 
+// What the list is sorted by. The OpenAPI document lists these.
+columns! {
+    ClientId = "client_id",
+    User = "user",
+    Connected = "connected",
+    ExpiresAt = "expires_at",
+    Queued = "queued",
+    QueuedBytes = "queued_bytes",
+    Subscriptions = "subscriptions",
+    Node = "node",
+}
+
 impl Handle {
     /// Persistent sessions, sorted by client identifier.
     #[must_use]
@@ -103,9 +116,8 @@ impl Handle {
         Page { items: items.collect(), next }
     }
 
-    /// The columns that [`Self::sessions_by`] sorts by. The OpenAPI document lists them.
-    pub const SESSION_COLUMNS: &[&str] =
-        &["client_id", "user", "connected", "expires_at", "queued", "queued_bytes", "subscriptions", "node"];
+    /// The columns that [`Self::sessions_by`] sorts by.
+    pub const SESSION_COLUMNS: &[&str] = Column::NAMES;
 
     /// Persistent sessions whose client identifiers contain `part`, sorted by a column.
     #[must_use]
@@ -116,10 +128,10 @@ impl Handle {
         cursor: Option<&str>,
         limit: usize,
     ) -> Page<SessionSummary> {
-        let mut sorting = Sorting::new(order, cursor, limit);
+        let (column, mut sorting) = (Column::of(order), Sorting::new(order, cursor, limit));
         let all = self.broker.routes.persistent();
         for subscriber in all.filter(|of| part.is_none_or(|part| of.client_id.contains(part))) {
-            let Some(value) = self.session_sort_value(&subscriber, &order.column) else { continue };
+            let Some(value) = self.session_sort_value(&subscriber, column) else { continue };
             sorting.offer(value, subscriber.client_id.to_string(), || Arc::clone(&subscriber));
         }
         let page = sorting.page();
@@ -127,25 +139,25 @@ impl Handle {
         Page { items: items.collect(), next: page.next }
     }
 
-    fn session_sort_value(&self, subscriber: &Subscriber, column: &str) -> Option<SortValue> {
-        if column == "node" {
-            return Some(SortValue::Text(self.node_of_subscriber(subscriber).unwrap_or_default()));
-        }
+    fn session_sort_value(&self, subscriber: &Subscriber, column: Column) -> Option<SortValue> {
+        // Before the lock of the shard is taken.
+        let node = if column == Column::Node { self.node_of_subscriber(subscriber) } else { None };
         let (shard, id) = subscriber.session?;
         let store = self.broker.store.lock(shard);
         let session = store.session(id)?;
         Some(match column {
-            "user" => SortValue::Text(session.user().map(|user| shown_user(user).to_owned()).unwrap_or_default()),
-            "connected" => SortValue::Number(session.attached().into()),
+            Column::User => SortValue::Text(session.user().map(|user| shown_user(user).to_owned()).unwrap_or_default()),
+            Column::Connected => SortValue::Number(session.attached().into()),
             // Those that do not end come last.
-            "expires_at" => {
+            Column::ExpiresAt => {
                 let expires = session.expires().filter(|_| !session.attached());
                 SortValue::Number(expires.map_or(u64::MAX, |at| at.0))
             }
-            "queued" => SortValue::Number(session.queued()),
-            "queued_bytes" => SortValue::Number(session.queued_bytes()),
-            "subscriptions" => SortValue::Number(session.subscription_count() as u64),
-            _ => SortValue::Text(session.client_id().to_string()),
+            Column::Queued => SortValue::Number(session.queued()),
+            Column::QueuedBytes => SortValue::Number(session.queued_bytes()),
+            Column::Subscriptions => SortValue::Number(session.subscription_count() as u64),
+            Column::ClientId => SortValue::Text(session.client_id().to_string()),
+            Column::Node => SortValue::Text(node.unwrap_or_default()),
         })
     }
 

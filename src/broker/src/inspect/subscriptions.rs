@@ -1,5 +1,6 @@
 //! Subscriptions and their clients.
 
+use crate::inspect::order::columns;
 use crate::inspect::page::Paging;
 use crate::inspect::{Order, Page, SortValue, Sorting};
 use crate::outbound::subscriber::Subscriber;
@@ -86,6 +87,14 @@ impl SubscriptionOfClient {
     }
 }
 
+// What the list is sorted by. The OpenAPI document lists these.
+columns! {
+    ClientId = "client_id",
+    Filter = "filter",
+    Qos = "qos",
+    Node = "node",
+}
+
 impl Handle {
     /// Subscriptions, sorted by client identifier and filter: all, those of one client, or those that match a topic.
     #[must_use]
@@ -120,8 +129,8 @@ impl Handle {
         paging.page()
     }
 
-    /// The columns that [`Self::subscriptions_by`] sorts by. The OpenAPI document lists them.
-    pub const SUBSCRIPTION_COLUMNS: &[&str] = &["client_id", "filter", "qos", "node"];
+    /// The columns that [`Self::subscriptions_by`] sorts by.
+    pub const SUBSCRIPTION_COLUMNS: &[&str] = Column::NAMES;
 
     /// The same subscriptions, sorted by a column.
     #[must_use]
@@ -133,20 +142,20 @@ impl Handle {
         cursor: Option<&str>,
         limit: usize,
     ) -> Page<SubscriptionSummary> {
-        let mut sorting = Sorting::new(order, cursor, limit);
+        let (column, mut sorting) = (Column::of(order), Sorting::new(order, cursor, limit));
         for subscriber in self.subscribers(client, topic) {
             let client_id = &subscriber.client_id;
-            let node = if order.column == "node" { self.node_of_subscriber(&subscriber) } else { None };
+            let node = if column == Column::Node { self.node_of_subscriber(&subscriber) } else { None };
             for subscription in self.filters_of(&subscriber) {
                 let parsed = topic::parse_filter(&subscription.filter);
                 if topic.is_some_and(|name| !parsed.is_ok_and(|parsed| topic::matches(parsed.filter, name))) {
                     continue;
                 }
-                let value = match order.column.as_str() {
-                    "filter" => SortValue::Text(subscription.filter.clone()),
-                    "qos" => SortValue::Number(subscription.qos.into()),
-                    "node" => SortValue::Text(node.clone().unwrap_or_default()),
-                    _ => SortValue::Text(client_id.to_string()),
+                let value = match column {
+                    Column::Filter => SortValue::Text(subscription.filter.clone()),
+                    Column::Qos => SortValue::Number(subscription.qos.into()),
+                    Column::Node => SortValue::Text(node.clone().unwrap_or_default()),
+                    Column::ClientId => SortValue::Text(client_id.to_string()),
                 };
                 // A cursor has one separator of its own.
                 let key = format!("{client_id}\n{}", subscription.filter);
