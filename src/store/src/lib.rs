@@ -146,7 +146,10 @@ impl Store {
         RecoveredStore::open(config)
     }
 
-    /// Submits `ops`, which become durable together or not at all, and calls `waiter` when they are applied.
+    /// Submits `ops`, and calls `waiter` when all of them are durable and applied.
+    ///
+    /// On a standalone node they are in one record of the journal, so a crash keeps all or none. In a cluster each
+    /// shard commits its own, and those of one shard can be durable without those of another.
     ///
     /// Never waits for a disk. After [`Store::stop`] `ops` are dropped and `waiter` is never called.
     pub fn submit(&self, ops: &mut Vec<(ShardId, Op)>, waiter: Option<Arc<dyn Waiter>>) -> Position {
