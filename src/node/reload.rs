@@ -237,20 +237,21 @@ impl NodeShared {
 
 fn warn_of_expiries(state: &State, now: Wall) {
     if let Some(until) = state.files.node_certificate_expires {
-        warn_of_expiry("cluster.certificate", until, now);
+        warn_of_expiry("cluster.certificate", None, until, now);
     }
     for listener in state.listeners.listeners() {
         if let Some(until) = listener.tls().and_then(|tls| tls.expires()) {
-            warn_of_expiry(&format!("listeners.{}", listener.name), until, now);
+            warn_of_expiry(&format!("listeners.{}", listener.name), Some(&listener.name), until, now);
         }
     }
 }
 
-fn warn_of_expiry(setting: &str, until: Wall, now: Wall) {
+fn warn_of_expiry(setting: &str, listener: Option<&str>, until: Wall, now: Wall) {
+    let listener = listener.map(tracing::field::display);
     if until <= now {
-        tracing::error!(setting, "a certificate has expired");
+        tracing::error!(listener, setting, "a certificate has expired");
     } else if until.0 < now.0 + EXPIRY_WARNING_DAYS * DAY_MILLIS {
         let days = (until.0 - now.0) / DAY_MILLIS;
-        tracing::warn!(setting, days, "a certificate expires soon");
+        tracing::warn!(listener, setting, days, "a certificate expires soon");
     }
 }

@@ -163,7 +163,7 @@ fn a_certificate_that_comes_by_a_reload_is_told_to_expire_soon() {
     broker.write("crt", &brief.certificate);
     broker.write("key", &brief.key);
     broker.reload();
-    broker.wait_log(&["a certificate expires soon", "listeners.second", "days=3"]);
+    broker.wait_log(&["a certificate expires soon", "listener=second", "listeners.second", "days=3"]);
 }
 
 #[test]
