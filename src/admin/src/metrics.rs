@@ -7,8 +7,8 @@ use super::{BRIDGE_STATES, BridgeRule, BridgeStatus, Carried, ListenerStatus};
 use crate::alerts::{Alert, KINDS};
 use crate::users::Summary;
 use nightjar_backup::BackupStatus;
-use nightjar_broker::DropReason;
 use nightjar_broker::inspect::Snapshot;
+use nightjar_broker::{DropReason, Totals};
 use nightjar_cluster::Status;
 use nightjar_store::{Health, Latency};
 use std::fmt::Write as _;
@@ -301,13 +301,22 @@ pub fn manual() -> String {
     for reason in DropReason::ALL {
         let _ = writeln!(text, "- `{}`: {}", reason.name(), reason.meaning());
     }
+    for (heading, label, group) in
+        [("Reasons for refusals", "reason", "refused_"), ("Actions that are denied", "action", "denied_")]
+    {
+        let _ = writeln!(text, "\n## {heading}\n\nThe label `{label}` of `nightjar_{group}total` is one of these.\n");
+        for (name, meaning) in Totals::MEANINGS {
+            if let Some(value) = name.strip_prefix(group) {
+                let _ = writeln!(text, "- `{value}`: {meaning}");
+            }
+        }
+    }
     text
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nightjar_broker::Totals;
 
     #[test]
     fn metric_names_follow_the_conventions() {

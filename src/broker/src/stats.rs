@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 macro_rules! counters {
     (
-        { $($(#[$doc:meta])* $name:ident,)* }
+        { $(#[doc = $doc:literal] $name:ident,)* }
         $($variant:ident, $dropped:ident, $label:literal, $meaning:literal, $why:literal;)*
     ) => {
         /// One thread's counters; also the shape of their sums (see [`Totals`]).
         #[derive(Debug, Default)]
         pub(crate) struct Stats {
-            $($(#[$doc])* pub(crate) $name: AtomicU64,)*
+            $(#[doc = $doc] pub(crate) $name: AtomicU64,)*
             // Private: only `dropped` counts in these.
             $($dropped: AtomicU64,)*
         }
@@ -31,11 +31,14 @@ macro_rules! counters {
         /// The sums of all threads' counters at one time.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct Totals {
-            $($(#[$doc])* pub $name: u64,)*
+            $(#[doc = $doc] pub $name: u64,)*
             $(#[doc = concat!("Messages dropped. ", $meaning)] pub $dropped: u64,)*
         }
 
         impl Totals {
+            /// What each counter counts, by its name, but for those of dropped messages.
+            pub const MEANINGS: &[(&str, &str)] = &[$((stringify!($name), $doc.trim_ascii()),)*];
+
             /// Every counter by its name.
             #[must_use]
             pub fn each(&self) -> Vec<(&'static str, u64)> {
@@ -79,7 +82,7 @@ crate::drop_reason::drop_reasons!(counters, {
     denied_publish,
     /// Filters in SUBSCRIBE packets that were refused for want of a right.
     denied_subscribe,
-    /// CONNECT packets refused: credentials.
+    /// CONNECT packets refused: the credentials are missing or wrong, or cannot be checked.
     refused_credentials,
     /// CONNECT packets refused: the session belongs to another user.
     refused_owner,
