@@ -37,7 +37,6 @@ test-clients:
 
 # docker-compose.yml and the image, on this machine's Docker or one of its own.
 test-containers:
-	$(CARGO) build --release $(CARGOFLAGS)
 	NIGHTJAR_DOCKER=1 $(CARGO) test $(CARGOFLAGS) --test deploy -- --nocapture
 
 # Read-only checks: format, lints, and what the dependencies bring in (if cargo-deny is installed). They need no network.

@@ -5,15 +5,15 @@
 //! `NIGHTJAR_DOCKER=1`.
 
 use crate::engine::{Engine, run, success};
+use crate::manual;
 use crate::pods::pods_form_a_cluster;
 use crate::prometheus::{prometheus_reports_a_missing_node, prometheus_scrapes_all_targets};
-use crate::read;
 use crate::support::{secs, wait_until};
-use crate::up::{NIGHTJAR, NODES, Up};
+use crate::up::{NIGHTJAR, NODES, Running, Up};
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 const ENABLE_VARIABLE: &str = "NIGHTJAR_DOCKER";
 
@@ -61,18 +61,20 @@ fn the_deployment_works() {
         return;
     }
     let up = Up::prepare();
+    manual::build_the_image(&up);
     the_image_alone(&up.engine);
+    manual::one_container(&up);
     pods_form_a_cluster(&up);
-    secrets_are_created_once(&up);
-    up.up();
 
-    the_manuals_output_is_correct(&up);
+    manual::start_compose(&up);
+    secrets_are_kept(&up);
     haproxy_spreads_clients_and_passes_their_addresses(&up);
     the_admin_apis_are_reachable(&up);
     prometheus_scrapes_all_targets(&up);
     a_killed_node_is_restarted(&up);
     clients_continue_without_one_node(&up);
     data_survives_a_restart(&up);
+    manual::operate_compose(&up);
 
     run(up.compose().args(["down", "-v", "-t", "10"]));
     let filter = format!("label=com.docker.compose.project={}", up.project);
@@ -97,23 +99,15 @@ fn the_image_alone(engine: &Engine) {
     assert_eq!(changed, "");
 }
 
-fn secrets_are_created_once(up: &Up) {
+fn secrets_are_kept(up: &Up) {
     let all = || -> BTreeMap<_, _> {
         let files = fs::read_dir(up.secrets()).unwrap().map(|file| file.unwrap().path());
         files.map(|path| (path.clone(), fs::read(path).unwrap())).collect()
     };
-    up.make_secrets();
     assert_eq!(fs::metadata(up.secrets()).unwrap().permissions().mode() & 0o777, 0o700);
     let first = all();
-    up.make_secrets();
+    run(&mut up.shell("sh deploy/compose/secrets.sh"));
     assert!(first == all(), "another run has changed them");
-}
-
-/// Sends a message through node 2 to mosquitto, and one back.
-fn the_manuals_output_is_correct(up: &Up) {
-    let shown = up.show();
-    assert_eq!(shown.lines().count(), 4, "{shown}");
-    assert!(read("docs/deployment.md").contains(&format!("```text\n{shown}\n```")), "{shown}");
 }
 
 fn through_a_node_to_mosquitto_and_back(up: &Up, node: usize, round: &str) {
@@ -149,16 +143,6 @@ fn haproxy_spreads_clients_and_passes_their_addresses(up: &Up) {
     }
     let wrong = up.client("mosquitto_pub", up.ports.mqtt, "wrong");
     assert!(!publishes(wrong, "x", "x"), "a wrong password came in");
-}
-
-/// A process that is killed when this is dropped.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 fn the_admin_apis_are_reachable(up: &Up) {

@@ -103,10 +103,13 @@ impl Engine {
         self.program("docker")
     }
 
+    pub(crate) fn has_compose_plugin(&self) -> bool {
+        works(self.docker().args(["compose", "version"]))
+    }
+
     /// `docker compose`, or Debian's `docker-compose`.
     pub(crate) fn compose(&self) -> Command {
-        let mut plugin = self.docker();
-        if works(plugin.args(["compose", "version"])) {
+        if self.has_compose_plugin() {
             let mut command = self.docker();
             command.arg("compose");
             return command;

@@ -5,7 +5,11 @@
 mod compose;
 mod engine;
 mod files;
+mod manual;
 mod metrics;
+#[path = "../manual/pages.rs"]
+#[expect(dead_code, reason = "only one page is read here")]
+mod pages;
 mod pods;
 mod prometheus;
 mod up;

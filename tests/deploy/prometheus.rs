@@ -57,8 +57,10 @@ pub(crate) fn prometheus_reports_a_missing_node(up: &Up) {
         let alerts = alerts(up);
         alerts.contains("NightjarDown") && alerts.contains("NightjarNodesDown")
     });
-    let alerts = alerts(up);
-    assert!(!alerts.iter().any(|name| name.contains("Bridge") || name.contains("OutOfTouch")), "{alerts:?}");
+    // A scrape between the loss and the takeover leaves these pending until the next one.
+    wait_until("nothing alerts of the bridge or the quorum", secs(45), || {
+        !alerts(up).iter().any(|name| name.contains("Bridge") || name.contains("OutOfTouch"))
+    });
 }
 
 /// Firing and pending alerts, without those about this machine's disk.

@@ -7,11 +7,11 @@ use serde_json::Value;
 use std::fs;
 use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Child, Command};
 
 /// The image for the binary has only `debian:bookworm-slim` and certificates. HAProxy and mosquitto use another image,
 /// so missing libraries of the binary would be noticed.
-const RUN: &str = "nightjar-test/run:1";
+pub(crate) const RUN: &str = "nightjar-test/run:1";
 const TOOLS: &str = "nightjar-test/tools:1";
 const PROMETHEUS: &str = "nightjar-test/prometheus:1";
 pub(crate) const NIGHTJAR: &str = "nightjar-test/nightjar:1";
@@ -27,11 +27,11 @@ pub(crate) struct Up {
 }
 
 impl Up {
-    /// An engine with images that are built here. No service is started yet.
+    /// An engine with all images but Nightjar's. No service is started yet.
     pub(crate) fn prepare() -> Self {
         let engine = Engine::find();
         let tree = tree(engine.folder());
-        images(&engine, &tree);
+        images(&engine);
         Self { engine, ports: Ports::free(), project: format!("nightjar-test-{}", std::process::id()), tree }
     }
 
@@ -48,18 +48,18 @@ impl Up {
         command.env("PROMETHEUS_IMAGE", PROMETHEUS);
     }
 
-    pub(crate) fn make_secrets(&self) {
-        let mut script = self.engine.program("sh");
-        Self::with_images(&mut script);
-        run(script.arg(self.tree.join("deploy/compose/secrets.sh")));
-    }
-
-    /// The output of `show.sh`.
-    #[track_caller]
-    pub(crate) fn show(&self) -> String {
-        let mut script = self.engine.program("sh");
-        Self::with_images(&mut script);
-        run(script.arg(self.tree.join("deploy/compose/show.sh")).env("COMPOSE_PROJECT_NAME", &self.project))
+    /// A line for the shell, at the top of the tree, with the test's project, images and ports.
+    pub(crate) fn shell(&self, line: &str) -> Command {
+        // A test has no terminal.
+        let mut line = line.replace("docker compose exec ", "docker compose exec -T ");
+        if line.contains("docker compose ") && !self.engine.has_compose_plugin() {
+            line = line.replace("docker compose ", "docker-compose ");
+        }
+        let mut shell = self.engine.program("bash");
+        shell.args(["-ec", &line]).current_dir(&self.tree).env("COMPOSE_PROJECT_NAME", &self.project);
+        Self::with_images(&mut shell);
+        self.ports.tell(&mut shell);
+        shell
     }
 
     /// With all profiles: Prometheus is only started by its own.
@@ -192,6 +192,16 @@ impl Drop for Up {
     }
 }
 
+/// A process that is killed when this is dropped.
+pub(crate) struct Running(pub(crate) Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
 /// The build context of the images: the deployment's files, with the tested binary in place of a release.
 fn tree(folder: &Path) -> PathBuf {
     let tree = folder.join("tree");
@@ -205,7 +215,7 @@ fn tree(folder: &Path) -> PathBuf {
     tree
 }
 
-fn images(engine: &Engine, tree: &Path) {
+fn images(engine: &Engine) {
     engine.debian(RUN, "ca-certificates", None, |_| ());
     engine.debian(PROMETHEUS, "prometheus,wget", Some("prometheus"), |_| ());
     engine.debian(TOOLS, "ca-certificates,haproxy,mosquitto,mosquitto-clients", None, |root| {
@@ -215,7 +225,4 @@ fn images(engine: &Engine, tree: &Path) {
         fs::create_dir_all(root.join("mosquitto/config")).unwrap();
         chown(&data, Some(1883), Some(1883)).unwrap();
     });
-    let mut build = engine.docker();
-    build.args(["build", "--target", "prebuilt", "--build-arg", &format!("RUN_IMAGE={RUN}"), "-t", NIGHTJAR, "-f"]);
-    run(build.arg(tree.join("deploy/docker/Dockerfile")).arg(tree));
 }

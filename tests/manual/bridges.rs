@@ -1,5 +1,6 @@
 //! The pages about bridges.
 
+use crate::grammar::sentences;
 use crate::reader::Reader;
 
 pub(crate) fn first_bridge(reader: &Reader) {
@@ -21,6 +22,12 @@ pub(crate) fn first_bridge(reader: &Reader) {
     let rules = r#"topics = ['# out 1 "" a/', '# in 1 b/ ""']"#;
     reader.shell.write("loop.toml", &format!("[bridges.hub]\naddress = \"mqtt://hub.example\"\n{rules}\n"));
     reader.shell.start("nightjar check-config --config loop.toml").prints(reader.take("text bridges.hub").text.trim());
+
+    let words = [("PATTERN", "a/#"), ("QOS", "1"), ("LOCAL", "here/"), ("REMOTE", "there/")];
+    for rule in sentences(&reader.take("text PATTERN").text, &words) {
+        let bridge = format!("[bridges.hub]\naddress = 'mqtt://hub.example'\ntopics = ['{rule}']\n");
+        reader.enter(&format!("echo \"{bridge}\" > rule.toml; nightjar check-config --config rule.toml"));
+    }
 
     reader.shell.write("rules", &reader.take("text allow user").text);
     reader.enter("nightjar check-config --set access.rules=rules");

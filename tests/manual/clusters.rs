@@ -4,8 +4,6 @@ use crate::reader::Reader;
 use crate::sandbox::Job;
 use crate::support::{ms, secs, wait_until};
 use serde_json::Value;
-use std::fs;
-use yaml_rust2::YamlLoader;
 
 /// Starts a node at the address of its host `nodeN`, with its data in `dataN`.
 fn start(reader: &Reader, number: usize, config: &str) -> Job {
@@ -122,28 +120,4 @@ pub(crate) fn alerts(reader: &Reader) {
 
     reader.shell.until("nightjar ctl status | grep '3 things'");
     reader.follow("console $ nightjar ctl status");
-}
-
-/// There is no Kubernetes here: of `kubectl`, only the files for its Secrets are checked.
-pub(crate) fn kubernetes(reader: &Reader) {
-    for step in
-        ["sh nightjar passwd add", "sh cp nightjar-cluster-ca.key"].map(|at| reader.take(at).steps()).iter().flatten()
-    {
-        if step.command.starts_with("kubectl") {
-            for file in step.command.split(' ').filter_map(|word| word.strip_prefix("--from-file=")) {
-                reader.enter(&format!("test -s {file} && test ! -e {file}/cluster-ca.key"));
-            }
-        } else {
-            reader.step(step);
-        }
-    }
-    reader.enter("test -s tls/nightjar-4.nightjar-nodes.pem");
-
-    let certificate = YamlLoader::load_from_str(&reader.take("yaml apiVersion: cert-manager").text).unwrap();
-    let manifest = |name: &str| fs::read_to_string(format!("deploy/kubernetes/{name}.yaml")).unwrap();
-    let secret = certificate[0]["spec"]["secretName"].as_str().unwrap();
-    assert!(manifest("statefulset").contains(&format!("secretName: {secret}\n")));
-    let hosts = certificate[0]["spec"]["dnsNames"].as_vec().unwrap().iter();
-    let nodes: Vec<String> = hosts.map(|host| format!("{}:7883", host.as_str().unwrap())).collect();
-    assert!(manifest("configmap").contains(&format!("nodes = {nodes:?}")));
 }

@@ -1,4 +1,4 @@
-//! What the manual's commands name exists, also where they are not run: in running text, and behind Docker, cargo or make.
+//! What the manual's commands name exists, also where they are not run: in running text, behind Docker, and in drawings.
 
 use crate::pages;
 use crate::support::broker::program;
@@ -13,7 +13,7 @@ fn in_examples(page: &str) -> Vec<String> {
 }
 
 /// The commands of all pages, and all that their text has in backticks, each with a page.
-fn all() -> BTreeMap<String, String> {
+pub(crate) fn all() -> BTreeMap<String, String> {
     let mut all = BTreeMap::new();
     for page in pages::all() {
         let text = fs::read_to_string(&page).unwrap();
@@ -24,7 +24,7 @@ fn all() -> BTreeMap<String, String> {
 }
 
 /// The arguments of `program` in a command, if that starts it.
-fn arguments<'c>(command: &'c str, program: &str) -> Option<Vec<&'c str>> {
+pub(crate) fn arguments<'c>(command: &'c str, program: &str) -> Option<Vec<&'c str>> {
     let is_prefix = |word: &&str| word.contains('=') || ["sudo", "-E", "env"].contains(word);
     let mut words = command.split_whitespace().skip_while(is_prefix);
     (words.next()? == program).then(|| words.collect())
@@ -60,74 +60,6 @@ fn the_commands_of_nightjar_exist() {
 }
 
 #[test]
-fn the_targets_of_make_exist() {
-    let (makefile, long) = (fs::read_to_string("Makefile").unwrap(), fs::read_to_string("tests/long.sh").unwrap());
-    let targets: Vec<&str> =
-        makefile.lines().find_map(|line| line.strip_prefix(".PHONY: ")).unwrap().split(' ').collect();
-    let mut seen = 0;
-    for (command, page) in all() {
-        for word in arguments(&command, "make").into_iter().flatten().take_while(|word| !word.starts_with("ARCH=")) {
-            let exists = word
-                .strip_prefix("PART=")
-                .map_or(targets.contains(&word), |part| long.contains(&format!("\n{part}()")));
-            assert!(exists, "{page}: {command}");
-            seen += 1;
-        }
-    }
-    assert!(seen > 15, "{seen}");
-}
-
-/// The names of the functions, modules and files in a folder of sources.
-fn names_in(folder: &Path) -> String {
-    let mut names = String::new();
-    for path in fs::read_dir(folder).unwrap().map(|file| file.unwrap().path()) {
-        if path.is_dir() {
-            names += &names_in(&path);
-        } else if path.extension().is_some_and(|ending| ending == "rs") {
-            let text = fs::read_to_string(&path).unwrap();
-            let lines = text.lines().filter(|line| line.contains("fn ") || line.contains("mod "));
-            names.extend(lines.filter_map(|line| line.split('(').next()).chain(path.to_str()));
-        }
-    }
-    names
-}
-
-#[test]
-fn the_tests_examples_and_profiles_of_cargo_exist() {
-    let manifest = fs::read_to_string("Cargo.toml").unwrap();
-    let mut seen = 0;
-    for (command, page) in all() {
-        let Some(words) = arguments(&command, "cargo") else { continue };
-        let (mut package, mut sources) = (String::from("."), String::from("src"));
-        let mut words = words.iter().skip(1).take_while(|word| **word != "--");
-        while let Some(&word) = words.next() {
-            let mut value = || *words.next().unwrap();
-            let exists = match word {
-                "-p" => {
-                    package = value().replace("nightjar-", "src/");
-                    sources.clone_from(&package);
-                    Path::new(&package).is_dir()
-                }
-                "--test" => {
-                    sources = format!("{package}/tests/{}", value());
-                    Path::new(&sources).is_dir() || Path::new(&format!("{sources}.rs")).is_file()
-                }
-                "--example" => Path::new(&format!("{package}/examples/{}.rs", value())).is_file(),
-                "--profile" => manifest.contains(&format!("[profile.{}]", value())),
-                filter if command.contains("cargo test") && !filter.starts_with('-') => {
-                    let names = names_in(Path::new(&sources));
-                    filter.split("::").all(|name| names.contains(name))
-                }
-                _ => continue,
-            };
-            assert!(exists, "{page}: `{word}` in {command}");
-            seen += 1;
-        }
-    }
-    assert!(seen > 20, "{seen}");
-}
-
-#[test]
 fn the_files_of_the_repository_exist() {
     let mut seen = 0;
     for (command, page) in all() {
@@ -139,6 +71,31 @@ fn the_files_of_the_repository_exist() {
         }
     }
     assert!(seen > 20, "{seen}");
+}
+
+#[test]
+fn the_folders_and_calls_in_the_drawings_of_the_architecture_exist() {
+    let drawings = pages::blocks("docs/dev/architecture.md");
+    let drawing = |beginning: &str| &drawings.iter().find(|block| block.begins(beginning)).unwrap().text;
+    let drawn: BTreeSet<&str> =
+        drawing("text 8  src/").split([' ', ',', '\n']).filter(|word| word.starts_with("src/")).collect();
+    assert!(drawn.iter().all(|path| Path::new(path).exists()), "{drawn:?}");
+    for folder in fs::read_dir("src").unwrap().map(|entry| entry.unwrap().path()) {
+        let is_drawn = drawn.contains(&*format!("{}/", folder.display()));
+        assert!(is_drawn || !folder.join("Cargo.toml").exists(), "{} is in no layer", folder.display());
+    }
+
+    for line in drawing("text  1  broker/").lines() {
+        let columns: Vec<&str> = line.split("  ").map(str::trim).filter(|column| !column.is_empty()).collect();
+        let (package, files) = columns[1].split_once('/').unwrap();
+        let first = Path::new("src").join(package).join("src").join(files.split(", ").next().unwrap());
+        let files = files.split(", ").map(|file| first.with_file_name(Path::new(file).file_name().unwrap()));
+        let source: String = files.map(|file| fs::read_to_string(file).expect(line)).collect();
+        for name in columns[2].split([' ', ',', ':', '→']).filter(|name| !name.is_empty()) {
+            let call = if name.starts_with(char::is_uppercase) { "" } else { "(" };
+            assert!(source.contains(&format!("{name}{call}")), "`{name}` in {line}");
+        }
+    }
 }
 
 #[test]

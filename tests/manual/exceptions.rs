@@ -12,15 +12,19 @@ pub(crate) enum Tested {
     ByCheckConfig,
     /// Another test reads it from the page, and runs it.
     Elsewhere,
-    /// Nothing runs it. `commands` checks that what it names exists.
-    NamesOnly,
-    /// It is no command, and nothing can load it.
+    /// It builds, or starts tests. `builds` checks that it selects a target, or tests that would run.
+    BySelection,
+    /// Nothing runs it. `commands` checks that the files that it names exist.
     Not,
+    /// It is no example.
+    Drawing,
 }
 
-use Tested::{Elsewhere, NamesOnly, Not};
+use Tested::{Drawing, Elsewhere, Not};
 
 const API: &str = "tests/interop/api.rs";
+/// Part of `make test-containers`.
+const DOCKER: &str = "tests/deploy/manual.rs";
 const README: &str = "tests/interop/readme.rs";
 /// Part of `make test-packages`.
 const PACKAGE: &str = "tests/package/manual.py";
@@ -28,31 +32,28 @@ const PACKAGE: &str = "tests/package/manual.py";
 /// The page, how the blocks begin, and the test that runs them or the reason why none does.
 const EXCEPTIONS: &[(&str, &str, Tested, &str)] = &[
     ("README.md", "sh mosquitto_sub", Elsewhere, README),
-    ("docs/access-rules.md", "text allow|deny", Not, "a grammar"),
     ("docs/api.md", "console ", Elsewhere, API),
     ("docs/backup-and-upgrade.md", "sh nightjar serve --data first", Elsewhere, "tests/backup/manual.rs"),
-    ("docs/backup-and-upgrade.md", "ini [Service]", Not, "for systemd"),
+    ("docs/backup-and-upgrade.md", "ini [Service]", Elsewhere, PACKAGE),
     ("docs/bridges-operating.md", "console ", Elsewhere, API),
-    ("docs/bridges.md", "text PATTERN", Not, "a grammar"),
     ("docs/browser-clients.md", "js ", Elsewhere, README),
     ("docs/cluster.md", "sh sudo install", Elsewhere, PACKAGE),
     ("docs/cluster.md", "sh sudo systemctl disable", Elsewhere, PACKAGE),
-    ("docs/deployment.md", "sh docker ", NamesOnly, "needs Docker; `make test-containers` does the like"),
-    ("docs/deployment.md", "sh echo secret | docker", NamesOnly, "needs Docker"),
-    ("docs/deployment.md", "sh sh deploy/compose", NamesOnly, "needs Docker; `make test-containers` does the like"),
-    ("docs/deployment.md", "sh cd deploy/compose", NamesOnly, "needs Docker; `make test-containers` does the like"),
-    ("docs/deployment.md", "text published at", Elsewhere, "tests/deploy/compose.rs"),
-    ("docs/deployment.md", "sh kubectl ", NamesOnly, "needs Kubernetes"),
+    ("docs/deployment.md", "sh docker ", Elsewhere, DOCKER),
+    ("docs/deployment.md", "sh echo secret | docker", Elsewhere, DOCKER),
+    ("docs/deployment.md", "sh sh deploy/compose", Elsewhere, DOCKER),
+    ("docs/deployment.md", "sh cd deploy/compose", Elsewhere, DOCKER),
+    ("docs/deployment.md", "text published at", Elsewhere, DOCKER),
     ("docs/install.md", "console $ make packages", Elsewhere, PACKAGE),
     ("docs/install.md", "sh sudo nightjar passwd", Elsewhere, PACKAGE),
-    ("docs/install.md", "console $ cargo install", NamesOnly, "a build; `make test-packages` does the like"),
+    ("docs/install.md", "console $ cargo install", Elsewhere, "tests/package/run.sh"),
     ("docs/migrating-from-mosquitto.md", "console $ sudo nightjar import", Elsewhere, PACKAGE),
     ("docs/transports.md", "text listen mqtt", Elsewhere, PACKAGE),
     ("docs/transports.md", "text     option httpchk", Elsewhere, PACKAGE),
-    ("docs/dev/architecture.md", "text ", Not, "drawings"),
-    ("docs/dev/releasing.md", "console $ sudo ", NamesOnly, "installs packages"),
-    ("docs/dev/testing.md", "sh sudo apt", NamesOnly, "installs packages"),
-    ("docs/dev/testing.md", "sh node tests/page", NamesOnly, "starts other tests"),
+    ("docs/dev/architecture.md", "text ", Drawing, "of the code"),
+    ("docs/dev/releasing.md", "console $ sudo ", Not, "installs compilers on the machine"),
+    ("docs/dev/testing.md", "sh sudo apt", Not, "installs Docker on the machine"),
+    ("docs/dev/testing.md", "sh node tests/page/screens", Not, "replaces the pictures; tests/page.rs runs the scripts"),
 ];
 
 /// Whether a command builds something or starts other tests.
@@ -65,7 +66,9 @@ pub(crate) fn tested(block: &Block) -> Tested {
     match exception {
         Some(&(_, _, how, _)) => how,
         None if block.language == "toml" => Tested::ByCheckConfig,
-        None if block.language == "sh" && block.steps().iter().all(|step| is_build(&step.command)) => NamesOnly,
+        None if block.language == "sh" && block.steps().iter().all(|step| is_build(&step.command)) => {
+            Tested::BySelection
+        }
         None => Tested::ByWalk,
     }
 }

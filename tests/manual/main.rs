@@ -4,9 +4,12 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod bridges;
+mod builds;
 mod clusters;
 mod commands;
 mod exceptions;
+mod grammar;
+mod kubernetes;
 mod operation;
 mod pages;
 mod reader;
@@ -45,7 +48,8 @@ walks! {
     "docs/configuration.md" => operation::configuration,
     "docs/ctl.md" => operation::ctl,
     "docs/dashboard.md" => operation::dashboard,
-    "docs/deployment.md" => clusters::kubernetes,
+    "docs/deployment.md" => kubernetes::pods,
+    "docs/dev/testing.md" => operation::stand_in_for_the_dashboard,
     "docs/dynamic-security.md" => security::dynamic_security,
     "docs/install.md" => operation::install,
     "docs/metrics.md" => operation::metrics,

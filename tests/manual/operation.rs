@@ -1,6 +1,9 @@
 //! The pages about one node: setting it up, asking it, moving its data.
 
 use crate::reader::Reader;
+use crate::support::need;
+use std::env;
+use std::process::Command;
 use yaml_rust2::YamlLoader;
 
 pub(crate) fn api(reader: &Reader) {
@@ -59,6 +62,14 @@ pub(crate) fn dashboard(reader: &Reader) {
     reader.enter("nightjar serve");
     let token = reader.follow("sh cat")[0].output();
     reader.enter(&format!("curl -f -H 'Authorization: Bearer {}' http://127.0.0.1:9883/api/v1/log", token.trim()));
+}
+
+pub(crate) fn stand_in_for_the_dashboard(reader: &Reader) {
+    need("Node.js", Command::new("node").arg("--version").output().is_ok());
+    let (top, command) = (env::current_dir().unwrap(), reader.take("sh node tests/page/fake").text);
+    let stand_in = reader.shell.start(&format!("cd '{}'; {command}", top.display()));
+    stand_in.prints("http://127.0.0.1:8000, token \"fake\"");
+    reader.enter("curl -f http://127.0.0.1:8000/").prints("<title>Nightjar</title>");
 }
 
 pub(crate) fn install(reader: &Reader) {

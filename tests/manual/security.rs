@@ -1,5 +1,6 @@
 //! The pages about who may connect, and what each may do.
 
+use crate::grammar::sentences;
 use crate::reader::Reader;
 use crate::support::{Broker, Connect};
 use serde_json::Value;
@@ -11,6 +12,17 @@ pub(crate) fn access_rules(reader: &Reader) {
     reader.shell.write("/etc/nightjar/rules", &reader.take("text group").text);
     reader.enter("nightjar serve --config nightjar.toml");
     reader.follow("console $ nightjar ctl acl test");
+
+    let grammar = reader.take("text allow|deny").text;
+    let mut rules = Vec::new();
+    for who in ["everyone", "anonymous", "authenticated", "user \"a b\"", "client gw-*", "group operators"] {
+        for action in ["publish", "retain", "subscribe", "share", "receive", "all"] {
+            let words = [("WHO", who), ("ACTION", action), ("FILTER", "a/#"), ("N", "1"), ("M", "2")];
+            rules.extend(sentences(&grammar, &words));
+        }
+    }
+    reader.shell.write("/etc/nightjar/rules", &rules.join("\n"));
+    reader.enter("nightjar check-config --config nightjar.toml");
 }
 
 pub(crate) fn authentication(reader: &Reader) {

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Follow the recipes of the manual, as they stand there, on machines with systemd. `run.sh container` calls this.
 
-    manual.py DEBIAN PACKAGE [package|move|move_with_obstacles|move_by_hand|balancer|cluster]...
+    manual.py DEBIAN PACKAGE [package|backups|move|move_with_obstacles|move_by_hand|balancer|cluster]...
 
 DEBIAN is a folder with Debian, systemd, mosquitto and HAProxy; it is not changed.
 """
@@ -133,6 +133,26 @@ def package(start):
     assert receives(broker, *ANN, "-t", "kept") == "hello", "an upgrade keeps configuration and data"
     broker.run("sudo apt-get purge -y nightjar")
     assert broker.run("sudo find /etc /var/lib /var/log /usr/bin -maxdepth 1 -name 'nightjar*'") == ""
+
+
+def backups(start):
+    """The service writes to a folder for backups only with the lines that the manual adds to its unit."""
+    broker = start("broker")
+    install(broker)
+    config, lines_of_unit = blocks("backup-and-upgrade.md", "Backups by themselves")
+    folder = re.search('folder = "(.*)"', config)[1]
+    broker.run("sudo install -d -o nightjar " + folder)
+    broker.write(CONFIG, broker.read(CONFIG) + re.sub('every = ".*"', 'every = "1s"', config))
+    broker.works("sudo systemctl restart nightjar")
+    wait_until("the folder is refused", lambda: re.search(folder + ".*read-only", broker.run("sudo journalctl -u nightjar"), re.I))
+    assert broker.run("ls " + folder) == ""
+
+    # What `systemctl edit` does, which needs a terminal.
+    broker.run("sudo mkdir /etc/systemd/system/nightjar.service.d")
+    broker.write("/etc/systemd/system/nightjar.service.d/override.conf", lines_of_unit)
+    assert broker.run("sudo systemd-analyze verify --man=no nightjar.service") == ""
+    broker.run("sudo systemctl daemon-reload && sudo systemctl restart nightjar")
+    wait_until("a backup is made", lambda: broker.works("ls %s/*.backup" % folder))
 
 
 def with_mosquitto(start):
@@ -299,7 +319,7 @@ def cluster(start):
     assert knocks(balancer)
 
 
-RECIPES = {recipe.__name__: recipe for recipe in (package, move, move_with_obstacles, move_by_hand, balancer, cluster)}
+RECIPES = {recipe.__name__: recipe for recipe in (package, backups, move, move_with_obstacles, move_by_hand, balancer, cluster)}
 
 
 def main():

@@ -61,8 +61,9 @@ try_arm64() {
 }
 
 try_git() {
-    cargo install --quiet --git "file://$PWD" --root "$work/git" --locked nightjar
-    sends_a_message "$work/git/bin/nightjar" serve --data "$work/data-git"
+    { read -r -a install && read -r program; } < <(sed -n '/^\$ cargo install /,+1s/^\$ //p' "docs/install.md")
+    "${install[@]/#https:*/file://$PWD}" --quiet --root "$work/git"
+    sends_a_message "$work/git/bin/$program" --data "$work/data-git"
 }
 
 # What would be uploaded: every crate packed, unpacked elsewhere, and built from there alone.

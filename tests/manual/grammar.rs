@@ -1,0 +1,34 @@
+//! The sentences of a grammar as the manual writes it: `[…]` may be left out, and `a|b` is either.
+
+/// Every sentence, with these words in place of the grammar's names for them.
+pub(crate) fn sentences(grammar: &str, words: &[(&str, &str)]) -> Vec<String> {
+    let fill = |sentence: String| words.iter().fold(sentence, |sentence, (name, word)| sentence.replace(name, word));
+    forms(grammar.trim()).into_iter().map(fill).collect()
+}
+
+fn forms(grammar: &str) -> Vec<String> {
+    let choices: Vec<String> = if let Some((front, rest)) = grammar.rsplit_once('[') {
+        let (optional, back) = rest.split_once(']').unwrap();
+        vec![format!("{front}{optional}{back}"), format!("{}{back}", front.trim_end())]
+    } else if let Some(word) = grammar.split(' ').find(|word| word.contains('|')) {
+        // In `key=a|b` the values are the choice.
+        let values = word.rsplit('=').next().unwrap();
+        values.split('|').map(|value| grammar.replacen(values, value, 1)).collect()
+    } else {
+        return vec![grammar.to_owned()];
+    };
+    let mut forms: Vec<String> = choices.iter().flat_map(|choice| forms(choice)).collect();
+    forms.sort();
+    forms.dedup();
+    forms
+}
+
+#[test]
+fn a_grammar_has_each_choice_and_each_omission() {
+    let all = sentences("A [b|c [d]] [k=x|y]", &[("A", "a")]);
+    let fronts = ["a", "a b", "a b d", "a c", "a c d"];
+    let mut expected: Vec<String> =
+        fronts.iter().flat_map(|front| ["", " k=x", " k=y"].map(|end| format!("{front}{end}"))).collect();
+    expected.sort();
+    assert_eq!(all, expected);
+}
