@@ -153,6 +153,8 @@ def backups(start):
     assert broker.run("sudo systemd-analyze verify --man=no nightjar.service") == ""
     broker.run("sudo systemctl daemon-reload && sudo systemctl restart nightjar")
     wait_until("a backup is made", lambda: broker.works("ls %s/*.backup" % folder))
+    broker.run("sudo nightjar ctl backup by-hand.backup")
+    assert broker.run("systemctl show -P NRestarts nightjar") == "0\n", "the filter of system calls has ended it"
 
 
 def with_mosquitto(start):
