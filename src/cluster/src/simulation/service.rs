@@ -8,6 +8,7 @@ use super::world::World;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use nightjar_base::NodeId;
+use nightjar_broker::ClusterHandle as _;
 use nightjar_mqtt::QoS;
 use nightjar_platform::task;
 use nightjar_store::simulated_disk::Random;
@@ -174,7 +175,8 @@ impl Service {
             }
         }
         let others = self.clients.iter().filter(|(id, _)| serving.iter().all(|node| node.id != *id));
-        if let Some(node) = serving.first() {
+        // One that lags may have served a moment ago, and be without its lease by now.
+        if let Some(node) = serving.iter().find(|node| node.member.may_acknowledge()).or(serving.first()) {
             join_all(others.map(|(id, _)| self.check_move(*id, node))).await;
         }
     }
