@@ -89,7 +89,7 @@ pub(super) fn readiness(handle: &Handle, listeners: &[ListenerStatus], cluster: 
         Check::new("running", handle.is_stopping().then(|| "the broker stops".to_owned()), "not stopping"),
     ];
     // A standalone node has no such check.
-    checks.extend(cluster.map(|cluster| Check::new("cluster", cluster.unready(), "it acknowledges")));
+    checks.extend(cluster.map(|cluster| Check::new("cluster", cluster.unready_or_short(), "it acknowledges")));
     HealthReport::new(checks)
 }
 

@@ -14,7 +14,7 @@ use crate::incidents::Incidents;
 use crate::limits::Limits;
 use crate::limits::counts::ConnectionCounts;
 use crate::limits::half_sent::HalfSent;
-use crate::limits::overload::Pressure;
+use crate::limits::overload::{Pressure, Shortage};
 use crate::listener::{Listener, OpenListeners};
 use crate::loops::LoopDetection;
 use crate::outbound::bridge_queue::ExpectedBridges;
@@ -298,6 +298,11 @@ impl Broker {
     }
 
     // Clients that have to use another node.
+
+    /// What this node refuses for want of memory or disk.
+    pub fn shortage(&self) -> Shortage {
+        self.pressure.shortage()
+    }
 
     /// Sets `host:port` of the other nodes for clients that have to go, as far as known.
     pub fn set_other_nodes(&self, other_nodes: Vec<Arc<str>>) {

@@ -1,8 +1,9 @@
 //! Clients that have to use another node: all of them, a few at a time, while this node is being drained; and at once those that
-//! it cannot serve, while it cannot acknowledge.
+//! it cannot serve, while it cannot acknowledge or has less room than others.
 //!
 //! Our own bridges stay: they move with the node that runs them.
 
+use crate::limits::overload::Shortage;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::refusal::{ConnectRefused, client_maximum, send_connack};
 use crate::registry::Registry;
@@ -134,6 +135,10 @@ pub(crate) fn send_elsewhere(broker: &Broker, others_serve: bool) {
 pub(crate) fn why_elsewhere(broker: &Broker) -> Option<&'static str> {
     if broker.drain.is_draining() {
         return Some("this node is being drained");
+    }
+    // Near the mark of memory a node still serves most clients, and some know no other address.
+    if broker.pressure.shortage() >= Shortage::Messages && broker.cluster.others_have_more_room() {
+        return Some("this node is short of memory or disk, and others have more room");
     }
     broker.cluster.has_lost_quorum().then_some("this node cannot acknowledge for now")
 }

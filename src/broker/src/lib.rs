@@ -87,6 +87,7 @@ pub use crate::dynsec::requests::Origin;
 pub use crate::handle::Handle;
 pub use crate::ids::LASTING;
 pub use crate::limits::Limits;
+pub use crate::limits::overload::Shortage;
 pub use crate::limits::quotas::{RateLimit, Rates};
 pub use crate::listener::{Listener, ListenerSettings};
 

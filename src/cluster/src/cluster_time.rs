@@ -3,7 +3,8 @@
 //!
 //! ```text
 //! start ─► a node that has served says what time the cluster has ─► that counts
-//!     └──► all have answered, and none knows it ─► the clock in the middle counts; of two, the earlier one
+//!     └──► all have answered, and none knows it ─► the clock in the middle counts; of two, the earlier one,
+//!                                                   unless the other is nearer to the last time that the cluster has recorded
 //! later ─► the clocks of most nodes agree ─► theirs counts
 //!     └──► they do not ─► the time goes on
 //! ```
@@ -12,11 +13,13 @@
 
 use crate::failure_detector::HealthReport;
 use crate::member::Member;
+use crate::safeguard::Safeguard;
 use nightjar_base::{NodeId, Tick, Wall, millis};
+use nightjar_control::Node;
 use nightjar_platform::task;
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// The longest difference between clocks that counts as none, in milliseconds: an answer may take this long.
@@ -65,6 +68,8 @@ struct Clocks<'a> {
     peers: &'a [PeerClock],
     /// The number of nodes in the cluster.
     nodes: usize,
+    /// The latest time that the cluster has recorded. It is later than that now.
+    recorded: Wall,
 }
 
 impl Clocks<'_> {
@@ -78,7 +83,7 @@ impl Clocks<'_> {
             (Some(_), _) if agree * 2 > self.nodes => middle,
             (Some(own), Some(shared)) if are_close(own, shared) => own,
             (_, Some(shared)) => shared,
-            (_, None) if may_decide => middle,
+            (_, None) if may_decide => nearer_middle(machines().collect(), self.recorded)?,
             (_, None) => return None,
         };
         // So small corrections of this machine's clock are followed.
@@ -96,6 +101,14 @@ fn earlier_middle(mut times: Vec<Wall>) -> Option<Wall> {
     times.get(times.len().checked_sub(1)? / 2).copied()
 }
 
+/// The time in the middle; of two, the one that is nearer to `recorded`. That is the earlier one unless it lies before `recorded`,
+/// and so is wrong. Deadlines that are set by such a clock pass too early once the time is put right.
+fn nearer_middle(mut times: Vec<Wall>, recorded: Wall) -> Option<Wall> {
+    times.sort_unstable();
+    let middle = times.get(times.len().checked_sub(1)? / 2..=times.len() / 2)?;
+    middle.iter().copied().min_by_key(|time| time.0.abs_diff(recorded.0))
+}
+
 /// What this process knows of the cluster's time.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterTime {
@@ -106,6 +119,8 @@ pub(crate) struct ClusterTime {
     has_served: AtomicBool,
     /// Whether the clock of this machine differs from the cluster's time.
     differs: AtomicBool,
+    /// The latest time at which a node has started, ended or changed its stage.
+    recorded: AtomicU64,
 }
 
 impl ClusterTime {
@@ -128,6 +143,13 @@ impl Member {
         has_served.then(|| SharedTime { now: self.clock.now(), untrusted_ms })
     }
 
+    /// Returns the latest time in the control state. It is kept, since the next start or end of a node overwrites it there.
+    pub(crate) fn note_recorded_time(&self) -> Wall {
+        let latest = self.control.lock().nodes().map(Node::since).max();
+        let latest = latest.filter(|_| Safeguard::RecordedTime.is_on()).unwrap_or_default();
+        Wall(self.time.recorded.fetch_max(latest.0, Ordering::Relaxed)).max(latest)
+    }
+
     /// Sets the clock of this process to the time of the cluster, as far as that is known.
     pub(crate) fn synchronize_clock(&self) {
         let now = self.clock.tick();
@@ -137,7 +159,8 @@ impl Member {
         let (machine, has_served) = (self.clock.machine_start_time(), self.time.has_served.load(Ordering::Relaxed));
         let in_use = || Wall(self.clock.now().0.saturating_sub(now.0));
         let nodes = self.control.lock().members().count();
-        let clocks = Clocks { machine, shared: has_served.then(in_use), peers: &peers, nodes };
+        let recorded = Wall(self.note_recorded_time().0.saturating_sub(now.0));
+        let clocks = Clocks { machine, shared: has_served.then(in_use), peers: &peers, nodes, recorded };
         // Whoever can commit anything has heard from most voters.
         let is_majority = self.running.get().is_none_or(|running| {
             let voters = running.groups.control().members().voters;
@@ -166,6 +189,13 @@ impl Member {
                 false => tracing::info!("the clock of this machine says what the cluster's time is"),
             }
         }
+    }
+
+    /// Forgets the time that this process has chosen before it served, and waits a while for the next choice.
+    pub(crate) async fn choose_time_again(&self) {
+        self.time.is_known.store(false, Ordering::Relaxed);
+        self.synchronize_clock();
+        self.knows_time_soon().await;
     }
 
     /// Waits until this process has the time of the cluster. False if that takes long, as without a majority.
@@ -200,7 +230,7 @@ mod tests {
 
     /// The time that a process of three chooses.
     fn choose(machine: Wall, shared: Option<Wall>, others: &[(Wall, Option<Wall>)], may_decide: bool) -> Option<Wall> {
-        Clocks { machine, shared, peers: &peers(others), nodes: 3 }.choose(may_decide)
+        Clocks { machine, shared, peers: &peers(others), nodes: 3, recorded: Wall(0) }.choose(may_decide)
     }
 
     #[test]
@@ -223,6 +253,17 @@ mod tests {
         assert_eq!(choose(BEHIND, None, &[(RIGHT, None), (RIGHT, None)], true), Some(RIGHT));
         assert_eq!(choose(AHEAD, None, &[(BEHIND, None), (RIGHT, None)], true), Some(RIGHT));
         assert_eq!(choose(AHEAD, None, &[], true), Some(AHEAD), "there is no other");
+    }
+
+    #[test]
+    fn a_clock_far_behind_what_the_cluster_has_recorded_does_not_count() {
+        let hours_ago = |hours: u64| Wall(RIGHT.0 - hours * HOUR);
+        assert_eq!(nearer_middle(vec![BEHIND, RIGHT], hours_ago(11)), Some(RIGHT));
+        assert_eq!(nearer_middle(vec![BEHIND, RIGHT], hours_ago(25)), Some(BEHIND), "it may be that time");
+        assert_eq!(nearer_middle(vec![Wall(0), RIGHT], hours_ago(400)), Some(RIGHT));
+        assert_eq!(nearer_middle(vec![AHEAD, RIGHT], RIGHT), Some(RIGHT));
+        assert_eq!(nearer_middle(vec![AHEAD, hours_ago(1)], RIGHT), Some(hours_ago(1)), "the other is further off");
+        assert_eq!(nearer_middle(vec![AHEAD, RIGHT, BEHIND], AHEAD), Some(RIGHT), "of three the one in the middle");
     }
 
     #[test]

@@ -69,6 +69,7 @@ impl Member {
                 self.nodes_changed.notify_one();
             }
             ControlEffect::NodesChanged => {
+                self.note_recorded_time();
                 reconcile::drain::follow_stage(self);
                 self.nodes_changed.notify_one();
             }

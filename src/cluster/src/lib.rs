@@ -16,6 +16,7 @@
 //! | `member`, `settings`, `broker_api` | the node's shared state; what it is told at its start; what its broker asks of it |
 //! | `control_group` | commits control operations, and acts on their effects |
 //! | `local_routes`, `forwarding` | which live messages this node wants; live messages for the clients of other nodes |
+//! | `shortage` | whether other nodes have more memory or disk left than this one |
 //! | `eviction` | closes a client's connection at another node |
 //! | `requests`, `request_handler` | the requests between nodes, and the `match` that answers them |
 //! | `simulation`, `safeguard` | whole nodes under random faults, in tests; the rules that it switches off to prove its checks |
@@ -38,6 +39,7 @@ mod requests;
 pub mod rpc;
 mod safeguard;
 mod settings;
+mod shortage;
 #[cfg(test)]
 mod simulation;
 #[cfg(test)]

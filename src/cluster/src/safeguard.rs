@@ -17,6 +17,20 @@ pub(crate) enum Safeguard {
     MoveVotes,
     /// Time-outs follow from what a sync takes, and a leader is confirmed without the disk.
     FollowDisks,
+    /// A node that is short of memory or disk leaves its clients to those with more room.
+    LeaveToRoomier,
+    /// A node whose submissions are stuck does without its lease.
+    GiveUpWhenStalled,
+    /// Some heartbeats are as large as a packet can be.
+    PadHeartbeats,
+    /// The votes of a node whose disk hangs move to others.
+    MoveVotesOfHanging,
+    /// A clock that is far behind what the cluster has recorded does not decide the time.
+    RecordedTime,
+    /// Nodes have more time while a large entry is on its way.
+    AllowForLargeEntries,
+    /// A snapshot that a follower does not need is answered when the log that has its entries is on the disk.
+    SyncLogForSnapshot,
 }
 
 #[cfg(test)]

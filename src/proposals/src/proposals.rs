@@ -93,6 +93,11 @@ impl ProposalQueue {
             .map(|(number, _)| shard_id(number))
     }
 
+    /// The shards that submissions wait for, each with the time since which its next batch is due.
+    pub fn waiting(&self) -> impl Iterator<Item = (ShardId, Tick)> {
+        self.shards.iter().enumerate().filter_map(|(number, of)| Some((shard_id(number), of.waiting_since()?)))
+    }
+
     /// Records the outcome of a batch on this node.
     pub fn applied(&mut self, shard: ShardId, batch: Batch, outcome: BatchOutcome, now: Tick) {
         let shard_proposals = &mut self.shards[usize::from(shard.0)];

@@ -190,6 +190,13 @@ impl ShardProposals {
         self.sent > 0 && now.since(self.progress_at) >= timeout + self.in_flight_bytes() as u64 / 1024
     }
 
+    /// Since when the oldest operations wait, if a client waits for them or for later ones.
+    pub(crate) fn waiting_since(&self) -> Option<Tick> {
+        let is_awaited = !self.submissions.is_empty() || self.in_flight.iter().any(|of| !of.submissions.is_empty());
+        let unpacked_since = self.gathered_since.max(self.progress_at);
+        is_awaited.then(|| self.in_flight.front().map_or(unpacked_since, |oldest| oldest.packed_at))
+    }
+
     /// The bytes of all batches in flight.
     pub(crate) fn in_flight_bytes(&self) -> usize {
         self.in_flight.iter().map(|batch| batch.entry.len()).sum()

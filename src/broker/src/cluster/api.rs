@@ -32,6 +32,9 @@ pub trait ClusterHandle: Send + Sync {
     /// Whether it was long ago that this node could acknowledge, so that clients are refused instead of held back.
     fn has_lost_quorum(&self) -> bool;
 
+    /// Whether this node is short of memory or disk, and another one that serves is less so.
+    fn others_have_more_room(&self) -> bool;
+
     /// Whether this process has only just continued after a pause, so that others may have its clients.
     fn is_resuming(&self) -> bool;
 

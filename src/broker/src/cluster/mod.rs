@@ -122,6 +122,11 @@ impl Cluster {
         self.others.as_ref().is_some_and(|others| others.has_lost_quorum())
     }
 
+    /// See [`ClusterHandle::others_have_more_room`].
+    pub(crate) fn others_have_more_room(&self) -> bool {
+        self.others.as_ref().is_some_and(|others| others.others_have_more_room())
+    }
+
     /// Whether clients must wait because others may have them, after a pause of this process.
     #[inline]
     pub(crate) fn is_resuming(&self) -> bool {

@@ -123,6 +123,7 @@ impl Connection {
         }
         if reason.code.is_error() {
             self.log_refused("PUBLISH", &route.topic, reason);
+            self.leave_to_other_node(reason)?;
         } else {
             self.note_published(&route, publish);
         }

@@ -1,8 +1,9 @@
-//! Logs which messages and subscriptions were refused, and the setting that decided.
+//! Messages and subscriptions that are refused: the log names the setting that decided, and another node may take them.
 
 use crate::connection::Connection;
 use crate::disconnect::DisconnectCause;
 use crate::incidents::Kind;
+use crate::limits::reached::LimitReached;
 use crate::outbound::client::CloseReason;
 use crate::outbound::send_state::AckReason;
 use nightjar_mqtt::ReasonCode;
@@ -23,6 +24,15 @@ impl Connection {
             %client, user = %escape(user.map(nightjar_auth::shown_user).unwrap_or_default()), listener = %self.client.info.ingress.listener.name, packet,
             topic = %escape(topic), reason = ?reason.code, setting = deciding_setting(reason), held_back, "refused"
         );
+    }
+
+    /// Ends the connection instead of an answer if another node has room for what was refused: the client would throw it away.
+    /// Our own bridges stay with their node.
+    pub(super) fn leave_to_other_node(&self, reason: AckReason) -> Result<(), DisconnectCause> {
+        let has_room_elsewhere = reason.limit.is_some_and(LimitReached::is_of_machine)
+            && !self.client.info.ingress.listener.settings().bridge
+            && self.broker.cluster.others_have_more_room();
+        if has_room_elsewhere { Err(DisconnectCause::Told(CloseReason::CutOff)) } else { Ok(()) }
     }
 
     /// Remembers the topic of a PUBLISH for which the connection ends.

@@ -83,6 +83,7 @@ impl Connection {
         }
         let mut codes = Vec::with_capacity(answers.len());
         let mut granted = Vec::with_capacity(answers.len());
+        let mut refusals = Vec::new();
         let broker = Arc::clone(&self.broker);
         // Meanwhile no message is retained and not delivered yet. So each reaches the client once: live, or among the
         // retained ones.
@@ -98,6 +99,7 @@ impl Connection {
                 Err(reason) => {
                     self.log_refused("SUBSCRIBE", filter, reason);
                     codes.push(reason.code);
+                    refusals.push(reason);
                 }
             }
         }
@@ -105,6 +107,7 @@ impl Connection {
         self.subscribed(granted, self.wanted_since(subscribe), &retained_until);
         // Messages behind it in the same read are routed to it too.
         self.refresh_routes();
+        refusals.into_iter().try_for_each(|reason| self.leave_to_other_node(reason))?;
         let packet = SubAck { packet_id: subscribe.packet_id, properties: AckProperties::default(), codes };
         self.answer(&Packet::SubAck(packet))
     }

@@ -92,6 +92,13 @@ impl Limits {
         Self { queue, overflow: queue.policy, ..Self::unlimited() }
     }
 
+    /// The same with marks for memory and disk.
+    #[cfg(feature = "simulation")]
+    #[must_use]
+    pub fn with_marks(self, memory_mark: u64, disk_mark: u64) -> Self {
+        Self { memory_mark, disk_mark, ..self }
+    }
+
     /// The limits that `config` sets, for connections of `listener` if one is given.
     #[must_use]
     pub fn new(config: &Config, listener: Option<&nightjar_config::Listener>) -> Self {

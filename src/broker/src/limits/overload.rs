@@ -37,6 +37,22 @@ impl Lasting {
     }
 }
 
+/// What a node refuses for want of memory or disk. The later it stands here, the less the node is of use to clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Shortage {
+    /// It has room for everything.
+    #[default]
+    None,
+    /// Memory is near its mark: no new retained topics.
+    RetainedTopics,
+    /// Memory is nearer: no new subscriptions either.
+    Subscriptions,
+    /// The disk is below its mark: no messages for queues.
+    Messages,
+    /// Memory is above its mark: no new connections.
+    Connections,
+}
+
 /// How it stands.
 #[derive(Debug, Default)]
 pub(crate) struct Pressure {
@@ -63,6 +79,22 @@ impl Pressure {
     #[inline]
     pub(crate) fn disk(&self) -> bool {
         self.disk.load(Ordering::Relaxed)
+    }
+
+    /// The worst that is refused.
+    pub(crate) fn shortage(&self) -> Shortage {
+        let lacks_memory = |what: Lasting| self.memory[what as usize].load(Ordering::Relaxed);
+        if lacks_memory(Lasting::Connection) {
+            Shortage::Connections
+        } else if self.disk() {
+            Shortage::Messages
+        } else if lacks_memory(Lasting::Subscription) {
+            Shortage::Subscriptions
+        } else if lacks_memory(Lasting::RetainedTopic) {
+            Shortage::RetainedTopics
+        } else {
+            Shortage::None
+        }
     }
 
     /// What the allocator keeps for later, as it said a short while ago.

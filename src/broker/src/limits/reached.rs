@@ -59,6 +59,11 @@ impl LimitReached {
         )
     }
 
+    /// Whether it is a limit of this machine, which another node may be far from.
+    pub(crate) fn is_of_machine(self) -> bool {
+        matches!(self, Self::Memory | Self::Disk)
+    }
+
     /// Counts a message that was refused.
     pub(crate) fn count_message(self) {
         if self.is_of_one_queue() {

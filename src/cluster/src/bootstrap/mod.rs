@@ -235,6 +235,8 @@ impl Member {
 
 /// Serves clients while this node holds its lease.
 async fn serve(member: &Arc<Member>) -> io::Result<()> {
+    // Only now this node has applied all nodes and times that the cluster has recorded.
+    member.choose_time_again().await;
     let _tasks = [
         task::spawn_owned(Arc::clone(member).publish_local_routes()),
         task::spawn_owned(reconcile::run(Arc::clone(member))),

@@ -6,22 +6,29 @@
 //! most voters cannot reach a leader ─► the first of the others campaigns ─► after a while the next one
 //! ```
 //!
+//! Once a second a heartbeat is padded, and so are all that follow until one is answered. So a link that loses full packets, as
+//! by a wrong MTU, counts as cut.
+//!
 //! Being wrong is harmless: a leader that was given up too early is replaced by an ordinary election.
 
 mod candidate_order;
 mod peer_health;
+mod report_codec;
 
-pub(crate) use crate::failure_detector::peer_health::HealthReport;
+pub(crate) use crate::failure_detector::peer_health::{Condition, HealthReport};
 
-use crate::cluster_time::{PeerClock, SharedTime};
+use crate::cluster_time::PeerClock;
 use crate::failure_detector::candidate_order::{ElectionSchedule, candidates};
-use crate::failure_detector::peer_health::PeerHealth;
+use crate::failure_detector::peer_health::{HANGS_MS, PeerHealth};
+use crate::failure_detector::report_codec::{decode, encode, pad};
 use crate::member::{Member, RunningCluster};
 use crate::raft::{Group, Leadership};
+use crate::replication::stall;
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{CallError, ConnectionClass, RemoteError};
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
-use nightjar_base::{NodeId, ShardId, Tick, Wall, millis};
+use crate::safeguard::Safeguard;
+use bytes::Bytes;
+use nightjar_base::{NodeId, Tick, Wall, millis};
 use nightjar_broker::ClusterHandle as _;
 use nightjar_control::Node;
 use nightjar_platform::task;
@@ -36,15 +43,7 @@ const MISSED_HEARTBEATS: u32 = 3;
 /// The time for which a shard may lack a leader before this node counts as unable to acknowledge, in milliseconds. An election
 /// takes less.
 const UNLED_PATIENCE_MS: u64 = 1_500;
-/// Stands among the groups that a node leads if it is emptied. There is no such group, so older programs ignore it.
-const EMPTIED: u16 = u16::MAX;
-/// Stands among them before the time of the cluster.
-const TIME: u16 = u16::MAX - 1;
-/// Stands among them before the time that the disk took for the last sync.
-const SYNC: u16 = u16::MAX - 2;
-/// Stands among them if the node may not acknowledge for now.
-const LACKS_LEASE: u16 = u16::MAX - 3;
-/// The version of the protocol since which a report has these three.
+/// The version of the protocol since which a report has more than clock, unreachable nodes, led groups and `is_emptied`.
 pub(crate) const REPORTED_SINCE_PROTOCOL: u16 = 3;
 
 /// The state of the failure detector of one node.
@@ -113,6 +112,16 @@ impl FailureDetector {
         self.peer_health.lock().lacks_lease(node)
     }
 
+    /// What keeps `node` from serving clients, by its last report; `None` if it does not respond.
+    pub(crate) fn condition(&self, node: NodeId, now: Tick) -> Option<Condition> {
+        self.peer_health.lock().reports(now).find(|(of, _)| *of == node).map(|(_, report)| report.condition)
+    }
+
+    /// Whether the clients of another node wait long for what it has submitted.
+    pub(crate) fn is_other_late(&self, now: Tick) -> bool {
+        self.peer_health.lock().reports(now).any(|(_, report)| report.condition.is_late)
+    }
+
     /// Whether `node` is being drained and has no client left, by its last report.
     pub(crate) fn is_emptied(&self, node: NodeId) -> bool {
         self.peer_health.lock().is_emptied(node)
@@ -158,6 +167,7 @@ pub(crate) async fn run(member: Arc<Member>) {
             let mut unled_since = member.failure_detector.unled_since.lock();
             *unled_since = if are_led { None } else { unled_since.or(Some(now)) };
         }
+        stall::check(&member);
         let now = member.failure_detector.suspected(member.clock.tick());
         if now != suspected {
             // The others may suspect the same nodes, so they get this report at once.
@@ -179,15 +189,24 @@ fn watched_nodes(member: &Member) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
 
 async fn send_heartbeat(member: Arc<Member>, node: NodeId) {
     let Some(running) = member.running.get() else { return };
-    let request = ClusterRequest::Heartbeat.to_node(encode(&health_report(&member)));
-    let asked = member.clock.tick();
+    let (report, asked) = (encode(&health_report(&member)), member.clock.tick());
+    let is_padded = member.protocol() >= REPORTED_SINCE_PROTOCOL
+        && Safeguard::PadHeartbeats.is_on()
+        && member.failure_detector.peer_health.lock().needs_padding(node, asked);
+    let request = ClusterRequest::Heartbeat.to_node(if is_padded { pad(report) } else { report });
     let answer = running.network.call(node, ConnectionClass::Heartbeat, request, member.failure_detector.timeout).await;
     {
         let mut peer_health = member.failure_detector.peer_health.lock();
         let suspected_before = peer_health.suspected(member.clock.tick());
         match answer {
             Ok(answer) => match decode(answer) {
-                Some(report) => peer_health.on_reply(node, report, member.clock.tick()),
+                Some(report) => {
+                    running.replicator_state.large_entries.record_reported(report.large_entry_ms, member.clock.tick());
+                    peer_health.on_reply(node, report, member.clock.tick());
+                    if is_padded {
+                        peer_health.on_padded_reply(node, member.clock.tick());
+                    }
+                }
                 None => return,
             },
             Err(CallError::Unreachable) => peer_health.connection_lost(node),
@@ -219,6 +238,12 @@ fn health_report(member: &Member) -> HealthReport {
     let time = Wall(member.clock.machine_start_time().0.saturating_add(member.clock.tick().0));
     // An older program does not expect these.
     let is_understood = member.protocol() >= REPORTED_SINCE_PROTOCOL;
+    let running = member.running.get().filter(|_| is_understood);
+    let condition = running.map(|running| Condition {
+        lacks_quorum: !member.has_quorum(),
+        is_late: stall::is_late(member, running),
+        shortage: member.shortage(),
+    });
     HealthReport {
         unreachable: member.failure_detector.suspected(member.clock.tick()),
         led_groups: leads,
@@ -227,11 +252,22 @@ fn health_report(member: &Member) -> HealthReport {
         time: member.shared_time().filter(|_| is_understood),
         lacks_lease: is_understood && !member.may_acknowledge(),
         sync_ms: if is_understood { own_sync_ms(member) } else { 0 },
+        large_entry_ms: running.map_or(0, |running| running.replicator_state.large_entries.own_ms(member.clock.tick())),
+        condition: condition.unwrap_or_default(),
     }
 }
 
+/// A store that cannot be written counts as a disk that hangs.
 fn own_sync_ms(member: &Member) -> u32 {
-    u32::try_from(member.store.recent_sync_millis()).unwrap_or(u32::MAX)
+    let sync_ms = u32::try_from(member.store.recent_sync_millis()).ok();
+    sync_ms.filter(|_| member.store.is_writable()).unwrap_or(u32::MAX)
+}
+
+/// The nodes that respond and whose disks hang, this one included. Their votes commit nothing.
+pub(crate) fn hanging_nodes(member: &Member) -> BTreeSet<NodeId> {
+    let (own, peer_health) = ((member.node, own_sync_ms(member)), member.failure_detector.peer_health.lock());
+    let all = peer_health.reports(member.clock.tick()).map(|(node, report)| (node, report.sync_ms)).chain([own]);
+    all.filter(|(_, sync_ms)| *sync_ms >= HANGS_MS).map(|(node, _)| node).collect()
 }
 
 /// Starts an election in every group whose leader does not respond, if this node is the next candidate.
@@ -276,75 +312,4 @@ fn may_campaign(member: &Member, running: &RunningCluster, group: &Group) -> Opt
         candidates(&preferred, &voters, leadership.leader.filter(|leader| *leader != own), &peer_health.suspected(now));
     let time_ms = millis(running.groups.election_time());
     elections.is_due(id, leadership, (grace_ms, time_ms), &next, own, now).then_some(leadership)
-}
-
-fn encode(report: &HealthReport) -> Bytes {
-    let mut out = BytesMut::with_capacity(8 + 2 + 8 * report.unreachable.len() + 2 * report.led_groups.len());
-    out.put_u64_le(report.clock.0);
-    out.put_u16_le(u16::try_from(report.unreachable.len()).unwrap_or(u16::MAX));
-    report.unreachable.iter().take(usize::from(u16::MAX)).for_each(|node| out.put_u64_le(node.0));
-    report.led_groups.iter().for_each(|group| out.put_u16_le(group.0));
-    if report.is_emptied {
-        out.put_u16_le(EMPTIED);
-    }
-    if let Some(SharedTime { now, untrusted_ms }) = report.time {
-        out.put_u16_le(TIME);
-        out.put_u64_le(now.0);
-        out.put_u64_le(untrusted_ms);
-    }
-    if report.lacks_lease {
-        out.put_u16_le(LACKS_LEASE);
-    }
-    if report.sync_ms > 0 {
-        out.put_u16_le(SYNC);
-        out.put_u32_le(report.sync_ms);
-    }
-    out.freeze()
-}
-
-fn decode(mut bytes: Bytes) -> Option<HealthReport> {
-    let mut report = HealthReport { clock: Wall(bytes.try_get_u64_le().ok()?), ..HealthReport::default() };
-    for _ in 0..bytes.try_get_u16_le().ok()? {
-        report.unreachable.insert(NodeId(bytes.try_get_u64_le().ok()?));
-    }
-    while !bytes.is_empty() {
-        match bytes.try_get_u16_le().ok()? {
-            EMPTIED => report.is_emptied = true,
-            TIME => {
-                let now = Wall(bytes.try_get_u64_le().ok()?);
-                report.time = Some(SharedTime { now, untrusted_ms: bytes.try_get_u64_le().ok()? });
-            }
-            LACKS_LEASE => report.lacks_lease = true,
-            SYNC => report.sync_ms = bytes.try_get_u32_le().ok()?,
-            group => drop(report.led_groups.insert(ShardId(group))),
-        }
-    }
-    Some(report)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn health_reports_are_encoded_exactly() {
-        let some = HealthReport {
-            unreachable: [NodeId(7), NodeId(u64::MAX)].into(),
-            led_groups: [ShardId(0), ShardId(16)].into(),
-            clock: Wall(3),
-            is_emptied: false,
-            time: None,
-            lacks_lease: false,
-            sync_ms: 0,
-        };
-        let time = Some(SharedTime { now: Wall(4), untrusted_ms: 5 });
-        let with_time = HealthReport { time, ..some.clone() };
-        let slow = HealthReport { sync_ms: 1_500, lacks_lease: true, ..with_time.clone() };
-        let emptied = HealthReport { is_emptied: true, ..some.clone() };
-        for report in [HealthReport::default(), emptied, some, with_time, slow] {
-            let bytes = encode(&report);
-            assert_eq!(decode(bytes.clone()).as_ref(), Some(&report));
-            assert_eq!(decode(bytes.slice(..bytes.len() - 1)), None);
-        }
-    }
 }

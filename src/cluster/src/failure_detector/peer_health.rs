@@ -2,10 +2,13 @@
 
 use crate::cluster_time::{PeerClock, SharedTime};
 use nightjar_base::{NodeId, ShardId, Tick, Wall};
+use nightjar_broker::Shortage;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The time for a sync after which a disk counts as one that hangs, in milliseconds.
-const HANGS_MS: u32 = 5_000;
+pub(super) const HANGS_MS: u32 = 5_000;
+/// The time for which an answer to a padded heartbeat proves that large packets pass, in milliseconds.
+const PADDING_PROVES_MS: u64 = 1_000;
 
 /// The report that nodes exchange with every heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,6 +27,21 @@ pub(crate) struct HealthReport {
     pub(crate) lacks_lease: bool,
     /// The time that its disk took for the last sync, in milliseconds.
     pub(crate) sync_ms: u32,
+    /// The time that others are given for a large entry of a shard that it leads, in milliseconds.
+    pub(crate) large_entry_ms: u16,
+    /// What keeps it from serving clients.
+    pub(crate) condition: Condition,
+}
+
+/// What keeps a node from serving clients. Unlike the lease, none of it changes from one moment to the next.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Condition {
+    /// Whether it has had no lease for a while, or is refused one.
+    pub(crate) lacks_quorum: bool,
+    /// Whether its clients wait long for what it has submitted.
+    pub(crate) is_late: bool,
+    /// What it refuses for want of memory or disk.
+    pub(crate) shortage: Shortage,
 }
 
 /// The state of another node.
@@ -36,6 +54,8 @@ struct PeerState {
     last_reply: Option<Tick>,
     /// The time of its last request. Each direction may fail alone.
     last_request: Option<Tick>,
+    /// The time of its last answer to a padded heartbeat.
+    last_padded_reply: Option<Tick>,
     /// Whether this node's connection to it is down.
     is_disconnected: bool,
     /// Whether the cluster has marked it as down. It may still have led a group, and it still votes: it counts as soon as it
@@ -86,6 +106,19 @@ impl PeerHealth {
                 (Some(now), false, Some(PeerClock::new(node, &report, now)));
             peer.report = report;
         }
+    }
+
+    /// Records that `node` has answered a padded heartbeat.
+    pub(crate) fn on_padded_reply(&mut self, node: NodeId, now: Tick) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.last_padded_reply = Some(now);
+        }
+    }
+
+    /// Whether heartbeats to `node` are to be padded, until it answers one.
+    pub(crate) fn needs_padding(&self, node: NodeId, now: Tick) -> bool {
+        let last = self.peers.get(&node).and_then(|peer| peer.last_padded_reply);
+        last.is_none_or(|last| now.since(last) >= PADDING_PROVES_MS)
     }
 
     /// Records a request of `node`. It does not show whether this node can reach the other.
@@ -154,6 +187,12 @@ impl PeerHealth {
         let responding = self.peers.values().filter(|peer| !self.is_suspected(peer, now));
         let all = responding.map(|peer| peer.report.sync_ms).chain([own]);
         all.filter(|sync_ms| *sync_ms < HANGS_MS).max().unwrap_or(0)
+    }
+
+    /// The other nodes that respond, each with its last report.
+    pub(crate) fn reports(&self, now: Tick) -> impl Iterator<Item = (NodeId, &HealthReport)> {
+        let responding = self.peers.iter().filter(move |(node, _)| self.is_reached(**node, now));
+        responding.map(|(node, peer)| (*node, &peer.report))
     }
 
     /// Whether `node` may not acknowledge for now, by its last report.

@@ -1,5 +1,6 @@
 //! The cluster as one of its nodes sees it, for operators.
 
+use crate::failure_detector;
 use crate::member::{Member, RunningCluster};
 use crate::raft::Members;
 use nightjar_base::{IncarnationId, NodeId, ShardId, Wall};
@@ -53,6 +54,9 @@ pub struct Status {
     pub forward_waiting_bytes: u64,
     /// Why this node acknowledges nothing at present; null if it does.
     pub cannot_acknowledge: Option<String>,
+    /// Why clients are better off at other nodes, though this one acknowledges. `advice` says it too.
+    #[serde(skip)]
+    pub lack_of_room: Option<&'static str>,
 }
 
 /// A node of a cluster.
@@ -191,6 +195,17 @@ fn advice(nodes: &[NodeStatus], cannot_acknowledge: Option<&str>, shards_missing
     advice
 }
 
+/// What an operator has to know if drained nodes leave too few for three voters.
+fn single_voter_advice(control: &Control) -> Option<String> {
+    let count = |stage: Stage| control.members().filter(|node| node.stage() == stage).count();
+    let (active, replicas) = (count(Stage::Active), control.settings()?.replicas);
+    (replicas >= 3 && active < 3 && active + count(Stage::Draining) >= 3).then(|| {
+        "with fewer than three active nodes each shard has one voter, and what is acknowledged may be on its disk alone: \
+         add a node, or let the drained one stay (nightjar ctl cluster resume)"
+            .to_owned()
+    })
+}
+
 impl Status {
     /// Why clients are not to be sent to this node, if they are not.
     #[must_use]
@@ -202,6 +217,12 @@ impl Status {
             "gone" => Some("it has left the cluster, or was replaced".to_owned()),
             _ => Some(self.waiting_for.clone().unwrap_or_else(|| "waiting for the cluster".to_owned())),
         }
+    }
+
+    /// The same, or why they are better sent to others.
+    #[must_use]
+    pub fn unready_or_short(&self) -> Option<String> {
+        self.unready().or_else(|| self.lack_of_room.map(str::to_owned))
     }
 
     /// Nodes that are there.
@@ -240,11 +261,15 @@ impl Member {
             })
             .collect();
         let voters = control.placement().shards.first().map_or(1, Vec::len);
+        let following = self.following_nodes(&up, in_touch);
         let lacks_replica =
-            |of: &&GroupView| of.members.voters.iter().filter(|id| up.contains(&NodeId(**id))).count() < voters;
+            |of: &&GroupView| of.members.voters.iter().filter(|id| following.contains(&NodeId(**id))).count() < voters;
         let shards_missing_replicas: Vec<u16> = shards.iter().filter(lacks_replica).map(|of| of.id.0).collect();
         let cannot_acknowledge = self.obstacle(in_touch);
-        let advice = advice(&nodes, cannot_acknowledge.as_deref(), shards_missing_replicas.len());
+        let lack_of_room = self.lack_of_room(&control);
+        let mut advice = advice(&nodes, cannot_acknowledge.as_deref(), shards_missing_replicas.len());
+        advice.extend(single_voter_advice(&control));
+        advice.extend(lack_of_room.map(|why| format!("this node sends clients to others: {why}")));
         Status {
             cluster,
             node: self.node.to_string(),
@@ -266,19 +291,42 @@ impl Member {
             behind_entries: groups.iter().map(|group| group.behind).sum(),
             forward_waiting_bytes,
             cannot_acknowledge,
+            lack_of_room,
         }
+    }
+
+    /// Those of the nodes that are `up` which have the data: not one that gets a snapshot, lags, or whose disk hangs. Where no
+    /// node has a quorum, the lack of it says nothing of that.
+    fn following_nodes(&self, up: &BTreeSet<NodeId>, has_quorum: bool) -> BTreeSet<NodeId> {
+        let now = self.clock.tick();
+        let with_quorum = up.iter().copied().filter(|node| match self.failure_detector.condition(*node, now) {
+            Some(other) => !other.lacks_quorum,
+            None => *node == self.node && has_quorum,
+        });
+        let with_quorum: BTreeSet<NodeId> = with_quorum.collect();
+        (if with_quorum.is_empty() { up } else { &with_quorum }) - &failure_detector::hanging_nodes(self)
     }
 
     /// Why this node cannot acknowledge, given whether it has its lease.
     fn obstacle(&self, has_quorum: bool) -> Option<String> {
-        if !has_quorum {
-            let denial = self.denial();
-            return Some(
-                denial.unwrap_or_else(|| "it reaches no majority of the nodes, or none of them leads yet".to_owned()),
-            );
+        const NO_MAJORITY: &str = "it reaches no majority of the nodes, or none of them leads yet";
+        let (running, now) = (self.running.get(), self.clock.tick());
+        let control_leader = running.and_then(|running| running.groups.control().leader());
+        if !has_quorum && let Some(denial) = self.denial() {
+            return Some(denial);
         }
-        let is_unled = self.failure_detector.has_unled_shard(self.clock.tick());
-        is_unled.then(|| "the leader of a shard is down, and no other node has taken over yet".to_owned())
+        let why = if !has_quorum && control_leader.is_none_or(|leader| !self.failure_detector.is_reached(leader, now)) {
+            NO_MAJORITY
+        } else if self.failure_detector.has_unled_shard(now) {
+            "the leader of a shard is down, and no other node has taken over yet"
+        } else if has_quorum {
+            return None;
+        } else if running.is_some_and(|running| running.barriers.is_stalled()) {
+            "what it has to store does not get through to the leader of its shard"
+        } else {
+            NO_MAJORITY
+        };
+        Some(why.to_owned())
     }
 
     /// Whether a node runs. Without a majority the cluster cannot note that one has died, but this node hears nothing.
@@ -365,6 +413,18 @@ pub(crate) mod tests {
         let state = |id, incarnation, has_cluster| state(&control, NodeId(id), IncarnationId(incarnation), has_cluster);
         assert_eq!((state(3, 3, true), state(3, 4, true)), ("draining", "starting"));
         assert_eq!((state(9, 9, true), state(9, 9, false)), ("starting", "waiting"));
+    }
+
+    #[test]
+    fn a_drain_that_leaves_one_voter_is_told() {
+        for (nodes, is_told) in [(2, false), (3, true), (4, false)] {
+            let mut control = formed(nodes);
+            assert_eq!(single_voter_advice(&control), None);
+            let voters = control.plan().shards[0].len();
+            apply(&mut control, ControlOp::NodeDraining { id: NodeId(1), now: Wall(0) });
+            assert_eq!(voters > 1 && control.plan().shards[0].len() == 1, is_told);
+            assert_eq!(single_voter_advice(&control).is_some(), is_told, "of {nodes}");
+        }
     }
 
     #[test]

@@ -14,11 +14,13 @@ use crate::raft::state_machine::{GroupStateMachine, SnapshotData};
 use crate::raft::types::{Types, entry_id_of};
 use crate::requests::{RaftRpc, error_code};
 use crate::rpc::RemoteError;
+use crate::safeguard::Safeguard;
 use bytes::Bytes;
 use nightjar_base::ShardId;
 use nightjar_platform::{entropy, task};
 use nightjar_store::{SnapshotWriter, Store};
 use openraft::Raft;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::storage::Snapshot;
 use std::io;
 use std::sync::Arc;
@@ -153,8 +155,16 @@ impl SnapshotReceiver {
         let raft = self.raft.clone();
         Ok(answer_later(async move {
             let snapshot = Snapshot { meta, snapshot: SnapshotData::Received(writer) };
-            let answer = raft.install_full_snapshot(vote, snapshot).await;
-            answer.map(|answer| codec::encode_snapshot_response(&answer)).map_err(stopped)
+            let mut answer = raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;
+            // openraft answers at once if the log has what the snapshot has, though that may not be on the disk yet. The leader
+            // would count on entries that a crash takes back. An append, even of nothing, is answered when they are there.
+            let nothing = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+            if Safeguard::SyncLogForSnapshot.is_on()
+                && let AppendEntriesResponse::HigherVote(later) = raft.append_entries(nothing).await.map_err(stopped)?
+            {
+                answer.vote = later;
+            }
+            Ok(codec::encode_snapshot_response(&answer))
         }))
     }
 }

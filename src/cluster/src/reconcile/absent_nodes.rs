@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The time after which the votes of a node that is down move, in milliseconds. A process that is only restarted is back by then.
 const VOTES_MOVE_AFTER_MS: u64 = 10_000;
 
-/// The nodes that are down, and since when this node knows it. Each node counts for itself, so that no clock matters that can be
+/// The nodes that are down or whose disks hang, and since when this node knows it. Each node counts for itself, so that no clock matters that can be
 /// set, and a new leader need not begin again.
 #[derive(Debug, Default)]
 pub(super) struct AbsentNodes(BTreeMap<NodeId, Tick>);
 
 impl AbsentNodes {
-    /// Records the nodes that are down now. Returns those that stay away.
+    /// Records the nodes that are absent now. Returns those that stay away.
     pub(super) fn observe(&mut self, down: &BTreeSet<NodeId>, now: Tick) -> BTreeSet<NodeId> {
         self.0.retain(|node, _| down.contains(node));
         for node in down {

@@ -42,7 +42,9 @@ pub(crate) fn follow_stage(member: &Member) -> bool {
     let (is_draining, others) = {
         let control = member.control.lock();
         let is_draining = control.node(member.node).is_some_and(|node| node.stage() == Stage::Draining);
-        (is_draining, other_client_addresses(&control, member.node))
+        let (mut others, roomier) = (other_client_addresses(&control, member.node), member.roomier_nodes(&control));
+        others.retain(|(node, _)| roomier.is_empty() || roomier.contains(node));
+        (is_draining, others)
     };
     if let Some(broker) = member.broker() {
         let others = member.prefer_reached(others);

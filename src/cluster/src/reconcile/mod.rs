@@ -12,6 +12,7 @@ pub(crate) mod node_down;
 pub(crate) mod stalled_followers;
 
 use crate::bootstrap::identity::ClusterIdentity;
+use crate::failure_detector;
 use crate::member::{Member, RunningCluster};
 use crate::raft::{Group, GroupError, on_disk_thread};
 use crate::reconcile::absent_nodes::AbsentNodes;
@@ -58,8 +59,10 @@ pub(crate) async fn run(member: Arc<Member>) {
         update_peers(&member);
         mark_self_up(&member).await;
         member.publish_bridge_state().await;
-        let down = member.control.lock().down_members().map(Node::id).collect();
-        let mut away = absent_nodes.observe(&down, member.clock.tick());
+        let mut absent = failure_detector::hanging_nodes(&member);
+        absent.retain(|_| Safeguard::MoveVotesOfHanging.is_on());
+        absent.extend(member.control.lock().down_members().map(Node::id));
+        let mut away = absent_nodes.observe(&absent, member.clock.tick());
         away.retain(|_| Safeguard::MoveVotes.is_on());
         if running.groups.control().leads() {
             reconcile_nodes(&member, &away).await;

@@ -24,6 +24,7 @@ use nightjar_store::Store;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 
@@ -90,6 +91,8 @@ pub struct Barriers {
     pub(super) confirmed: Mutex<(Leadership, Tick)>,
     /// Why the leader of the control group has refused the last request for a lease.
     pub(super) denial: Mutex<Option<RemoteError>>,
+    /// Whether this node asks for no lease, because [its submissions are stuck](super::stall).
+    pub(super) is_stalled: AtomicBool,
     /// The leadership of the control group, and since when this node knows of it.
     pub(super) leadership: Mutex<(Leadership, Tick)>,
     /// When this node last heard from each leader of the control group, or was one.
@@ -122,6 +125,7 @@ impl Barriers {
             separation: Mutex::default(),
             routed_before: Mutex::default(),
             denial: Mutex::default(),
+            is_stalled: AtomicBool::new(false),
             confirmed: Mutex::new((Leadership { term: 0, leader: None }, Tick(0))),
             leadership: Mutex::new(leadership),
             leader_contacts: Mutex::default(),

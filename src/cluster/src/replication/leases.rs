@@ -14,6 +14,7 @@ use nightjar_control::Node;
 use nightjar_platform::task;
 use nightjar_proposals::{Denial, LEASE_MS, LeaseGrantor, RENEWAL_INTERVAL_MS, Renewal};
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(RENEWAL_INTERVAL_MS);
@@ -46,6 +47,18 @@ impl Barriers {
         self.replicator_state.lease.lock().give_up();
     }
 
+    /// Whether this node asks for no lease, because [its submissions are stuck](super::stall).
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.is_stalled.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_stalled(&self, is_stalled: bool) {
+        let was_stalled = self.is_stalled.swap(is_stalled, Ordering::Relaxed);
+        if is_stalled && !was_stalled {
+            tracing::warn!("what this node has to store is not committed: it acknowledges nothing until it is");
+        }
+    }
+
     /// Whether the control group has had its leader for less than `ms` milliseconds.
     pub(crate) fn has_new_leader(&self, ms: u64) -> bool {
         let (leadership, since) = *self.leadership.lock();
@@ -75,7 +88,7 @@ impl Barriers {
     /// lease is lost.
     async fn renew_until_lost(&self) {
         // All nodes wait for those with a lease. So one that has much to catch up with does so before it asks for one.
-        while !(self.may_acknowledge() || self.is_registered() && self.is_caught_up_soon().await) {
+        while self.is_stalled() || !(self.may_acknowledge() || self.is_registered() && self.is_caught_up_soon().await) {
             task::sleep(RETRY_INTERVAL).await;
         }
         let mut renewal = task::interval(RENEWAL_INTERVAL);
@@ -84,7 +97,7 @@ impl Barriers {
         loop {
             tokio::select! {
                 _ = renewal.tick() => {
-                    if !self.may_acknowledge() && self.clock.tick().since(begin) >= LEASE_MS {
+                    if self.is_stalled() || !self.may_acknowledge() && self.clock.tick().since(begin) >= LEASE_MS {
                         return;
                     }
                     renewals.push(self.ask_for_lease());

@@ -1,8 +1,10 @@
 //! What this node submits reaches all others, and acknowledgements wait until it has.
 
 pub mod barrier;
+mod large_entries;
 mod leader_proposals;
 mod leases;
 pub(crate) mod pause_detector;
 mod read_index;
 pub mod replicator;
+pub(crate) mod stall;

@@ -11,6 +11,7 @@
 
 use crate::raft::{ApplyHandler, Group, GroupError, Groups};
 use crate::reconcile::stalled_followers::StalledFollowers;
+use crate::replication::large_entries::LargeEntries;
 use crate::replication::leader_proposals::LeaderProposals;
 use crate::replication::pause_detector::PauseDetector;
 use crate::requests::{ClusterRequest, error_code};
@@ -68,6 +69,7 @@ pub struct ReplicatorState {
     pub(crate) lease: Mutex<Lease>,
     /// The time in milliseconds that commits take in the shards that this node leads: the longest of late.
     commit_ms: AtomicU32,
+    pub(crate) large_entries: LargeEntries,
 }
 
 impl ReplicatorState {
@@ -98,15 +100,18 @@ impl ReplicatorState {
             pause_detector,
             lease: Mutex::default(),
             commit_ms: AtomicU32::new(0),
+            large_entries: LargeEntries::default(),
         })
     }
 
     /// The request for a lease, given the last entry of each group that this node has applied.
     pub(crate) fn renewal(&self, applied: Vec<u64>) -> Renewal {
+        // A follower is given the time of two commits.
+        let large_commit_ms = self.large_entries.allowance_ms(self.clock.tick()) / 2;
         Renewal {
             incarnation: self.incarnation(),
             clients: self.control_listener.client_count(),
-            commit_ms: self.commit_ms.load(Ordering::Relaxed),
+            commit_ms: self.commit_ms.load(Ordering::Relaxed).max(u32::try_from(large_commit_ms).unwrap_or(u32::MAX)),
             applied,
         }
     }
@@ -116,6 +121,12 @@ impl ReplicatorState {
         let taken = u32::try_from(self.clock.tick().since(begin)).unwrap_or(u32::MAX);
         let recent = self.commit_ms.load(Ordering::Relaxed);
         self.commit_ms.store(taken.max(recent - recent.div_ceil(4)), Ordering::Relaxed);
+    }
+
+    /// The shards whose next batch submissions have waited for, for so many milliseconds or more.
+    pub(super) fn awaited_shards(&self, for_ms: u64) -> Vec<ShardId> {
+        let (proposals, now) = (self.proposal_queue.lock(), self.clock.tick());
+        proposals.waiting().filter(|(_, since)| now.since(*since) >= for_ms).map(|(shard, _)| shard).collect()
     }
 
     /// Changes whenever this node has applied entries.
@@ -391,6 +402,7 @@ impl Replicator {
     /// Proposes a batch to a shard that this node leads.
     async fn propose_here(&self, group: &Arc<Group>, batch: Bytes) -> Result<EntryId, GroupError> {
         let begin = self.state.clock.tick();
+        self.state.large_entries.record_proposed(batch.len(), begin);
         self.leader_proposals.propose_batch(group, batch).await.inspect(|_| self.state.record_commit(begin))
     }
 

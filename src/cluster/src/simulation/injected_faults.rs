@@ -91,12 +91,11 @@ impl InjectedFault {
 }
 
 /// Found within a few seeds.
-pub(super) const FOUND: [InjectedFault; 12] = [
+pub(super) const FOUND: [InjectedFault; 11] = [
     InjectedFault::LyingDisk,
     InjectedFault::LostLog,
     InjectedFault::NoPublicationDedup,
     InjectedFault::OwnClock,
-    InjectedFault::NoRoutesDuringSnapshot,
     InjectedFault::Without(Safeguard::LeaseForFollowers),
     InjectedFault::Without(Safeguard::SetAside),
     InjectedFault::Without(Safeguard::FenceForwarded),
@@ -106,7 +105,8 @@ pub(super) const FOUND: [InjectedFault; 12] = [
     InjectedFault::Without(Safeguard::FollowDisks),
 ];
 /// Found rarely, because two events must coincide. The scripted scenarios force them.
-pub(super) const RARE: [InjectedFault; 6] = [
+pub(super) const RARE: [InjectedFault; 7] = [
+    InjectedFault::NoRoutesDuringSnapshot,
     InjectedFault::NoWillDedup,
     InjectedFault::NoBatchDedup,
     InjectedFault::NoEpoch,
@@ -151,6 +151,10 @@ impl ClusterHandle for FaultyClusterHandle {
 
     fn has_lost_quorum(&self) -> bool {
         self.fault != InjectedFault::NoLease && self.with_member(true, ClusterHandle::has_lost_quorum)
+    }
+
+    fn others_have_more_room(&self) -> bool {
+        self.with_member(false, ClusterHandle::others_have_more_room)
     }
 
     fn is_resuming(&self) -> bool {

@@ -319,7 +319,7 @@ async fn drop_logs(world: &World) {
 }
 
 /// The journals are short of room, until the task is dropped.
-fn keep_dropping_logs(world: &Arc<World>) -> task::AbortOnDrop {
+pub(super) fn keep_dropping_logs(world: &Arc<World>) -> task::AbortOnDrop {
     let world = Arc::clone(world);
     task::spawn_owned(async move {
         loop {

@@ -12,6 +12,7 @@
 //! | `replicas` | compares the replicas at every step |
 //! | `injected_faults` | faults in the code itself, which the checks must find |
 //! | `scenarios` | scripted runs that force the order of events in which a safeguard matters |
+//! | `impairments` | scripted runs in which a node is neither well nor down |
 //! | `transfer` | measures how long a transfer of leadership stops a group |
 //!
 //! Simulated are the network (cuts, delays, lost and repeated requests), the disks (memory that loses what was not synced)
@@ -25,6 +26,7 @@ mod check;
 mod client;
 mod faults;
 mod history;
+mod impairments;
 mod injected_faults;
 mod lasting_faults;
 mod live_subscriber;

@@ -146,6 +146,12 @@ impl SimulatedNode {
         self.process.within(|| self.broker.replace_limits(Limits::of_queues(queue)));
     }
 
+    /// Reads a configuration with these marks for memory and disk.
+    pub(super) fn set_marks(&self, memory: u64, disk: u64) {
+        let limits = Limits::of_queues(QueueLimits::UNLIMITED).with_marks(memory, disk);
+        self.process.within(|| self.broker.replace_limits(limits));
+    }
+
     /// Whether the running task is one of this node.
     pub(super) fn is_current(&self) -> bool {
         Process::current().is_some_and(|current| Arc::ptr_eq(&current, &self.process))

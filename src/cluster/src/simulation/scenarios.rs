@@ -1,17 +1,19 @@
 //! Scripted scenarios. Each forces an order of events in which one safeguard of the cluster matters. Its promise is kept, and
 //! is broken as soon as the safeguard is switched off.
 //!
-//! The first node leads all groups, unless a scenario says otherwise. Messages between nodes are lost or delayed on purpose, so
+//! Of three nodes the first leads all groups, unless a scenario says otherwise. Messages between nodes are lost or delayed on purpose, so
 //! the outcome does not depend on timing.
 
 use super::injected_faults::InjectedFault;
+use super::lasting_faults::keep_dropping_logs;
 use super::node::SimulatedNode;
-use super::quiescence;
 use super::scripted_client::{Client, with_session, with_will, without_session};
 use super::world::{FaultProfile, JOURNAL_BUDGET, World};
+use super::{node_log, quiescence};
 use crate::raft::RaftTiming;
 use crate::requests::{ClusterRequest, RaftRpc};
 use crate::rpc::{ConnectionClass, LinkConditions, Request};
+use crate::safeguard::{SWITCHED_OFF, Safeguard};
 use nightjar_base::{NodeId, ShardId};
 use nightjar_mqtt::QoS;
 use nightjar_platform::task;
@@ -24,10 +26,10 @@ use std::time::Duration;
 const SHARDS: u16 = 2;
 const CONTROL: ShardId = ShardId(SHARDS);
 /// Far longer than anything takes that happens at all.
-const TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-fn profile() -> FaultProfile {
+pub(super) fn profile() -> FaultProfile {
     FaultProfile {
         nodes: 3,
         replicas: 3,
@@ -45,29 +47,37 @@ fn profile() -> FaultProfile {
 }
 
 /// Runs a scenario with the safeguard and without it. The scenario returns whether its promise was kept.
-fn check(fault: InjectedFault, scenario: impl AsyncFn(&Arc<World>) -> bool) {
-    assert!(run(InjectedFault::None, &scenario), "the promise is broken");
-    assert!(!run(fault, &scenario), "the promise is kept with {fault:?}, so the scenario shows nothing");
+pub(super) fn check(fault: InjectedFault, scenario: impl AsyncFn(&Arc<World>) -> bool) {
+    check_in(profile(), fault, scenario);
 }
 
-fn run(fault: InjectedFault, scenario: &impl AsyncFn(&Arc<World>) -> bool) -> bool {
+/// The same in another cluster than the usual one.
+pub(super) fn check_in(profile: FaultProfile, fault: InjectedFault, scenario: impl AsyncFn(&Arc<World>) -> bool) {
+    assert!(run(profile, InjectedFault::None, &scenario), "the promise is broken");
+    assert!(!run(profile, fault, &scenario), "the promise is kept with {fault:?}, so the scenario shows nothing");
+}
+
+pub(super) fn run(profile: FaultProfile, fault: InjectedFault, scenario: &impl AsyncFn(&Arc<World>) -> bool) -> bool {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(async {
-        let world = World::new(1, profile(), fault, &mut Random(1));
+        fault.switch_safeguards();
+        let world = World::new(1, profile, fault, &mut Random(1));
+        let _log = node_log::record(&world);
         let _time = task::spawn_owned(Arc::clone(&world).run());
         quiescence::wait_until_serving(&world).await.unwrap();
-        for group in (0..=SHARDS).map(ShardId) {
+        for group in (0..=profile.shards).map(ShardId).filter(|_| profile.nodes == 3) {
             transfer(&world, group, 0).await;
         }
         let is_kept = scenario(&world).await;
         world.end().await;
+        println!("with {fault:?}:\n  {}", world.history.story().join("\n  "));
         let violations = world.history.violations();
         assert!(fault != InjectedFault::None || violations.is_empty(), "{violations:?}");
         is_kept
     })
 }
 
-async fn until(what: &str, mut condition: impl FnMut() -> bool) {
+pub(super) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let reached = task::timeout(TIMEOUT, async {
         while !condition() {
             task::sleep(POLL_INTERVAL).await;
@@ -77,10 +87,10 @@ async fn until(what: &str, mut condition: impl FnMut() -> bool) {
 }
 
 /// Makes a node the leader of `group`.
-async fn transfer(world: &World, group: ShardId, number: usize) {
+pub(super) async fn transfer(world: &World, group: ShardId, number: usize) {
     let to = node(world, number).id;
     let groups = || world.nodes().into_iter().filter_map(|node| node.groups()?.get(group).cloned()).collect::<Vec<_>>();
-    until("all nodes vote", || groups().iter().all(|group| group.members().voters.len() == 3)).await;
+    until("three nodes vote", || groups().iter().all(|group| group.members().voters.len() >= 3)).await;
     let leads_everywhere = || groups().iter().all(|group| group.leader() == Some(to));
     while !leads_everywhere() {
         if let Some(leader) = groups().iter().find(|group| group.leads()) {
@@ -90,7 +100,7 @@ async fn transfer(world: &World, group: ShardId, number: usize) {
     }
 }
 
-fn node(world: &World, number: usize) -> Arc<SimulatedNode> {
+pub(super) fn node(world: &World, number: usize) -> Arc<SimulatedNode> {
     world.node(number).expect("the node runs")
 }
 
@@ -103,14 +113,14 @@ fn isolate(world: &World, node: NodeId) {
 }
 
 /// A client identifier whose session is in `shard`.
-fn client_in(world: &World, shard: u16) -> String {
+pub(super) fn client_in(world: &World, shard: u16) -> String {
     let store = &node(world, 0).store;
     let ids = (0..).map(|number| format!("client {number}"));
     ids.into_iter().find(|id| store.shard_of(id) == ShardId(shard)).expect("there is one for each shard")
 }
 
 /// What a node knows of a client's session.
-fn session<T>(node: &SimulatedNode, client_id: &str, read: impl FnOnce(&Session) -> T) -> Option<T> {
+pub(super) fn session<T>(node: &SimulatedNode, client_id: &str, read: impl FnOnce(&Session) -> T) -> Option<T> {
     node.store.lock(node.store.shard_of(client_id)).session_by_client(client_id).map(read)
 }
 
@@ -269,7 +279,7 @@ fn a_repeated_will_is_delivered_once() {
 /// 3. The node is back. It does not attach the abandoned connection again, whose will would be published again.
 #[test]
 fn an_abandoned_connect_leaves_one_will() {
-    let is_kept = run(InjectedFault::None, &async |world: &Arc<World>| {
+    let is_kept = run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
         let (leader, isolated, other) = (node(world, 0), node(world, 1), node(world, 2));
         let mut watcher = Client::connect(&leader, "watcher", with_session).await.unwrap();
         assert!(watcher.subscribe("will", TIMEOUT).await);
@@ -363,6 +373,58 @@ fn a_late_batch_of_a_fenced_process_is_ignored() {
         subscriber.receive_all().await;
         world.lost_requests.clear();
         subscriber.received == ["once"]
+    });
+}
+
+/// Drops the logs even for followers that lack them, until the task is dropped.
+fn force_snapshots(world: &Arc<World>) -> task::AbortOnDrop {
+    SWITCHED_OFF.with_borrow_mut(|off| off.push(Safeguard::KeepLog));
+    keep_dropping_logs(world)
+}
+
+/// 1. A node gets no entries of a subscriber's shard, and then a snapshot of it.
+/// 2. A message is published there while the snapshot has emptied the shard. It is not acknowledged without the subscriber.
+#[test]
+fn nothing_is_acknowledged_past_a_shard_that_a_snapshot_replaces() {
+    check(InjectedFault::NoRoutesDuringSnapshot, async |world| {
+        let (leader, lagging, shard) = (node(world, 0), node(world, 1), ShardId(1));
+        let mut subscriber = Client::connect(&leader, &client_in(world, shard.0), with_session).await.unwrap();
+        assert!(subscriber.subscribe("topic", TIMEOUT).await);
+        let mut publisher = Client::connect(&lagging, &client_in(world, 0), with_session).await.unwrap();
+        let to_node = lagging.id;
+        world.lost_requests.set(move |_, to, class, request| to == to_node && is_replication(request, class, shard));
+        assert!(subscriber.publish("topic", "before", QoS::AtLeastOnce).await);
+        world.set_disk_latency(1, 200);
+        let dropping = force_snapshots(world);
+        until("the shard is emptied", || lagging.store.lock(shard).applied() == 0).await;
+        drop(dropping);
+        world.lost_requests.clear();
+        task::sleep(POLL_INTERVAL).await;
+        let is_acknowledged = publisher.publish("topic", "meanwhile", QoS::AtLeastOnce).await;
+        subscriber.receive_all().await;
+        !is_acknowledged || subscriber.received == ["before", "meanwhile"]
+    });
+}
+
+/// 1. A follower gets an entry and hears that it is committed, but its disk hangs.
+/// 2. The leader drops its log, and sends a snapshot that has no more than that entry.
+/// 3. The leader does not count on the follower's having it: after a crash its log would be shorter than it was.
+#[test]
+fn a_needless_snapshot_is_answered_when_the_log_is_on_the_disk() {
+    check(InjectedFault::Without(Safeguard::SyncLogForSnapshot), async |world| {
+        let (leader, hanging) = (node(world, 0), node(world, 1));
+        let (id, group) = (client_in(world, 0), Arc::clone(leader.groups().unwrap().get(ShardId(0)).unwrap()));
+        until("all have the log", || group.lagging_followers().is_empty()).await;
+        world.set_disk_latency(1, 1_000_000);
+        let _client = Client::connect(&leader, &id, with_session).await.unwrap();
+        let dropping = force_snapshots(world);
+        let is_lagging = || group.lagging_followers().iter().any(|(follower, _)| *follower == hanging.id);
+        task::sleep(Duration::from_secs(8)).await;
+        let is_kept = is_lagging();
+        drop(dropping);
+        world.set_disk_latency(1, 0);
+        until("it has caught up", || !is_lagging()).await;
+        is_kept
     });
 }
 

@@ -98,11 +98,16 @@ impl Client {
 
     /// Subscribes at QoS 2. Whether SUBACK comes in time.
     pub(super) async fn subscribe(&mut self, topic: &str, timeout: Duration) -> bool {
+        self.send_subscribe(topic);
+        self.suback(timeout).await
+    }
+
+    /// Sends SUBSCRIBE only.
+    pub(super) fn send_subscribe(&mut self, topic: &str) {
         let options = SubscriptionOptions { qos: QoS::ExactlyOnce, ..SubscriptionOptions::default() };
         let filters = vec![(topic.to_owned(), options)];
         let subscribe = Subscribe { packet_id: PACKET_ID, properties: Default::default(), filters };
         self.connection.send(&Packet::Subscribe(subscribe));
-        self.suback(timeout).await
     }
 
     /// Whether SUBACK comes in time.
@@ -128,10 +133,15 @@ impl Client {
 
     /// Publishes a retained message at QoS 1. Whether it was acknowledged.
     pub(super) async fn retain(&mut self, topic: &str, payload: &str) -> bool {
+        self.send_retained(topic, payload);
+        self.complete_publish(QoS::AtLeastOnce).await
+    }
+
+    /// Sends such a message only.
+    pub(super) fn send_retained(&mut self, topic: &str, payload: &str) {
         let (qos, topic, payload) = (QoS::AtLeastOnce, topic.to_owned(), payload.as_bytes().to_vec());
         let publish = Publish { retain: true, qos, topic, packet_id: PACKET_ID, payload, ..Publish::default() };
         self.connection.send(&Packet::Publish(publish));
-        self.complete_publish(qos).await
     }
 
     /// Sends PUBLISH only.
@@ -154,6 +164,16 @@ impl Client {
         }
         self.connection.send(&Packet::PubRel(Ack::new(PACKET_ID, ReasonCode::Success)));
         self.wait_for(ack, ANSWER_TIMEOUT).await
+    }
+
+    /// The reason code of the next acknowledgement or DISCONNECT, if one comes in time.
+    pub(super) async fn next_reason(&mut self, timeout: Duration) -> Option<ReasonCode> {
+        match self.connection.receive_within(timeout).await {
+            Received::Packet(Packet::PubAck(ack)) => Some(ack.reason),
+            Received::Packet(Packet::SubAck(ack)) => Some(ack.codes[0]),
+            Received::Packet(Packet::Disconnect(disconnect)) => Some(disconnect.reason),
+            _ => None,
+        }
     }
 
     /// Whether the node answers PINGREQ in time.

@@ -1,0 +1,133 @@
+//! Health reports as they are sent.
+
+use crate::cluster_time::SharedTime;
+use crate::failure_detector::peer_health::HealthReport;
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use nightjar_base::{NodeId, ShardId, Wall};
+use nightjar_broker::Shortage;
+
+/// Stands among the groups that a node leads if it is emptied. There is no such group, so older programs ignore it.
+const EMPTIED: u16 = u16::MAX;
+/// Stands among them before the time of the cluster.
+const TIME: u16 = u16::MAX - 1;
+/// Stands among them before the time that the disk took for the last sync.
+const SYNC: u16 = u16::MAX - 2;
+/// Stands among them if the node may not acknowledge for now.
+const LACKS_LEASE: u16 = u16::MAX - 3;
+/// Stands among them if the node has had no lease for a while.
+const LACKS_QUORUM: u16 = u16::MAX - 4;
+/// Stands among them if its clients wait long.
+const IS_LATE: u16 = u16::MAX - 5;
+/// Stands among them before the place of its shortage in [`SHORTAGES`].
+const SHORTAGE: u16 = u16::MAX - 6;
+/// Stands among them before the time for a large entry.
+const LARGE_ENTRY: u16 = u16::MAX - 7;
+/// Stands behind all of them. The rest means nothing.
+const PADDING: u16 = u16::MAX - 8;
+
+const SHORTAGES: [Shortage; 4] =
+    [Shortage::RetainedTopics, Shortage::Subscriptions, Shortage::Messages, Shortage::Connections];
+/// The MTU of Ethernet: with its headers, so much padding fills a packet.
+const PADDING_BYTES: usize = 1_500;
+
+/// The encoded `report`, made so large that it passes only where full packets do.
+pub(super) fn pad(report: Bytes) -> Bytes {
+    let mut out = BytesMut::from(report);
+    out.put_u16_le(PADDING);
+    out.put_bytes(0, PADDING_BYTES);
+    out.freeze()
+}
+
+pub(super) fn encode(report: &HealthReport) -> Bytes {
+    let mut out = BytesMut::with_capacity(8 + 2 + 8 * report.unreachable.len() + 2 * report.led_groups.len());
+    out.put_u64_le(report.clock.0);
+    out.put_u16_le(u16::try_from(report.unreachable.len()).unwrap_or(u16::MAX));
+    report.unreachable.iter().take(usize::from(u16::MAX)).for_each(|node| out.put_u64_le(node.0));
+    report.led_groups.iter().for_each(|group| out.put_u16_le(group.0));
+    if report.is_emptied {
+        out.put_u16_le(EMPTIED);
+    }
+    if let Some(SharedTime { now, untrusted_ms }) = report.time {
+        out.put_u16_le(TIME);
+        out.put_u64_le(now.0);
+        out.put_u64_le(untrusted_ms);
+    }
+    if report.lacks_lease {
+        out.put_u16_le(LACKS_LEASE);
+    }
+    if report.sync_ms > 0 {
+        out.put_u16_le(SYNC);
+        out.put_u32_le(report.sync_ms);
+    }
+    if report.condition.lacks_quorum {
+        out.put_u16_le(LACKS_QUORUM);
+    }
+    if report.condition.is_late {
+        out.put_u16_le(IS_LATE);
+    }
+    if let Some((place, _)) = (0..).zip(SHORTAGES).find(|(_, shortage)| *shortage == report.condition.shortage) {
+        out.put_u16_le(SHORTAGE);
+        out.put_u8(place);
+    }
+    if report.large_entry_ms > 0 {
+        out.put_u16_le(LARGE_ENTRY);
+        out.put_u16_le(report.large_entry_ms);
+    }
+    out.freeze()
+}
+
+pub(super) fn decode(mut bytes: Bytes) -> Option<HealthReport> {
+    let mut report = HealthReport { clock: Wall(bytes.try_get_u64_le().ok()?), ..HealthReport::default() };
+    for _ in 0..bytes.try_get_u16_le().ok()? {
+        report.unreachable.insert(NodeId(bytes.try_get_u64_le().ok()?));
+    }
+    while !bytes.is_empty() {
+        match bytes.try_get_u16_le().ok()? {
+            EMPTIED => report.is_emptied = true,
+            TIME => {
+                let now = Wall(bytes.try_get_u64_le().ok()?);
+                report.time = Some(SharedTime { now, untrusted_ms: bytes.try_get_u64_le().ok()? });
+            }
+            LACKS_LEASE => report.lacks_lease = true,
+            SYNC => report.sync_ms = bytes.try_get_u32_le().ok()?,
+            LACKS_QUORUM => report.condition.lacks_quorum = true,
+            IS_LATE => report.condition.is_late = true,
+            SHORTAGE => report.condition.shortage = *SHORTAGES.get(usize::from(bytes.try_get_u8().ok()?))?,
+            LARGE_ENTRY => report.large_entry_ms = bytes.try_get_u16_le().ok()?,
+            PADDING => break,
+            group => drop(report.led_groups.insert(ShardId(group))),
+        }
+    }
+    Some(report)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::failure_detector::peer_health::Condition;
+
+    #[test]
+    fn health_reports_are_encoded_exactly() {
+        let some = HealthReport {
+            unreachable: [NodeId(7), NodeId(u64::MAX)].into(),
+            led_groups: [ShardId(0), ShardId(16)].into(),
+            clock: Wall(3),
+            ..HealthReport::default()
+        };
+        let time = Some(SharedTime { now: Wall(4), untrusted_ms: 5 });
+        let with_time = HealthReport { time, ..some.clone() };
+        let slow = HealthReport { sync_ms: 1_500, lacks_lease: true, ..with_time.clone() };
+        let emptied = HealthReport { is_emptied: true, ..some.clone() };
+        let large = HealthReport { large_entry_ms: 700, ..slow.clone() };
+        let troubled = SHORTAGES.map(|shortage| HealthReport {
+            condition: Condition { lacks_quorum: true, is_late: true, shortage },
+            ..some.clone()
+        });
+        for report in [HealthReport::default(), emptied, some, with_time, slow, large].into_iter().chain(troubled) {
+            let bytes = encode(&report);
+            assert_eq!(decode(pad(bytes.clone())).as_ref(), Some(&report));
+            assert_eq!(decode(bytes.clone()).as_ref(), Some(&report));
+            assert_eq!(decode(bytes.slice(..bytes.len() - 1)), None);
+        }
+    }
+}

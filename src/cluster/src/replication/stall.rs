@@ -1,0 +1,45 @@
+//! A node whose submissions are stuck does without its lease until they are applied.
+//!
+//! Submissions complete in order. So one that is stuck holds back every later acknowledgement of its node, and the SUBACKs of all
+//! nodes, which wait for what those with a lease have routed. Without the lease nobody waits for the node, and its clients are told
+//! to use another one.
+//!
+//! ```text
+//! a batch waits for three seconds ─┬─► its shard has no leader ──────────────────────────┬─► stalled
+//!                                  └─► another node leads it, and no other node is late ─┘
+//! ```
+//! If other nodes are late too, the leader or all disks are slow, and clients would gain nothing elsewhere.
+
+use crate::failure_detector::REPORTED_SINCE_PROTOCOL;
+use crate::member::{Member, RunningCluster};
+use crate::safeguard::Safeguard;
+use nightjar_base::{ShardId, millis};
+use nightjar_broker::ClusterHandle as _;
+
+/// The time for a batch where disks are fast, in milliseconds: an election, and some more.
+const STALLED_AFTER_MS: u64 = 3_000;
+
+/// The time for a batch, in milliseconds.
+fn patience_ms(member: &Member, running: &RunningCluster) -> u64 {
+    let allowance_ms = running.replicator_state.large_entries.allowance_ms(member.clock.tick());
+    STALLED_AFTER_MS + 2 * millis(running.groups.write_time()) + allowance_ms
+}
+
+/// Whether a batch has waited for half of its time. So nodes that wait for the same cause know of each other in time.
+pub(crate) fn is_late(member: &Member, running: &RunningCluster) -> bool {
+    !running.replicator_state.awaited_shards(patience_ms(member, running) / 2).is_empty()
+}
+
+/// Finds out whether this node is stalled. Call it several times a second.
+pub(crate) fn check(member: &Member) {
+    let Some(running) = member.running.get().filter(|_| Safeguard::GiveUpWhenStalled.is_on()) else { return };
+    let (detector, now) = (&member.failure_detector, member.clock.tick());
+    let is_stuck = |shard: ShardId| match running.groups.get(shard).and_then(|group| group.leader()) {
+        Some(leader) if detector.is_reached(leader, now) => {
+            leader != member.node && member.protocol() >= REPORTED_SINCE_PROTOCOL && !detector.is_other_late(now)
+        }
+        _ => true,
+    };
+    let awaited = running.replicator_state.awaited_shards(patience_ms(member, running));
+    running.barriers.set_stalled(awaited.into_iter().any(is_stuck));
+}

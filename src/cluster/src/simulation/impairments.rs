@@ -1,0 +1,319 @@
+//! Scripted scenarios in which a node is neither well nor down: it is short of room, its link or its disk works in part, or its
+//! clock is wrong. As in `scenarios`, each promise is broken when its safeguard is switched off.
+
+use super::client::SESSION_EXPIRY_SECONDS;
+use super::injected_faults::InjectedFault;
+use super::node::SimulatedNode;
+use super::scenarios::{TIMEOUT, check, check_in, client_in, node, profile, run, session, transfer, until};
+use super::scripted_client::{Client, with_session, with_session_for_hours, without_session};
+use super::service::is_served;
+use super::world::{FaultProfile, World};
+use crate::rpc::{ConnectionClass, LinkConditions};
+use crate::safeguard::Safeguard;
+use nightjar_base::{NodeId, ShardId, Wall};
+use nightjar_broker::ClusterHandle as _;
+use nightjar_mqtt::{Message, QoS, ReasonCode};
+use nightjar_platform::task;
+use nightjar_shard::{Op, Session};
+use nightjar_store::simulated_disk::Random;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+const SECOND: Duration = Duration::from_secs(1);
+const SENT_AWAY: Option<ReasonCode> = Some(ReasonCode::UseAnotherServer);
+/// Marks for memory and disk.
+const ROOM: (u64, u64) = (u64::MAX, 0);
+const NO_DISK: (u64, u64) = (u64::MAX, u64::MAX);
+const NO_MEMORY: (u64, u64) = (1, 0);
+
+/// Sets the marks of these nodes, and waits until all know how it stands.
+async fn set_marks(world: &World, numbers: &[usize], (memory, disk): (u64, u64)) {
+    numbers.iter().for_each(|number| node(world, *number).set_marks(memory, disk));
+    task::sleep(2 * SECOND).await;
+}
+
+fn is_ready(node: &SimulatedNode) -> bool {
+    node.member.status().unready_or_short().is_none()
+}
+
+fn voters(node: &SimulatedNode, shard: u16) -> BTreeSet<u64> {
+    node.groups().unwrap().get(ShardId(shard)).unwrap().members().voters.into_iter().collect()
+}
+
+/// Waits until the one shard of a larger cluster has its three voters. Returns the numbers of its leader, of its other voters,
+/// and of the other nodes.
+async fn roles(world: &World) -> (usize, Vec<usize>, Vec<usize>) {
+    // Leaders have moved to their places by then.
+    task::sleep(15 * SECOND).await;
+    let (ids, first) = (world.ids(), node(world, 0));
+    let leader = first.groups().unwrap().get(ShardId(0)).unwrap().leader();
+    let leader = ids.iter().position(|id| Some(*id) == leader).unwrap();
+    let others = (0..ids.len()).filter(|number| *number != leader);
+    let (followers, learners): (Vec<_>, _) = others.partition(|number| voters(&first, 0).contains(&ids[*number].0));
+    assert_eq!(followers.len(), 2);
+    (leader, followers, learners)
+}
+
+/// 1. The disk of one node is below its mark. It is not ready, lets nobody in, and sends a publisher to the others.
+/// 2. The disks of all nodes are. Each is ready, and refuses the message.
+#[test]
+fn a_node_without_disk_leaves_messages_to_others_while_they_have_room() {
+    check(InjectedFault::Without(Safeguard::LeaveToRoomier), async |world| {
+        let (other, short) = (node(world, 0), node(world, 1));
+        let mut subscriber = Client::connect(&other, "subscriber", with_session).await.unwrap();
+        assert!(subscriber.subscribe("topic", TIMEOUT).await);
+        let mut publisher = Client::connect(&short, "publisher", with_session).await.unwrap();
+        set_marks(world, &[1], NO_DISK).await;
+        publisher.send_publish("topic", "stored", QoS::ExactlyOnce, false);
+        if publisher.next_reason(TIMEOUT).await != SENT_AWAY {
+            return false;
+        }
+        assert!(!is_ready(&short) && is_ready(&other));
+        assert!(short.member.status().advice[0].contains("limits.disk_low_watermark"));
+        assert!(Client::connect(&short, "publisher", with_session).await.is_none());
+        let mut publisher = Client::connect(&other, "publisher", with_session).await.unwrap();
+        assert!(publisher.publish_again("topic", "stored").await);
+
+        set_marks(world, &[0, 2], NO_DISK).await;
+        assert!(world.nodes().iter().all(|node| is_ready(node)));
+        let mut publisher = Client::connect(&short, "publisher", with_session).await.unwrap();
+        publisher.send_publish("topic", "refused", QoS::AtLeastOnce, false);
+        assert_eq!(publisher.next_reason(TIMEOUT).await, Some(ReasonCode::QuotaExceeded));
+        subscriber.receive_all().await;
+        subscriber.received == ["stored"]
+    });
+}
+
+/// The memory of a node is above its mark. It sends away who retains or subscribes, and serves the rest. When the others are
+/// gone or drained, it refuses.
+#[test]
+fn a_node_without_memory_leaves_to_others_what_would_take_more() {
+    check(InjectedFault::Without(Safeguard::LeaveToRoomier), async |world| {
+        let short = node(world, 1);
+        let mut retains = Client::connect(&short, "retains", without_session).await.unwrap();
+        let mut subscribes = Client::connect(&short, "subscribes", with_session).await.unwrap();
+        let mut stays = Client::connect(&short, "stays", without_session).await.unwrap();
+        set_marks(world, &[1], NO_MEMORY).await;
+        retains.send_retained("topic", "value");
+        subscribes.send_subscribe("topic");
+        let are_sent_away =
+            [retains.next_reason(TIMEOUT).await, subscribes.next_reason(TIMEOUT).await] == [SENT_AWAY; 2];
+        assert!(stays.publish("other", "passes", QoS::AtLeastOnce).await);
+
+        set_marks(world, &[0], NO_MEMORY).await;
+        world.crash(2, &mut Random(1)).await;
+        task::sleep(2 * SECOND).await;
+        stays.send_retained("topic", "value");
+        assert_eq!(
+            stays.next_reason(TIMEOUT).await,
+            Some(ReasonCode::QuotaExceeded),
+            "a node that is down has no room"
+        );
+        set_marks(world, &[1], ROOM).await;
+        are_sent_away && is_ready(&short) && stays.retain("topic", "value").await
+    });
+}
+
+/// 1. Two of the three voters of a shard die, of five nodes. The control group goes on.
+/// 2. A node takes a message for that shard, and then that of another client.
+/// 3. Both publishers are told to use another node. The node serves again when most voters are back.
+#[test]
+fn nobody_waits_for_ever_behind_a_shard_without_a_leader() {
+    let five = FaultProfile { nodes: 5, shards: 1, ..profile() };
+    check_in(five, InjectedFault::Without(Safeguard::GiveUpWhenStalled), async |world| {
+        let (leader, followers, learners) = roles(world).await;
+        let (stalled, other) = (node(world, learners[0]), node(world, learners[1]));
+        // A new leader would grant no leases, since no node could catch up with the shard.
+        transfer(world, ShardId(1), learners[1]).await;
+        let mut first = Client::connect_within(&stalled, "first", without_session, TIMEOUT).await;
+        let mut second = Client::connect_within(&stalled, "second", without_session, TIMEOUT).await;
+        task::sleep(SECOND).await;
+        for number in [leader, followers[0]] {
+            world.crash(number, &mut Random(1)).await;
+        }
+        first.send_retained("first", "value");
+        task::sleep(SECOND).await;
+        second.send_retained("second", "value");
+        if [first.next_reason(10 * SECOND).await, second.next_reason(SECOND).await] != [SENT_AWAY; 2] {
+            return false;
+        }
+        assert!(stalled.member.status().unready().is_some_and(|why| why.contains("leader of a shard")));
+        assert!(other.member.may_acknowledge(), "it has nothing for that shard");
+        world.start(leader);
+        is_served(world, learners[0], TIMEOUT).await
+    });
+}
+
+/// All that a follower sends is very slow. Its heartbeats pass, its messages do not. The others answer SUBSCRIBE and take its
+/// clients.
+#[test]
+fn a_node_with_a_very_slow_uplink_holds_nobody_up() {
+    check(InjectedFault::Without(Safeguard::GiveUpWhenStalled), async |world| {
+        let (leader, slow) = (node(world, 0), node(world, 1));
+        let mut publisher = Client::connect(&slow, "publisher", with_session).await.unwrap();
+        let mut subscriber = Client::connect(&leader, "subscriber", with_session).await.unwrap();
+        for to in world.ids().into_iter().filter(|to| *to != slow.id) {
+            world.set_conditions(slow.id, to, LinkConditions { bytes_per_second: 8_000, ..LinkConditions::default() });
+        }
+        publisher.send_retained("large", &"x".repeat(150_000));
+        task::sleep(SECOND).await;
+        if !subscriber.subscribe("topic", 4 * SECOND).await {
+            return false;
+        }
+        assert_eq!(publisher.next_reason(4 * SECOND).await, SENT_AWAY);
+        assert!(slow.member.status().unready().is_some_and(|why| why.contains("does not get through")));
+        assert!(Client::connect_soon(&leader, "publisher", with_session, 5 * SECOND).await.is_some());
+        world.heal();
+        is_served(world, 1, TIMEOUT).await
+    });
+}
+
+/// What all nodes send to the leader is very slow. Their clients stay: they would wait just as long elsewhere.
+#[test]
+fn nodes_that_are_late_together_keep_their_clients() {
+    assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
+        let mut publishers = Vec::new();
+        for slow in [node(world, 1), node(world, 2)] {
+            let mut publisher = Client::connect(&slow, &slow.id.to_string(), with_session).await.unwrap();
+            let conditions = LinkConditions { bytes_per_second: 20_000, ..LinkConditions::default() };
+            world.set_conditions(slow.id, node(world, 0).id, conditions);
+            publisher.send_retained(&slow.id.to_string(), &"x".repeat(150_000));
+            publishers.push(publisher);
+        }
+        for publisher in &mut publishers {
+            if publisher.next_reason(TIMEOUT).await.is_none_or(ReasonCode::is_error) {
+                return false;
+            }
+        }
+        true
+    }));
+}
+
+/// Loses the full packets of node `of`. As with TCP, all behind such a packet waits until the connection is made anew.
+fn lose_full_packets(world: &Arc<World>, of: NodeId) {
+    const MTU: usize = 1_400;
+    const RECONNECT_MS: u64 = 5_000;
+    let (history, stuck_until) =
+        (Arc::clone(&world.history), Mutex::<BTreeMap<(NodeId, ConnectionClass), u64>>::default());
+    world.lost_requests.set(move |from, to, class, request| {
+        if from != of {
+            return false;
+        }
+        let (mut stuck_until, now) = (stuck_until.lock(), history.elapsed());
+        let until = stuck_until.entry((to, class)).or_default();
+        if request.payload.len() > MTU && now >= *until {
+            *until = now + RECONNECT_MS;
+        }
+        now < *until
+    });
+}
+
+/// The leader of all groups has a wrong MTU. It stops to serve, and the others store messages of any size.
+#[test]
+fn a_node_whose_full_packets_are_lost_counts_as_cut_off() {
+    check(InjectedFault::Without(Safeguard::PadHeartbeats), async |world| {
+        let (wrong, other) = (node(world, 0), node(world, 1));
+        lose_full_packets(world, wrong.id);
+        task::sleep(8 * SECOND).await;
+        for _ in 0..4 {
+            let Some(mut client) = Client::connect(&other, "client", with_session).await else { return false };
+            if is_ready(&wrong) || !client.retain("large", &"x".repeat(5_000)).await {
+                return false;
+            }
+            assert!(client.subscribe("topic", 2 * SECOND).await);
+            task::sleep(3 * SECOND).await;
+        }
+        world.lost_requests.clear();
+        is_served(world, 0, TIMEOUT).await
+    });
+}
+
+/// 1. The disk of a voter hangs, of four nodes. The status says that a replica is missing.
+/// 2. Its vote moves to the fourth node, so the cluster bears the loss of another voter.
+#[test]
+fn the_vote_of_a_node_whose_disk_hangs_moves() {
+    let four = FaultProfile { nodes: 4, shards: 1, ..profile() };
+    for does_leader_hang in [false, true] {
+        check_in(four, InjectedFault::Without(Safeguard::MoveVotesOfHanging), async |world| {
+            let (leader, followers, learners) = roles(world).await;
+            let (hanging, spare) = (if does_leader_hang { leader } else { followers[0] }, node(world, learners[0]));
+            world.set_disk_latency(hanging, 1_000_000);
+            assert!(is_served(world, learners[0], TIMEOUT).await);
+            task::sleep(6 * SECOND).await;
+            assert_eq!(spare.member.status().shards_missing_replicas, [0]);
+            task::sleep(14 * SECOND).await;
+            if voters(&spare, 0).contains(&world.ids()[hanging].0) {
+                return false;
+            }
+            world.crash(followers[1], &mut Random(1)).await;
+            is_served(world, learners[0], TIMEOUT).await
+        });
+    }
+}
+
+/// A voter has started and gets no entries of the shards, as while it waits for a snapshot. All nodes say that the shards lack a
+/// replica, though it is up.
+#[test]
+fn a_voter_that_lacks_the_data_is_no_replica() {
+    assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
+        let (lagging, shards) = (node(world, 1).id, world.profile.shards);
+        let missing =
+            || world.nodes().iter().map(|node| node.member.status().shards_missing_replicas.len()).collect::<Vec<_>>();
+        world.stop(1).await;
+        assert!(is_served(world, 0, TIMEOUT).await);
+        world.lost_requests.set(move |_, to, class, request| {
+            to == lagging && class != ConnectionClass::Heartbeat && request.group < shards
+        });
+        world.start(1);
+        until("it is up", || node(world, 0).member.status().nodes_up() == 3).await;
+        task::sleep(SECOND).await;
+        let is_told = missing() == [usize::from(shards); 3];
+        world.lost_requests.clear();
+        until("it has caught up", || missing() == [0; 3]).await;
+        is_told
+    }));
+}
+
+/// The power fails everywhere. Two nodes start, one of them with yesterday's clock. A session that is left then does not expire
+/// a day early.
+#[test]
+fn a_clock_that_is_behind_does_not_decide_after_a_start_of_all() {
+    const DAY_MS: u64 = 86_400_000;
+    check(InjectedFault::Without(Safeguard::RecordedTime), async |world| {
+        let before = world.clock(0);
+        for number in 0..world.count() {
+            world.crash(number, &mut Random(1)).await;
+        }
+        world.set_clock(0, Wall(before.0 - DAY_MS));
+        [0, 1].into_iter().for_each(|number| world.start(number));
+        let mut is_kept = true;
+        for (node, shard) in world.nodes().iter().zip(0..) {
+            let id = client_in(world, shard);
+            drop(Client::connect_within(node, &id, with_session_for_hours, TIMEOUT).await);
+            until("it has left", || session(node, &id, Session::attached) == Some(false)).await;
+            let expires = session(node, &id, Session::expires).flatten().unwrap();
+            is_kept &= expires.0 >= before.0 + u64::from(SESSION_EXPIRY_SECONDS) * 1_000;
+        }
+        is_kept
+    });
+}
+
+/// A message of 12 MiB takes six seconds to reach one node. Its clients stay.
+#[test]
+fn a_node_keeps_its_clients_while_a_large_message_is_on_its_way() {
+    // The entry stays in memory: a thread that reads it from the disk takes real time, while the simulated one runs on.
+    let (journal_budget, max_cached_log_bytes, checkpoint_overlay_bytes) = (128 << 20, 64 << 20, 64 << 20);
+    let roomy = FaultProfile { journal_budget, max_cached_log_bytes, checkpoint_overlay_bytes, ..profile() };
+    check_in(roomy, InjectedFault::Without(Safeguard::AllowForLargeEntries), async |world| {
+        let (leader, slow) = (node(world, 0), node(world, 1));
+        let mut client = Client::connect(&slow, "client", with_session).await.unwrap();
+        let conditions = LinkConditions { bytes_per_second: 2 << 20, ..LinkConditions::default() };
+        world.set_conditions(leader.id, slow.id, conditions);
+        let message = Arc::new(Message::new("large", &[], &vec![0; 12 << 20]));
+        let retain = Op::Retain { message, now: leader.member.clock.now() };
+        leader.store.submit(&mut vec![(leader.store.shard_of("large"), retain)], None);
+        client.next_reason(9 * SECOND).await.is_none() && client.retain("small", "value").await
+    });
+}
