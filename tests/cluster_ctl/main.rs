@@ -35,7 +35,8 @@ fn a_node_can_be_drained_resumed_and_removed() {
     let mut old = three.client(&Connect::v311("old"));
     old.subscribe("b", 0);
     one.ctl_fails(&["leave", "n3"], 1);
-    one.ctl(&["drain", "n3"]);
+    let told = one.ctl(&["drain", "n3"]);
+    assert!(told.contains("each shard has one voter"), "{told}");
     let disconnect = kept.expect_closed_within(CLUSTER_TIMEOUT).pop();
     let Some(Packet::Disconnect { code: 0x9c, props }) = disconnect else { panic!("{disconnect:?}") };
     let reference = reference(&props);

@@ -1,5 +1,6 @@
 //! `nightjar ctl cluster`: the nodes that are one broker, seen and changed.
 
+use super::watch::printable;
 use super::{AdminSession, table};
 use crate::cli::Failure;
 use clap::Subcommand;
@@ -103,7 +104,7 @@ impl AdminSession {
             }
             Cluster::Form => self.post_cluster_command("/api/v1/cluster/form", None, "formed"),
             Cluster::Drain { node, wait: false } => {
-                self.post_cluster_command(&node_path(&node, "drain"), None, "draining")
+                self.print(&self.start_drain(&node)?, |answer| format!("draining\n{}", node_table(answer)))
             }
             Cluster::Drain { node, wait: true } => self.drain_and_wait(&node),
             Cluster::Resume { node } => self.post_cluster_command(&node_path(&node, "resume"), None, "stays"),
@@ -126,8 +127,17 @@ impl AdminSession {
         self.print(&answer, |answer| format!("{done}\n{}", node_table(answer)))
     }
 
+    /// Tells the advice of the cluster at once: the drain may leave one voter.
+    fn start_drain(&self, node: &str) -> Result<Value, Failure> {
+        let answer = self.client.call(Method::POST, &node_path(node, "drain"), None)?;
+        for advice in answer["advice"].as_array().into_iter().flatten().filter(|_| !self.json) {
+            eprintln!("note: {}", printable(advice));
+        }
+        Ok(answer)
+    }
+
     fn drain_and_wait(&self, node: &str) -> Result<(), Failure> {
-        let mut answer = self.client.call(Method::POST, &node_path(node, "drain"), None)?;
+        let mut answer = self.start_drain(node)?;
         let failed = |what: &str| Failure::Answered { code: 1, text: format!("{node} {what}") };
         let gone = || failed("is no longer among the nodes: `nightjar ctl cluster status` lists them");
         // Names can change.
