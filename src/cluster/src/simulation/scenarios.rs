@@ -411,18 +411,34 @@ fn nothing_is_acknowledged_past_a_shard_that_a_snapshot_replaces() {
 /// 3. The leader does not count on the follower's having it: after a crash its log would be shorter than it was.
 #[test]
 fn a_needless_snapshot_is_answered_when_the_log_is_on_the_disk() {
-    check(InjectedFault::Without(Safeguard::SyncLogForSnapshot), async |world| {
-        let (leader, hanging) = (node(world, 0), node(world, 1));
-        let (id, group) = (client_in(world, 0), Arc::clone(leader.groups().unwrap().get(ShardId(0)).unwrap()));
-        until("all have the log", || group.lagging_followers().is_empty()).await;
-        world.set_disk_latency(1, 1_000_000);
-        let _client = Client::connect(&leader, &id, with_session).await.unwrap();
+    let one_shard = FaultProfile { shards: 1, ..profile() };
+    check_in(one_shard, InjectedFault::Without(Safeguard::SyncLogForSnapshot), async |world| {
+        // This leader stays, and its appends time out soon.
+        let preferred = node(world, 0).member.control.lock().placement().of(ShardId(0))[0];
+        let first = world.ids().iter().position(|id| *id == preferred).unwrap();
+        transfer(world, ShardId(0), first).await;
+        SWITCHED_OFF.with_borrow_mut(|off| off.push(Safeguard::FollowDisks));
+        let (leader, follower) = (node(world, first), (first + 1) % world.count());
+        let (group, hanging) = (Arc::clone(leader.groups().unwrap().get(ShardId(0)).unwrap()), world.ids()[follower]);
+        let mut client = Client::connect(&leader, "client", without_session).await.unwrap();
+        task::sleep(Duration::from_secs(1)).await;
+        world.set_disk_latency(follower, 1_000_000);
+        assert!(client.retain("topic", "value").await);
+        let (_, entry, _) = group.progress();
+        let is_sent = Arc::new(AtomicBool::new(false));
+        let flag = Arc::clone(&is_sent);
+        world.lost_requests.set(move |_, to, _, request| {
+            let is_end = request.kind == ClusterRequest::Raft(RaftRpc::SnapshotEnd).number();
+            flag.fetch_or(is_end && to == hanging && request.group == 0, Ordering::SeqCst);
+            false
+        });
         let dropping = force_snapshots(world);
-        let is_lagging = || group.lagging_followers().iter().any(|(follower, _)| *follower == hanging.id);
-        task::sleep(Duration::from_secs(8)).await;
-        let is_kept = is_lagging();
+        until("the snapshot is sent", || is_sent.load(Ordering::SeqCst)).await;
         drop(dropping);
-        world.set_disk_latency(1, 0);
+        task::sleep(Duration::from_secs(1)).await;
+        let is_lagging = || group.lagging_followers().iter().any(|(of, index)| *of == hanging && *index < entry);
+        let is_kept = is_lagging();
+        world.set_disk_latency(follower, 0);
         until("it has caught up", || !is_lagging()).await;
         is_kept
     });
