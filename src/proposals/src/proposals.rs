@@ -98,6 +98,12 @@ impl ProposalQueue {
         self.shards.iter().enumerate().filter_map(|(number, of)| Some((shard_id(number), of.waiting_since()?)))
     }
 
+    /// The bytes of the batches in flight of `shard`.
+    #[must_use]
+    pub fn in_flight_bytes(&self, shard: ShardId) -> usize {
+        self.shards[usize::from(shard.0)].in_flight_bytes()
+    }
+
     /// Records the outcome of a batch on this node.
     pub fn applied(&mut self, shard: ShardId, batch: Batch, outcome: BatchOutcome, now: Tick) {
         let shard_proposals = &mut self.shards[usize::from(shard.0)];

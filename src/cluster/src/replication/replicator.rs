@@ -123,10 +123,10 @@ impl ReplicatorState {
         self.commit_ms.store(taken.max(recent - recent.div_ceil(4)), Ordering::Relaxed);
     }
 
-    /// The shards whose next batch submissions have waited for, for so many milliseconds or more.
-    pub(super) fn awaited_shards(&self, for_ms: u64) -> Vec<ShardId> {
+    /// The shards that submissions wait for: since how many milliseconds, and the bytes that are on their way.
+    pub(super) fn awaited_shards(&self) -> Vec<(ShardId, u64, usize)> {
         let (proposals, now) = (self.proposal_queue.lock(), self.clock.tick());
-        proposals.waiting().filter(|(_, since)| now.since(*since) >= for_ms).map(|(shard, _)| shard).collect()
+        proposals.waiting().map(|(shard, since)| (shard, now.since(since), proposals.in_flight_bytes(shard))).collect()
     }
 
     /// Changes whenever this node has applied entries.

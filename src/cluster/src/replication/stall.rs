@@ -12,6 +12,7 @@
 
 use crate::failure_detector::REPORTED_SINCE_PROTOCOL;
 use crate::member::{Member, RunningCluster};
+use crate::rpc::transfer_time;
 use crate::safeguard::Safeguard;
 use nightjar_base::{ShardId, millis};
 use nightjar_broker::ClusterHandle as _;
@@ -27,7 +28,8 @@ fn patience_ms(member: &Member, running: &RunningCluster) -> u64 {
 
 /// Whether a batch has waited for half of its time. So nodes that wait for the same cause know of each other in time.
 pub(crate) fn is_late(member: &Member, running: &RunningCluster) -> bool {
-    !running.replicator_state.awaited_shards(patience_ms(member, running) / 2).is_empty()
+    let late_after_ms = patience_ms(member, running) / 2;
+    running.replicator_state.awaited_shards().into_iter().any(|(_, waited_ms, _)| waited_ms >= late_after_ms)
 }
 
 /// Finds out whether this node is stalled. Call it several times a second.
@@ -40,6 +42,8 @@ pub(crate) fn check(member: &Member) {
         }
         _ => true,
     };
-    let awaited = running.replicator_state.awaited_shards(patience_ms(member, running));
-    running.barriers.set_stalled(awaited.into_iter().any(is_stuck));
+    let (patience_ms, mut awaited) = (patience_ms(member, running), running.replicator_state.awaited_shards());
+    // Large batches have the time to reach the leader.
+    awaited.retain(|(_, waited_ms, bytes)| *waited_ms >= patience_ms + millis(transfer_time(*bytes)));
+    running.barriers.set_stalled(awaited.into_iter().any(|(shard, ..)| is_stuck(shard)));
 }

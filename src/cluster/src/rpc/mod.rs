@@ -39,6 +39,7 @@ mod tls;
 #[rustfmt::skip]
 mod proto;
 
+pub(crate) use crate::rpc::api::transfer_time;
 pub use crate::rpc::api::{
     BoxFuture, CallError, ConnectionClass, MAX_PAYLOAD_BYTES, Network, Peer, RemoteError, Request, RpcClient,
     RpcHandler,

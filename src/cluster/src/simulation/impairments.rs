@@ -300,20 +300,35 @@ fn a_clock_that_is_behind_does_not_decide_after_a_start_of_all() {
     });
 }
 
-/// A message of 12 MiB takes six seconds to reach one node. Its clients stay.
-#[test]
-fn a_node_keeps_its_clients_while_a_large_message_is_on_its_way() {
-    // The entry stays in memory: a thread that reads it from the disk takes real time, while the simulated one runs on.
+/// Large entries stay in memory: a thread that reads one from the disk takes real time, while the simulated one runs on.
+fn roomy() -> FaultProfile {
     let (journal_budget, max_cached_log_bytes, checkpoint_overlay_bytes) = (128 << 20, 64 << 20, 64 << 20);
-    let roomy = FaultProfile { journal_budget, max_cached_log_bytes, checkpoint_overlay_bytes, ..profile() };
-    check_in(roomy, InjectedFault::Without(Safeguard::AllowForLargeEntries), async |world| {
-        let (leader, slow) = (node(world, 0), node(world, 1));
-        let mut client = Client::connect(&slow, "client", with_session).await.unwrap();
-        let conditions = LinkConditions { bytes_per_second: 2 << 20, ..LinkConditions::default() };
-        world.set_conditions(leader.id, slow.id, conditions);
-        let message = Arc::new(Message::new("large", &[], &vec![0; 12 << 20]));
-        let retain = Op::Retain { message, now: leader.member.clock.now() };
-        leader.store.submit(&mut vec![(leader.store.shard_of("large"), retain)], None);
-        client.next_reason(9 * SECOND).await.is_none() && client.retain("small", "value").await
-    });
+    FaultProfile { journal_budget, max_cached_log_bytes, checkpoint_overlay_bytes, ..profile() }
+}
+
+/// Submits a message of 12 MiB at one node, which takes six seconds to another one. Whether a client of the follower stays.
+async fn stays_beside_large_message(world: &World, from: usize, to: usize) -> bool {
+    let (sender, follower) = (node(world, from), node(world, from.max(to)));
+    let mut client = Client::connect(&follower, "client", with_session).await.unwrap();
+    let conditions = LinkConditions { bytes_per_second: 2 << 20, ..LinkConditions::default() };
+    world.set_conditions(sender.id, node(world, to).id, conditions);
+    let message = Arc::new(Message::new("large", &[], &vec![0; 12 << 20]));
+    let retain = Op::Retain { message, now: sender.member.clock.now() };
+    sender.store.submit(&mut vec![(sender.store.shard_of("large"), retain)], None);
+    client.send_retained("small", "value");
+    let is_accepted = client.next_reason(TIMEOUT).await.is_some_and(|reason| !reason.is_error());
+    is_accepted && client.next_reason(8 * SECOND).await.is_none()
+}
+
+#[test]
+fn a_node_keeps_its_clients_while_a_large_message_comes() {
+    let fault = InjectedFault::Without(Safeguard::AllowForLargeEntries);
+    check_in(roomy(), fault, async |world| stays_beside_large_message(world, 0, 1).await);
+}
+
+#[test]
+fn a_node_keeps_its_clients_while_it_sends_a_large_message() {
+    assert!(
+        run(roomy(), InjectedFault::None, &async |world: &Arc<World>| stays_beside_large_message(world, 1, 0).await)
+    );
 }
