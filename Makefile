@@ -2,7 +2,7 @@
 
 CARGO ?= cargo
 
-.PHONY: run test test-long growth test-packages test-remotes test-clients test-containers verify audit fix config-docs openapi proto packages deb image
+.PHONY: run test test-long growth bench test-packages test-remotes test-clients test-containers verify audit fix config-docs openapi proto packages deb image
 
 # Serve on 127.0.0.1:1883 with the data in ./nightjar-data.
 run:
@@ -22,6 +22,13 @@ test-long:
 # What ten times as many sessions, messages or filters cost, as a table.
 growth:
 	$(CARGO) test $(CARGOFLAGS) --test growth -- --ignored --nocapture
+
+# Measures Nightjar, built as for the packages unless NIGHTJAR_BIN names another, beside the brokers that are installed.
+# ARGS=--help says how to choose rows and brokers.
+bench:
+	$(if $(NIGHTJAR_BIN),,$(CARGO) build --profile dist $(CARGOFLAGS))
+	NIGHTJAR_BIN="$(or $(NIGHTJAR_BIN),$(or $(CARGO_TARGET_DIR),target)/dist/nightjar)" \
+		$(CARGO) run --release -p nightjar-bench $(CARGOFLAGS) -- $(ARGS)
 
 # Installs Nightjar in every way that the manual names.
 test-packages:

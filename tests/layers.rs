@@ -16,6 +16,7 @@ const LAYERS: &[&[&str]] = &[
     &["broker"],
     &["cluster", "backup"],
     &["bridge", "admin", "import"],
+    &["bench"],
 ];
 
 /// Layers that are pure: without socket, clock, disk, thread or random number.

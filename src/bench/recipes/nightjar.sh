@@ -1,0 +1,32 @@
+# name: Nightjar
+# program: nightjar
+# version: --version
+# setups: tls restart cluster
+#
+# The defaults: what is acknowledged is synced to disk. Variables such as NIGHTJAR_NODE__WORKERS change them.
+
+cat >nightjar.toml <<END
+node.data = "data"
+log.level = "error"
+admin.address = "off"
+admin.socket = "off"
+
+[listeners.bench]
+address = "127.0.0.1:$PORT"
+anonymous = true
+max_connections = 1000000
+END
+
+[ "$SETUP" = tls ] && cat >>nightjar.toml <<END
+certificate = "$CERTIFICATE"
+key = "$KEY"
+END
+
+[ "$SETUP" = cluster ] && cat >>nightjar.toml <<END
+[cluster]
+listen = "127.0.0.1:$CLUSTER_PORT"
+nodes = [$(printf '"127.0.0.1:%s", ' $CLUSTER_PORTS)]
+insecure = true
+END
+
+exec "$PROGRAM" serve --config nightjar.toml

@@ -1,0 +1,138 @@
+//! A broker for the time of one run.
+
+use super::node::{Launch, Node, POLL, START_AND_STOP};
+use super::recipe::{Recipe, Setup};
+use super::{Usage, port, usage};
+use crate::client::{Certificate, Network, Packet, packet};
+use crate::fault::Fault;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{self, Path};
+use std::time::Instant;
+use std::{fs, io, thread};
+use tempfile::TempDir;
+
+const NODES_OF_A_CLUSTER: usize = 3;
+
+pub(crate) struct Instance {
+    /// Where the clients connect: in a cluster, the first node.
+    address: SocketAddr,
+    certificate: Option<Certificate>,
+    /// Whose CPU and memory count. None, if that is not known.
+    processes: Vec<u32>,
+    launches: Vec<Launch>,
+    nodes: Vec<Node>,
+    /// It is removed after the nodes have ended. A broker that runs already has none.
+    folder: Option<TempDir>,
+}
+
+impl Instance {
+    pub(super) fn running(address: SocketAddr, process: Option<u32>) -> Self {
+        let processes = process.map(usage::with_descendants).unwrap_or_default();
+        Self { address, certificate: None, processes, launches: Vec::new(), nodes: Vec::new(), folder: None }
+    }
+
+    pub(super) fn start(recipe: &Recipe, setup: Setup, below: &Path) -> Result<Self, Fault> {
+        let folder = tempfile::tempdir_in(path::absolute(below)?)?;
+        let certificate = (setup == Setup::Tls).then(Certificate::new).transpose()?;
+        let launches = launches(recipe, setup, certificate.as_ref(), folder.path())?;
+        let address = (Ipv4Addr::LOCALHOST, launches[0].port).into();
+        let mut instance = Self { certificate, launches, folder: Some(folder), ..Self::running(address, None) };
+        instance.start_nodes()?;
+        Ok(instance)
+    }
+
+    /// Starts the nodes with the data that they have, and waits until each serves clients.
+    pub(crate) fn start_nodes(&mut self) -> Result<(), Fault> {
+        self.nodes = self.launches.iter().map(Node::start).collect::<io::Result<_>>()?;
+        for (node, launch) in self.nodes.iter().zip(&self.launches) {
+            node.wait_until_it_listens()?;
+            // A node of a cluster listens before the cluster has formed.
+            let began = Instant::now();
+            while let Err(fault) = self.probe(launch.port) {
+                self.check_alive()?;
+                if began.elapsed() > START_AND_STOP {
+                    return Err(fault);
+                }
+                thread::sleep(POLL);
+            }
+        }
+        self.processes = self.nodes.iter().flat_map(Node::processes).collect();
+        Ok(())
+    }
+
+    /// Connects, subscribes and leaves.
+    fn probe(&self, port: u16) -> Result<(), Fault> {
+        let mut network = Network::new((Ipv4Addr::LOCALHOST, port).into(), self.certificate.as_ref())?;
+        packet::connect(network.open(0)?, "bench-probe", true);
+        let mut is_served = false;
+        while !is_served {
+            network.wait(|_, received, reply| {
+                match received {
+                    Packet::ConnAck { .. } => packet::subscribe(reply, &["bench/probe".to_owned()], 1),
+                    _ => is_served = true,
+                }
+                Ok(())
+            })?;
+        }
+        network.disconnect(0)
+    }
+
+    /// Ends the nodes with SIGTERM.
+    pub(crate) fn stop_nodes(&mut self) -> Result<(), Fault> {
+        self.nodes.drain(..).try_for_each(|node| node.stop())
+    }
+
+    /// Ends the nodes with SIGKILL.
+    pub(crate) fn kill_nodes(&mut self) {
+        self.nodes.clear();
+    }
+
+    pub(crate) fn check_alive(&self) -> Result<(), Fault> {
+        self.nodes.iter().try_for_each(Node::check_alive)
+    }
+
+    /// Whether the broker lives on after the run, so that a load must remove what it has stored.
+    pub(crate) fn outlives_the_run(&self) -> bool {
+        self.folder.is_none()
+    }
+
+    /// A network without connections yet, which all lead to this broker.
+    pub(crate) fn network(&self) -> Result<Network, Fault> {
+        Network::new(self.address, self.certificate.as_ref())
+    }
+
+    pub(crate) fn usage(&self) -> Option<Usage> {
+        (!self.processes.is_empty()).then(|| Usage::of(&self.processes))
+    }
+}
+
+/// Gives each node its ports, its folder, and the variables that recipes read.
+fn launches(
+    recipe: &Recipe,
+    setup: Setup,
+    certificate: Option<&Certificate>,
+    folder: &Path,
+) -> io::Result<Vec<Launch>> {
+    let nodes = if setup == Setup::Cluster { NODES_OF_A_CLUSTER } else { 1 };
+    let cluster_ports = (0..nodes).map(|_| Ok(port::free()?.to_string())).collect::<io::Result<Vec<_>>>()?;
+    let mut common = vec![("SETUP", setup.to_string()), ("CLUSTER_PORTS", cluster_ports.join(" "))];
+    common.extend(recipe.program.iter().map(|program| ("PROGRAM", program.display().to_string())));
+    if let Some(certificate) = certificate {
+        for (variable, file, pem) in
+            [("CERTIFICATE", "crt.pem", &certificate.pem), ("KEY", "key.pem", &certificate.key)]
+        {
+            fs::write(folder.join(file), pem)?;
+            common.push((variable, folder.join(file).display().to_string()));
+        }
+    }
+    let launch = |cluster_port: String| {
+        Ok(Launch {
+            script: recipe.script.clone(),
+            port: port::free()?,
+            folder: folder.join(&cluster_port),
+            folder_of_run: folder.to_owned(),
+            variables: [common.as_slice(), &[("CLUSTER_PORT", cluster_port)]].concat(),
+        })
+    };
+    cluster_ports.into_iter().map(launch).collect()
+}

@@ -1,0 +1,60 @@
+//! Ports on loopback for the brokers that are started.
+
+use std::net::{Ipv4Addr, TcpListener};
+use std::ops::Range;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::{fs, io, process};
+
+/// Below the ports that Linux gives to clients, so that no connection takes one before the broker listens.
+const PORTS: Range<u32> = 20_000..32_000;
+
+/// A port on which nobody listens. Two calls in a row give two ports.
+pub(super) fn free() -> io::Result<u16> {
+    static TRIED: AtomicU32 = AtomicU32::new(0);
+    // Benchmarks that run side by side begin at different ports.
+    let first = process::id().wrapping_mul(101);
+    let next = |_| PORTS.start + first.wrapping_add(TRIED.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u32;
+    let found =
+        PORTS.map(next).map(|port| port as u16).find(|&port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok());
+    found.ok_or_else(|| io::Error::other("no port is free"))
+}
+
+/// Whether one of `processes` listens on `port`. Another program may have taken it meanwhile, and must get no load.
+pub(super) fn is_held_by(port: u16, processes: &[u32]) -> bool {
+    let sockets = listeners(port);
+    let files = processes.iter().flat_map(|id| fs::read_dir(format!("/proc/{id}/fd"))).flatten().flatten();
+    let mut targets = files.flat_map(|file| fs::read_link(file.path()));
+    !sockets.is_empty() && targets.any(|target| sockets.iter().any(|socket| target.as_os_str() == socket.as_str()))
+}
+
+/// The sockets that listen on `port`, as `/proc/PID/fd` names them.
+fn listeners(port: u16) -> Vec<String> {
+    use io::BufRead as _;
+    const LISTEN: &str = "0A";
+    let mut sockets = Vec::new();
+    for table in ["/proc/net/tcp", "/proc/net/tcp6"].into_iter().flat_map(fs::File::open) {
+        for line in io::BufReader::new(table).lines().map_while(Result::ok).skip(1) {
+            let fields: Vec<&str> = line.split_whitespace().collect();
+            // Listeners come first, before what may be a hundred thousand connections.
+            let [_, local, _, LISTEN, _, _, _, _, _, inode, ..] = fields[..] else { break };
+            if local.ends_with(&format!(":{port:04X}")) {
+                sockets.push(format!("socket:[{inode}]"));
+            }
+        }
+    }
+    sockets
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_is_held_by_the_process_that_listens() {
+        let port = free().expect("a free port");
+        assert!(!is_held_by(port, &[process::id()]));
+        let _listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).expect("it is free");
+        assert!(is_held_by(port, &[process::id()]));
+        assert!(!is_held_by(port, &[std::os::unix::process::parent_id()]));
+    }
+}

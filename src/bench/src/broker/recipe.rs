@@ -1,0 +1,117 @@
+//! A recipe: a shell script that starts a broker, with a few facts in comments at its head.
+
+use std::path::{self, Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::{env, fmt, fs};
+
+const BUILT_IN: [(&str, &str); 4] = [
+    ("nightjar", include_str!("../../recipes/nightjar.sh")),
+    ("mosquitto", include_str!("../../recipes/mosquitto.sh")),
+    ("flashmq", include_str!("../../recipes/flashmq.sh")),
+    ("rumqttd", include_str!("../../recipes/rumqttd.sh")),
+];
+
+/// How a load needs the broker to be configured. A recipe finds it in `$SETUP`.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Setup {
+    Plain,
+    Tls,
+    /// It keeps its sessions when it is started again in the same folder.
+    Restart,
+    /// Three nodes.
+    Cluster,
+}
+
+impl fmt::Display for Setup {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Self::Plain => "plain",
+            Self::Tls => "tls",
+            Self::Restart => "restart",
+            Self::Cluster => "cluster",
+        })
+    }
+}
+
+pub(super) struct Recipe {
+    name: String,
+    pub(super) script: String,
+    /// An absolute path, since the script runs in the data folder. A script may do without.
+    pub(super) program: Option<PathBuf>,
+}
+
+/// The recipes that are built in, Nightjar's first.
+pub(super) fn names() -> impl Iterator<Item = &'static str> {
+    BUILT_IN.iter().map(|(name, _)| *name)
+}
+
+impl Recipe {
+    /// The recipe with this name or in this file, for `program` or else for the one that it names.
+    pub(super) fn load(name: &str, program: Option<&str>) -> Result<Self, String> {
+        let script = match BUILT_IN.iter().find(|(known, _)| *known == name) {
+            Some((_, script)) => (*script).to_owned(),
+            None => fs::read_to_string(name).map_err(|error| {
+                format!("`{name}` is none of {}, and no recipe: {error}", names().collect::<Vec<_>>().join(", "))
+            })?,
+        };
+        let program = program.map(str::to_owned).or_else(|| {
+            let usual = fact(&script, "program")?;
+            Some(env::var(format!("{}_BIN", usual.to_uppercase())).unwrap_or_else(|_| usual.to_owned()))
+        });
+        let program = program.map(|program| find(&program).ok_or_else(|| format!("no program `{program}` was found")));
+        Ok(Self { name: fact(&script, "name").unwrap_or(name).to_owned(), program: program.transpose()?, script })
+    }
+
+    pub(super) fn has(&self, setup: Setup) -> bool {
+        fact(&self.script, "setups").is_some_and(|all| all.split_whitespace().any(|one| one == setup.to_string()))
+    }
+
+    pub(super) fn name_and_version(&self) -> String {
+        self.version().map_or_else(|| self.name.clone(), |version| format!("{} {version}", self.name))
+    }
+
+    fn version(&self) -> Option<String> {
+        let (program, option) = (self.program.as_ref()?, fact(&self.script, "version")?);
+        let output = Command::new(program).arg(option).stdin(Stdio::null()).output().ok()?;
+        version_in(&String::from_utf8_lossy(&output.stdout)).map(str::to_owned)
+    }
+}
+
+/// The value of the line `# key: value`.
+fn fact<'s>(script: &'s str, key: &str) -> Option<&'s str> {
+    script.lines().find_map(|line| line.strip_prefix("# ")?.strip_prefix(key)?.strip_prefix(':')).map(str::trim)
+}
+
+/// The first word that looks like a version.
+fn version_in(text: &str) -> Option<&str> {
+    let mut words = text.split_whitespace().map(|word| word.trim_start_matches('v'));
+    words.find(|word| word.starts_with(|first: char| first.is_ascii_digit()) && word.contains('.'))
+}
+
+/// Looks for a program as a shell does, and where Debian puts servers.
+fn find(program: &str) -> Option<PathBuf> {
+    if program.contains('/') {
+        return path::absolute(program).ok().filter(|path| path.is_file());
+    }
+    let path = env::var_os("PATH").unwrap_or_default();
+    let folders = env::split_paths(&path).chain(["/usr/local/sbin", "/usr/sbin"].map(PathBuf::from));
+    folders.map(|folder| folder.join(program)).find(|path| Path::is_file(path)).and_then(|at| path::absolute(at).ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_head_of_a_recipe_says_what_it_can_do() {
+        let recipe = Recipe::load("mosquitto", Some("sh")).expect("there is a shell");
+        assert_eq!([Setup::Tls, Setup::Restart, Setup::Cluster].map(|setup| recipe.has(setup)), [true, true, false]);
+    }
+
+    #[test]
+    fn the_version_is_found_among_other_words() {
+        assert_eq!(version_in("mosquitto version 2.1.2\n\nmosquitto is an MQTT v5.0 broker."), Some("2.1.2"));
+        assert_eq!(version_in("broker v1.4"), Some("1.4"));
+        assert_eq!(version_in("usage: broker [-p 1883]"), None);
+    }
+}

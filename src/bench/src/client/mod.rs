@@ -1,0 +1,10 @@
+//! Many MQTT 3.1.1 clients in one thread, which leaves the other cores to the broker.
+
+mod connection;
+mod network;
+pub(crate) mod packet;
+mod tls;
+
+pub(crate) use network::Network;
+pub(crate) use packet::Packet;
+pub(crate) use tls::Certificate;

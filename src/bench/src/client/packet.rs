@@ -1,0 +1,176 @@
+//! The packets of MQTT 3.1.1 that the loads need.
+
+use crate::fault::Fault;
+
+const CONNECT: u8 = 0x10;
+const CONNACK: u8 = 0x20;
+const PUBLISH: u8 = 0x30;
+const PUBACK: u8 = 0x40;
+const PUBREC: u8 = 0x50;
+const PUBREL: u8 = 0x62;
+const PUBCOMP: u8 = 0x70;
+const SUBSCRIBE: u8 = 0x82;
+const SUBACK: u8 = 0x90;
+const PINGRESP: u8 = 0xD0;
+pub(crate) const PINGREQ: [u8; 2] = [0xC0, 0];
+pub(super) const DISCONNECT: [u8; 2] = [0xE0, 0];
+
+/// In seconds. Longer than any load, so that clients ping only where that is the load.
+const KEEP_ALIVE: u16 = 600;
+/// How the topics of all loads begin. A subscriber of `#` may get others too, which are ignored.
+const OUR_TOPICS: &[u8] = b"bench/";
+
+/// What a load is told of.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Packet<'b> {
+    ConnAck {
+        session_present: bool,
+    },
+    SubAck,
+    Publish {
+        payload: &'b [u8],
+    },
+    /// PUBACK or PUBCOMP.
+    Acknowledged,
+    PingResp,
+}
+
+/// The head of a PUBLISH.
+#[derive(Clone, Copy)]
+pub(crate) struct Publish<'t> {
+    pub(crate) topic: &'t str,
+    pub(crate) qos: u8,
+    pub(crate) retain: bool,
+    /// Counts the messages of the connection, and so gives the packet identifier.
+    pub(crate) number: u32,
+}
+
+pub(crate) fn connect(out: &mut Vec<u8>, client_id: &str, clean_session: bool) {
+    fixed_header(out, CONNECT, 12 + client_id.len());
+    string(out, "MQTT");
+    out.extend([4, u8::from(clean_session) << 1]);
+    out.extend(KEEP_ALIVE.to_be_bytes());
+    string(out, client_id);
+}
+
+pub(crate) fn subscribe(out: &mut Vec<u8>, filters: &[String], qos: u8) {
+    fixed_header(out, SUBSCRIBE, 2 + filters.iter().map(|filter| filter.len() + 3).sum::<usize>());
+    // No PUBLISH is in flight meanwhile, so any identifier is free.
+    out.extend(u16::MAX.to_be_bytes());
+    for filter in filters {
+        string(out, filter);
+        out.push(qos);
+    }
+}
+
+/// A PUBLISH whose payload is `start`, filled up with zeros to `size` bytes.
+pub(crate) fn publish(out: &mut Vec<u8>, head: Publish<'_>, start: &[u8], size: usize) {
+    let id = ((head.number % u32::from(u16::MAX) + 1) as u16).to_be_bytes();
+    let id: &[u8] = if head.qos > 0 { &id } else { &[] };
+    fixed_header(out, PUBLISH | head.qos << 1 | u8::from(head.retain), 2 + head.topic.len() + id.len() + size);
+    string(out, head.topic);
+    out.extend_from_slice(id);
+    out.extend_from_slice(start);
+    out.resize(out.len() + size - start.len(), 0);
+}
+
+fn fixed_header(out: &mut Vec<u8>, first: u8, mut length: usize) {
+    out.push(first);
+    while length > 0x7F {
+        out.push(length as u8 | 0x80);
+        length >>= 7;
+    }
+    out.push(length as u8);
+}
+
+fn string(out: &mut Vec<u8>, text: &str) {
+    out.extend((text.len() as u16).to_be_bytes());
+    out.extend_from_slice(text.as_bytes());
+}
+
+/// Cuts a packet off `input`, if it is complete: its first byte, and what follows its length.
+pub(super) fn cut<'b>(input: &mut &'b [u8]) -> Result<Option<(u8, &'b [u8])>, Fault> {
+    let mut length = 0;
+    for place in 1..=4 {
+        let Some(&byte) = input.get(place) else { return Ok(None) };
+        length |= usize::from(byte & 0x7F) << (7 * (place - 1));
+        if byte < 0x80 {
+            let Some((body, rest)) = input[place + 1..].split_at_checked(length) else { return Ok(None) };
+            let first = input[0];
+            *input = rest;
+            return Ok(Some((first, body)));
+        }
+    }
+    Err(Fault::Malformed)
+}
+
+/// Reads a packet, and writes to `reply` what its QoS asks for.
+pub(super) fn receive<'b>(first: u8, body: &'b [u8], reply: &mut Vec<u8>) -> Result<Option<Packet<'b>>, Fault> {
+    match (first, body) {
+        _ if first & 0xF0 == PUBLISH => {
+            let (topic, payload) = receive_publish((first >> 1) & 3, body, reply).ok_or(Fault::Malformed)?;
+            Ok(topic.starts_with(OUR_TOPICS).then_some(Packet::Publish { payload }))
+        }
+        (PUBACK | PUBCOMP, [_, _]) => Ok(Some(Packet::Acknowledged)),
+        (PUBREC | PUBREL, &[high, low]) => {
+            reply.extend([if first == PUBREC { PUBREL } else { PUBCOMP }, 2, high, low]);
+            Ok(None)
+        }
+        (CONNACK, [flags, 0]) => Ok(Some(Packet::ConnAck { session_present: flags & 1 == 1 })),
+        (CONNACK, [_, _]) => Err(Fault::Refused("a connection")),
+        (SUBACK, [_, _, codes @ ..]) if codes.contains(&0x80) => Err(Fault::Refused("a subscription")),
+        (SUBACK, _) => Ok(Some(Packet::SubAck)),
+        (PINGRESP, []) => Ok(Some(Packet::PingResp)),
+        _ => Err(Fault::Malformed),
+    }
+}
+
+/// The topic and the payload.
+fn receive_publish<'b>(qos: u8, body: &'b [u8], reply: &mut Vec<u8>) -> Option<(&'b [u8], &'b [u8])> {
+    let (length, rest) = body.split_first_chunk()?;
+    let (topic, rest) = rest.split_at_checked(u16::from_be_bytes(*length).into())?;
+    if qos == 0 {
+        return Some((topic, rest));
+    }
+    let (&[high, low], payload) = rest.split_first_chunk()?;
+    reply.extend([if qos == 1 { PUBACK } else { PUBREC }, 2, high, low]);
+    Some((topic, payload))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn published(topic: &str, size: usize) -> Vec<u8> {
+        let mut out = Vec::new();
+        publish(&mut out, Publish { topic, qos: 1, retain: false, number: 65_535 }, b"x", size);
+        out
+    }
+
+    #[test]
+    fn a_packet_is_cut_off_only_when_it_is_complete() {
+        let bytes = published("bench/a", 20_000);
+        for length in [0, 1, 2, 3, 4, bytes.len() - 1] {
+            assert!(matches!(cut(&mut &bytes[..length]), Ok(None)), "{length}");
+        }
+        let mut input = &bytes[..];
+        assert!(matches!(cut(&mut input), Ok(Some((0x32, body))) if body.len() == 20_011));
+        assert!(input.is_empty());
+        assert!(matches!(cut(&mut &[0x30, 0xFF, 0xFF, 0xFF, 0xFF][..]), Err(Fault::Malformed)));
+    }
+
+    #[test]
+    fn a_message_of_others_is_acknowledged_and_ignored() {
+        for (topic, told) in [("bench/a", Some(Packet::Publish { payload: b"x\0" })), ("home/a", None)] {
+            let (bytes, mut reply) = (published(topic, 2), Vec::new());
+            assert_eq!(receive(bytes[0], &bytes[2..], &mut reply).expect("it is well formed"), told);
+            assert_eq!(reply, [PUBACK, 2, 0, 1]);
+        }
+    }
+
+    #[test]
+    fn a_refusal_is_a_fault() {
+        assert!(matches!(receive(CONNACK, &[0, 5], &mut Vec::new()), Err(Fault::Refused(_))));
+        assert!(matches!(receive(SUBACK, &[0, 1, 1, 0x80], &mut Vec::new()), Err(Fault::Refused(_))));
+    }
+}

@@ -1,0 +1,38 @@
+//! Why a run has no result.
+
+use std::io;
+
+/// What voids a run. A broker that loses messages has no speed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Fault {
+    #[error("of {expected} messages, {lost} lost, {repeated} repeated, {reordered} out of order")]
+    Delivery { expected: u64, lost: u64, repeated: u64, reordered: u64 },
+    #[error("a message arrived damaged, or at a client that it was not for")]
+    Stray,
+    #[error("a session was lost")]
+    SessionLost,
+    #[error("the broker refused {0}")]
+    Refused(&'static str),
+    #[error("the broker closed a connection")]
+    Closed,
+    #[error("the broker sent a malformed packet")]
+    Malformed,
+    #[error("the broker stopped answering")]
+    Silent,
+    #[error("the broker does not keep up with the rate")]
+    Behind,
+    #[error("a TLS session was not resumed")]
+    NotResumed,
+    #[error("the broker {what}{}{last_words}", if .last_words.is_empty() { "" } else { ": " })]
+    Process { what: &'static str, last_words: String },
+    #[error("TLS: {0}")]
+    Tls(#[from] rustls::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl From<rustix::io::Errno> for Fault {
+    fn from(error: rustix::io::Errno) -> Self {
+        Self::Io(error.into())
+    }
+}

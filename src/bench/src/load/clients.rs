@@ -1,0 +1,59 @@
+//! Connects clients that stay.
+
+use crate::client::{Network, Packet, packet};
+use crate::fault::Fault;
+use std::ops::Range;
+
+/// Clients that are in their handshake at a time: fewer than the backlog of any broker's listener.
+pub(super) const AT_ONCE: u32 = 64;
+
+/// The client identifier of a subscriber, which is that of its session.
+pub(super) fn subscriber_id(number: u32) -> String {
+    format!("bench-s{number}")
+}
+
+/// Connects clients with clean sessions and without subscriptions.
+pub(super) fn connect(network: &mut Network, clients: Range<u32>) -> Result<(), Fault> {
+    handshakes(network, clients, |client| (format!("bench-p{client}"), true), |_, _| false)
+}
+
+/// Connects `0..count`, and subscribes each to its filters.
+pub(super) fn subscribe(
+    network: &mut Network,
+    count: u32,
+    persistent: bool,
+    qos: u8,
+    filters: impl Fn(u32) -> Vec<String>,
+) -> Result<(), Fault> {
+    let subscribe = |client, out: &mut Vec<u8>| {
+        packet::subscribe(out, &filters(client), qos);
+        true
+    };
+    handshakes(network, 0..count, |client| (subscriber_id(client), !persistent), subscribe)
+}
+
+/// `identity` gives the identifier and the flag *clean session*. `subscribe` says whether it has sent a SUBSCRIBE.
+fn handshakes(
+    network: &mut Network,
+    mut clients: Range<u32>,
+    identity: impl Fn(u32) -> (String, bool),
+    subscribe: impl Fn(u32, &mut Vec<u8>) -> bool,
+) -> Result<(), Fault> {
+    let mut unfinished = 0;
+    while unfinished > 0 || !clients.is_empty() {
+        for client in clients.by_ref().take(AT_ONCE as usize - unfinished) {
+            let (id, clean_session) = identity(client);
+            packet::connect(network.open(client)?, &id, clean_session);
+            unfinished += 1;
+        }
+        network.wait(|client, received, reply| {
+            match received {
+                Packet::ConnAck { .. } if subscribe(client, reply) => {}
+                Packet::ConnAck { .. } | Packet::SubAck if unfinished > 0 => unfinished -= 1,
+                _ => return Err(Fault::Stray),
+            }
+            Ok(())
+        })?;
+    }
+    Ok(())
+}

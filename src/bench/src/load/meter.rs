@@ -1,0 +1,70 @@
+//! What a part of a load has cost the broker.
+
+use super::latency::Latencies;
+use crate::broker::{Instance, Usage};
+use std::time::Instant;
+
+/// The figures of one part of one run. Times are in seconds. Without the broker's process, CPU and memory are unknown.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Measurement {
+    /// What is counted: "message", "connect".
+    pub(crate) unit: &'static str,
+    pub(crate) cpu_each: Option<f64>,
+    pub(crate) per_second: Option<f64>,
+    /// Of work that has an end.
+    pub(crate) took: Option<f64>,
+    pub(crate) p50: Option<f64>,
+    pub(crate) p99: Option<f64>,
+    /// Resident bytes at the end.
+    pub(crate) memory: Option<f64>,
+    /// By how much they have grown for each unit that the broker keeps.
+    pub(crate) memory_each: Option<f64>,
+}
+
+impl Measurement {
+    pub(super) fn with(self, latencies: &Latencies) -> Self {
+        Self { p50: latencies.quantile(0.5), p99: latencies.quantile(0.99), ..self }
+    }
+}
+
+pub(super) struct Meter {
+    before: Option<Usage>,
+    began: Instant,
+}
+
+impl Meter {
+    pub(super) fn start(broker: &Instance) -> Self {
+        Self { before: broker.usage(), began: Instant::now() }
+    }
+
+    /// For a broker that is about to be started.
+    pub(super) fn start_from_nothing() -> Self {
+        Self { before: Some(Usage::default()), began: Instant::now() }
+    }
+
+    /// After a steady load, in which `count` units were done.
+    pub(super) fn stop(self, broker: &Instance, unit: &'static str, count: f64) -> Measurement {
+        Measurement { took: None, ..self.stop_done(broker, unit, count) }
+    }
+
+    /// After work that has an end.
+    pub(super) fn stop_done(self, broker: &Instance, unit: &'static str, count: f64) -> Measurement {
+        Measurement { memory_each: None, ..self.stop_kept(broker, unit, count) }
+    }
+
+    /// After work whose units the broker keeps.
+    pub(super) fn stop_kept(self, broker: &Instance, unit: &'static str, count: f64) -> Measurement {
+        let took = self.began.elapsed().as_secs_f64();
+        let usages = self.before.zip(broker.usage());
+        let figure = |of: &dyn Fn(&Usage, &Usage) -> f64| usages.as_ref().map(|(before, after)| of(before, after));
+        Measurement {
+            unit,
+            cpu_each: figure(&|before, after| after.cpu_since(before).as_secs_f64() / count),
+            per_second: Some(count / took),
+            took: Some(took),
+            memory: figure(&|_, after| after.memory as f64),
+            memory_each: figure(&|before, after| after.memory.saturating_sub(before.memory) as f64 / count),
+            ..Measurement::default()
+        }
+    }
+}

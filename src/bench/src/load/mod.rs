@@ -1,0 +1,133 @@
+//! What the clients do. Each load checks what arrives, and measures one or more parts of its work.
+
+mod batch;
+mod churn;
+mod clients;
+mod filters;
+mod flow;
+mod latency;
+mod ledger;
+mod meter;
+mod pings;
+mod queues;
+mod retained;
+mod schedule;
+mod shape;
+mod stamp;
+mod traffic;
+mod visits;
+
+pub(crate) use churn::Handshake;
+pub(crate) use meter::Measurement;
+pub(crate) use queues::{Interruption, Queues};
+pub(crate) use shape::Shape;
+pub(crate) use traffic::{Pace, Traffic};
+
+use crate::broker::{Instance, Setup};
+use crate::fault::Fault;
+use crate::units::count;
+use meter::Meter;
+use std::time::Duration;
+use std::{fmt, thread};
+
+/// How long a steady load runs before it is measured.
+const WARM_UP: Duration = Duration::from_millis(300);
+
+#[derive(Clone, Copy)]
+pub(crate) enum Load {
+    Idle,
+    Traffic(Traffic),
+    /// Traffic at the first node of a cluster.
+    Cluster(Traffic),
+    Churn {
+        at_once: u32,
+        handshake: Handshake,
+    },
+    Pings {
+        clients: u32,
+    },
+    Queues(Queues),
+    Retained {
+        topics: u32,
+    },
+    Filters {
+        clients: u32,
+    },
+}
+
+impl Load {
+    /// A steady load is measured for `duration`, any other until it is done.
+    pub(crate) fn run(self, broker: &mut Instance, duration: Duration) -> Result<Vec<Measurement>, Fault> {
+        match self {
+            Self::Idle => Ok(vec![idle(broker, duration)]),
+            Self::Traffic(traffic) | Self::Cluster(traffic) => Ok(vec![traffic.run(broker, duration)?]),
+            Self::Churn { at_once, handshake } => Ok(vec![churn::run(broker, at_once, handshake, duration)?]),
+            Self::Pings { clients } => pings::run(broker, clients, duration),
+            Self::Queues(queues) => queues.run(broker),
+            Self::Retained { topics } => retained::run(broker, topics),
+            Self::Filters { clients } => filters::run(broker, clients),
+        }
+    }
+
+    /// With `factor` times as many clients or topics, each of which does the same.
+    pub(crate) fn scaled(self, factor: f64) -> Self {
+        let times = |number: u32| ((f64::from(number) * factor).round() as u32).max(1);
+        match self {
+            Self::Idle => Self::Idle,
+            Self::Traffic(traffic) => Self::Traffic(traffic.scaled(times)),
+            Self::Cluster(traffic) => Self::Cluster(traffic.scaled(times)),
+            Self::Churn { at_once, handshake } => Self::Churn { at_once: times(at_once), handshake },
+            Self::Pings { clients } => Self::Pings { clients: times(clients) },
+            Self::Queues(queues) => Self::Queues(Queues { sessions: times(queues.sessions), ..queues }),
+            Self::Retained { topics } => Self::Retained { topics: times(topics) },
+            Self::Filters { clients } => Self::Filters { clients: times(clients) },
+        }
+    }
+
+    pub(crate) fn setup(self) -> Setup {
+        match self {
+            Self::Cluster(_) => Setup::Cluster,
+            Self::Churn { handshake: Handshake::Full | Handshake::Resumed, .. } => Setup::Tls,
+            Self::Queues(Queues { interruption: Interruption::Stop | Interruption::Kill, .. }) => Setup::Restart,
+            _ => Setup::Plain,
+        }
+    }
+
+    /// About how many are open at once.
+    pub(crate) fn connections(self) -> u64 {
+        u64::from(match self {
+            Self::Traffic(traffic) | Self::Cluster(traffic) => traffic.publishers + traffic.subscribers(),
+            Self::Churn { at_once: clients, .. } | Self::Pings { clients } | Self::Filters { clients } => clients,
+            Self::Queues(_) => clients::AT_ONCE,
+            Self::Idle | Self::Retained { .. } => 0,
+        })
+    }
+}
+
+impl fmt::Display for Load {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Idle => write!(formatter, "no clients"),
+            Self::Traffic(traffic) => write!(formatter, "{traffic}"),
+            Self::Cluster(traffic) => write!(formatter, "three nodes: {traffic}"),
+            Self::Churn { at_once, handshake } => {
+                write!(formatter, "connect, subscribe, publish, leave; {} at once{handshake}", count(at_once))
+            }
+            Self::Pings { clients } => {
+                write!(formatter, "{} connections that ping every {} s", count(clients), pings::INTERVAL)
+            }
+            Self::Queues(queues) => write!(formatter, "{queues}"),
+            Self::Retained { topics } => write!(formatter, "{} retained topics, {} B", count(topics), retained::SIZE),
+            Self::Filters { clients } => {
+                write!(formatter, "{} clients with {} filters each", count(clients), filters::EACH)
+            }
+        }
+    }
+}
+
+fn idle(broker: &Instance, duration: Duration) -> Measurement {
+    thread::sleep(WARM_UP);
+    let meter = Meter::start(broker);
+    thread::sleep(duration);
+    Measurement { per_second: None, ..meter.stop(broker, "second", duration.as_secs_f64()) }
+}

@@ -1,0 +1,44 @@
+//! Many connections that do nothing but ping.
+
+use super::clients;
+use super::latency::Latencies;
+use super::meter::{Measurement, Meter};
+use super::schedule::Schedule;
+use crate::broker::Instance;
+use crate::client::{Packet, packet};
+use crate::fault::Fault;
+use std::time::{Duration, Instant};
+
+/// Seconds between two pings of a client. Fewer than the network's patience, so that one client alone is no silence.
+pub(super) const INTERVAL: u32 = 10;
+
+pub(super) fn run(broker: &Instance, count: u32, duration: Duration) -> Result<Vec<Measurement>, Fault> {
+    let mut network = broker.network()?;
+    let meter = Meter::start(broker);
+    clients::connect(&mut network, 0..count)?;
+    let connecting = meter.stop_kept(broker, "connect", count.into());
+
+    let meter = Meter::start(broker);
+    let (mut schedule, end) = (Schedule::new(f64::from(count) / f64::from(INTERVAL)), Instant::now() + duration);
+    let (mut sent_at, mut unanswered, mut latencies) = (vec![None; count as usize], 0, Latencies::new());
+    while unanswered > 0 || Instant::now() < end {
+        let now = Instant::now();
+        while let Some(client) = schedule.take(now.min(end), count) {
+            if sent_at[client as usize].replace(now).is_some() {
+                return Err(Fault::Behind);
+            }
+            network.output(client).extend(packet::PINGREQ);
+            unanswered += 1;
+        }
+        if now < end {
+            network.wake_at(schedule.next())?;
+        }
+        network.wait(|client, received, _| {
+            let sent = sent_at[client as usize].take().filter(|_| received == Packet::PingResp);
+            latencies.add(sent.ok_or(Fault::Stray)?.elapsed());
+            unanswered -= 1;
+            Ok(())
+        })?;
+    }
+    Ok(vec![connecting, meter.stop(broker, "ping", latencies.count() as f64).with(&latencies)])
+}

@@ -1,0 +1,39 @@
+//! Events at even distances, whatever the broker does.
+
+use std::time::{Duration, Instant};
+
+pub(super) struct Schedule {
+    began: Instant,
+    per_second: f64,
+    taken: u64,
+}
+
+impl Schedule {
+    pub(super) fn new(per_second: f64) -> Self {
+        Self { began: Instant::now(), per_second, taken: 0 }
+    }
+
+    /// When the next event is due.
+    pub(super) fn next(&self) -> Instant {
+        self.began + Duration::from_secs_f64(self.taken as f64 / self.per_second)
+    }
+
+    /// If an event is due at `now`: whose turn it is, of `clients` that take turns.
+    pub(super) fn take(&mut self, now: Instant, clients: u32) -> Option<u32> {
+        let client = (self.next() <= now).then_some((self.taken % u64::from(clients)) as u32)?;
+        self.taken += 1;
+        Some(client)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_was_missed_is_made_up_for() {
+        let mut schedule = Schedule::new(10.0);
+        let late = schedule.began + Duration::from_millis(350);
+        assert_eq!(std::iter::from_fn(|| schedule.take(late, 3)).collect::<Vec<_>>(), [0, 1, 2, 0]);
+    }
+}

@@ -1,0 +1,86 @@
+//! Who gets whose messages. Each publisher has a topic of its own.
+
+#[derive(Clone, Copy)]
+pub(crate) enum Shape {
+    /// Each publisher has its subscriber.
+    Pairs,
+    /// Pairs, and one more subscriber, of `#`.
+    Dashboard,
+    /// One subscriber gets all, by a wildcard.
+    FanIn,
+    /// All get the messages of the one publisher.
+    FanOut { subscribers: u32 },
+    /// Each message goes to one member of a shared subscription.
+    Shared { members: u32 },
+}
+
+pub(super) fn topic(publisher: u32) -> String {
+    format!("bench/{publisher}/data")
+}
+
+impl Shape {
+    pub(super) fn subscribers(self, publishers: u32) -> u32 {
+        match self {
+            Self::Pairs => publishers,
+            Self::Dashboard => publishers + 1,
+            Self::FanIn => 1,
+            Self::FanOut { subscribers } | Self::Shared { members: subscribers } => subscribers,
+        }
+    }
+
+    pub(super) fn filter(self, publishers: u32, subscriber: u32) -> String {
+        match self {
+            Self::Dashboard if subscriber == publishers => "#".to_owned(),
+            Self::Pairs | Self::Dashboard => topic(subscriber),
+            Self::FanIn => "bench/+/data".to_owned(),
+            Self::FanOut { .. } => topic(0),
+            Self::Shared { .. } => "$share/group/bench/+/data".to_owned(),
+        }
+    }
+
+    /// How often each message is delivered.
+    pub(super) fn copies(self) -> u64 {
+        match self {
+            Self::Pairs | Self::FanIn | Self::Shared { .. } => 1,
+            Self::Dashboard => 2,
+            Self::FanOut { subscribers } => subscribers.into(),
+        }
+    }
+
+    /// The stream and the lane of a delivery, for the ledger. None if the message is not for this subscriber.
+    pub(super) fn stream_and_lane(self, publishers: u32, publisher: u32, subscriber: u32) -> Option<(u32, u32)> {
+        let stream = match self {
+            Self::Dashboard if subscriber == publishers => publishers + publisher,
+            Self::Pairs | Self::Dashboard => (subscriber == publisher).then_some(publisher)?,
+            Self::FanIn => publisher,
+            Self::FanOut { .. } => subscriber,
+            Self::Shared { .. } => return Some((publisher, subscriber * publishers + publisher)),
+        };
+        Some((stream, stream))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn each_copy_of_a_message_has_its_own_stream() {
+        let (fan_out, shared) = (Shape::FanOut { subscribers: 4 }, Shape::Shared { members: 4 });
+        for (shape, publishers) in
+            [(Shape::Pairs, 3), (Shape::Dashboard, 3), (Shape::FanIn, 3), (fan_out, 1), (shared, 3)]
+        {
+            let ways = (0..publishers).flat_map(|from| (0..shape.subscribers(publishers)).map(move |to| (from, to)));
+            let (streams, lanes): (BTreeSet<_>, Vec<_>) =
+                ways.filter_map(|(from, to)| shape.stream_and_lane(publishers, from, to)).unzip();
+            assert_eq!(streams.len() as u64, u64::from(publishers) * shape.copies());
+            assert_eq!(lanes.iter().collect::<BTreeSet<_>>().len(), lanes.len());
+        }
+    }
+
+    #[test]
+    fn a_message_for_another_pair_is_a_stray() {
+        assert_eq!(Shape::Pairs.stream_and_lane(3, 0, 1), None);
+    }
+}

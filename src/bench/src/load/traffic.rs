@@ -1,0 +1,93 @@
+//! A steady stream of messages between clients that stay connected.
+
+use super::flow::Flow;
+use super::latency::Latencies;
+use super::meter::{Measurement, Meter};
+use super::shape::Shape;
+use super::{WARM_UP, clients, visits};
+use crate::broker::Instance;
+use crate::fault::Fault;
+use crate::units::count;
+use std::fmt;
+use std::time::Duration;
+
+#[derive(Clone, Copy)]
+pub(crate) struct Traffic {
+    pub(crate) shape: Shape,
+    pub(crate) publishers: u32,
+    pub(crate) qos: u8,
+    /// Of a payload.
+    pub(crate) size: usize,
+    pub(crate) pace: Pace,
+    /// Whether the sessions of the subscribers are.
+    pub(crate) persistent: bool,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Pace {
+    /// As fast as the broker allows: each publisher has so many unacknowledged messages, and at most twice as many
+    /// undelivered ones. At QoS 0 it has so many undelivered ones.
+    InFlight(u32),
+    /// So many messages a second of all publishers together, evenly spread.
+    PerSecond(u32),
+}
+
+impl Traffic {
+    pub(super) fn subscribers(self) -> u32 {
+        self.shape.subscribers(self.publishers)
+    }
+
+    pub(super) fn scaled(self, times: impl Fn(u32) -> u32) -> Self {
+        let (shape, publishers) = match self.shape {
+            Shape::FanOut { subscribers } => (Shape::FanOut { subscribers: times(subscribers) }, self.publishers),
+            Shape::Shared { members } => (Shape::Shared { members: times(members) }, times(self.publishers)),
+            shape => (shape, times(self.publishers)),
+        };
+        let pace = if let Pace::PerSecond(rate) = self.pace { Pace::PerSecond(times(rate)) } else { self.pace };
+        Self { shape, publishers, pace, ..self }
+    }
+
+    pub(super) fn run(self, broker: &Instance, duration: Duration) -> Result<Measurement, Fault> {
+        let sessions = if self.persistent { self.subscribers() } else { 0 };
+        visits::forget_sessions(broker, sessions)?;
+        let outcome = self.measure(broker, duration);
+        let forgotten = visits::forget_sessions(broker, sessions);
+        outcome.and_then(|measurement| forgotten.map(|()| measurement))
+    }
+
+    fn measure(self, broker: &Instance, duration: Duration) -> Result<Measurement, Fault> {
+        let (mut network, subscribers) = (broker.network()?, self.subscribers());
+        let filters = |subscriber| vec![self.shape.filter(self.publishers, subscriber)];
+        clients::subscribe(&mut network, subscribers, self.persistent, self.qos, filters)?;
+        clients::connect(&mut network, subscribers..subscribers + self.publishers)?;
+
+        let mut flow = Flow::new(self);
+        flow.run_for(&mut network, WARM_UP)?;
+        flow.latencies = Latencies::new();
+        let meter = Meter::start(broker);
+        flow.run_for(&mut network, duration)?;
+        let delivered = flow.latencies.count();
+        let measurement = meter.stop(broker, "message", delivered as f64).with(&flow.latencies);
+        flow.settle(&mut network)?;
+        if delivered == 0 { Err(Fault::Behind) } else { Ok(measurement) }
+    }
+}
+
+impl fmt::Display for Traffic {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (publishers, subscribers) = (count(self.publishers), count(self.subscribers()));
+        let pairs = if self.publishers == 1 { "pair" } else { "pairs" };
+        match self.shape {
+            Shape::Pairs => write!(formatter, "{publishers} {pairs}"),
+            Shape::Dashboard => write!(formatter, "{publishers} {pairs} and a subscriber of #"),
+            Shape::FanIn | Shape::FanOut { .. } => write!(formatter, "{publishers} to {subscribers}"),
+            Shape::Shared { .. } => write!(formatter, "{publishers} to a shared group of {subscribers}"),
+        }?;
+        let sessions = if self.persistent { ", persistent" } else { "" };
+        write!(formatter, "{sessions}, QoS {}, {} B, ", self.qos, count(self.size as u32))?;
+        match self.pace {
+            Pace::InFlight(window) => write!(formatter, "{window} in flight"),
+            Pace::PerSecond(rate) => write!(formatter, "{} messages/s", count(rate)),
+        }
+    }
+}

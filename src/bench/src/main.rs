@@ -1,0 +1,64 @@
+//! Measures what the same load costs Nightjar and other MQTT brokers. `docs/performance.md` says how to use it.
+//!
+//! ```text
+//! rows     the loads by name, with their goals
+//! rounds   runs a row against each broker in turn
+//! report   medians and ratios, as a table and a picture
+//! load     what the clients do, and the checks of what arrives
+//! client   MQTT 3.1.1 over TCP or TLS, all connections in one thread
+//! broker   starts brokers by their recipes, and reads what they use
+//! ```
+//!
+//! It shares no code with the broker, so that a change there cannot change the load.
+
+#![allow(clippy::disallowed_methods, reason = "no part of the broker: it reads the clock itself")]
+
+mod broker;
+mod client;
+mod fault;
+mod load;
+mod options;
+mod report;
+mod rounds;
+mod rows;
+mod units;
+
+use broker::Broker;
+use clap::Parser as _;
+use options::Options;
+use report::Report;
+use std::fs;
+use std::process::ExitCode;
+
+fn main() -> ExitCode {
+    match run(&Options::parse()) {
+        Ok(report) if report.first_broker_failed() => ExitCode::FAILURE,
+        Ok(_) => ExitCode::SUCCESS,
+        Err(problem) => {
+            eprintln!("error: {problem}");
+            ExitCode::from(2)
+        }
+    }
+}
+
+fn run(options: &Options) -> Result<Report, String> {
+    let mut report = Report::new(options);
+    if options.list {
+        print!("{}", rows::list());
+        return Ok(report);
+    }
+    let rows = rows::select(&options.rows)?;
+    let brokers = Broker::select(&options.brokers)?;
+    let in_folder = |error| format!("{}: {error}", options.out.display());
+    fs::create_dir_all(&options.out).map_err(in_folder)?;
+    eprintln!("brokers: {}", brokers.iter().map(|broker| broker.name.as_str()).collect::<Vec<_>>().join(", "));
+
+    for row in rows {
+        report.add(rounds::run(row, &brokers, options));
+        // After each row, so that an interrupted benchmark leaves what it has measured.
+        report.save(&options.out).map_err(in_folder)?;
+    }
+    print!("{}", report.table());
+    eprintln!("\nresults.md, cpu.svg and runs.tsv are in {}", options.out.display());
+    Ok(report)
+}

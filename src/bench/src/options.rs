@@ -1,0 +1,63 @@
+//! The command line.
+
+use clap::Parser;
+use std::path::PathBuf;
+use std::time::Duration;
+
+const BROKERS: &str = "\
+A BROKER is one of:
+  nightjar, mosquitto, flashmq, rumqttd   the program in NIGHTJAR_BIN, MOSQUITTO_BIN and so on, or else in PATH
+  mosquitto=PROGRAM                       the same recipe with another program
+  FILE, FILE=PROGRAM                      a recipe of your own, written like those in src/bench/recipes
+  mqtt://HOST:PORT, mqtt://HOST:PORT=PID  a broker that runs already; with its process, CPU and memory are measured
+
+Examples:
+  make bench ARGS='light --rounds 3'
+  make bench ARGS='pairs-qos1 --broker nightjar --broker nightjar=../before/nightjar'
+  make bench ARGS='retained --growth'
+
+Exit code: 1 if a run of the first broker is void, 2 if nothing could be measured.";
+
+/// Measures what the same load costs Nightjar and other MQTT brokers
+#[derive(Parser)]
+#[command(after_help = BROKERS)]
+pub(crate) struct Options {
+    /// Rows and groups of rows; `goals` are the rows that have one, `all` are all
+    #[arg(default_value = "goals")]
+    pub(crate) rows: Vec<String>,
+    /// Print the rows and their groups
+    #[arg(long)]
+    pub(crate) list: bool,
+    /// A broker to measure; can be repeated. The first is compared with the others [default: all that are installed]
+    #[arg(long = "broker", value_name = "BROKER")]
+    pub(crate) brokers: Vec<String>,
+    /// How often each broker runs each row
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) rounds: u32,
+    /// How long a steady load is measured
+    #[arg(long, default_value = "2", value_parser = seconds)]
+    pub(crate) seconds: Duration,
+    /// Multiply the clients or topics of each row by this
+    #[arg(long, default_value_t = 1.0, value_parser = scale)]
+    pub(crate) scale: f64,
+    /// Compare the first broker at ten times the size with itself
+    #[arg(long)]
+    pub(crate) growth: bool,
+    /// The folder for the results, and for the brokers' data while they run: its disk is the one that is measured
+    #[arg(long, value_name = "FOLDER", default_value = "target/bench")]
+    pub(crate) out: PathBuf,
+}
+
+/// At most half of the clients' keep alive, since they do not ping by themselves.
+fn seconds(text: &str) -> Result<Duration, String> {
+    number_within(text, 0.1, 300.0).map(Duration::from_secs_f64)
+}
+
+fn scale(text: &str) -> Result<f64, String> {
+    number_within(text, 0.001, 100.0)
+}
+
+fn number_within(text: &str, least: f64, most: f64) -> Result<f64, String> {
+    let number = text.parse().ok().filter(|number| (least..=most).contains(number));
+    number.ok_or_else(|| format!("expected a number from {least} to {most}"))
+}

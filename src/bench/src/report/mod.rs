@@ -1,0 +1,62 @@
+//! The results, and the files that are made of them.
+
+mod picture;
+mod results;
+mod runs;
+mod table;
+
+pub(crate) use results::{Outcome, Results, Series};
+
+use crate::load::Measurement;
+use crate::options::Options;
+use crate::units;
+use std::path::Path;
+use std::{fs, io, thread};
+
+pub(crate) struct Report {
+    /// How and where it was measured.
+    caption: String,
+    rows: Vec<Results>,
+}
+
+impl Report {
+    pub(crate) fn new(options: &Options) -> Self {
+        let cores = thread::available_parallelism().map_or(1, usize::from);
+        let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+        let kernel = kernel.trim().split('-').next().unwrap_or_default();
+        let (rounds, seconds) = (options.rounds, options.seconds.as_secs_f64());
+        let runs = if rounds == 1 { "One run".to_owned() } else { format!("Medians of {rounds} runs in turn") };
+        Self {
+            caption: format!("{runs}; steady loads for {seconds} s; {cores} cores, Linux {kernel}."),
+            rows: Vec::new(),
+        }
+    }
+
+    pub(crate) fn add(&mut self, results: Results) {
+        self.rows.push(results);
+    }
+
+    pub(crate) fn first_broker_failed(&self) -> bool {
+        self.rows.iter().any(|row| matches!(row.series[0].outcome, Outcome::Void(_)))
+    }
+
+    pub(crate) fn table(&self) -> String {
+        table::markdown(&self.caption, &self.rows)
+    }
+
+    pub(crate) fn save(&self, folder: &Path) -> io::Result<()> {
+        fs::write(folder.join("results.md"), self.table())?;
+        fs::write(folder.join("cpu.svg"), picture::svg(&self.caption, &self.rows))?;
+        fs::write(folder.join("runs.tsv"), runs::tsv(&self.rows))
+    }
+}
+
+/// A run in a few words, for those who watch.
+pub(crate) fn in_short(parts: &[Measurement]) -> String {
+    let part = |part: &Measurement| match (part.cpu_each, part.per_second) {
+        (Some(cpu), _) => format!("{} a {}", units::time(cpu), part.unit),
+        (None, Some(rate)) => format!("{}/s", units::rounded(rate)),
+        (None, None) => "done".to_owned(),
+    };
+    parts.iter().map(part).collect::<Vec<_>>().join(", ")
+}

@@ -1,0 +1,79 @@
+//! The CPU of each row as bars, in SVG.
+
+use super::results::{Outcome, Results};
+use crate::units::time;
+
+const WIDTH: usize = 760;
+const MARGIN: usize = 16;
+const LINE: usize = 20;
+/// Of the longest bar of each row. The figure and the broker's name stand behind a bar.
+const LONGEST_BAR: f64 = 400.0;
+const FIRST_BROKER: &str = "#1f6fb2";
+const OTHER_BROKERS: &str = "#a9b1ba";
+
+pub(super) fn svg(caption: &str, rows: &[Results]) -> String {
+    let mut picture = Picture { elements: String::new(), top: MARGIN };
+    picture.heading("CPU time of the broker: shorter is better. Each row has its own scale.");
+    picture.line(MARGIN, "", caption);
+    for row in rows {
+        for (part, unit) in row.units().into_iter().enumerate() {
+            picture.bars(row, part, unit);
+        }
+    }
+    let (elements, height) = (picture.elements, picture.top + MARGIN);
+    format!(
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{WIDTH}\" height=\"{height}\" \
+         viewBox=\"0 0 {WIDTH} {height}\" font-family=\"sans-serif\" font-size=\"13\" fill=\"#1b1f23\">\n\
+         <rect width=\"100%\" height=\"100%\" fill=\"#fff\"/>\n{elements}</svg>\n"
+    )
+}
+
+/// It grows downwards, a line at a time.
+struct Picture {
+    elements: String,
+    top: usize,
+}
+
+impl Picture {
+    fn bars(&mut self, row: &Results, part: usize, unit: &str) {
+        let medians: Vec<_> = row.series.iter().map(|series| series.median(part, |run| run.cpu_each)).collect();
+        let Some(most) = medians.iter().flatten().copied().reduce(f64::max) else { return };
+        self.top += LINE / 2;
+        self.heading(&format!("{} (each {unit})", row.load));
+        for (place, (series, median)) in row.series.iter().zip(medians).enumerate() {
+            if let Some(cpu) = median {
+                let length = ((cpu / most * LONGEST_BAR).round() as usize).max(1);
+                let (top, colour) = (self.top + 2, if place == 0 { FIRST_BROKER } else { OTHER_BROKERS });
+                self.elements +=
+                    &format!("<rect x=\"{MARGIN}\" y=\"{top}\" width=\"{length}\" height=\"16\" fill=\"{colour}\"/>\n");
+                self.line(MARGIN + length + 6, "", &format!("{}, {}", time(cpu), series.broker));
+            } else if matches!(series.outcome, Outcome::Void(_)) {
+                self.line(MARGIN, "", &format!("void, {}", series.broker));
+            }
+        }
+    }
+
+    fn heading(&mut self, text: &str) {
+        self.line(MARGIN, " font-weight=\"bold\"", text);
+    }
+
+    fn line(&mut self, left: usize, attributes: &str, text: &str) {
+        let (base, text) = (self.top + 15, text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;"));
+        self.elements += &format!("<text x=\"{left}\" y=\"{base}\"{attributes}>{text}</text>\n");
+        self.top += LINE;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::results::tests::example;
+
+    #[test]
+    fn bars_are_as_long_as_their_medians_and_a_void_broker_has_none() {
+        let svg = svg("", &[example()]);
+        let bars = svg.lines().filter(|line| line.starts_with("<rect x="));
+        assert_eq!(bars.filter_map(|bar| bar.split('"').nth(5)).collect::<Vec<_>>(), ["300", "400"]);
+        assert!(svg.contains(">void, &lt;a|b&gt;<"), "{svg}");
+    }
+}

@@ -1,0 +1,92 @@
+//! The results as a table in Markdown.
+
+use super::results::{Outcome, Results, Series};
+use crate::units::{bytes, rounded, time};
+
+const HEAD: [&str; 9] = ["row", "for each", "broker", "CPU", "ratio", "goal", "a second", "p50, p99", "memory"];
+
+const LEGEND: &str = "**CPU** is the broker's user and system time. The **ratio** is the CPU of the first broker divided \
+                      by that of this one, with its range over the rounds. Missed goals are bold. **Memory** is \
+                      resident at the end.";
+
+pub(super) fn markdown(caption: &str, rows: &[Results]) -> String {
+    let mut lines = vec![HEAD.map(str::to_owned), HEAD.map(|_| "---".to_owned())];
+    for row in rows {
+        for (part, unit) in row.units().into_iter().enumerate() {
+            for (place, series) in row.series.iter().enumerate() {
+                let mut line = figures(row, part, series, place > 0);
+                if place == 0 {
+                    line[0] = if part == 0 { format!("`{}`", row.row) } else { String::new() };
+                    line[1] = unit.to_owned();
+                }
+                lines.push(line);
+            }
+        }
+    }
+    format!("{caption} {LEGEND}\n\n{}\n{}", aligned(&lines), rows.iter().map(notes).collect::<String>())
+}
+
+/// The line of one broker.
+fn figures(row: &Results, part: usize, series: &Series, is_compared: bool) -> [String; 9] {
+    let cpu = match series.outcome {
+        Outcome::Measured(_) => series.median(part, |run| run.cpu_each).map(time),
+        Outcome::Void(_) => Some("void".to_owned()),
+        Outcome::Skipped(_) => Some("skipped".to_owned()),
+    };
+    let spread = row.ratio(part, series).filter(|_| is_compared);
+    let goal = row.goal(part, series).zip(spread.as_ref());
+    let goal = goal.map(|(goal, ratio)| if ratio.median > goal { format!("**{goal}**") } else { goal.to_string() });
+    let ratio = spread.map(|ratio| match [ratio.median, ratio.least, ratio.most].map(rounded) {
+        [median, least, most] if least == most => median,
+        [median, least, most] => format!("{median} ({least} to {most})"),
+    });
+    let took = series.median(part, |run| run.took).map(|took| format!(", all in {}", time(took)));
+    let rate = series.median(part, |run| run.per_second).map(|rate| rounded(rate) + &took.unwrap_or_default());
+    let latency = series.median(part, |run| run.p50).zip(series.median(part, |run| run.p99));
+    let latency = latency.map(|(p50, p99)| format!("{}, {}", time(p50), time(p99)));
+    let each = series.median(part, |run| run.memory_each).map(|each| format!(", {} each", bytes(each)));
+    let memory = series.median(part, |run| run.memory).map(|memory| bytes(memory) + &each.unwrap_or_default());
+    let broker = Some(series.broker.replace('|', "\\|"));
+    [None, None, broker, cpu, ratio, goal, rate, latency, memory].map(Option::unwrap_or_default)
+}
+
+/// With columns of one width, so that it can be read in a terminal too.
+fn aligned(lines: &[[String; 9]]) -> String {
+    let width = |column: usize| lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
+    let widths: Vec<usize> = (0..HEAD.len()).map(width).collect();
+    let cells =
+        |line: &[String; 9]| line.iter().zip(&widths).map(|(cell, &width)| format!("| {cell:width$} ")).collect();
+    lines.iter().map(cells).map(|line: String| line + "|\n").collect()
+}
+
+/// What the load is, and why a broker has no figures.
+fn notes(row: &Results) -> String {
+    let note = |series: &Series| match &series.outcome {
+        Outcome::Measured(_) => None,
+        Outcome::Void(why) => Some(format!("  - {} is void: {why}\n", series.broker)),
+        Outcome::Skipped(why) => Some(format!("  - {} is skipped: {why}\n", series.broker)),
+    };
+    format!("- `{}`: {}\n{}", row.row, row.load, row.series.iter().filter_map(note).collect::<String>())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::report::results::tests::example;
+
+    #[test]
+    fn ratios_are_taken_round_by_round_and_a_void_broker_has_none() {
+        let table = markdown("", &[example()]);
+        let lines: Vec<String> =
+            table.lines().skip(4).map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+        let expected = [
+            "| `steady` | message | Nightjar | 3.00 µs | | | | | |",
+            "| | | other 2.1 | 4.00 µs | 1.50 (0.25 to 2.00) | **0.8** | | | |",
+            "| | | <a\\|b> | void | | | | | |",
+            "",
+            "- `steady`: 20 pairs",
+            "- <a|b> is void: 1 lost",
+        ];
+        assert_eq!(lines, expected);
+    }
+}

@@ -1,0 +1,94 @@
+//! Runs a row against each broker in turn, so that a machine that changes its speed affects all alike.
+
+use crate::broker::{Broker, Setup};
+use crate::fault::Fault;
+use crate::load::{Load, Measurement};
+use crate::options::Options;
+use crate::report::{Outcome, Results, Series};
+use crate::rows::{ONE_NODE, Row};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// Files that a broker and the load have open besides the connections.
+const OTHER_FILES: u64 = 200;
+
+/// A broker with the load that it gets.
+struct Entrant<'b> {
+    name: String,
+    broker: &'b Broker,
+    load: Load,
+}
+
+/// All rounds of a row. Each run has a new broker with an empty data folder.
+pub(crate) fn run(row: &'static Row, brokers: &[Broker], options: &Options) -> Results {
+    let load = row.load.scaled(options.scale);
+    eprintln!("{}: {load}", row.name);
+    let entrants = entrants(load, brokers, options.growth);
+    let mut series: Vec<Series> = entrants.iter().map(Entrant::before_first_round).collect();
+
+    for round in 1..=options.rounds {
+        let mut turns: Vec<_> = entrants.iter().zip(&mut series).collect();
+        // Nobody is always the first.
+        if round % 2 == 0 {
+            turns.reverse();
+        }
+        for (entrant, series) in turns {
+            let Outcome::Measured(runs) = &mut series.outcome else { continue };
+            match entrant.run(options) {
+                Ok(parts) => {
+                    eprintln!("  {round}/{} {}: {}", options.rounds, entrant.name, crate::report::in_short(&parts));
+                    runs.push(parts);
+                }
+                Err(fault) => {
+                    eprintln!("  {round}/{} {}: void: {fault}", options.rounds, entrant.name);
+                    series.outcome = Outcome::Void(fault.to_string());
+                }
+            }
+        }
+    }
+    // A goal holds for Nightjar, at the size of its row.
+    let goal = row.goal.filter(|_| brokers[0].name.starts_with("Nightjar") && options.scale == 1.0 && !options.growth);
+    Results { row: row.name, load: load.to_string(), goal, series }
+}
+
+/// Who runs a load. The first is compared with the others.
+fn entrants(load: Load, brokers: &[Broker], growth: bool) -> Vec<Entrant<'_>> {
+    let first = |name: &str, load| Entrant { name: name.to_owned(), broker: &brokers[0], load };
+    if growth {
+        return vec![first(&format!("{}, ten times", brokers[0].name), load.scaled(10.0)), first("once", load)];
+    }
+    let mut all: Vec<_> = brokers.iter().map(|broker| Entrant { name: broker.name.clone(), broker, load }).collect();
+    if let Load::Cluster(traffic) = load
+        && brokers[0].supports(Setup::Cluster)
+    {
+        all.insert(1, first(ONE_NODE, Load::Traffic(traffic)));
+    }
+    all
+}
+
+impl Entrant<'_> {
+    fn before_first_round(&self) -> Series {
+        let (setup, files) = (self.load.setup(), self.load.connections() + OTHER_FILES);
+        let outcome = if !self.broker.supports(setup) {
+            Outcome::Skipped(format!("needs a recipe with the setup `{setup}`"))
+        } else if raise_file_limit() < files {
+            Outcome::Skipped(format!("needs {files} open files, more than `ulimit -Hn` allows"))
+        } else {
+            Outcome::Measured(Vec::new())
+        };
+        Series { broker: self.name.clone(), outcome }
+    }
+
+    fn run(&self, options: &Options) -> Result<Vec<Measurement>, Fault> {
+        let mut instance = self.broker.start(self.load.setup(), &options.out)?;
+        let outcome = self.load.run(&mut instance, options.seconds);
+        // That the broker has ended says more than what the clients saw of it.
+        instance.check_alive().and(outcome)
+    }
+}
+
+/// Allows this process and the brokers that it starts as many open files as it may, and returns the number.
+fn raise_file_limit() -> u64 {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let raised = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).is_ok();
+    if raised { maximum } else { current }.unwrap_or(u64::MAX)
+}

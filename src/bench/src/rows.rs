@@ -1,0 +1,133 @@
+//! The rows: each load with its name, and its goal if it has one.
+
+use crate::load::{Handshake, Interruption, Load, Pace, Queues, Shape, Traffic};
+use Pace::{InFlight, PerSecond};
+
+/// A load that can be asked for by its name or by its group.
+pub(crate) struct Row {
+    pub(crate) group: &'static str,
+    pub(crate) name: &'static str,
+    pub(crate) load: Load,
+    pub(crate) goal: Option<Goal>,
+}
+
+/// What Nightjar's CPU for the first part of a load should be at most, as a multiple of another's.
+#[derive(Clone, Copy)]
+pub(crate) struct Goal {
+    pub(crate) ratio: f64,
+    /// How the names of the others begin.
+    pub(crate) beside: &'static [&'static str],
+}
+
+/// The name under which a broker runs beside its own cluster.
+pub(crate) const ONE_NODE: &str = "one node";
+const MOSQUITTO: &str = "mosquitto 2.1";
+const FLASHMQ: &str = "FlashMQ";
+
+#[rustfmt::skip]
+static ROWS: &[Row] = &[
+    row("light", "churn", Load::Churn { at_once: 20, handshake: Handshake::None }).goal(0.8, &[MOSQUITTO]),
+    row("light", "steady", clean(Shape::Pairs, 20, 1, 64, PerSecond(4_000))).goal(0.8, &[MOSQUITTO]),
+    row("light", "slow-pairs", clean(Shape::Pairs, 2_000, 1, 64, PerSecond(2_000))).goal(0.8, &[MOSQUITTO]),
+    row("light", "devices", clean(Shape::FanIn, 4_000, 1, 64, PerSecond(2_000))).goal(0.8, &[MOSQUITTO]),
+    row("light", "one-at-a-time", clean(Shape::Pairs, 1, 1, 64, InFlight(1))).goal(0.9, &[MOSQUITTO, FLASHMQ]),
+    row("light", "slow-sessions", Load::Traffic(persistent(1_000, 1, 64, PerSecond(2_000)))).goal(1.5, &[MOSQUITTO]),
+
+    row("full", "pairs-qos0", clean(Shape::Pairs, 20, 0, 16, InFlight(50))).goal(0.25, &[FLASHMQ]),
+    row("full", "pairs-qos1", clean(Shape::Pairs, 20, 1, 16, InFlight(50))).goal(0.25, &[FLASHMQ]),
+    // mosquitto disconnects a publisher with more than 20 messages of QoS 2 in flight.
+    row("full", "pairs-qos2", clean(Shape::Pairs, 20, 2, 16, InFlight(20))).goal(0.35, &[FLASHMQ]),
+    row("full", "pairs-qos0-1k", clean(Shape::Pairs, 20, 0, 1024, InFlight(50))),
+    row("full", "pairs-qos1-1k", clean(Shape::Pairs, 20, 1, 1024, InFlight(50))),
+    row("full", "pairs-qos2-1k", clean(Shape::Pairs, 20, 2, 1024, InFlight(20))),
+    row("full", "fan-out-qos0", clean(Shape::FanOut { subscribers: 1_000 }, 1, 0, 64, InFlight(20))),
+    row("full", "fan-out-qos1", clean(Shape::FanOut { subscribers: 1_000 }, 1, 1, 64, InFlight(20))),
+    row("full", "fan-in", clean(Shape::FanIn, 100, 1, 64, InFlight(10))).goal(0.4, &[FLASHMQ]),
+    row("full", "shared", clean(Shape::Shared { members: 10 }, 10, 1, 64, InFlight(50))).goal(0.4, &[FLASHMQ]),
+
+    row("sessions", "sessions-qos1", Load::Traffic(persistent(20, 1, 256, InFlight(50)))),
+    row("sessions", "sessions-qos2", Load::Traffic(persistent(20, 2, 256, InFlight(20)))),
+    row("sessions", "away", queues(20, 5_000, Interruption::None)),
+    row("sessions", "crash", queues(10, 2_000, Interruption::Kill)),
+
+    row("topics", "retained", Load::Retained { topics: 100_000 }),
+    row("topics", "retained-1m", Load::Retained { topics: 1_000_000 }).goal(1.0, &[FLASHMQ]),
+    row("topics", "filters", Load::Filters { clients: 1_000 }),
+
+    row("fleet", "idle", Load::Idle),
+    row("fleet", "pings-10k", Load::Pings { clients: 10_000 }),
+    row("fleet", "pings-50k", Load::Pings { clients: 50_000 }),
+    row("fleet", "restart", queues(100_000, 1, Interruption::Stop)),
+    row("fleet", "tls-full", Load::Churn { at_once: 20, handshake: Handshake::Full }),
+    row("fleet", "tls-resumed", Load::Churn { at_once: 20, handshake: Handshake::Resumed }),
+    row("fleet", "dashboard", clean(Shape::Dashboard, 2_000, 1, 64, PerSecond(2_000))),
+    row("fleet", "large", clean(Shape::Pairs, 10, 1, 100_000, InFlight(4))),
+
+    row("cluster", "cluster-one-at-a-time", Load::Cluster(persistent(1, 1, 256, InFlight(1)))).goal(3.0, &[ONE_NODE]),
+    row("cluster", "cluster-sessions", Load::Cluster(persistent(10, 1, 256, InFlight(50)))),
+];
+
+const fn row(group: &'static str, name: &'static str, load: Load) -> Row {
+    Row { group, name, load, goal: None }
+}
+
+const fn clean(shape: Shape, publishers: u32, qos: u8, size: usize, pace: Pace) -> Load {
+    Load::Traffic(Traffic { shape, publishers, qos, size, pace, persistent: false })
+}
+
+const fn persistent(pairs: u32, qos: u8, size: usize, pace: Pace) -> Traffic {
+    Traffic { shape: Shape::Pairs, publishers: pairs, qos, size, pace, persistent: true }
+}
+
+const fn queues(sessions: u32, messages: u32, interruption: Interruption) -> Load {
+    Load::Queues(Queues { sessions, messages, interruption })
+}
+
+impl Row {
+    const fn goal(self, ratio: f64, beside: &'static [&'static str]) -> Self {
+        Self { goal: Some(Goal { ratio, beside }), ..self }
+    }
+
+    fn answers_to(&self, word: &str) -> bool {
+        [self.name, self.group, "all"].contains(&word) || (word == "goals" && self.goal.is_some())
+    }
+}
+
+/// The rows that `words` name, each once.
+pub(crate) fn select(words: &[String]) -> Result<Vec<&'static Row>, String> {
+    if let Some(unknown) = words.iter().find(|word| !ROWS.iter().any(|row| row.answers_to(word))) {
+        return Err(format!("`{unknown}` is no row and no group; --list prints them"));
+    }
+    Ok(ROWS.iter().filter(|row| words.iter().any(|word| row.answers_to(word))).collect())
+}
+
+/// All rows, a line each.
+pub(crate) fn list() -> String {
+    let line = |row: &Row| {
+        let goal = row.goal.map(|goal| format!(". Goal: {} beside {}", goal.ratio, goal.beside.join(" and ")));
+        format!("{:9}{:22}{}{}\n", row.group, row.name, row.load, goal.unwrap_or_default())
+    };
+    ROWS.iter().map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(words: &[&str]) -> Vec<&'static str> {
+        let words: Vec<String> = words.iter().map(|word| word.to_string()).collect();
+        select(&words).expect("known words").iter().map(|row| row.name).collect()
+    }
+
+    #[test]
+    fn each_name_selects_its_row_alone() {
+        for row in ROWS {
+            assert_eq!(names(&[row.name]), [row.name]);
+        }
+    }
+
+    #[test]
+    fn a_row_that_is_named_twice_runs_once() {
+        assert_eq!(names(&["filters", "topics"]), ["retained", "retained-1m", "filters"]);
+    }
+}

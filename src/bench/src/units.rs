@@ -1,0 +1,49 @@
+//! Numbers as people read them.
+
+/// With commas between the thousands.
+pub(crate) fn count(number: u32) -> String {
+    if number < 1000 { number.to_string() } else { format!("{},{:03}", count(number / 1000), number % 1000) }
+}
+
+/// With three significant digits, and at most two behind the point.
+pub(crate) fn rounded(number: f64) -> String {
+    match number {
+        ..9.995 => format!("{number:.2}"),
+        ..99.95 => format!("{number:.1}"),
+        _ => {
+            let step = 10_f64.powi((number.log10() as i32 - 2).max(0));
+            count(((number / step).round() * step) as u32)
+        }
+    }
+}
+
+pub(crate) fn time(seconds: f64) -> String {
+    match seconds {
+        ..1e-3 => format!("{} µs", rounded(seconds * 1e6)),
+        ..1.0 => format!("{} ms", rounded(seconds * 1e3)),
+        _ => format!("{} s", rounded(seconds)),
+    }
+}
+
+pub(crate) fn bytes(bytes: f64) -> String {
+    const KIB: f64 = 1024.0;
+    const MIB: f64 = KIB * KIB;
+    match bytes {
+        ..KIB => format!("{bytes:.0} B"),
+        ..MIB => format!("{} KiB", rounded(bytes / KIB)),
+        _ => format!("{} MiB", rounded(bytes / MIB)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn figures_have_three_digits_and_a_unit() {
+        assert_eq!([0.254, 9.996, 99.96, 861_432.0].map(rounded), ["0.25", "10.0", "100", "861,000"]);
+        assert_eq!([0.38e-6, 0.0217, 61.0].map(time), ["0.38 µs", "21.7 ms", "61.0 s"]);
+        assert_eq!([390.0, 2_417.0, 12e6].map(bytes), ["390 B", "2.36 KiB", "11.4 MiB"]);
+        assert_eq!(count(1_000_050), "1,000,050");
+    }
+}
