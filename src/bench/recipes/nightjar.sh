@@ -6,7 +6,6 @@
 # The defaults: what is acknowledged is synced to disk. Variables such as NIGHTJAR_NODE__WORKERS change them.
 
 cat >nightjar.toml <<END
-node.data = "data"
 log.level = "error"
 admin.address = "off"
 admin.socket = "off"
@@ -29,4 +28,4 @@ nodes = [$(printf '"127.0.0.1:%s", ' $CLUSTER_PORTS)]
 insecure = true
 END
 
-exec "$PROGRAM" serve --config nightjar.toml
+exec "$PROGRAM" serve --config nightjar.toml --data data

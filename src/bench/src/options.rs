@@ -16,7 +16,7 @@ Examples:
   make bench ARGS='pairs-qos1 --broker nightjar --broker nightjar=../before/nightjar'
   make bench ARGS='retained --growth'
 
-Exit code: 1 if a run of the first broker is void, 2 if nothing could be measured.";
+Exit code: 1 if a run of the first broker is void, 2 if a row, a broker or the folder cannot be used.";
 
 /// Measures what the same load costs Nightjar and other MQTT brokers
 #[derive(Parser)]

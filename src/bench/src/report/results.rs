@@ -61,11 +61,11 @@ impl Results {
         run.map_or(vec![""], |parts| parts.iter().map(|part| part.unit).collect())
     }
 
-    /// The CPU of the first broker divided by that of `other`, round by round.
+    /// The CPU of the first broker divided by that of `other`, round by round. None if `other` used none in a round.
     pub(super) fn ratio(&self, part: usize, other: &Series) -> Option<Spread> {
         let rounds = self.series[0].runs().iter().zip(other.runs());
         let ratios = rounds.filter_map(|(first, other)| Some(first[part].cpu_each? / other[part].cpu_each?));
-        Spread::of(ratios.filter(|ratio| ratio.is_finite()))
+        Spread::of(ratios).filter(|spread| spread.least.is_finite() && spread.most.is_finite())
     }
 
     /// What that ratio should be at most.
@@ -94,6 +94,14 @@ pub(super) mod tests {
             goal: Some(Goal { ratio: 0.8, beside: &["other"] }),
             series,
         }
+    }
+
+    #[test]
+    fn there_is_no_ratio_to_nothing() {
+        let mut results = example();
+        let Outcome::Measured(runs) = &mut results.series[1].outcome else { panic!("it was measured") };
+        runs[0][0].cpu_each = Some(0.0);
+        assert_eq!(results.ratio(0, &results.series[1]), None);
     }
 
     #[test]
