@@ -58,7 +58,8 @@ impl Broker {
             let recipe = Recipe::load(what, with)?;
             return Ok(Self { name: recipe.name_and_version(), source: Source::Recipe(recipe) });
         };
-        let addresses = name.to_socket_addrs().map_err(|error| format!("{what}: {error}"))?;
+        let addresses =
+            name.to_socket_addrs().map_err(|error| format!("{what}: {error}; expected mqtt://HOST:PORT"))?;
         // `localhost` has both families, and most brokers listen on IPv4.
         let address = addresses.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| format!("{what} has no address"))?;
         let process = with.map(|id| usage::process(id).ok_or_else(|| format!("there is no process `{id}`")));

@@ -1,15 +1,10 @@
 //! One socket that never blocks, with or without TLS.
 
+use super::socket;
 use crate::fault::Fault;
-use nix::sys::socket::{setsockopt, sockopt};
 use rustls::{ClientConnection, HandshakeKind};
-use socket2::{Domain, Socket, Type};
 use std::io::{self, ErrorKind, Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
-
-/// Connections from one address to one port are limited by the 28,000 ports that Linux gives to clients, and a closed
-/// one keeps its port for a while. So clients on loopback use many of its addresses.
-const SOURCE_ADDRESSES: u32 = 250;
+use std::net::{SocketAddr, TcpStream};
 
 pub(super) struct Connection {
     pub(super) socket: TcpStream,
@@ -21,22 +16,8 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Begins to connect. `serial` counts the connections.
-    pub(super) fn open(address: SocketAddr, serial: u32, tls: Option<ClientConnection>) -> Result<Self, Fault> {
-        let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
-        socket.set_tcp_nodelay(true)?;
-        if address.is_ipv4() && address.ip().is_loopback() {
-            // Without this, each port that was bound is lost to all other programs of the machine for a minute.
-            setsockopt(&socket, sockopt::IpBindAddressNoPort, &true).map_err(io::Error::from)?;
-            let source = Ipv4Addr::new(127, 0, 0, 1 + (serial % SOURCE_ADDRESSES) as u8);
-            socket.bind(&SocketAddr::from((source, 0)).into())?;
-        }
-        match socket.connect(&address.into()) {
-            Err(error) if error.raw_os_error() != Some(rustix::io::Errno::INPROGRESS.raw_os_error()) => {
-                Err(error.into())
-            }
-            _ => Ok(Self { socket: socket.into(), tls: tls.map(Box::new), input: Vec::new(), output: Vec::new() }),
-        }
+    pub(super) fn open(address: SocketAddr, tls: Option<ClientConnection>) -> io::Result<Self> {
+        Ok(Self { socket: socket::connect(address)?, tls: tls.map(Box::new), input: Vec::new(), output: Vec::new() })
     }
 
     /// Adds to `input` what has arrived, by way of `buffer`. True if more may be waiting.

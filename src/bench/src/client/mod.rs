@@ -3,6 +3,7 @@
 mod connection;
 mod network;
 pub(crate) mod packet;
+mod socket;
 mod tls;
 
 pub(crate) use network::Network;

@@ -34,7 +34,6 @@ pub(crate) struct Network {
     unsent: Vec<u32>,
     events: Vec<Event>,
     buffer: Vec<u8>,
-    opened: u32,
     /// Connections that have ended after a resumed TLS handshake.
     pub(crate) resumed: u32,
     /// Since when the load has neither sent nor been told anything.
@@ -55,7 +54,6 @@ impl Network {
             unsent: Vec::new(),
             events: Vec::with_capacity(EVENTS_AT_ONCE),
             buffer: vec![0; READ_SIZE],
-            opened: 0,
             resumed: 0,
             quiet_since: None,
         })
@@ -71,10 +69,9 @@ impl Network {
     /// Opens a connection for `client`, and returns its output.
     pub(crate) fn open(&mut self, client: u32) -> Result<&mut Vec<u8>, Fault> {
         let tls = self.tls.as_mut().map(|tls| tls.connect(client)).transpose()?;
-        let connection = Connection::open(self.address, self.opened, tls)?;
+        let connection = Connection::open(self.address, tls)?;
         let interest = EventFlags::IN | EventFlags::OUT | EventFlags::RDHUP | EventFlags::ET;
         epoll::add(&self.epoll, &connection.socket, EventData::new_u64(client.into()), interest)?;
-        self.opened += 1;
         self.connections.resize_with(self.connections.len().max(client as usize + 1), || None);
         self.connections[client as usize] = Some(connection);
         Ok(self.output(client))

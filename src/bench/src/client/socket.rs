@@ -1,0 +1,45 @@
+//! Opens sockets, on loopback from many addresses.
+//!
+//! Linux has 28,000 ports for the connections from one address to one port, and a closed connection keeps its port for a
+//! while. That is too few, so clients on loopback choose their address. They choose their port too: one that the kernel
+//! gives to a bound socket is lost to the other programs of the machine for a minute.
+
+use rustix::io::Errno;
+use socket2::{Domain, Socket, Type};
+use std::io::{self, ErrorKind};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::sync::atomic::{AtomicU32, Ordering};
+
+const ADDRESSES: u32 = 250;
+/// Above those that Linux gives to clients.
+const FIRST_PORT: u32 = 61_000;
+const SOURCES: u32 = ADDRESSES * (65_536 - FIRST_PORT);
+
+/// Begins to connect, without blocking.
+pub(super) fn connect(address: SocketAddr) -> io::Result<TcpStream> {
+    if !(address.is_ipv4() && address.ip().is_loopback()) {
+        return connect_from(None, address);
+    }
+    let is_taken = |error: &io::Error| matches!(error.kind(), ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable);
+    let mut attempts = (0..SOURCES).map(|_| connect_from(Some(next_source()), address));
+    attempts.find(|attempt| !attempt.as_ref().is_err_and(is_taken)).unwrap_or(Err(ErrorKind::AddrNotAvailable.into()))
+}
+
+fn next_source() -> SocketAddr {
+    static USED: AtomicU32 = AtomicU32::new(0);
+    let number = USED.fetch_add(1, Ordering::Relaxed) % SOURCES;
+    (Ipv4Addr::new(127, 0, 0, 1 + (number % ADDRESSES) as u8), (FIRST_PORT + number / ADDRESSES) as u16).into()
+}
+
+fn connect_from(source: Option<SocketAddr>, address: SocketAddr) -> io::Result<TcpStream> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
+    socket.set_tcp_nodelay(true)?;
+    if let Some(source) = source {
+        socket.set_reuse_address(true)?;
+        socket.bind(&source.into())?;
+    }
+    match socket.connect(&address.into()) {
+        Err(error) if Errno::from_io_error(&error) != Some(Errno::INPROGRESS) => Err(error),
+        _ => Ok(socket.into()),
+    }
+}
