@@ -2,7 +2,7 @@
 
 use super::{Failure, allocator};
 use crate::node;
-use nightjar_config::{Anonymous, Config, Durability, Sources};
+use nightjar_config::{Config, Durability, Sources};
 use nightjar_platform::clock::Clock;
 use tracing::{error, info, warn};
 
@@ -45,7 +45,7 @@ fn announce(sources: &Sources, config: &Config) {
         let protocols = listener.protocols.join("+");
         info!(
             name = %listener.name, address = %listener.address, protocols, tls = listener.is_tls(),
-            anonymous = listener.anonymous != Anonymous::No, open_to = listener.open_to(), "listener"
+            anonymous = listener.anonymous, open_to = listener.open_to(), "listener"
         );
     }
 }

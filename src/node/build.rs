@@ -190,8 +190,8 @@ fn listener_settings(listener: &nightjar_config::Listener, config: &Config, tls:
     let limits = Limits::new(config, Some(listener));
     ListenerSettings {
         address: listener.address.clone(),
-        anonymous: listener.anonymous != Anonymous::No,
-        anonymous_is_local: listener.anonymous == Anonymous::Local,
+        anonymous: listener.anonymous,
+        anonymous_is_local: listener.anonymous_clients == Anonymous::Local,
         known: None,
         bridge: false,
         max_connections: listener.max_connections,

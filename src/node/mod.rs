@@ -201,9 +201,8 @@ impl Node {
         private_files::protect(&config.node.data);
         let (store, cluster) = (opened.store().clone(), cluster::cluster_handle(member.as_ref()));
         let broker = Broker::new(store.clone(), clock.clone(), parts.limits, parts.access, cluster);
-        let is_closed = |listener: &&nightjar_config::Listener| {
-            listener.anonymous != nightjar_config::Anonymous::No && broker.access().auth.closes(&listener.name)
-        };
+        let is_closed =
+            |listener: &&nightjar_config::Listener| listener.anonymous && broker.access().auth.closes(&listener.name);
         for listener in config.listeners.iter().filter(is_closed) {
             tracing::info!(name = %listener.name, "users are on: this listener is open only to who proves a name");
         }

@@ -97,14 +97,14 @@ fn the_anonymous_flag_applies_to_every_listener() {
     let file =
         "[listeners.lan]\naddress = \"0.0.0.0:1883\"\n[listeners.wan]\naddress = \"[::]:1883\"\nanonymous = false";
     let config = Setup::file(file).anonymous().config();
-    assert!(config.listeners.iter().all(|listener| listener.anonymous == Anonymous::All));
+    assert!(config.listeners.iter().all(|listener| listener.anonymous_clients == Anonymous::All));
     let config = Setup::without_file().anonymous().listen("0.0.0.0:1883").config();
-    assert_eq!(config.listeners[0].anonymous, Anonymous::All);
+    assert_eq!(config.listeners[0].anonymous_clients, Anonymous::All);
 }
 
 #[test]
 fn a_loopback_listener_needs_no_names_of_this_machine() {
-    let open = |line: &str| Setup::file(&format!("[listeners.a]\n{line}")).config().listeners[0].anonymous;
+    let open = |line: &str| Setup::file(&format!("[listeners.a]\n{line}")).config().listeners[0].anonymous_clients;
     assert_eq!(open("address = \"127.0.0.1:5\""), Anonymous::Local);
     assert_eq!(open("address = \"[::1]:5\""), Anonymous::Local);
     assert_eq!(open("address = \"0.0.0.0:5\"\nanonymous = \"local\""), Anonymous::Local);

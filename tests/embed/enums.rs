@@ -1,8 +1,8 @@
 //! The enums of the configuration at 5e8adba. A further variant breaks a program that matches on all of them.
 
 use nightjar::config::{
-    Bridge, Config, DeniedPublish, Durability, ForeignSession, Format, Identity, Level, ListenAddress, Mode, Origin,
-    Overflow, Preset, QueueOverflow, RatePolicy, Start, TokenIn, Version,
+    Bridge, Config, DeniedPublish, Durability, ForeignSession, Format, Identity, Level, ListenAddress, Listener, Mode,
+    Origin, Overflow, Preset, QueueOverflow, RatePolicy, Start, TokenIn, Version,
 };
 
 /// Compiles only if these are all variants of each enum.
@@ -33,3 +33,4 @@ all_variants! {
 
 const _: fn(&Config) -> Overflow = |config| config.session.queue_overflow;
 const _: fn(&Bridge) -> QueueOverflow = |bridge| bridge.queue_overflow;
+const _: fn(&Listener) -> bool = |listener| listener.anonymous;

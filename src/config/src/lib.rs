@@ -177,7 +177,7 @@ impl Config {
         for (position, listener) in self.listeners.iter().enumerate() {
             listener.check(reader);
             let key = format!("listeners.{}.address", listener.name);
-            if listener.anonymous == Anonymous::No && !authentication && !listener.address.is_local() {
+            if !listener.anonymous && !authentication && !listener.address.is_local() {
                 reader.mistake(
                     &format!("listeners.{}.anonymous", listener.name),
                     format!(

@@ -73,32 +73,46 @@ impl ValueType<Anonymous> for AnonymousValue {
 const IDENTITY: Word<Identity> =
     Word(&[("none", Identity::None), ("cn", Identity::CommonName), ("san", Identity::AlternativeName)]);
 
+/// The key of a setting: the name of its field, unless it has another one.
+macro_rules! key {
+    ($field:ident) => {
+        stringify!($field)
+    };
+    ($field:ident $key:ident) => {
+        stringify!($key)
+    };
+}
+
 macro_rules! listener {
-    ($( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $default:expr, $kind:expr; )+) => {
+    ($( $(#[doc = $doc:literal])+ $field:ident $(as $key:ident)?: $type:ty = $default:expr, $kind:expr; )+) => {
         /// One listener.
         #[derive(Clone, Debug, PartialEq)]
         pub struct Listener {
             /// Its name in the config and in the log.
             pub name: String,
+            /// Whether it accepts any clients without credentials; `anonymous_clients` says which.
+            pub anonymous: bool,
             $( $(#[doc = $doc])+ pub $field: $type, )+
         }
 
         impl Default for Listener {
             fn default() -> Self {
-                Self { name: BUILT_IN.to_owned(), $( $field: $default, )+ }
+                Self { name: BUILT_IN.to_owned(), anonymous: true, $( $field: $default, )+ }
             }
         }
 
-        pub(super) const KEYS: &[&str] = &[$(stringify!($field)),+];
+        pub(super) const KEYS: &[&str] = &[$(key!($field $($key)?)),+];
 
         impl Listener {
             fn take(name: &str, reader: &mut Reader) -> Self {
                 let default = Self::default();
                 let key = |field: &str| format!("listeners.{name}.{field}");
-                Self {
+                let listener = Self {
                     name: name.to_owned(),
-                    $( $field: reader.value(&key(stringify!($field)), &$kind, default.$field), )+
-                }
+                    anonymous: default.anonymous,
+                    $( $field: reader.value(&key(key!($field $($key)?)), &$kind, default.$field), )+
+                };
+                Self { anonymous: listener.anonymous_clients != Anonymous::No, ..listener }
             }
 
             /// All settings with their values.
@@ -106,7 +120,7 @@ macro_rules! listener {
                 vec![$( {
                     let kind = $kind;
                     Described {
-                        key: format!("listeners.{}.{}", self.name, stringify!($field)),
+                        key: format!("listeners.{}.{}", self.name, key!($field $($key)?)),
                         about: concat!($($doc, "\n"),+).to_owned(),
                         expected: ValueType::<$type>::expected(&kind),
                         value: ValueType::<$type>::show(&kind, &self.$field),
@@ -124,7 +138,7 @@ listener! {
     /// which excludes clients behind a proxy and pages of other sites in a browser. The default is `"local"` if only
     /// this machine reaches the listener and no authentication is configured, else `false`; while users that
     /// change at run time are on, that is authentication.
-    anonymous: Anonymous = Anonymous::Local, AnonymousValue;
+    anonymous_clients as anonymous: Anonymous = Anonymous::Local, AnonymousValue;
     /// `"mqtt"`, `"websocket"`, or both on one port.
     protocols: Vec<String> = vec!["mqtt".to_owned(), "websocket".to_owned()], PROTOCOLS;
     /// The certificate chain (PEM). It turns TLS on. With several, and as many keys, a client gets the one for the host
@@ -196,14 +210,15 @@ impl Listener {
     pub(super) fn apply_anonymous_default(&mut self, reader: &Reader, authentication: bool) {
         if !reader.has(&format!("listeners.{}.anonymous", self.name)) {
             let is_open = self.address.is_local() && !authentication;
-            self.anonymous = if is_open { Anonymous::Local } else { Anonymous::No };
+            self.anonymous = is_open;
+            self.anonymous_clients = if is_open { Anonymous::Local } else { Anonymous::No };
         }
     }
 
     /// Who is let in, in words.
     #[must_use]
     pub fn open_to(&self) -> &'static str {
-        match self.anonymous {
+        match self.anonymous_clients {
             Anonymous::No => "who proves a name",
             Anonymous::Local => "programs on this machine",
             Anonymous::All => "everybody",

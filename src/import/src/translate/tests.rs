@@ -87,7 +87,7 @@ fn listeners_with_tls_websockets_and_sockets() {
     assert!(web.has_protocol("websocket") && !web.has_protocol("mqtt"));
     assert_eq!(web.origins.as_ref().map(Vec::len), Some(2));
     assert_eq!((unix.name.as_str(), unix.address.to_string()), ("unix", "unix:/run/m.sock".to_owned()));
-    assert!(config.listeners.iter().all(|listener| listener.anonymous != Anonymous::No));
+    assert!(config.listeners.iter().all(|listener| listener.anonymous));
     assert!(other.is_tls() && other.client_ca.is_empty() && other.proxy_protocol && other.max_connections > 100_000);
     came.is(1, Honoured, "listeners.tls-8883 at 127.0.0.1:8883");
     came.is(2, Honoured, "certificate = \"/c.pem\"");
@@ -130,7 +130,7 @@ fn without_listeners_nobody_is_admitted() {
     let config = came.config();
     let [local] = &config.listeners[..] else { panic!("{}", came.toml) };
     assert_eq!((local.name.as_str(), local.address.to_string()), ("local", "127.0.0.1:1883".to_owned()));
-    assert_eq!(local.anonymous, Anonymous::No);
+    assert_eq!(local.anonymous_clients, Anonymous::No);
     // mosquitto's users were bound to a topic prefix, so the new password file is empty.
     assert_eq!(config.auth.password_file.as_deref(), Some(Path::new("/out/passwords")));
     assert!(came.translation.0);
@@ -165,7 +165,7 @@ fn password_and_acl_files_are_used_as_they_are() {
     let config = came.config();
     assert_eq!(config.auth.password_file.as_deref(), Some(Path::new("/etc/m/passwd")));
     assert_eq!(config.access.mosquitto_acl.as_deref(), Some(Path::new("/etc/m/acl ok")));
-    assert_eq!(config.listeners[0].anonymous, Anonymous::No);
+    assert_eq!(config.listeners[0].anonymous_clients, Anonymous::No);
     came.is(2, Honoured, "auth.password_file");
     came.is(3, Honoured, "access.mosquitto_acl");
     assert_eq!((came.translation.0, came.translation.1), (false, true));
@@ -178,7 +178,7 @@ fn listeners_that_admitted_nobody_stay_closed() {
     );
     let config = came.config();
     assert_eq!(config.auth.password_file.as_deref(), Some(Path::new("/out/passwords")));
-    assert!(config.listeners[0].anonymous == Anonymous::No && came.translation.0);
+    assert!(!config.listeners[0].anonymous && came.translation.0);
     came.is(2, Unsupported, "no plugins");
     came.is(3, Unsupported, "no plugins");
     assert!(came.report.notes.iter().any(|note| note.contains("dynamic security")));
@@ -187,7 +187,7 @@ fn listeners_that_admitted_nobody_stay_closed() {
 }
 
 fn names(config: &Config) -> Vec<(&str, bool)> {
-    config.listeners.iter().map(|listener| (listener.name.as_str(), listener.anonymous != Anonymous::No)).collect()
+    config.listeners.iter().map(|listener| (listener.name.as_str(), listener.anonymous)).collect()
 }
 
 #[test]
@@ -266,7 +266,7 @@ fn a_plugin_that_may_decide_denies_everything() {
         let config = came.config();
         assert_eq!(config.access.rules.as_deref(), Some(Path::new("/out/rules")), "{text}");
         assert!(config.access.mosquitto_acl.is_none() && came.needs_rules, "{text}");
-        assert!(config.listeners.iter().all(|listener| listener.anonymous == Anonymous::No), "{text}");
+        assert!(config.listeners.iter().all(|listener| !listener.anonymous), "{text}");
         assert!(came.report.notes.iter().any(|note| note.contains("EVERYTHING IS DENIED")), "{text}");
     }
     let with_files = import("listener 1883 0.0.0.0\nplugin /x/some_acl.so\npassword_file /a\nacl_file /acl\n");

@@ -10,7 +10,7 @@ fn an_empty_file_gives_a_local_broker() {
     let came = import("");
     let config = came.config();
     assert_eq!(config.listeners[0].address.to_string(), "127.0.0.1:1883");
-    assert!(config.listeners.iter().all(|listener| listener.anonymous != Anonymous::No));
+    assert!(config.listeners.iter().all(|listener| listener.anonymous));
     assert_eq!(config.node.data, Path::new("/out/data"));
     assert_eq!(config.session.expiry_v3, None);
     assert_eq!(came.translation.4, None);
@@ -23,7 +23,7 @@ fn an_open_listener_ignores_names_beside_one_with_certificates() {
     for text in [conf.to_owned(), format!("per_listener_settings true\n{conf}")] {
         let came = import(&text);
         let config = came.config();
-        let open = config.listeners.iter().find(|listener| listener.anonymous == Anonymous::All).unwrap();
+        let open = config.listeners.iter().find(|listener| listener.anonymous_clients == Anonymous::All).unwrap();
         assert_eq!((open.name.as_str(), open.authentication.as_deref()), ("mqtt-1883", Some(&[][..])), "{text}");
     }
 }
@@ -67,9 +67,12 @@ fn what_kept_clients_out_or_apart_leaves_the_listener_out() {
     ] {
         let came = import(&format!("listener 1884 127.0.0.1\nallow_anonymous true\n{options}"));
         came.is(1, Unsupported, why);
-        assert_eq!(came.config().listeners.iter().map(|one| one.anonymous).collect::<Vec<_>>(), [Anonymous::No]);
+        assert_eq!(
+            came.config().listeners.iter().map(|one| one.anonymous_clients).collect::<Vec<_>>(),
+            [Anonymous::No]
+        );
     }
-    assert_eq!(import("clientid_prefixes secret-\n").config().listeners[0].anonymous, Anonymous::No);
+    assert_eq!(import("clientid_prefixes secret-\n").config().listeners[0].anonymous_clients, Anonymous::No);
 }
 
 #[test]
@@ -103,9 +106,7 @@ fn only_some_options_above_the_first_listener_open_port_1883_and_that_is_told() 
 fn where_versions_differ_the_passwords_of_the_local_listener_count() {
     let came = import("per_listener_settings true\nallow_anonymous false\npassword_file /a\nacl_file /acl\n");
     let config = came.config();
-    assert!(
-        config.listeners.iter().all(|one| one.anonymous == Anonymous::No && one.address.is_local() && one.access_rules)
-    );
+    assert!(config.listeners.iter().all(|one| !one.anonymous && one.address.is_local() && one.access_rules));
     assert!(config.auth.password_file == Some("/a".into()) && config.access.mosquitto_acl == Some("/acl".into()));
     came.is(1, Changed, "they count");
 }
