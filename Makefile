@@ -6,7 +6,7 @@ CARGO ?= cargo
 
 # Serve on 127.0.0.1:1883 with the data in ./nightjar-data.
 run:
-	$(CARGO) run $(CARGOFLAGS)
+	$(CARGO) run --profile quick $(CARGOFLAGS)
 
 # Every test, side by side. Installs first what they need besides Rust, and says what that is.
 test:

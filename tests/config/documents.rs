@@ -85,3 +85,17 @@ fn the_generated_cluster_protocol_is_up_to_date() {
     let mark = format!("// cluster.proto: {:016x}\n", nightjar_base::fnv1a(&file));
     assert!(code.starts_with(&mark), "cluster.proto has changed: run `make proto`");
 }
+
+#[test]
+fn the_figures_of_the_readme_are_those_of_the_measurements() {
+    let read = |page| fs::read_to_string(root().join(page)).unwrap();
+    let (readme, measurements) = (read("README.md"), read("docs/performance.md"));
+    let section = readme.split("\n## ").find(|section| section.starts_with("Figures")).unwrap();
+    let cells = section.lines().filter(|line| line.starts_with('|')).flat_map(|row| row.split('|').skip(2));
+    let figures = cells.flat_map(|cell| cell.split([',', '('])).map(str::trim);
+    let figures: Vec<&str> = figures.filter(|text| text.starts_with(|first: char| first.is_ascii_digit())).collect();
+    assert!(figures.len() >= 10, "{figures:?}");
+    for figure in figures {
+        assert!(measurements.contains(figure), "docs/performance.md does not have {figure}");
+    }
+}
