@@ -99,8 +99,9 @@ pub(crate) struct IdentifiersV3 {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) struct GroupV1 {
-    pub(crate) held: BTreeMap<u64, Holder>,
+pub(crate) struct GroupV1<Held = BTreeMap<u64, Holder>> {
+    /// A reference for writing: it may be long.
+    pub(crate) held: Held,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -125,7 +126,7 @@ pub(crate) struct ProposerV1 {
     pub(crate) gone: Option<u64>,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct PublicationsV1 {
     pub(crate) enqueued: Vec<(u64, u64)>,
     pub(crate) retained: Vec<(u64, u64)>,

@@ -144,8 +144,8 @@ impl Shard {
         freezer.begin(mark);
         let mut changes = Vec::new();
         self.batch_dedup.freeze(self.id, &mut changes);
-        self.publication_dedup.freeze(self.id, &mut changes);
         freezer.write(changes);
+        self.publication_dedup.begin_freeze();
         let retained = self.retained.begin_freeze(&mut self.deleted_rows);
         self.freezing = Some(Box::new(Freezing {
             applied: self.applied,
@@ -185,6 +185,11 @@ impl Shard {
         }
         if let Some(row) = freezing.retained.pop() {
             self.retained.write_row(row, &mut self.sessions.freezer);
+            return Ok(false);
+        }
+        if let Some(changes) = self.publication_dedup.next_row(self.id) {
+            self.sessions.freezer.note_work(1);
+            self.sessions.freezer.write(changes);
             return Ok(false);
         }
         if let Some(row) = freezing.users.pop() {

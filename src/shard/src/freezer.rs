@@ -384,7 +384,7 @@ fn write_group(shard: ShardId, session: &mut Session, changes: &mut Vec<Change>)
     let Some(assignments) = session.assignments.as_ref().filter(|_| session.rows.queue_dirty) else { return };
     let base = keys::group(shard, session.id);
     if !assignments.held().is_empty() {
-        let value = codec::encode(&GroupV1 { held: assignments.held().clone() });
+        let value = codec::encode(&GroupV1 { held: assignments.held() });
         session.rows.group_parts = parts::put(changes, &base, value, session.rows.group_parts);
     } else if session.rows.group_parts > 0 {
         parts::remove(changes, &base, std::mem::take(&mut session.rows.group_parts));

@@ -125,7 +125,7 @@ impl Loader {
             Kind::Page => self.page(base, value)?,
             Kind::Message => self.message(base, value)?,
             Kind::Group => {
-                let GroupV1 { held } = codec::decode(base, value)?;
+                let GroupV1 { held }: GroupV1 = codec::decode(base, value)?;
                 self.session(base)?.rows.group_parts = parts;
                 self.held.insert(SessionId(keys::number(base, 3)), held);
             }

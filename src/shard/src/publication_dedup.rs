@@ -39,6 +39,10 @@ pub(crate) struct PublicationDedup {
     fresh: usize,
     /// Publishers that differ from their rows.
     dirty: BTreeSet<Publisher>,
+    /// Publishers that the freeze under way has still to write as they are, and those that have changed since it began, as
+    /// they were.
+    unwritten: BTreeSet<Publisher>,
+    changed: Vec<(Publisher, Option<PublicationsV1>)>,
     /// How many parts the publishers' rows have.
     rows: BTreeMap<Publisher, u16>,
 }
@@ -81,6 +85,7 @@ impl PublicationDedup {
 
     /// Records a publication. Returns false if it was known with the same digest, and must be ignored.
     pub(crate) fn note(&mut self, id: PublicationId, taken: PublicationKind, digest: u64) -> bool {
+        self.keep_for_freeze(id.session);
         let notes = self.notes.entry(id.session).or_default();
         let before = notes.of(taken).insert(id.number, digest);
         if before == Some(digest) {
@@ -102,6 +107,7 @@ impl PublicationDedup {
 
     /// Forgets publications that will not be repeated: all of the publisher if `numbers` is empty.
     pub(crate) fn forget(&mut self, publisher: Publisher, numbers: &[u64]) {
+        self.keep_for_freeze(publisher);
         let Some(notes) = self.notes.get_mut(&publisher) else { return };
         self.count -= notes.len();
         for number in numbers {
@@ -121,19 +127,32 @@ impl PublicationDedup {
         self.dirty.len() * 48 + self.fresh * 24
     }
 
-    /// Appends the changes that a freeze must write.
-    pub(crate) fn freeze(&mut self, shard: ShardId, changes: &mut Vec<Change>) {
+    /// A freeze begins.
+    pub(crate) fn begin_freeze(&mut self) {
         self.fresh = 0;
-        for publisher in std::mem::take(&mut self.dirty) {
-            let base = keys::publications(shard, publisher);
-            let parts = self.rows.remove(&publisher).unwrap_or(0);
-            if let Some(notes) = self.notes.get(&publisher) {
-                let parts = parts::put(changes, &base, codec::encode(&notes.row()), parts);
-                self.rows.insert(publisher, parts);
-            } else {
-                parts::remove(changes, &base, parts);
-            }
+        self.unwritten = std::mem::take(&mut self.dirty);
+    }
+
+    fn keep_for_freeze(&mut self, publisher: Publisher) {
+        if self.unwritten.remove(&publisher) {
+            self.changed.push((publisher, self.notes.get(&publisher).map(Notes::row)));
         }
+    }
+
+    /// The changes to the row of one more publisher; `None` when the freeze has all.
+    pub(crate) fn next_row(&mut self, shard: ShardId) -> Option<Vec<Change>> {
+        if self.changed.is_empty() {
+            self.keep_for_freeze(*self.unwritten.first()?);
+        }
+        let (publisher, row) = self.changed.pop()?;
+        let (base, mut changes) = (keys::publications(shard, publisher), Vec::new());
+        let parts = self.rows.remove(&publisher).unwrap_or(0);
+        if let Some(row) = row {
+            self.rows.insert(publisher, parts::put(&mut changes, &base, codec::encode(&row), parts));
+        } else {
+            parts::remove(&mut changes, &base, parts);
+        }
+        Some(changes)
     }
 
     /// Restores one row, during a load.

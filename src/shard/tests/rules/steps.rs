@@ -1,9 +1,9 @@
 //! No step of a freeze takes long, whatever is large: everything durable waits for it.
 
 use crate::bench::{Attach, Bench, Rows, retain, subscribe};
-use nightjar_base::{SessionId, ShardId};
+use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS};
-use nightjar_shard::{Op, RetainedDelivery, Shard};
+use nightjar_shard::{Op, PublicationId, RetainedDelivery, Shard};
 use std::sync::Arc;
 
 /// Entries or KiB of one step.
@@ -100,6 +100,28 @@ fn many_sessions_are_looked_at_in_steps() {
         bench.attach(Attach { client: format!("c{number}").leak(), ..Attach::default() });
     }
     assert!(checkpoint(&mut bench, |_| {}).0 >= 3_000 / WORK - 1);
+}
+
+#[test]
+fn many_publishers_are_written_in_steps_as_they_were_when_the_freeze_began() {
+    let mut bench = Bench::new();
+    let publish = |session, number| {
+        let id = PublicationId { session: (ShardId(9), SessionId(session)), number };
+        Op::RetainOnce { id, digest: 1, message: Arc::new(Message::new("a", &[], b"x")), now: Wall(0) }
+    };
+    (0..3_000).for_each(|session| drop(bench.apply(publish(session, 1))));
+    while !bench.shard.prepare_freeze(WORK) {}
+    bench.shard.begin_freeze();
+    bench.apply(publish(2_998, 2));
+    bench.apply(publish(3_000, 1));
+    bench.apply(Op::ForgetPublications { session: (ShardId(9), SessionId(2_999)), numbers: [].into() });
+    let mut steps = std::iter::repeat_with(|| bench.shard.continue_freeze(&bench.tables, WORK).unwrap()).zip(1..);
+    let (rows, steps) = steps.find_map(|(rows, steps)| Some((rows?, steps))).unwrap();
+    assert!(steps >= 3_000 / WORK, "{steps}");
+    let tables: Rows = rows.to_changes().into_iter().filter_map(|row| Some((row.key, row.value?))).collect();
+    assert_eq!(Shard::load(ShardId(0), &tables).unwrap().publication_count(), 3_000);
+    bench.reload();
+    assert_eq!(bench.shard.publication_count(), 3_001);
 }
 
 /// Each operation has a copy of its own, as when it comes from the journal or from another node.
