@@ -161,12 +161,16 @@ impl Files for DiskFiles {
     }
 
     fn remove_in_steps(&self, name: &str) -> io::Result<()> {
-        let file = Self::options().open(self.folder.join(name))?;
+        let file = Self::options().open(self.folder.join(name));
         self.remove(name)?;
-        let left = file.metadata()?;
-        // A copy that was made of hard links keeps its content.
-        let steps = if left.nlink() == 0 { left.len() / STEP_BYTES } else { 0 };
-        (0..steps).rev().try_for_each(|step| file.set_len(step * STEP_BYTES))
+        // What fails from here on is freed at once.
+        let _ = file.and_then(|file| {
+            let left = file.metadata()?;
+            // A copy that was made of hard links keeps its content.
+            let steps = if left.nlink() == 0 { left.len() / STEP_BYTES } else { 0 };
+            (0..steps).rev().try_for_each(|step| file.set_len(step * STEP_BYTES))
+        });
+        Ok(())
     }
 
     fn list(&self) -> io::Result<Vec<(String, u64)>> {

@@ -230,14 +230,13 @@ impl SegmentPool {
     /// Adds a retired segment to the preallocated files, or deletes it. Its new name is durable: otherwise a crash could
     /// restore the old name with a new header, or with a part of its records.
     pub(crate) fn take_back(&self, name: String, length: u64) {
-        {
-            let mut state = self.state.lock();
-            if length == state.next_length && state.ready.len() < MAX_READY_FILES {
-                return state.ready.push((name, length));
-            }
-        }
-        if let Err(error) = self.files.remove_in_steps(&name) {
-            tracing::warn!(%error, segment = %name, "cannot remove a segment of the journal");
+        let is_wanted = {
+            let state = self.state.lock();
+            length == state.next_length && state.ready.len() < MAX_READY_FILES
+        };
+        // One that cannot be removed is used again, or given up when the disk is full.
+        if is_wanted || self.files.remove_in_steps(&name).is_err_and(|error| error.kind() != io::ErrorKind::NotFound) {
+            self.state.lock().ready.push((name, length));
         }
     }
 

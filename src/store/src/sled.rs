@@ -340,8 +340,8 @@ impl TableEngine for SledEngine {
     }
 
     fn size(&self) -> (u64, u64) {
-        let open = self.open.read_recursive();
-        let Some(file) = open.as_ref().and_then(|open| open.file.metadata().ok()) else { return (0, 0) };
+        // By its name: a checkpoint has the lock while it reads the disk, and the thread of a cluster asks too.
+        let Ok(file) = std::fs::metadata(self.folder.join("db")) else { return (0, 0) };
         let allocated = file.blocks() * 512;
         (allocated, allocated.saturating_sub(file.len()))
     }
