@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 use nightjar_config::Sources;
 use nightjar_import::{Counts, ImportError, ImportPlan, LoadError, Request};
 use nightjar_platform::clock::Clock;
+use nightjar_platform::entropy;
 use std::fmt::Write as _;
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;
@@ -119,7 +120,7 @@ pub(super) fn losses(plan: &ImportPlan) -> String {
 
 /// The mistakes that a start would report with a configuration that is not written.
 pub(super) fn check_unwritten(plan: &ImportPlan) -> Result<String, Failure> {
-    let path = std::env::temp_dir().join(format!("nightjar-import-{}.toml", std::process::id()));
+    let path = std::env::temp_dir().join(format!("nightjar-import-{:016x}.toml", entropy::u64()));
     let failed = |error: std::io::Error| Failure::Other(format!("{}: {error}", path.display()).into());
     // It may contain passwords.
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
