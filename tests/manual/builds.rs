@@ -154,7 +154,8 @@ fn the_variables_of_these_commands_are_read() {
     for (command, page) in all() {
         if ["cargo", "make"].iter().any(|program| arguments(&command, program).is_some()) {
             let names = command.split(' ').filter_map(|word| Some(word.split_once('=')?.0));
-            for name in names.filter(|name| name.starts_with("NIGHTJAR_")) {
+            // With two underscores it is a setting of the broker.
+            for name in names.filter(|name| name.starts_with("NIGHTJAR_") && !name.contains("__")) {
                 assert!(read.contains(name), "{page}: no test reads {name}");
                 seen += 1;
             }
