@@ -145,6 +145,23 @@ fn a_retain_flag_that_was_left_out_by_chance_is_back_at_the_next_connection() {
 }
 
 #[test]
+fn a_remote_that_is_starting_again_gets_the_connect_that_it_took_before() {
+    let (connects, (sent, seen)) = (AtomicUsize::new(0), channel());
+    let (port, _arrived) = start_remote(true, move |first, body| match first >> 4 {
+        1 if sent.send(body.to_vec()).is_ok() && (1..4).contains(&connects.fetch_add(1, Ordering::Relaxed)) => {
+            Reaction::Close
+        }
+        _ => Reaction::Usual,
+    });
+    let link = Proxy::to(port);
+    let broker = bridged(&hub(link.port(), r#"["kept out 1"]"#, ""));
+    wait_state(&broker, "1");
+    link.cut();
+    let connects: Vec<_> = (0..5).map(|_| seen.recv_timeout(WAIT_TIMEOUT).unwrap()).collect();
+    assert!(connects.iter().all(|connect| *connect == connects[0]), "{connects:?}");
+}
+
+#[test]
 fn a_bridge_without_notifications_names_no_topic_of_its_own() {
     let is_named = Arc::new(AtomicBool::new(false));
     let named = Arc::clone(&is_named);

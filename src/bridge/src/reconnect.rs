@@ -4,9 +4,12 @@ use super::connect_remote::ConnectError;
 use super::remote_traits::ConnectForm;
 use super::status::BridgeState;
 use super::task::{BridgeTask, POLL_INTERVAL};
-use nightjar_base::{Wall, millis};
+use nightjar_base::{Tick, Wall, millis};
 use nightjar_platform::{entropy, task};
 use std::time::Duration;
+
+/// For how many milliseconds after a connection a remote that closes at the same CONNECT counts as starting.
+const STARTING_MS: u64 = 30_000;
 
 /// The variant of the protocol that is tried.
 #[derive(Debug, Default)]
@@ -20,6 +23,8 @@ pub(super) struct ProtocolChoice {
     pub(super) is_rechecked: bool,
     /// What the remote has accepted before that.
     working: Option<(usize, ConnectForm)>,
+    /// The address that has last taken the preferred variant in its complete form, and when that connection ended.
+    pub(super) last_complete: Option<(String, Tick)>,
 }
 
 impl ProtocolChoice {
@@ -31,6 +36,12 @@ impl ProtocolChoice {
         self.working = Some((self.index, *form));
         (self.index, *form) = (0, ConnectForm::Complete);
         true
+    }
+
+    /// Whether a close without an answer may be due to what CONNECT says. A guess that meets the remote as it returns takes a
+    /// second connection, and what the first has brought with QoS 0 is lost.
+    pub(super) fn may_guess(&self, address: &str, now: Tick) -> bool {
+        self.last_complete.as_ref().is_none_or(|(at, ended)| at != address || now.since(*ended) >= STARTING_MS)
     }
 
     /// Returns to what has worked before the recheck, if there was one.

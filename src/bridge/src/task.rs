@@ -278,6 +278,7 @@ impl BridgeTask {
             _ = self.commands.changed() => return true,
             reached = connect_remote::connect(&config.bridge, &address, protocol, &params) => reached,
         };
+        let may_guess = self.protocol.may_guess(&address.to_string(), self.clock.tick());
         match result {
             Err(ConnectError::Version(_)) if self.protocol.index + 1 < variants.len() => {
                 // Try the next variant at once: the remote works.
@@ -290,12 +291,12 @@ impl BridgeTask {
             {
                 false
             }
-            Err(ConnectError::NoAnswer) if self.protocol.index + 1 < variants.len() => {
+            Err(ConnectError::NoAnswer) if may_guess && self.protocol.index + 1 < variants.len() => {
                 // Some close the connection at a version, or a flag, that they do not know.
                 (self.protocol.index, self.protocol.is_guess) = (self.protocol.index + 1, true);
                 false
             }
-            Err(ConnectError::NoAnswer) if self.traits.closed_without_answer(state_topic.is_some()) => {
+            Err(ConnectError::NoAnswer) if may_guess && self.traits.closed_without_answer(state_topic.is_some()) => {
                 // Or at a will. If the remote is starting, the next attempt may succeed for that reason.
                 (self.protocol.index, self.protocol.is_guess) = (0, true);
                 false
@@ -381,6 +382,8 @@ impl BridgeTask {
             }
             Err(why) => RelayEnd::Lost(why),
         };
+        let was_complete = self.protocol.index == 0 && self.traits.form == ConnectForm::Complete;
+        self.protocol.last_complete = was_complete.then(|| (address.to_owned(), self.clock.tick()));
         if guessed && self.traits.form == ConnectForm::WillNotRetained {
             // Two connections may be lost by chance, and values without their flag are too much to pay for an hour.
             self.memory.gaps.has_dropped = true;
