@@ -22,16 +22,6 @@ pub fn freed_bytes() -> u64 {
     0
 }
 
-/// Has the allocator sort what was freed of this thread's memory, before the thread takes a lock.
-///
-/// glibc leaves that to later allocations: the first one beyond a KiB merges all small blocks, and each sorts up to 10,000
-/// (`malloc_consolidate` and `MAX_ITERS` in its `malloc.c`). After the rows of 100,000 sessions that takes some 100 ms.
-pub fn settle_allocator() {
-    for _ in 0..256 {
-        std::hint::black_box(Vec::<u8>::with_capacity(4096));
-    }
-}
-
 /// The memory in bytes that this process may use: the machine's, or less if the control group of its service or container
 /// has a limit, or one around that.
 #[must_use]

@@ -69,7 +69,7 @@ impl Freezer {
         Self {
             shard,
             unwritten: Dirty::Clean,
-            rows: ChangedRows::new(),
+            rows: ChangedRows::default(),
             large_messages: LargeMessages::default(),
             long_rows: LongRows::default(),
             passed_pages: Vec::new(),
@@ -113,7 +113,7 @@ impl Freezer {
     pub(crate) fn write(&mut self, changes: Vec<Change>) {
         let bytes: usize = changes.iter().filter_map(|change| change.value.as_ref()).map(Vec::len).sum();
         self.work += bytes / BYTES_PER_WORK;
-        self.rows.extend(changes.into_iter().map(|change| (change.key, change.value)));
+        changes.into_iter().for_each(|change| self.rows.insert(change));
     }
 
     /// Writes a row of retained messages, which had `old` parts; returns how many it has now.
@@ -244,8 +244,8 @@ impl Freezer {
         let parts = self.long_rows.remove(base).unwrap_or(parts);
         self.work += usize::from(parts);
         for key in (0..parts).map(|part| parts::key(base, part)) {
-            if self.rows.remove(&key).is_none() {
-                self.rows.insert(key, None);
+            if !self.rows.forget(&key) {
+                self.rows.insert(Change { key, value: None });
             }
         }
     }
@@ -253,8 +253,8 @@ impl Freezer {
     pub(crate) fn delete_page(&mut self, session: SessionId, page: PageRef) {
         let base = keys::page(self.shard, session, page.first);
         if page.has_large_messages {
-            if self.rows.contains_key(&parts::key(&base, 0)) {
-                let value = (0..page.parts).filter_map(|part| self.rows.get(&parts::key(&base, part))?.as_deref());
+            if self.rows.get(&parts::key(&base, 0)).is_some() {
+                let value = (0..page.parts).filter_map(|part| self.rows.get(&parts::key(&base, part))?);
                 let (value, mut ids) = (value.collect::<Vec<_>>().concat(), Vec::new());
                 let written = names(&base, page.first, &value, &mut ids);
                 debug_assert!(written.is_ok(), "this freeze has written it");

@@ -28,7 +28,7 @@ impl RowReader<'_> {
 
     /// What a row becomes that is not yet so in the tables.
     fn changed(&self, key: &[u8]) -> Option<Option<&[u8]>> {
-        self.fresh.and_then(|fresh| fresh.get(key)).map(Option::as_deref).or_else(|| self.frozen.get(key))
+        self.fresh.and_then(|fresh| fresh.get(key)).or_else(|| self.frozen.get(key))
     }
 
     /// The value of the row `base`, which has `parts` parts.

@@ -14,7 +14,6 @@ use super::stats::Counters;
 use crate::table_engine::{AppliedState, EngineError, frozen_chunks};
 use crate::unlocked_reads::FetchedRows;
 use nightjar_base::{FrozenRows, ShardId};
-use nightjar_platform::memory;
 use nightjar_shard::Change;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
@@ -208,8 +207,6 @@ impl Checkpointer {
     /// The changes up to now, the state that they lead to, and what it holds. They are gathered in steps, so that operations need not wait.
     fn freeze_group(&self, number: usize) -> Result<(AppliedState, ShardTotals, FrozenRows), CheckpointAborted> {
         let replicated = self.core.replicated.get().is_some();
-        // The last checkpoint has freed all its rows.
-        memory::settle_allocator();
         while !self.core.with_state(number, |state, _| state.prepare_freeze(FREEZE_WORK)) {}
         let (applied_state, totals) = self.core.with_state(number, |state, applied_state| {
             state.begin_freeze();

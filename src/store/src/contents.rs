@@ -18,7 +18,7 @@ use crate::restore::wait_until_closed;
 use crate::sled::SledEngine;
 use crate::table_engine::{FolderIdentity, MemoryEngine, TableEngine};
 use crate::{Store, StoreError};
-use nightjar_base::{Change, ChangedRows, SessionId, ShardId};
+use nightjar_base::{Change, SessionId, ShardId};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_proposals::{decode_batches, decode_ops};
 use nightjar_shard::{Op, RowVisitor, Shard, Tables, TablesError, Target};
@@ -115,7 +115,7 @@ impl Contents {
                 damage.push(Damage { file: core.files.folder().to_owned(), offset: 0, what: error.to_string() });
             }
         }
-        let tables = Overlay::new(Arc::clone(&core.engine), ChangedRows::new());
+        let tables = Overlay::new(Arc::clone(&core.engine), NewerRows::new());
         Self { shards, tables, damage, strays: Vec::new(), _open: (Some(opened.store), None) }
     }
 
@@ -193,12 +193,15 @@ struct Rescue {
     damage: Vec<Damage>,
 }
 
+/// Rows by key; `None` for one that is removed.
+type NewerRows = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
+
 /// What the checkpoints of a group have written: the journal has it too, when the tables have lost it.
 #[derive(Default)]
 struct Checkpoints {
     scan: GroupScan,
     /// Of all that follow each other without a gap, up to the one with `index`.
-    rows: ChangedRows,
+    rows: NewerRows,
     index: u64,
 }
 
@@ -317,13 +320,13 @@ fn note_strays(shard: &Shard, op: &Op, strays: &mut Vec<Stray>) {
 /// Tables with changes that are not in them yet.
 struct Overlay {
     below: Arc<dyn TableEngine>,
-    rows: ChangedRows,
+    rows: NewerRows,
     /// What a scan has passed over, since it cannot be read.
     gaps: RefCell<Vec<TablesError>>,
 }
 
 impl Overlay {
-    fn new(below: Arc<dyn TableEngine>, rows: ChangedRows) -> Self {
+    fn new(below: Arc<dyn TableEngine>, rows: NewerRows) -> Self {
         Self { below, rows, gaps: RefCell::default() }
     }
 }
