@@ -4,7 +4,7 @@
 
 use crate::support::burst::{absent_subscriber, absent_subscribers, publish_all};
 use crate::support::service::{BadReads, thread_time};
-use crate::support::{Broker, Client, Connect, Publish, Read, ms, secs};
+use crate::support::{Broker, Client, Connect, Publish, Read, ms, prop, secs};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -47,6 +47,34 @@ fn what_is_in_memory_does_not_wait_for_a_read_of_the_disk() {
     assert!(!reading.is_finished());
     reads.mend();
     reading.join().unwrap();
+}
+
+#[test]
+fn a_bridge_that_brings_an_older_value_is_known_without_the_disk() {
+    let (mut broker, reads, _) = with_old_queues(1, 1);
+    let (large, topics) = ("x".repeat(10_000), 4_000);
+    let hash = large.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+    let value = |number: u64, millis: u64, mark: &str| {
+        let stamp = format!("0000000000000007/{:x}/00/{hash:08x}", millis << 22 | number << 1);
+        let publish = Publish { retain: true, ..Publish::new(&format!("value/{number}"), &large).qos(1) };
+        publish.prop(prop::user("nightjar", &stamp)).prop(prop::user("mark", mark))
+    };
+    let bridge = Connect::v5("bridge").prop(prop::user("nightjar-bridge", "7"));
+    // An hour ahead, so that the time at which they are retained does not tell.
+    let values = (0..topics).map(|number| value(number, now + 3_600_000, "newer"));
+    assert_eq!(publish_all(&mut bridge.open(&broker), values), 0);
+    broker.restart();
+    reads.hang();
+    let mut other = bridge.open(&broker);
+    for number in (0..topics).step_by(100) {
+        assert!(other.publish_as(value(number, now + 1_800_000, "older")) < 0x80);
+    }
+    reads.mend();
+    let mut reader = broker.v5("reader");
+    reader.subscribe("value/100", 1);
+    let kept = format!("{:?}", reader.expect_publish().props);
+    assert!(kept.contains("newer"), "{kept}");
 }
 
 #[test]

@@ -6,7 +6,7 @@ use nightjar_mqtt::{Message, topic};
 use nightjar_shard::RetainedMessage;
 use std::sync::Arc;
 
-/// The message that is retained on `topic`, and since when.
+/// The message that is retained on `topic`, and since when. It may read the disk: not for event loops.
 pub(crate) fn message(broker: &Broker, topic: &str) -> Option<(Arc<Message>, Wall)> {
     let mut found = Vec::new();
     let read = broker.store.read(broker.store.shard_of(topic), |shard, tables| {

@@ -9,7 +9,7 @@ use crate::loaded::LoadedMessages;
 use crate::publication_dedup::PublicationDedup;
 use crate::queue_reader;
 use crate::reserve::Reservations;
-use crate::retained::{self, Found};
+use crate::retained::{self, Found, RetainedAge};
 use crate::rows::RowReader;
 use crate::session::Session;
 use crate::sessions::Sessions;
@@ -343,6 +343,12 @@ impl Shard {
     /// The topics that have a retained message, in order, also those that no wildcard matches.
     pub fn retained_topics(&self) -> impl Iterator<Item = &Arc<str>> {
         self.retained.topics()
+    }
+
+    /// How old the retained message of a topic is.
+    #[must_use]
+    pub fn retained_age(&self, topic: &str) -> Option<RetainedAge<'_>> {
+        self.retained.age_of(topic)
     }
 
     /// Whether `topic` has a retained message.

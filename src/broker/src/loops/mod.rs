@@ -12,19 +12,19 @@ use crate::loops::reverse_bridges::ReverseBridges;
 use crate::outbound::subscriber::Subscriber;
 use crate::routes::route::Route;
 use crate::sys_topics::is_reserved_topic;
-use crate::{Broker, Handle, ids, retained, stats};
+use crate::{Broker, Handle, ids, stats};
 use nightjar_base::{ClientId, Tick, Wall};
-use nightjar_mqtt::property::{Forwarded, append_user, forwarded_in};
+use nightjar_mqtt::property::append_user;
 use nightjar_mqtt::{Connect, Message, PublishRef, QoS, without_user};
 use nightjar_policy::{LoopGuard, Published, PublisherKind, Quality, Stamp, Way, bridge_of, is_bridge};
+use nightjar_shard::RetainedAge;
 use nightjar_telemetry::escape;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-/// The user property that carries a stamp.
-pub const STAMP_PROPERTY: &str = "nightjar";
+pub use nightjar_shard::STAMP_PROPERTY;
 
 /// The user property of CONNACK by which a bridge learns the highest number of the remote's stamps: what it publishes from
 /// then on is newer, even if its clock is behind.
@@ -246,11 +246,17 @@ impl Handle {
 }
 
 /// The stamp of a stored message.
-fn stamp_of(message: &Message) -> Option<Stamp> {
-    forwarded_in(message.properties()).find_map(|property| match property {
-        Forwarded::User(STAMP_PROPERTY, value) => value.parse().ok(),
-        _ => None,
-    })
+pub(crate) fn stamp_of(message: &Message) -> Option<Stamp> {
+    nightjar_shard::stamp_of(message)?.parse().ok()
+}
+
+/// The stamp of the message that is retained on `topic`, and when that was retained. It reads no disk.
+fn retained_stamp(broker: &Broker, topic: &str, now: Wall) -> Option<(Option<Stamp>, Wall)> {
+    let shard = broker.store.lock(broker.store.shard_of(topic));
+    let RetainedAge { at, expires, stamp } = shard.retained_age(topic)?;
+    let stamp = stamp.and_then(|stamp| stamp.parse().ok());
+    drop(shard);
+    expires.is_none_or(|end| broker.time.now_for(expires, now) < end).then_some((stamp, at))
 }
 
 /// Whether a message has got its stamp at this node.
@@ -260,7 +266,7 @@ pub(crate) fn has_new_stamp(message: &Message) -> bool {
 
 /// What is published from now on is newer than the value of `topic`, even if that came before the start, by a clock that is ahead.
 fn observe_retained(broker: &Broker, topic: &str, now: Wall) {
-    let stamp = retained::message(broker, topic).and_then(|(message, _)| stamp_of(&message));
+    let stamp = retained_stamp(broker, topic, now).and_then(|(stamp, _)| stamp);
     if let Some(stamp) = stamp.filter(|stamp| stamp.published(now).is_some()) {
         broker.loops.observe(stamp.number);
     }
@@ -268,14 +274,14 @@ fn observe_retained(broker: &Broker, topic: &str, now: Wall) {
 
 /// When the message was published that is retained on `topic`.
 fn retained_since(broker: &Broker, topic: &str, now: Wall) -> Option<Published> {
-    let (message, at) = retained::message(broker, topic)?;
-    published(broker, &message, at, now)
+    let (stamp, at) = retained_stamp(broker, topic, now)?;
+    published(broker, topic, stamp, at, now)
 }
 
 /// When a message was published that was retained here `at` this time. Without a stamp it is a client's of this broker.
-pub(crate) fn published(broker: &Broker, message: &Message, at: Wall, now: Wall) -> Option<Published> {
-    let of_client = || Stamp::of_retained(ids::broker_id(broker), at, message.topic(), message.payload());
-    stamp_of(message).unwrap_or_else(of_client).published(now)
+pub(crate) fn published(broker: &Broker, topic: &str, stamp: Option<Stamp>, at: Wall, now: Wall) -> Option<Published> {
+    // The payload has no part in the time.
+    stamp.unwrap_or_else(|| Stamp::of_retained(ids::broker_id(broker), at, topic, &[])).published(now)
 }
 
 /// A message that was retained `at` this time, for a bridge, which tells the other broker how old it is.

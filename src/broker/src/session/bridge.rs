@@ -213,7 +213,7 @@ impl Handle {
     #[must_use]
     pub fn retained_value(&self, topic: &str) -> Option<RetainedValue> {
         let (message, at) = retained::message(&self.broker, topic)?;
-        let published = loops::published(&self.broker, &message, at, self.broker.clock.now());
+        let published = loops::published(&self.broker, topic, loops::stamp_of(&message), at, self.broker.clock.now());
         Some(RetainedValue { message, at, published })
     }
 

@@ -12,12 +12,18 @@ use crate::rows::RowReader;
 use matching::Verdict;
 use nightjar_base::{Change, ShardId, TablesError, Wall, parts};
 use nightjar_mqtt::Message;
+use nightjar_mqtt::property::{Forwarded, forwarded_in};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
 /// Messages of more bytes do not stay in memory.
 const RESIDENT: usize = 1024;
+
+/// The user property that carries a stamp: where and when a message was published that passes bridges.
+pub const STAMP_PROPERTY: &str = "nightjar";
+/// A longer value of that property is no stamp.
+const LONGEST_STAMP: usize = 64;
 
 /// Topics to walk over before seeking is cheaper.
 const WALK: u32 = 8;
@@ -52,6 +58,28 @@ struct Row {
     /// How many parts it has in the tables; 0 while it is not there.
     parts: u16,
     dirty: Dirty,
+    /// That of a large message which has left memory.
+    stamp: Option<Box<str>>,
+}
+
+/// What tells the age of a retained message. It is in memory, since each retained message of a bridge is compared with it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RetainedAge<'a> {
+    /// When it was retained.
+    pub at: Wall,
+    /// When it expires, if it does.
+    pub expires: Option<Wall>,
+    /// The value of its [`STAMP_PROPERTY`].
+    pub stamp: Option<&'a str>,
+}
+
+/// The value of a message's [`STAMP_PROPERTY`].
+#[must_use]
+pub fn stamp_of(message: &Message) -> Option<&str> {
+    forwarded_in(message.properties()).find_map(|property| match property {
+        Forwarded::User(STAMP_PROPERTY, value) if value.len() <= LONGEST_STAMP => Some(value),
+        _ => None,
+    })
 }
 
 /// A retained message that was found: in memory, or where to read it.
@@ -186,6 +214,15 @@ impl RetainedStore {
         self.topics.get(topic).map(|retained| retained.index)
     }
 
+    pub(crate) fn age_of(&self, topic: &str) -> Option<RetainedAge<'_>> {
+        let Retained { at, expires, row, message, .. } = self.topics.get(topic)?;
+        let stamp = match message {
+            Some(message) => stamp_of(message),
+            None => self.rows.get(row)?.stamp.as_deref(),
+        };
+        Some(RetainedAge { at: *at, expires: *expires, stamp })
+    }
+
     /// The bytes that the topic's message counts; 0 if there is none.
     pub(crate) fn size_of(&self, topic: &str) -> u64 {
         self.topics.get(topic).map_or(0, |retained| retained.bytes.into())
@@ -312,7 +349,7 @@ impl RetainedStore {
             // A message leaves memory only here, when its row becomes clean, and a large one is alone in its row.
             let Some(message) = retained.message.clone() else { continue };
             if row.topics.len() == 1 && is_large(retained.bytes) {
-                retained.message = None;
+                (retained.message, row.stamp) = (None, stamp_of(&message).map(Box::from));
                 self.loaded.note(number, retained.index, &message);
             }
             packed.push(RetainedV1 { index: retained.index, at: retained.at, message });
@@ -355,7 +392,11 @@ impl RetainedStore {
             let topic: Arc<str> = message.topic().into();
             let (expires, bytes) = (message.expires, size_of_message(&message));
             // Only one that is alone in its row can be read back by itself.
-            let message = (!alone || !is_large(bytes)).then_some(message);
+            let stays = !alone || !is_large(bytes);
+            if !stays {
+                row.stamp = stamp_of(&message).map(Box::from);
+            }
+            let message = stays.then_some(message);
             let retained = Retained { index, present_since_index: index, at, expires, row: number, message, bytes };
             if self.topics.insert(topic.clone(), retained).is_some() {
                 return Err(TablesError::corrupt(key, "its topic is in another row too"));
