@@ -127,3 +127,16 @@ where
     })?;
     receiver.await.map_err(|_| io::Error::other("the thread panicked"))
 }
+
+/// As [`blocking`], for work that waits for the disk.
+///
+/// # Errors
+/// When no thread can be started, or `work` panicked.
+pub async fn on_disk_thread<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    // Simulated time would go on while the thread waits for the processor, and the node would seem to lag.
+    #[cfg(any(test, feature = "simulation"))]
+    if process::Process::current().is_some() {
+        return Ok(work());
+    }
+    blocking(name, work).await
+}

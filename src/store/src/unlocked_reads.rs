@@ -2,9 +2,14 @@
 
 use crate::Store;
 use nightjar_base::ShardId;
+use nightjar_platform::task;
 use nightjar_shard::{RowVisitor, Shard, Tables, TablesError};
 use std::cell::RefCell;
 use std::collections::HashMap;
+use tokio::sync::Semaphore;
+
+/// The threads that read for tasks at a time.
+static READERS: Semaphore = Semaphore::const_new(4);
 
 struct FetchedRow {
     version: u64,
@@ -80,6 +85,26 @@ impl Store {
                 return result;
             }
         }
+    }
+
+    /// The same for tasks: another thread waits for the disk.
+    ///
+    /// # Errors
+    /// Also when no thread can be started.
+    pub async fn read_in_task<T: Send + 'static>(
+        &self,
+        shard: ShardId,
+        mut read: impl FnMut(&Shard, &dyn Tables) -> Result<T, TablesError> + Send + 'static,
+    ) -> Result<T, TablesError> {
+        if let Some(result) = self.read_from_memory(shard, &mut read) {
+            return result;
+        }
+        let (store, permit) = (self.clone(), READERS.acquire().await);
+        let read = task::on_disk_thread("read", move || {
+            let _permit = permit;
+            store.read(shard, read)
+        });
+        read.await.unwrap_or_else(|error| Err(TablesError::Unavailable(format!("no thread reads them: {error}"))))
     }
 
     /// The same for threads that must not wait for the disk: `None` if something would have to come from there.

@@ -391,13 +391,12 @@ pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session:
     let stays = |entry: &&Entry| entry.pubrec_received || (entry.qos == QoS::ExactlyOnce && entry.sequence < sent);
     let mut from = 0;
     loop {
-        let mut page: Vec<Entry> = Vec::new();
-        let read = broker.store.read(shard, |store, tables| {
-            page.clear();
-            let next = store.session(session).map_or(0, Session::next_sequence);
-            Ok((store.read_queue(tables, session, from, PAGE_ENTRIES, PAGE_BYTES, &mut page)?, next))
+        let read = broker.store.read_in_task(shard, move |store, tables| {
+            let mut page = Vec::new();
+            let end = store.read_queue(tables, session, from, PAGE_ENTRIES, PAGE_BYTES, &mut page)?;
+            Ok((page, end, store.session(session).map_or(0, Session::next_sequence)))
         });
-        let Ok((end, next)) = read else { return };
+        let Ok((page, end, next)) = read.await else { return };
         let now = broker.clock.now();
         let mut ops = Vec::new();
         let mut moved = Vec::new();

@@ -1,9 +1,9 @@
 //! openraft's log store for one group, in the journal that all groups share.
 
-use super::on_disk_thread;
 use super::types::{
     RaftEntry, RaftLogId, RaftVote, Types, decode_vote, encode_vote, entry_id_of, from_log, invalid, log_id_of, to_log,
 };
+use nightjar_platform::task::on_disk_thread;
 use nightjar_store::GroupLog;
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};

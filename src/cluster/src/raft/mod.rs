@@ -59,16 +59,3 @@ pub use group_state::GroupState;
 pub use groups::{Groups, GroupsConfig};
 pub use members::Members;
 pub use timing::RaftTiming;
-
-/// Waits for the disk on another thread: this one renews leases.
-pub(crate) async fn on_disk_thread<T: Send + 'static>(
-    name: &str,
-    work: impl FnOnce() -> T + Send + 'static,
-) -> std::io::Result<T> {
-    // Simulated time would go on while the thread waits for the processor, and the node would seem to lag.
-    #[cfg(test)]
-    if nightjar_platform::task::process::Process::current().is_some() {
-        return Ok(work());
-    }
-    nightjar_platform::task::blocking(name, work).await
-}

@@ -7,7 +7,6 @@
 //! ```
 
 use crate::raft::codec::{self, ChunkId};
-use crate::raft::on_disk_thread;
 use crate::raft::state_machine::snapshot_meta;
 use crate::raft::types::{RaftVote, Types};
 use crate::requests::{RaftRpc, error_code};
@@ -16,6 +15,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, Shared};
 use nightjar_base::{NodeId, ShardId};
 use nightjar_platform::task;
+use nightjar_platform::task::on_disk_thread;
 use nightjar_store::{AppliedState, SnapshotCopy, Store};
 use openraft::Instant as _;
 use openraft::type_config::{TypeConfigExt as _, alias::InstantOf};

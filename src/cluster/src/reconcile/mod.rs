@@ -14,7 +14,7 @@ pub(crate) mod stalled_followers;
 use crate::bootstrap::identity::ClusterIdentity;
 use crate::failure_detector;
 use crate::member::{Member, RunningCluster};
-use crate::raft::{Group, GroupError, on_disk_thread};
+use crate::raft::{Group, GroupError};
 use crate::reconcile::absent_nodes::AbsentNodes;
 use crate::reconcile::leader_balancer::LeaderBalancer;
 use crate::rpc::registered_version;
@@ -119,7 +119,7 @@ async fn save_identity(member: Arc<Member>) {
         let identity = member.identity.lock().clone();
         identity.map_or(Ok(()), |identity| identity.write(&member.settings.folder))
     };
-    if let Err(error) = on_disk_thread("identity", save).await.flatten() {
+    if let Err(error) = task::on_disk_thread("identity", save).await.flatten() {
         tracing::error!(%error, "the nodes of the cluster cannot be noted in the data folder");
     }
 }

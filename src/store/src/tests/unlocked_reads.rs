@@ -87,7 +87,16 @@ fn who_reads_from_a_slow_disk_holds_up_nobody() {
     until("the reader waits for the disk", || tables.waiting() > 0);
     submit_and_wait(&store, vec![enqueue(shard, session, b"new")]);
     assert!(!reader.is_finished());
-    tables.hold(false);
+
+    // A task waits, and its thread goes on.
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let read = store.read_in_task(store.shard_of("large"), |shard, tables| shard.retained(tables, "large"));
+    let mend = async {
+        until("the task waits for the disk", || tables.waiting() > 1);
+        tables.hold(false);
+    };
+    let (read, ()) = runtime.block_on(async { tokio::join!(biased; read, mend) });
+    assert_eq!(read.unwrap().unwrap().0.payload(), large);
     let (end, page, retained) = reader.join().unwrap();
     let payloads: Vec<&[u8]> = page.iter().map(|entry| entry.message.payload()).collect();
     assert_eq!((end, payloads), (4, vec![b"old".as_slice(), &large, b"new"]));
