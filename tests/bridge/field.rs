@@ -23,12 +23,8 @@ fn in_order(client: &mut super::Client, topics: &[(&str, usize)]) {
 fn f44_the_backlog_respects_the_receive_maximum_of_the_remote() {
     for maximum in [5, 1, 65_535] {
         let remote = Broker::with(&[&format!("mqtt.receive_maximum={maximum}")]);
-        let proxy = Proxy::to(remote.port());
-        proxy.down();
-        // With a fixed version: a connection that closes at once looks like an unsupported version, so the bridge would
-        // try others. Another test covers that.
-        let lines = "client_id = \"theirs\"\nversion = \"5\"\n";
-        let broker = bridged(&hub(proxy.port(), r##"["t/# out 2"]"##, lines));
+        let port = crate::support::broker::free_port();
+        let broker = bridged(&hub(port, r##"["t/# out 2"]"##, "client_id = \"theirs\"\n"));
         let mut client = broker.v5("client");
         for number in 0..200 {
             client.publish("t/1", number.to_string(), 1);
@@ -37,17 +33,13 @@ fn f44_the_backlog_respects_the_receive_maximum_of_the_remote() {
             }
         }
         let mut there = subscriber(remote.port(), "there", &["t/#"]);
+        let proxy = Proxy::at(port, remote.port());
         proxy.delay(ms(if maximum == 65_535 { 20 } else { 5 }));
-        let before = proxy.accepted();
-        proxy.up();
         in_order(&mut there, &[("t/1", 200), ("t/2", 50)]);
         there.expect_nothing();
         let log = remote.log();
-        // The first may be a guess at what the proxy has closed at, which the bridge ends at once.
-        assert!(log.matches(" connected client=\"theirs\"").count() <= 2, "{log}");
+        assert_eq!(log.matches(" connected client=\"theirs\"").count(), 1, "one connection only: {log}");
         assert!(!log.contains("receive maximum"), "{log}");
-        // The proxy may have rejected one more connection before it was up.
-        assert!(proxy.accepted() >= before);
     }
 }
 

@@ -118,17 +118,22 @@ pub struct Proxy {
 impl Proxy {
     /// A link to `target`.
     pub fn to(target: u16) -> Self {
-        Self::start(target, State::default())
+        Self::at(free_port(), target)
+    }
+
+    /// The same at a port that was named before. Until now the system has refused connections there.
+    pub fn at(port: u16, target: u16) -> Self {
+        Self::start(port, target, State::default())
     }
 
     /// A link to `target` that records its packets, for this version of MQTT.
     pub fn recording(target: u16, version: u8) -> Self {
         let packet_log = Some(Mutex::new(PacketLog { version, ..PacketLog::default() }));
-        Self::start(target, State { packet_log, ..State::default() })
+        Self::start(free_port(), target, State { packet_log, ..State::default() })
     }
 
-    fn start(target: u16, state: State) -> Self {
-        let (port, state) = (free_port(), Arc::new(state));
+    fn start(port: u16, target: u16, state: State) -> Self {
+        let state = Arc::new(state);
         let listener = TcpListener::bind(("127.0.0.1", port)).expect("a port");
         let shared = Arc::clone(&state);
         std::thread::spawn(move || {
