@@ -1,6 +1,7 @@
 //! The metrics, their page, and what is built on them.
 
 use crate::http::{AdminClient, cluster_of_one};
+use crate::support::wire::PUBACK;
 use crate::support::{Connect, secs, wait_until};
 use nightjar::admin::{METRICS, MetricKind, manual};
 use std::collections::BTreeSet;
@@ -121,5 +122,30 @@ fn the_older_text_format_is_served_to_those_who_prefer_it() {
     }
     for accept in ["application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5", "*/*"] {
         assert!(ask(accept).header("content-type").unwrap().starts_with("application/openmetrics-text"), "{accept}");
+    }
+}
+
+#[test]
+fn acknowledgements_of_a_subscriber_are_stored_though_nothing_follows_them() {
+    let cluster = cluster_of_one();
+    for settings in [&[][..], &cluster.each_ref().map(String::as_str)] {
+        let mut admin = AdminClient::open(settings);
+        let connect = Connect::v5("reader").persistent().manual();
+        let mut reader = connect.open(&admin.broker);
+        reader.subscribe("t", 1);
+        let mut publisher = admin.broker.v5("p");
+        (0..20).for_each(|number| assert_eq!(publisher.publish("t", number.to_string(), 1), 0));
+        let sent: Vec<_> = (0..20).map(|_| reader.expect_publish()).collect();
+        for message in &sent[..19] {
+            reader.ack(PUBACK, message.id);
+            // Each in a read of its own.
+            reader.ping();
+        }
+        let has_one = || admin.get("/metrics").text().contains("\nnightjar_queue_messages 1.0\n");
+        wait_until("one message is left", secs(5), has_one);
+        admin.broker.crash();
+        let mut reader = connect.open(&admin.broker);
+        reader.expect_payload("19");
+        reader.expect_nothing();
     }
 }

@@ -92,10 +92,14 @@ pub(crate) struct Queue {
     pub(crate) submissions: VecDeque<Submission>,
     pub(crate) checkpoint_part: Option<PartJob>,
     pub(crate) jobs: VecDeque<LogJob>,
-    /// When the oldest submission was made, in the clock's microseconds.
+    /// When the oldest urgent submission was made, in the clock's microseconds.
     pub(crate) oldest_micros: u64,
     /// The position of the newest submission.
     pub(crate) submitted: u64,
+    /// A submission is among them that must not wait for others.
+    pub(crate) is_urgent: bool,
+    /// Whoever takes the submissions looks again within [`DEFERRAL`](crate::DEFERRAL), without being woken.
+    pub(crate) looks_again: bool,
     /// The journal thread sleeps and must be woken.
     pub(crate) writer_asleep: bool,
     /// In a cluster: the submission queue was emptied, so the next submission must call [`Replicated::submitted`].
@@ -103,6 +107,13 @@ pub(crate) struct Queue {
     pub(crate) stop: bool,
     /// The journal thread has ended: submissions are never acknowledged.
     pub(crate) closed: bool,
+}
+
+impl Queue {
+    /// A [`DEFERRAL`](crate::DEFERRAL) has passed. If nothing came, the next submission wakes its taker again.
+    pub(crate) fn end_deferral(&mut self) {
+        self.looks_again &= !self.submissions.is_empty();
+    }
 }
 
 /// Wakes the checkpoint thread.

@@ -81,6 +81,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+/// How long [deferred submissions](Store::submit_deferred) wait for another one at most.
+pub const DEFERRAL: Duration = Duration::from_millis(5);
 /// How often [`Store::apply_blocking`] looks whether the store can write.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -153,6 +155,16 @@ impl Store {
     ///
     /// Never waits for a disk. After [`Store::stop`] `ops` are dropped and `waiter` is never called.
     pub fn submit(&self, ops: &mut Vec<(ShardId, Op)>, waiter: Option<Arc<dyn Waiter>>) -> Position {
+        self.enqueue(ops, waiter, true)
+    }
+
+    /// Submits `ops` that nobody waits for. They share the sync of the next other submission, or have one of their own
+    /// after [`DEFERRAL`].
+    pub fn submit_deferred(&self, ops: &mut Vec<(ShardId, Op)>) -> Position {
+        self.enqueue(ops, None, false)
+    }
+
+    fn enqueue(&self, ops: &mut Vec<(ShardId, Op)>, waiter: Option<Arc<dyn Waiter>>, is_urgent: bool) -> Position {
         let bytes = ops.iter().map(|(_, op)| op.weight()).sum();
         self.core.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
         let mut queue = self.core.queue.lock();
@@ -162,11 +174,15 @@ impl Store {
             ops.clear();
             return position;
         }
-        if queue.submissions.is_empty() {
-            queue.oldest_micros = self.core.config.clock.micros();
-        }
         queue.submissions.push_back(Submission { ops: ops.len(), bytes, waiter });
         queue.ops.extend(ops.drain(..));
+        // The first that could wait is taken at once, since its taker has to be woken anyway.
+        if !is_urgent && std::mem::replace(&mut queue.looks_again, true) {
+            return position;
+        }
+        if !std::mem::replace(&mut queue.is_urgent, true) {
+            queue.oldest_micros = self.core.config.clock.micros();
+        }
         if let Some(replicated) = self.core.replicated.get() {
             let must_notify = std::mem::take(&mut queue.notify_submission);
             drop(queue);

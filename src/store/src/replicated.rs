@@ -361,13 +361,25 @@ impl SubmissionQueue {
     /// position of the last one.
     pub fn take(&mut self, counts: &mut Vec<usize>, ops: &mut VecDeque<(ShardId, Op)>) -> Position {
         let mut queue = self.core.queue.lock();
-        queue.notify_submission = true;
+        (queue.notify_submission, queue.is_urgent) = (true, false);
         ops.append(&mut queue.ops);
         for Submission { ops, bytes, waiter } in queue.submissions.drain(..) {
             counts.push(ops);
             self.waiters.push_back((bytes, waiter));
         }
         Position(queue.submitted)
+    }
+
+    /// Whether submissions may come without notice: then [`take`](Self::take) is due again within
+    /// [`DEFERRAL`](crate::DEFERRAL).
+    #[must_use]
+    pub fn defers(&self) -> bool {
+        self.core.queue.lock().looks_again
+    }
+
+    /// That time has passed.
+    pub fn end_deferral(&self) {
+        self.core.queue.lock().end_deferral();
     }
 
     /// Calls the waiters of all submissions up to `position`, which are applied on this node.

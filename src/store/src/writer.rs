@@ -9,7 +9,7 @@ use super::journal::{AppendError, Journal};
 use super::log_writer::LogJobs;
 use super::record::{EntryKind, RecordBuilder};
 use super::stats::Counters;
-use super::{EffectHandler, Waiter};
+use super::{DEFERRAL, EffectHandler, Waiter};
 use nightjar_base::{Position, ShardId, Tick};
 use nightjar_proposals::encode_ops;
 use nightjar_shard::{Effect, Op};
@@ -52,8 +52,8 @@ struct WorkBatch {
     submissions: VecDeque<Submission>,
     part: Option<PartJob>,
     jobs: VecDeque<LogJob>,
-    /// When the oldest submission was made.
-    oldest_micros: u64,
+    /// When the oldest urgent submission was made.
+    oldest_micros: Option<u64>,
 }
 
 impl WorkBatch {
@@ -131,27 +131,35 @@ impl Writer {
         let mut queue = core.queue.lock();
         // In a cluster, submissions go to the groups first and come back as log entries.
         let replicated = core.replicated.get().is_some();
-        while (replicated || queue.submissions.is_empty()) && queue.checkpoint_part.is_none() && queue.jobs.is_empty() {
+        while (replicated || !queue.is_urgent) && queue.checkpoint_part.is_none() && queue.jobs.is_empty() {
             if queue.stop {
-                return false;
-            }
-            queue.writer_asleep = true;
-            match self.time_until_sync() {
-                None => core.writer_wakeup.wait(&mut queue),
-                Some(timeout) => {
-                    if core.writer_wakeup.wait_for(&mut queue, timeout).timed_out() {
-                        queue.writer_asleep = false;
-                        return true;
-                    }
+                if replicated || queue.submissions.is_empty() {
+                    return false;
                 }
+                break;
             }
+            let deferral = (queue.looks_again && !replicated).then_some(DEFERRAL);
+            queue.writer_asleep = true;
+            let is_due = match self.time_until_sync().into_iter().chain(deferral).min() {
+                None => {
+                    core.writer_wakeup.wait(&mut queue);
+                    false
+                }
+                Some(timeout) => core.writer_wakeup.wait_for(&mut queue, timeout).timed_out(),
+            };
             queue.writer_asleep = false;
+            if is_due {
+                if deferral.is_some() {
+                    queue.end_deferral();
+                }
+                break;
+            }
         }
-        let Queue { ops, submissions, checkpoint_part: part, jobs, oldest_micros: since, .. } = &mut *queue;
-        self.work.oldest_micros = *since;
+        let Queue { ops, submissions, checkpoint_part: part, jobs, oldest_micros, is_urgent, .. } = &mut *queue;
         self.work.part = part.take();
         std::mem::swap(jobs, &mut self.work.jobs);
         if !replicated {
+            self.work.oldest_micros = std::mem::take(is_urgent).then_some(*oldest_micros);
             std::mem::swap(ops, &mut self.work.ops);
             std::mem::swap(submissions, &mut self.work.submissions);
         }
@@ -160,7 +168,6 @@ impl Writer {
 
     /// Writes, syncs and applies one record.
     fn write_batch(&mut self) -> Result<(), StopReason> {
-        let submitted = !self.work.submissions.is_empty();
         let (bytes, ops) = self.fill_record();
         let part = self.work.part.take();
         self.encode_record(part.as_ref());
@@ -181,8 +188,8 @@ impl Writer {
             waiter.durable(position);
         }
         self.handler.applied(Position(self.position));
-        if submitted {
-            let waited = self.core.config.clock.micros().saturating_sub(self.work.oldest_micros);
+        if let Some(oldest) = self.work.oldest_micros {
+            let waited = self.core.config.clock.micros().saturating_sub(oldest);
             self.core.counters.ack_times.record(waited);
         }
         Counters::add(&self.core.counters.batches, 1);

@@ -104,6 +104,9 @@ impl ReadResults {
         // Held over the submission, so that it cannot become durable before its acknowledgements are lined up.
         let mut state = client.lock();
         let position = match waiter {
+            // No answer tells the client that these are stored: after a crash it gets the messages again. One that is
+            // behind must not run far ahead of what the store knows to be in flight.
+            None if !state.lagging && are_removals(&self.ops) => Some(store.submit_deferred(&mut self.ops)),
             waiter if !self.ops.is_empty() => Some(store.submit(&mut self.ops, waiter)),
             Some(waiter) => Some(store.barrier(waiter)),
             None => None,
@@ -136,6 +139,11 @@ impl ReadResults {
         }
         position
     }
+}
+
+/// Whether there are ops, and all of them remove what the client has acknowledged.
+fn are_removals(ops: &[(ShardId, Op)]) -> bool {
+    !ops.is_empty() && ops.iter().all(|(_, op)| matches!(op, Op::RemoveEntries { .. }))
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use nightjar_control::{Control, ControlEffect, ControlOp, Node};
 use nightjar_platform::clock::Clock;
 use nightjar_platform::{entropy, task};
 use nightjar_proposals::{Lease, ProposalQueue, Renewal};
-use nightjar_store::{Applier, Batch, BatchOutcome, EntryId, LogEntry, Store, SubmissionQueue};
+use nightjar_store::{Applier, Batch, BatchOutcome, DEFERRAL, EntryId, LogEntry, Store, SubmissionQueue};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -50,7 +50,9 @@ pub trait ControlListener: Send + Sync {
     fn on_fenced(&self, incarnation: IncarnationId);
 
     /// The number of clients that are connected to this node.
-    fn client_count(&self) -> u32;
+    fn client_count(&self) -> u32 {
+        0
+    }
 }
 
 /// The part of the replicator that the Raft groups call.
@@ -294,8 +296,10 @@ impl Replicator {
         loop {
             // A batch that was due before and is not sent yet waits for a leader.
             let due = self.state.proposal_queue.lock().due_after(last_sent);
+            let defers = self.state.submissions.lock().defers();
             tokio::select! {
                 () = self.state.wake.notified() => {}
+                () = task::sleep(DEFERRAL), if defers => self.state.submissions.lock().end_deferral(),
                 () = task::sleep_until(last_sent, due.unwrap_or(last_sent)), if due.is_some() => {}
                 _ = poll.tick() => {
                     stalled_followers.wake_stalled(&self.groups, &self.state.control);

@@ -5,6 +5,7 @@
 mod backup;
 mod crash;
 mod damage;
+mod deferred;
 mod real_disk;
 mod replica;
 mod unlocked_reads;

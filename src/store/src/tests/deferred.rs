@@ -1,0 +1,39 @@
+//! Submissions that nobody waits for share the syncs of others.
+
+use super::*;
+use crate::DEFERRAL;
+
+fn start() -> Store {
+    let config = StoreConfig { checkpoint_interval: Duration::from_secs(3600), ..small_config(Durability::Sync) };
+    let tables = Arc::new(crate::table_engine::MemoryEngine::default());
+    let opened = RecoveredStore::open_with(config, Arc::new(SimDisk::new(1)), tables, None);
+    opened.unwrap().start(Box::new(RecordingHandler::default())).unwrap()
+}
+
+#[test]
+fn deferred_submissions_are_stored_though_nothing_follows() {
+    let store = start();
+    let (began, mut last) = (Instant::now(), Position::default());
+    for number in 0..500_u16 {
+        last = store.submit_deferred(&mut vec![retain(&store, "t", &number.to_be_bytes())]);
+        std::thread::sleep(Duration::from_micros(100));
+    }
+    until("the last one is applied", || store.applied() == last);
+    assert_eq!(retained(&store, "t").unwrap(), 499_u16.to_be_bytes());
+    // One for each deferral, or at its beginning after one in which nothing came.
+    let most = 2 + began.elapsed().as_micros() / DEFERRAL.as_micros();
+    assert!(u128::from(store.stats().syncs) <= most, "{} syncs, not {most}", store.stats().syncs);
+    until("the journal sleeps without a timer", || !store.core.queue.lock().looks_again);
+    store.stop();
+}
+
+#[test]
+fn a_stop_stores_what_is_deferred() {
+    let store = start();
+    for payload in [b"1", b"2", b"3"] {
+        let position = store.submit_deferred(&mut vec![retain(&store, "t", payload)]);
+        until("it is taken or deferred", || payload != b"1" || store.applied() == position);
+    }
+    store.clone().stop();
+    assert_eq!(retained(&store, "t").unwrap(), b"3");
+}
