@@ -54,8 +54,8 @@ impl NodeApi for NodeShared {
         }
     }
 
-    fn backups(&self) -> &Arc<Backups> {
-        &self.backups
+    fn backups(&self) -> Option<&Arc<Backups>> {
+        Some(&self.backups)
     }
 
     fn effective_config(&self) -> String {

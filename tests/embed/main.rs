@@ -6,6 +6,7 @@
 
 mod enums;
 mod signatures;
+mod traits;
 
 use nightjar::config::Sources;
 use nightjar::node;

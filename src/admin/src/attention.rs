@@ -100,7 +100,7 @@ impl AdminState {
 
     fn facts(&self) -> Facts {
         let (snapshot, cluster) = (self.handle.snapshot(), self.node.cluster());
-        let backup = self.node.backups().status();
+        let backup = self.node.backup_status();
         Facts {
             node: cluster.as_ref().map(|cluster| cluster.name.clone()),
             now: snapshot.now,

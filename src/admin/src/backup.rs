@@ -22,7 +22,7 @@ const EXPECTED_BYTES: &str = "nightjar-expected-bytes";
 
 /// How it is with the backups.
 pub(super) async fn status(State(state): State<Arc<AdminState>>) -> Json<BackupStatus> {
-    Json(state.node.backups().status())
+    Json(state.node.backup_status())
 }
 
 /// Makes a backup and streams it.
@@ -31,7 +31,8 @@ pub(super) async fn make(
     Extension(caller): Extension<Caller>,
 ) -> Result<Response, ApiError> {
     caller.audit("make a backup", "");
-    let backup = state.node.backups().begin().await.map_err(|error| match error {
+    let missing = || ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "this program makes no backups".to_owned());
+    let backup = state.node.backups().ok_or_else(missing)?.begin().await.map_err(|error| match error {
         BackupError::Busy => ApiError::new(StatusCode::CONFLICT, error.to_string()),
         error => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
     })?;

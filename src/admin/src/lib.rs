@@ -74,7 +74,7 @@ pub use token::file_token;
 
 use axum::body::Bytes;
 use futures_util::future;
-use nightjar_backup::Backups;
+use nightjar_backup::{BackupStatus, Backups};
 use nightjar_broker::inspect::Time;
 use nightjar_broker::{AdoptedSocket, BoxFuture};
 use nightjar_cluster::{ClusterCommand, CommandError, NodeReload, Status};
@@ -126,10 +126,14 @@ pub trait NodeApi: Send + Sync {
     fn reload(&self) -> Result<Reloaded, Vec<String>>;
 
     /// Whether all event loops have run within the last seconds.
-    fn loops_run(&self) -> bool;
+    fn loops_run(&self) -> bool {
+        true
+    }
 
     /// The other nodes of the cluster. With `ask` each is told to reload as well.
-    fn reload_others(&self, ask: bool) -> BoxFuture<Vec<NodeReload>>;
+    fn reload_others(&self, _ask: bool) -> BoxFuture<Vec<NodeReload>> {
+        Box::pin(future::ready(Vec::new()))
+    }
 
     /// The effective configuration as a file, with secrets masked.
     fn effective_config(&self) -> String;
@@ -165,8 +169,15 @@ pub trait NodeApi: Send + Sync {
         change: BridgeChange,
     ) -> future::BoxFuture<'a, Result<(), BridgeChangeError>>;
 
-    /// Makes backups.
-    fn backups(&self) -> &Arc<Backups>;
+    /// What makes backups, if anything does.
+    fn backups(&self) -> Option<&Arc<Backups>> {
+        None
+    }
+
+    /// How it is with them.
+    fn backup_status(&self) -> BackupStatus {
+        self.backups().map(|backups| backups.status()).unwrap_or_default()
+    }
 
     /// The cluster's status at this node; `None` if it is standalone.
     fn cluster(&self) -> Option<Status>;
@@ -182,7 +193,9 @@ pub trait NodeApi: Send + Sync {
     }
 
     /// Asks the admin API of another node, by its id. The error says why it has not answered.
-    fn query(&self, node: &str, question: Bytes) -> BoxFuture<Result<Bytes, String>>;
+    fn query(&self, _node: &str, _question: Bytes) -> BoxFuture<Result<Bytes, String>> {
+        Box::pin(future::ready(Err("this node asks no others".to_owned())))
+    }
 
     /// Runs an operator command; `None` if this node is standalone.
     fn run_cluster_command(&self, command: ClusterCommand) -> Option<BoxFuture<Result<Status, CommandError>>>;

@@ -40,7 +40,7 @@ pub(super) async fn metrics(State(state): State<Arc<AdminState>>, headers: Heade
         listeners,
         bridges: state.node.bridges(),
         cluster,
-        backup: state.node.backups().status(),
+        backup: state.node.backup_status(),
         users: Summary::of(&state.handle),
     };
     let mut registry = Registry::default();

@@ -92,7 +92,7 @@ pub(super) async fn status(State(state): State<Arc<AdminState>>) -> Json<Status>
         refused: snapshot.totals.refused().collect(),
         denied: snapshot.totals.denied().collect(),
         rates,
-        backup: state.node.backups().status(),
+        backup: state.node.backup_status(),
     })
 }
 

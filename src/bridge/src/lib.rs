@@ -130,5 +130,7 @@ pub trait BridgeHost: Send + Sync {
     fn runs_bridge(&self, bridge: &str) -> Option<bool>;
 
     /// What tells the data folder from its copies. `None` in a cluster, whose bridges move between its folders.
-    fn place(&self) -> Option<u32>;
+    fn place(&self) -> Option<u32> {
+        None
+    }
 }

@@ -2,10 +2,11 @@
 
 use crate::backup::ShardTotals;
 use crate::table_engine::MemoryEngine;
-use nightjar_base::FrozenRows;
+use nightjar_base::{Change, FrozenRows};
 use nightjar_control::Control;
 use nightjar_shard::{Shard, Stored, Tables, TablesError};
 use std::any::Any;
+use std::sync::Arc;
 
 /// A deterministic state machine whose state consists of rows: a shard, or the state of the control group.
 pub trait StateMachine: Send {
@@ -24,6 +25,18 @@ pub trait StateMachine: Send {
     /// # Errors
     /// When the tables cannot be read. It goes on with the next call.
     fn continue_freeze(&mut self, tables: &dyn Tables, work: usize) -> Result<Option<FrozenRows>, TablesError>;
+    /// A whole freeze at once.
+    ///
+    /// # Errors
+    /// When the tables cannot be read.
+    fn freeze(&mut self, tables: &dyn Tables) -> Result<Arc<Vec<Change>>, TablesError> {
+        self.begin_freeze();
+        loop {
+            if let Some(rows) = self.continue_freeze(tables, usize::MAX)? {
+                return Ok(Arc::new(rows.to_changes()));
+            }
+        }
+    }
     /// Called when the frozen changes are in the tables.
     fn thaw(&mut self);
     /// Approximate memory of the changes since the last freeze.
@@ -118,7 +131,7 @@ impl StateMachine for Control {
     }
 
     fn begin_freeze(&mut self) {
-        self.freeze();
+        Self::freeze(self);
     }
 
     fn continue_freeze(&mut self, _: &dyn Tables, _: usize) -> Result<Option<FrozenRows>, TablesError> {

@@ -33,7 +33,9 @@ pub trait ClusterHandle: Send + Sync {
     fn has_lost_quorum(&self) -> bool;
 
     /// Whether this node is short of memory or disk, and another one that serves is less so.
-    fn others_have_more_room(&self) -> bool;
+    fn others_have_more_room(&self) -> bool {
+        false
+    }
 
     /// Whether this process has only just continued after a pause, so that others may have its clients.
     fn is_resuming(&self) -> bool;
