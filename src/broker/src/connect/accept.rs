@@ -13,6 +13,7 @@ use crate::{Broker, stats, trace};
 use nightjar_platform::task;
 use nightjar_telemetry::{LogThrottle, escape};
 use nightjar_transport::{AcceptError, NewSocket};
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -61,10 +62,16 @@ pub(crate) fn admit(broker: &Arc<Broker>, inbox: &Arc<FlushInbox>, listener: &Ar
 
 /// The whole life of one socket.
 async fn serve<F: Future<Output = Option<(Box<Connection>, Places)>>>(opening: Pin<Box<F>>) {
-    if let Some((connection, places)) = opening.await {
-        connection.run().await;
-        drop(places);
-    }
+    let Some((mut connection, _places)) = opening.await else { return };
+    let closing = {
+        let end = match connection.begin().err() {
+            Some(end) => end,
+            None => poll_fn(|context| connection.poll_end(context)).await,
+        };
+        // Boxed, as the opening is.
+        Box::pin(connection.close(end))
+    };
+    closing.await;
 }
 
 /// From the new socket to a connection; `None` if it was refused.

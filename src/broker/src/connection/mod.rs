@@ -42,9 +42,8 @@ use nightjar_platform::task;
 use nightjar_shard::Will;
 use nightjar_telemetry::escape;
 use std::collections::HashSet;
-use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 /// How long the last bytes to a client may take once its connection ends.
@@ -55,7 +54,7 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The task of one client, from CONNACK to the end of its session's attachment.
 ///
 /// It lives on the thread that accepted the socket, and no other thread touches it: they reach the client through its
-/// [`ClientHandle`]. [`run`](Self::run) reads, handles all packets of a read without waiting, submits their operations
+/// [`ClientHandle`]. [`poll_end`](Self::poll_end) reads, handles all packets of a read without waiting, submits their operations
 /// together, and queues the acknowledgements behind them.
 pub(crate) struct Connection {
     broker: Arc<Broker>,
@@ -133,6 +132,13 @@ impl Drop for Connection {
     }
 }
 
+/// When a connection ends, and why.
+pub(crate) enum End {
+    Now(DisconnectCause),
+    /// Somebody else has closed it: what its client has sent may still count.
+    AfterRest(DisconnectCause),
+}
+
 enum Event {
     Readable,
     /// Packets that were held back may be handled.
@@ -142,14 +148,17 @@ enum Event {
 }
 
 impl Connection {
-    /// Lives until the connection ends, then does all that follows from its end.
-    pub(crate) async fn run(mut self: Box<Self>) {
-        let end = self.run_until_end().await;
-        Box::pin(self.send_disconnect(&end)).await;
+    /// Does all that follows from the end of the connection.
+    pub(crate) async fn close(mut self: Box<Self>, end: End) {
+        let end = match end {
+            End::Now(end) => end,
+            End::AfterRest(told) => self.read_rest(told).await,
+        };
+        self.send_disconnect(&end).await;
         self.note_end(&end);
         if let Some(forwarded) = self.forwarded() {
             // After a timeout the link is so slow that the order cannot be kept: the client has to be let in again.
-            let _ = Box::pin(task::timeout(FORWARD_TIMEOUT, forwarded)).await;
+            let _ = task::timeout(FORWARD_TIMEOUT, forwarded).await;
         }
         self.finish(&end);
         self.finished = true;
@@ -162,7 +171,7 @@ impl Connection {
         );
         if self.lingers(&end) {
             // A timeout means that the client does not close, and it had its time.
-            let _ = Box::pin(task::timeout(DISCONNECT_TIMEOUT, discard(Arc::clone(&self.client)))).await;
+            let _ = task::timeout(DISCONNECT_TIMEOUT, discard(Arc::clone(&self.client))).await;
         }
     }
 
@@ -178,28 +187,33 @@ impl Connection {
         matches!(end, DisconnectCause::Violation(..) | DisconnectCause::Decode(_)) && self.client.version == Version::V5
     }
 
-    async fn run_until_end(&mut self) -> DisconnectCause {
+    /// Handles the packets that followed CONNECT in the same read.
+    pub(crate) fn begin(&mut self) -> Result<(), End> {
         // A reload during the handshake may have ended it already.
         let told = self.client.lock().close;
         if let Some(close) = told.filter(|close| !matches!(close, CloseReason::TakenOver | CloseReason::ShuttingDown)) {
-            return DisconnectCause::Told(close);
+            return Err(End::Now(DisconnectCause::Told(close)));
         }
-        // Packets that followed CONNECT in the same read.
-        let mut result = self.handle_held();
+        let result = self.handle_held();
         self.schedule_deadline();
+        result.map_err(|end| End::Now(self.finish_held(end)))
+    }
+
+    /// Handles what happens, until the connection ends.
+    pub(crate) fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<End> {
         loop {
-            if let Err(end) = result {
-                return self.finish_held(end);
-            }
-            result = match poll_fn(|context| self.poll_event(context)).await {
+            let result = match ready!(self.poll_event(context)) {
                 Event::Readable => self.read(),
                 Event::Resumed => self.handle_held(),
                 Event::Timer => self.check_deadlines(),
                 Event::Closed => {
                     let told = self.client.lock().close.map_or(DisconnectCause::Closed, DisconnectCause::Told);
-                    return Box::pin(self.read_rest(told)).await;
+                    return Poll::Ready(End::AfterRest(told));
                 }
             };
+            if let Err(end) = result {
+                return Poll::Ready(End::Now(self.finish_held(end)));
+            }
         }
     }
 

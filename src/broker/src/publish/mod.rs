@@ -167,7 +167,8 @@ pub(crate) fn deliver_retained(
     let _delivering = broker.routes.retained_deliveries.read();
     let mut retained = Vec::with_capacity(1);
     retain(broker, source, &mut retained, now);
-    broker.store.submit(&mut retained, None);
+    // Whoever waits for it submits more behind it, so the messages of one read share a sync.
+    broker.store.submit_deferred(&mut retained);
     deliver_on_newest_route(broker, source, route, admitted, ops, now)
 }
 

@@ -6,7 +6,9 @@ use crate::outbound::subscriber::Subscriber;
 use crate::topics::Publisher as Source;
 use nightjar_router::{Recipient, Recipients};
 use nightjar_shard::QueueLimits;
-use std::collections::HashMap;
+use std::borrow::Borrow;
+use std::collections::HashSet;
+use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
 /// The number of routes that one connection caches, and of their recipients. Beyond it the cache is cleared.
@@ -14,7 +16,7 @@ const CACHED_ROUTES: usize = 1024;
 
 const CACHED_RECEIVERS: u32 = 16_384;
 
-/// Bytes of topics that a connection's routes may hold: each is there twice.
+/// Bytes of topics that a connection's routes may hold.
 const CACHED_TOPICS: u32 = 256 * 1024;
 
 /// A topic and its recipients.
@@ -78,8 +80,33 @@ pub(crate) struct RouteCache {
     receivers: u32,
     /// Bytes of their topics.
     topics: u32,
-    routes: HashMap<Box<[u8]>, Arc<Route>, foldhash::fast::RandomState>,
+    /// Only for a publisher with several topics.
+    #[allow(clippy::box_collection, reason = "seldom there")]
+    routes: Option<Box<HashSet<ByTopic, foldhash::fast::RandomState>>>,
 }
+
+/// A route, which is found by the bytes of its topic.
+struct ByTopic(Arc<Route>);
+
+impl Borrow<[u8]> for ByTopic {
+    fn borrow(&self) -> &[u8] {
+        self.0.topic.as_bytes()
+    }
+}
+
+impl Hash for ByTopic {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.0.topic.as_bytes().hash(state);
+    }
+}
+
+impl PartialEq for ByTopic {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.topic == other.0.topic
+    }
+}
+
+impl Eq for ByTopic {}
 
 impl RouteCache {
     /// Clears the cache if routes have changed since the last `version`. Returns whether they have.
@@ -97,7 +124,7 @@ impl RouteCache {
         self.last = None;
         self.receivers = 0;
         self.topics = 0;
-        self.routes.clear();
+        self.routes.iter_mut().for_each(|routes| routes.clear());
     }
 
     /// The remembered route of the topic with these bytes.
@@ -108,7 +135,7 @@ impl RouteCache {
         {
             return Some(Arc::clone(last));
         }
-        let route = self.routes.get(topic)?;
+        let ByTopic(route) = self.routes.as_ref()?.get(topic)?;
         self.last = Some(Arc::clone(route));
         Some(Arc::clone(route))
     }
@@ -116,7 +143,7 @@ impl RouteCache {
     pub(crate) fn insert(&mut self, route: &Arc<Route>) {
         let small = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
         let topic = small(route.topic.len());
-        if self.routes.len() >= CACHED_ROUTES
+        if self.routes.as_ref().is_some_and(|routes| routes.len() >= CACHED_ROUTES)
             || self.receivers >= CACHED_RECEIVERS
             || self.topics.saturating_add(topic) > CACHED_TOPICS
         {
@@ -124,8 +151,13 @@ impl RouteCache {
         }
         self.topics = self.topics.saturating_add(topic);
         self.receivers = self.receivers.saturating_add(small(route.plan.receivers.len()));
-        self.routes.insert(route.topic.as_bytes().into(), Arc::clone(route));
-        self.last = Some(Arc::clone(route));
+        if let Some(before) = self.last.replace(Arc::clone(route)) {
+            let routes = self.routes.get_or_insert_default();
+            if routes.is_empty() {
+                routes.insert(ByTopic(before));
+            }
+            routes.insert(ByTopic(Arc::clone(route)));
+        }
     }
 }
 
@@ -133,28 +165,46 @@ impl RouteCache {
 mod tests {
     use super::*;
 
+    fn route(topic: &str) -> Arc<Route> {
+        Arc::new(Route {
+            version: 0,
+            publisher: 0,
+            topic: topic.into(),
+            source: Source::default(),
+            plan: Recipients { receivers: Vec::new(), groups: Vec::new() },
+            is_reserved_topic: false,
+            may_publish: MayPublish::ALL,
+            group_queues: Vec::new(),
+            queue_qos0: false,
+            may_reserve: false,
+            has_digests: false,
+            may_refuse: false,
+            has_bridge_receiver: false,
+            remote_routes: None,
+        })
+    }
+
+    #[test]
+    fn each_route_is_remembered_until_routes_change() {
+        let (mut cache, topics) = (RouteCache::default(), ["a", "b", "c"]);
+        for (at, topic) in topics.iter().enumerate() {
+            assert!(cache.get(topic.as_bytes()).is_none());
+            cache.insert(&route(topic));
+            assert_eq!(cache.routes.is_some(), at > 0, "one topic needs no table");
+            assert!(
+                topics[..=at].iter().all(|known| cache.get(known.as_bytes()).is_some_and(|of| &*of.topic == *known))
+            );
+        }
+        cache.update_version(1);
+        assert!(topics.iter().all(|topic| cache.get(topic.as_bytes()).is_none()));
+    }
+
     #[test]
     fn remembered_routes_hold_few_bytes_however_long_their_topics() {
         let mut cache = RouteCache::default();
         for number in 0..CACHED_ROUTES {
-            let route = Route {
-                version: 0,
-                publisher: 0,
-                topic: format!("{number}/{}", "t".repeat(60_000)).into(),
-                source: Source::default(),
-                plan: Recipients { receivers: Vec::new(), groups: Vec::new() },
-                is_reserved_topic: false,
-                may_publish: MayPublish::ALL,
-                group_queues: Vec::new(),
-                queue_qos0: false,
-                may_reserve: false,
-                has_digests: false,
-                may_refuse: false,
-                has_bridge_receiver: false,
-                remote_routes: None,
-            };
-            cache.insert(&Arc::new(route));
-            let held: usize = cache.routes.keys().map(|topic| topic.len()).sum();
+            cache.insert(&route(&format!("{number}/{}", "t".repeat(60_000))));
+            let held: usize = cache.routes.iter().flat_map(|all| all.iter()).map(|route| route.0.topic.len()).sum();
             assert!(held <= CACHED_TOPICS as usize, "{held}");
         }
     }
