@@ -22,6 +22,12 @@ pub fn freed_bytes() -> u64 {
     0
 }
 
+/// Whether any thread can use what another one has freed (`M_ARENA_MAX` in mallopt(3)).
+#[must_use]
+pub fn has_one_pool() -> bool {
+    std::env::var_os("MALLOC_ARENA_MAX").is_some_and(|pools| pools == "1")
+}
+
 /// The memory in bytes that this process may use: the machine's, or less if the control group of its service or container
 /// has a limit, or one around that.
 #[must_use]

@@ -18,6 +18,9 @@ impl Shard {
     /// Never fails: an op for a session or an epoch that is not there any more does nothing.
     pub fn apply(&mut self, index: u64, op: Op, effects: &mut Vec<Effect>) {
         self.applied = index;
+        if matches!(op, Op::Subscribe { .. } | Op::Attach { .. } | Op::AttachFrom { .. } | Op::AttachOwn { .. }) {
+            self.unfrozen_session_bytes += op.weight();
+        }
         match op {
             Op::Enqueue { message, targets, now: _ } => self.enqueue(&message, targets, effects),
             Op::RemoveEntries { session, sequences } => self.remove_entries(session, &sequences),

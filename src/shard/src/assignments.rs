@@ -89,7 +89,13 @@ impl Assignments {
 
     /// The oldest entry without a holder.
     pub(crate) fn oldest_waiting(&self, queue: &Queue) -> Option<u64> {
-        self.returned.first().copied().or_else(|| queue.live_from(self.reached).next().map(|(sequence, _)| sequence))
+        self.waiting_from(queue, 0)
+    }
+
+    /// The first one from the sequence `from` on.
+    pub(crate) fn waiting_from(&self, queue: &Queue, from: u64) -> Option<u64> {
+        let new = || queue.live_from(self.reached.max(from)).next().map(|(sequence, _)| sequence);
+        self.returned.range(from..).next().copied().or_else(new)
     }
 
     /// Assigns the entry at `sequence` to a member, unless another one holds it. The session that holds it may take it

@@ -138,7 +138,7 @@ impl Shard {
         if self.freezing.is_some() || !self.is_dirty() {
             return;
         }
-        self.packed_sessions = 0;
+        (self.packed_sessions, self.unfrozen_session_bytes) = (0, 0);
         let (sessions, mark) = self.dirty_sessions.take();
         let freezer = &mut self.sessions.freezer;
         freezer.begin(mark);

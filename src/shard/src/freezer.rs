@@ -10,7 +10,7 @@ mod long_rows;
 use crate::codec::{self, FlightV2, GroupV1, IdentifiersV3, QueueV1, RetainedV1, SessionRowV1, SubscriptionV1};
 use crate::dirty::Dirty;
 use crate::keys;
-use crate::large_messages::{LargeMessages, THRESHOLD};
+use crate::large_messages::{LargeMessages, MAX_COPIED, THRESHOLD, TINY};
 use crate::page::{self, Packed, Packer, PageRef};
 use crate::rows::RowReader;
 use crate::session::{RetainedCursor, Session};
@@ -215,17 +215,19 @@ impl Freezer {
         page
     }
 
-    /// The id under which a page names a message: a large one that others hold too has a row of its own, and so has a very
-    /// large one. 0 for all others.
+    /// The id under which a page names a message: a large one that others hold too has a row of its own, and so have a very
+    /// large one and one that very many hold. 0 for all others.
     fn name_of(&mut self, message: &Arc<Message>) -> u64 {
-        if message.size() <= THRESHOLD {
+        if message.size() <= TINY {
             return 0;
         }
         if let Some(id) = self.large_messages.refer_again(message) {
             return id;
         }
         let is_long = message.size() >= LONG_MESSAGE;
-        if !is_long && Arc::strong_count(message) == 1 {
+        let holders = Arc::strong_count(message);
+        let is_shared = if message.size() > THRESHOLD { holders > 1 } else { holders * message.size() > MAX_COPIED };
+        if !is_long && !is_shared {
             return 0;
         }
         let id = self.large_messages.next_id();

@@ -11,6 +11,10 @@ use std::sync::{Arc, Weak};
 
 /// Smaller messages are written into every queue: a read more costs more than the bytes.
 pub(crate) const THRESHOLD: usize = 1024;
+/// Unless the copies take more than this together,
+pub(crate) const MAX_COPIED: usize = 1 << 20;
+/// and the message is larger than this.
+pub(crate) const TINY: usize = 128;
 
 /// Which messages have rows, and how many entries in pages name each.
 #[derive(Debug, Default)]

@@ -4,6 +4,7 @@
 //! a variant never change.
 
 use crate::assignments::Holder;
+use crate::large_messages::{MAX_COPIED, THRESHOLD};
 use nightjar_base::{Overflow, SessionId, ShardId, Wall};
 use nightjar_dynsec::Command;
 use nightjar_mqtt::{Message, QoS, SubscriptionOptions};
@@ -408,11 +409,15 @@ impl Op {
                 PLAIN + entries.iter().map(|entry| entry.message.size() + 64).sum::<usize>()
             }
             Self::ForgetPublications { numbers, .. } => PLAIN + numbers.len() * 8,
-            Self::Subscribe { subscriptions, .. } => PLAIN + subscriptions.len() * 128,
+            Self::Subscribe { subscriptions, .. } => {
+                PLAIN + subscriptions.iter().map(|of| of.filter.len() + 128).sum::<usize>()
+            }
             Self::ChangeUsers { commands, .. } => PLAIN + commands.iter().map(Command::weight).sum::<usize>(),
-            Self::Attach { will: Some(will), .. } => PLAIN + will.message.size(),
-            Self::AttachFrom { will: Some(will), .. } | Self::AttachOwn { will: Some(will), .. } => {
-                PLAIN + will.message.size()
+            Self::Attach { client_id, will, .. } => {
+                PLAIN + client_id.len() + will.as_ref().map_or(0, |will| will.message.size())
+            }
+            Self::AttachFrom { client_id, will, .. } | Self::AttachOwn { client_id, will, .. } => {
+                PLAIN + client_id.len() + will.as_ref().map_or(0, |will| will.message.size())
             }
             _ => PLAIN,
         }
@@ -420,7 +425,9 @@ impl Op {
 }
 
 fn copies(message: &Message, targets: &[Target]) -> usize {
-    message.size() + targets.len() * 64
+    // A checkpoint writes a small one into each queue.
+    let written = if message.size() <= THRESHOLD { message.size() * targets.len() } else { 0 };
+    message.size().max(written.min(MAX_COPIED)) + targets.len() * 64
 }
 
 /// Identifies a publication that may be repeated.

@@ -294,6 +294,12 @@ impl Session {
         }
     }
 
+    /// In the queue of a shared subscription: the first entry from the sequence `from` on that no member holds.
+    #[must_use]
+    pub fn unheld_from(&self, from: u64) -> Option<u64> {
+        self.assignments.as_ref()?.waiting_from(&self.queue, from)
+    }
+
     /// Whether its queue may hold messages of shared subscriptions, from a time when groups had no queues.
     #[must_use]
     pub fn may_have_shared(&self) -> bool {

@@ -60,6 +60,8 @@ pub struct Shard {
     pub(crate) next_session: u64,
     pub(crate) totals: Totals,
     pub(crate) deadlines: Deadlines,
+    /// Bytes of the filters, wills and client identifiers that came since the last freeze.
+    pub(crate) unfrozen_session_bytes: usize,
     pub(crate) retained: retained::RetainedStore,
     /// Retained messages that were put into queues. Each operation brings its own copy where it was decoded, from the journal
     /// or from another node.
@@ -101,6 +103,7 @@ impl Shard {
             next_session: 1,
             totals: Totals::default(),
             deadlines: Deadlines::default(),
+            unfrozen_session_bytes: 0,
             retained: retained::RetainedStore::default(),
             queued_retained: LoadedMessages::default(),
             dirty_sessions: DirtyList::default(),
@@ -158,7 +161,7 @@ impl Shard {
     #[must_use]
     pub fn overlay_bytes(&self) -> usize {
         usize::try_from(self.totals.unfrozen_bytes - self.sessions.freezer.packed_bytes()).unwrap_or(usize::MAX)
-            + self.dirty_sessions.len() * 256
+            + (self.dirty_sessions.len() * 256).max(self.unfrozen_session_bytes)
             + self.retained.overlay_bytes()
             + self.deleted_rows.memory()
             + self.batch_dedup.overlay_bytes()
@@ -349,6 +352,12 @@ impl Shard {
     #[must_use]
     pub fn retained_age(&self, topic: &str) -> Option<RetainedAge<'_>> {
         self.retained.age_of(topic)
+    }
+
+    /// Whether `message` would take more memory than the retained one of its topic, beyond what values vary by.
+    #[must_use]
+    pub fn grows_retained(&self, message: &Message) -> bool {
+        self.retained.would_grow(message)
     }
 
     /// Whether `topic` has a retained message.

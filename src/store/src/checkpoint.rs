@@ -213,7 +213,7 @@ impl Checkpointer {
             let applied = if replicated { applied_state.clone() } else { AppliedState::standalone(state.applied()) };
             (applied, state.totals())
         });
-        let (mut pause, rows) = (MIN_RETRY_DELAY, FetchedRows::default());
+        let (mut pause, mut rows) = (MIN_RETRY_DELAY, FetchedRows::default());
         loop {
             self.go_on()?;
             let frozen = self.core.with_state(number, |state, _| {
@@ -221,6 +221,11 @@ impl Checkpointer {
                 self.core.note_state(number, state);
                 frozen
             });
+            if rows.are_spent() {
+                // All pages of a long queue may be read.
+                rows = FetchedRows::default();
+                continue;
+            }
             match rows.fetch(&*self.core.engine).and_then(|fetched| if fetched { Ok(None) } else { frozen }) {
                 Ok(Some(changes)) => return Ok((applied_state, totals, changes)),
                 Ok(None) => {}

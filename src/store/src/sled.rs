@@ -41,7 +41,7 @@ const MAX_UNSYNCED_BYTES: u64 = 2 << 20;
 /// A cache for rows that are written once and read once, in order. With it the memory does not grow with the tables.
 pub(crate) const STREAMING_CACHE_BYTES: u64 = 256 << 10;
 /// sled evicts pages only after some 16,000 accesses, whatever the size of its cache, and a scan makes one a page: it would keep
-/// a gigabyte. A row that was read is therefore asked for once more for each so many of its bytes.
+/// a gigabyte. A row that was read or written is therefore asked for once more for each so many of its bytes.
 const BYTES_PER_ACCESS: usize = 1024;
 
 /// sled's default tree in its own folder.
@@ -79,8 +79,8 @@ impl Drop for Database {
 }
 
 impl Open {
-    /// Has sled's cache count a row that was read: see [`BYTES_PER_ACCESS`].
-    fn note_read(&self, key: &[u8], value: &[u8]) -> Result<(), sled::Error> {
+    /// Has sled's cache count a row that was read or written: see [`BYTES_PER_ACCESS`].
+    fn note_use(&self, key: &[u8], value: &[u8]) -> Result<(), sled::Error> {
         (0..value.len() / BYTES_PER_ACCESS).try_for_each(|_| self.database.contains_key(key).map(drop))
     }
 
@@ -136,7 +136,11 @@ impl SledEngine {
         }
         // Block readers meanwhile: concurrent reads and writes have caused deadlocks in sled.
         let open = self.open.write();
-        open.as_ref().ok_or_else(|| tables_error(closed_error()))?.write(|sled| sled.apply_batch(batch))
+        let open = open.as_ref().ok_or_else(|| tables_error(closed_error()))?;
+        open.write(|sled| {
+            sled.apply_batch(batch)?;
+            chunk.iter().try_for_each(|Change { key, value }| open.note_use(key, value.as_deref().unwrap_or_default()))
+        })
     }
 
     fn read<T>(&self, work: impl FnOnce(&Open) -> Result<T, sled::Error>) -> Result<T, TablesError> {
@@ -272,7 +276,7 @@ impl Tables for SledEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, TablesError> {
         self.read(|open| {
             let Some(value) = open.database.get(key)? else { return Ok(None) };
-            open.note_read(key, &value)?;
+            open.note_use(key, &value)?;
             Ok(Some(value.to_vec()))
         })
     }
@@ -289,7 +293,7 @@ impl Tables for SledEngine {
         self.read(|open| {
             for row in open.database.range(from..to) {
                 let (key, value) = row?;
-                open.note_read(&key, &value)?;
+                open.note_use(&key, &value)?;
                 if each(&key, &value).is_break() {
                     break;
                 }

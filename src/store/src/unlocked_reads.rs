@@ -8,6 +8,8 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use tokio::sync::Semaphore;
 
+/// Rows that are kept after they were used.
+const MAX_SPENT: usize = 256;
 /// The threads that read for tasks at a time.
 static READERS: Semaphore = Semaphore::const_new(4);
 
@@ -48,6 +50,11 @@ impl Tables for FetchedRows {
 }
 
 impl FetchedRows {
+    /// Whether a reader that needs each row for one step only should begin anew with none, since it needs others now.
+    pub(crate) fn are_spent(&self) -> bool {
+        self.rows.borrow().len() > MAX_SPENT && !self.missing.borrow().is_empty()
+    }
+
     /// Reads what is missing from `tables`. Returns whether anything was.
     pub(crate) fn fetch(&self, tables: &dyn Tables) -> Result<bool, TablesError> {
         let missing = std::mem::take(&mut *self.missing.borrow_mut());

@@ -223,6 +223,13 @@ impl RetainedStore {
         Some(RetainedAge { at: *at, expires: *expires, stamp })
     }
 
+    /// Whether the topic is new, or `message` keeps much more in memory than the one that it replaces.
+    pub(crate) fn would_grow(&self, message: &Message) -> bool {
+        let resident = |bytes: u32| if is_large(bytes) { 0 } else { bytes };
+        let is_larger = |old: u32| resident(size_of_message(message)) > old + old / 2 + 32;
+        self.topics.get(message.topic()).is_none_or(|old| is_larger(resident(old.bytes)))
+    }
+
     /// The bytes that the topic's message counts; 0 if there is none.
     pub(crate) fn size_of(&self, topic: &str) -> u64 {
         self.topics.get(topic).map_or(0, |retained| retained.bytes.into())
