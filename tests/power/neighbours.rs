@@ -168,3 +168,24 @@ fn puback_beside_readers_on_a_slow_disk() {
     };
     judge("readers on a slow disk", readers.chunks(2).map(round).collect());
 }
+
+#[test]
+fn the_journal_reads_nothing_where_its_pages_have_left_the_cache() {
+    let broker = Broker::with(&["store.shards=1", "store.checkpoint_interval=1h"]);
+    absent_subscriber(&broker, "steady", "steady");
+    let mut publisher = broker.v5("p");
+    let mut threads =
+        std::fs::read_dir(format!("/proc/{}/task", broker.pid())).unwrap().map(|task| task.unwrap().path());
+    let thread = threads.find(|task| std::fs::read_to_string(task.join("comm")).unwrap() == "journal\n").unwrap();
+    let read = || -> u64 {
+        let counts = std::fs::read_to_string(thread.join("io")).unwrap();
+        counts.lines().find_map(|line| line.strip_prefix("read_bytes: ")).unwrap().parse().unwrap()
+    };
+    let files = std::fs::read_dir(broker.data()).unwrap().map(|entry| entry.unwrap().path());
+    for file in files.filter(|path| path.is_file()).filter_map(|path| std::fs::File::open(path).ok()) {
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+    }
+    let before = read();
+    (0..100).for_each(|_| assert_eq!(publisher.publish("steady", [7; 3_000], 1), 0));
+    assert!(read() - before <= 32 << 10, "{} bytes, beside the page that was begun", read() - before);
+}

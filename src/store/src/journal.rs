@@ -14,6 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Maximum length of a new segment when the disk is nearly full. The reserve that is deleted then has room for it.
 const SMALL_SEGMENT_BYTES: u64 = 1 << 20;
+/// A page of the system's cache, on most machines.
+const PAGE_BYTES: u64 = 4096;
 
 /// Why a record could not be written.
 #[derive(Debug)]
@@ -269,10 +271,15 @@ impl Journal {
         let Some(current) = &mut self.current else {
             return Err(AppendError::Broken(io::Error::other("the journal has no segment")));
         };
-        let bytes = builder.finish(next, synced, current.salt);
+        builder.finish(next, synced, current.salt);
+        // A page that is begun is written whole. Else the system reads it first, behind whatever others read.
+        let end = current.offset + size;
+        let begins_page = end > current.offset.next_multiple_of(PAGE_BYTES);
+        let zeros = if begins_page { end.next_multiple_of(PAGE_BYTES).min(current.length) - end } else { 0 };
         // Unlike a failed sync, a write that fails because the disk is full can be repeated: the same bytes go to the
         // same place.
-        current.file.write_at(current.offset, bytes).map_err(AppendError::from_create)?;
+        let written = builder.padded(zeros as usize, |bytes| current.file.write_at(current.offset, bytes));
+        written.map_err(AppendError::from_create)?;
         let location = DiskLocation { segment: current.salt.first_record, offset: current.offset };
         current.offset += size;
         self.next_record += 1;

@@ -135,6 +135,15 @@ impl RecordBuilder {
         self.buffer[8..12].copy_from_slice(&crc.to_le_bytes());
         &self.buffer
     }
+
+    /// Shows the finished record with `zeros` behind it.
+    pub(crate) fn padded<T>(&mut self, zeros: usize, show: impl FnOnce(&[u8]) -> T) -> T {
+        let length = self.buffer.len();
+        self.buffer.resize(length + zeros, 0);
+        let result = show(&self.buffer);
+        self.buffer.truncate(length);
+        result
+    }
 }
 
 fn length_u32(length: usize) -> u32 {
