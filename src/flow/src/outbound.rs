@@ -164,7 +164,7 @@ impl Outbound {
         self.skip_to(sequence);
         let own = packet_id(sequence);
         let packet_id = self.packet_id_of(sequence);
-        if packet_id == own && self.is_taken(own) && !self.is_kept(sequence) {
+        if packet_id == own && self.needs_other_identifier(sequence) && !self.is_kept(sequence) {
             return Offer::Taken;
         }
         self.drop_kept(sequence);
@@ -183,6 +183,7 @@ impl Outbound {
         let packet_id = self.packet_id_of(sequence);
         self.drop_kept(sequence);
         self.put(packet_id, Place::Sent { owner: Owner::Queue(sequence), slot: Slot::Released, counts: false });
+        self.apart.get_or_insert_default().received_before += 1;
         packet_id
     }
 

@@ -42,6 +42,11 @@ pub(super) struct Apart {
     reserved: usize,
     /// Sequences that were acknowledged before their turn to be sent again.
     pub(super) acknowledged: BTreeSet<u64>,
+    /// How many messages of the session's queue were received at QoS 2 that an earlier connection had sent.
+    pub(super) received_before: usize,
+    /// Sequences whose packet identifiers were in use a moment ago. That they are free may not be durable yet, and after a
+    /// crash the message would come again under another one. So they are renamed, which is durable behind it.
+    just_freed: BTreeSet<u64>,
     /// Where the search for the next free identifier begins.
     next: u64,
 }
@@ -94,7 +99,7 @@ impl Outbound {
     pub fn rename(&mut self, sequence: u64) -> Vec<(u64, u16)> {
         let mut renamed = Vec::new();
         for sequence in sequence..sequence + MAX_RENAMED {
-            if self.has_place(sequence) || !self.is_taken(packet_id(sequence)) || !self.has_identifiers() {
+            if self.has_place(sequence) || !self.needs_other_identifier(sequence) || !self.has_identifiers() {
                 break;
             }
             let packet_id = self.free_identifier();
@@ -124,6 +129,13 @@ impl Outbound {
         packet_id(next)
     }
 
+    /// Has the search for free packet identifiers begin behind this one.
+    pub(super) fn search_behind(&mut self, packet_id: u16) {
+        let behind = sequence_of(packet_id, self.next()).map_or(0, |sequence| sequence + 1);
+        let apart = self.apart.get_or_insert_default();
+        apart.next = apart.next.max(behind);
+    }
+
     pub(super) fn is_elsewhere(&self, packet_id: u16) -> bool {
         self.place(packet_id).is_some()
     }
@@ -136,6 +148,31 @@ impl Outbound {
         let slot = sequence_of(packet_id, self.base)
             .and_then(|sequence| self.slots.get(usize::try_from(sequence - self.base).ok()?));
         self.is_elsewhere(packet_id) || slot.is_some_and(|slot| *slot != Slot::Done)
+    }
+
+    /// Whether a message in the session's queue cannot have the packet identifier that follows from its sequence.
+    pub(super) fn needs_other_identifier(&self, sequence: u64) -> bool {
+        self.is_taken(packet_id(sequence))
+            || self.apart.as_ref().is_some_and(|apart| apart.just_freed.contains(&sequence))
+    }
+
+    /// Lets packet identifiers be used that were freed a moment ago, where no message can be renamed. Returns whether there
+    /// were any.
+    pub fn forget_freed(&mut self) -> bool {
+        self.apart.as_mut().is_some_and(|apart| !std::mem::take(&mut apart.just_freed).is_empty())
+    }
+
+    fn note_freed(&mut self, packet_id: u16) {
+        let next = self.next();
+        let soon =
+            sequence_of(packet_id, next).filter(|&sequence| sequence < next + (self.window as u64).min(DISTANCE / 2));
+        // One that may have been sent keeps the identifier that it had.
+        let soon = soon.filter(|&sequence| sequence >= self.sent_before);
+        let Some(apart) = &mut self.apart else { return };
+        while apart.just_freed.first().is_some_and(|&first| first < next) {
+            apart.just_freed.pop_first();
+        }
+        apart.just_freed.extend(soon);
     }
 
     /// The packet identifier of a message in the session's queue.
@@ -216,6 +253,7 @@ impl Outbound {
         match self.exchange(packet_id) {
             Some((owner, slot)) if *slot == expected => {
                 self.remove(packet_id);
+                self.note_freed(packet_id);
                 match owner {
                     Owner::Queue(sequence) => Acked::Complete(sequence),
                     Owner::Shared(message) => Acked::CompleteShared(message),

@@ -54,8 +54,19 @@ impl Outbound {
         };
         let Some(sequence) = sequence else { return false };
         self.put(packet_id, Place::Sent { owner: Owner::Queue(sequence), slot: Slot::Sent(qos), counts: false });
-        self.apart.get_or_insert_default().acknowledged.insert(sequence);
+        let apart = self.apart.get_or_insert_default();
+        apart.acknowledged.insert(sequence);
+        apart.received_before += usize::from(qos == QoS::ExactlyOnce);
         true
+    }
+
+    /// The window together with the messages of the session's queue that an earlier connection has brought the client, if
+    /// the one with this identifier is among them. They take no place here, but are in flight until PUBCOMP.
+    #[must_use]
+    pub fn window_beside(&self, packet_id: u16) -> Option<u16> {
+        let is_left = matches!(self.place(packet_id)?, Place::Sent { owner: Owner::Queue(_), counts: false, .. });
+        let window = self.window + self.apart.as_ref()?.received_before;
+        is_left.then(|| u16::try_from(window).unwrap_or(u16::MAX))
     }
 
     /// Whether a message with this identifier is still to come that the client may have. After a crash it may have more than

@@ -40,6 +40,8 @@ impl Outbound {
         let slot = if received { Slot::Released } else { Slot::Sent(qos) };
         self.put(packet_id, Place::Sent { owner: Owner::Shared(message), slot, counts: false });
         self.note_foreign(packet_id);
+        // The client may acknowledge it twice, which must not complete the next one.
+        self.search_behind(packet_id);
     }
 
     /// Whether an earlier connection was sent the message, and it is neither acknowledged nor sent again.

@@ -369,3 +369,26 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn an_identifier_that_was_freed_a_moment_ago_is_not_used_before_that_is_durable() {
+    let mut out = Outbound::new(5, 1, 0);
+    let (job, packet_id) = (SharedMessage { queue: (ShardId(0), SessionId(9)), sequence: 1 }, out.reserve_shared(0));
+    assert!(out.send_shared(packet_id, job, QoS::AtLeastOnce, false));
+    let sequence = sequence_of(packet_id, 1).unwrap();
+    out.skip_to(sequence);
+    assert_eq!(out.puback(packet_id), Acked::CompleteShared(job));
+    assert_eq!(out.offer(sequence, QoS::ExactlyOnce), Offer::Taken);
+    let renamed = out.rename(sequence);
+    assert_eq!(out.offer(sequence, QoS::ExactlyOnce), Offer::Publish { packet_id: renamed[0].1, dup: false });
+}
+
+#[test]
+fn a_message_that_is_received_before_it_comes_again_is_in_flight_beside_the_window() {
+    let mut out = Outbound::new(1, 1, 4);
+    out.keep_sent(2..4);
+    out.release_again(1);
+    assert_eq!((out.pubrec(3), out.window_beside(3)), (Acked::Received(3), Some(3)));
+    assert_eq!(out.offer(2, QoS::ExactlyOnce), Offer::Publish { packet_id: 2, dup: true });
+    assert_eq!((out.pubrec(2), out.window_beside(2)), (Acked::Received(2), None));
+}
