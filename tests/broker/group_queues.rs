@@ -1,6 +1,7 @@
 //! The queues of shared subscriptions: what was accepted reaches a member that may have it and can take it, in order.
 
 use crate::queues::{pour, texts};
+use crate::support::burst::publish_all;
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL, Packet};
 use crate::support::{Broker, Client, Connect, Publish, Read, V311, ms, processor_time, prop, secs, wait_until};
 use std::collections::HashMap;
@@ -386,4 +387,70 @@ fn qos_0_for_a_group_waits_only_behind_older_qos_0() {
     worker.expect_payload("1");
     worker.expect_payload("older");
     (0..2_000).for_each(|n| drop(worker.expect_payload(format!("newer {n}"))));
+}
+
+#[test]
+fn large_jobs_come_as_fast_as_a_member_reads_them() {
+    for (qos, waits) in [(0, true), (1, true), (2, true), (1, false)] {
+        let broker = Broker::with(&["limits.outbox_max=8MiB", "store.pending_size=64MiB"]);
+        member(&broker, "away");
+        let job = |number: usize| Publish::new("t/1", [number as u8].repeat(400_000));
+        let publish = || assert_eq!(publish_all(&mut broker.v5("p"), (0..100).map(job)), 0);
+        waits.then(publish);
+        let mut worker = broker.v5("worker");
+        worker.subscribe("$share/g/t/#", qos);
+        (!waits).then(publish);
+        (0..100).for_each(|number| assert!(worker.expect_publish().payload == job(number).payload, "QoS {qos}"));
+    }
+}
+
+#[test]
+fn jobs_are_dropped_when_the_one_member_goes_that_could_take_them() {
+    let broker = Broker::with(&["session.queue_messages=10", "session.transient_queue_messages=5"]);
+    let away = member(&broker, "away");
+    let mut small = Connect::v5("small").prop(prop::maximum_packet_size(200)).open(&broker);
+    small.subscribe("$share/g/t/#", 1);
+    let mut publisher = broker.v5("p");
+    (0..8).for_each(|_| assert_eq!(publisher.publish("t/1", [7; 300], 1), 0));
+    publisher.publish("t/1", "behind them", 1);
+    small.expect_payload("behind them");
+    away.clean(true).expiry(0).open(&broker).disconnect();
+    wait_until("there is room for new jobs", secs(10), || {
+        publisher.publish("t/1", "new", 1);
+        !texts(&mut small).is_empty()
+    });
+}
+
+#[test]
+fn the_groups_of_a_member_take_turns() {
+    let broker = Broker::start();
+    let mut worker = Connect::v5("worker").receive_maximum(1).manual().open(&broker);
+    worker.subscribe_many(&[("$share/g/a", 1), ("$share/g/b", 1)], &[]);
+    let mut publisher = broker.v5("p");
+    pour(&mut publisher, "a", 0..20);
+    pour(&mut publisher, "b", 0..20);
+    let topics: Vec<String> = (0..10)
+        .map(|_| {
+            let job = worker.expect_publish();
+            worker.ack(PUBACK, job.id);
+            job.topic
+        })
+        .collect();
+    assert!(topics.iter().filter(|topic| *topic == "b").count() >= 4, "{topics:?}");
+}
+
+#[test]
+fn members_that_are_away_leave_their_turns_to_all_others() {
+    let broker = Broker::start();
+    for number in 0..20 {
+        member(&broker, &format!("away-{number}"));
+    }
+    let mut workers = ["a", "b", "c"].map(|id| broker.v5(id));
+    workers.iter_mut().for_each(|worker| assert_eq!(worker.subscribe("$share/g/t/#", 1), 1));
+    let mut publisher = broker.v5("p");
+    for qos in [0, 1] {
+        (0..90).for_each(|_| assert_eq!(publisher.publish("t/1", "job", qos), 0));
+        let counts = workers.each_mut().map(|worker| texts(worker).len());
+        assert!(counts.iter().all(|count| (25..=35).contains(count)), "QoS {qos}: {counts:?}");
+    }
 }

@@ -152,3 +152,20 @@ fn slow_readers_share_properties_and_smaller_messages_too() {
     (0..200).for_each(|number| drop(slow[59].expect_payload(format!("{number:7000}"))));
     assert!(!broker.log().contains("it held most"), "nobody had to go");
 }
+
+#[test]
+fn of_uploads_that_are_too_many_together_one_arrives() {
+    let broker = Broker::with(&["limits.memory_high_watermark=128MiB"]);
+    let picture = Publish::new("t", vec![7; 8 << 20]).qos(1).id(1).encode(5);
+    let mut cameras: Vec<Client> = (0..20).map(|number| broker.v5(&format!("camera-{number}"))).collect();
+    for part in picture.chunks(256 << 10) {
+        cameras.retain_mut(|camera| camera.try_send(part));
+    }
+    let is_answered = |camera: &mut Client| {
+        matches!(
+            camera.read_packet(crate::support::secs(10)),
+            crate::support::Read::Packet(crate::support::Packet::Ack { .. })
+        )
+    };
+    assert!(cameras.len() < 20 && cameras.iter_mut().any(is_answered));
+}

@@ -306,3 +306,20 @@ fn a_half_sent_message_keeps_its_identifier_from_all_others() {
     reader.ack(PUBCOMP, first.id);
     reader.expect_nothing();
 }
+
+#[test]
+fn copies_that_a_subscription_lowers_to_qos_0_keep_the_limit_and_their_order() {
+    let broker =
+        Broker::with(&["session.queue_messages=10", "session.queue_overflow=refuse", "session.queue_qos0=true"]);
+    let connect = away(&broker, "reader", 0);
+    assert_eq!(pour(&mut broker.v5("p"), "t", 0..50).len(), 50, "QoS 0 is never refused");
+    assert_eq!(texts(&mut connect.open(&broker)).len(), 10);
+
+    let broker = Broker::with(&["session.queue_qos0=true"]);
+    let (connect, mut publisher) = (away(&broker, "reader", 0), broker.v5("p"));
+    let mut all: Vec<String> =
+        (0..6).flat_map(|part| pour(&mut publisher, "t", part * 500..part * 500 + 500)).collect();
+    let mut reader = connect.open(&broker);
+    all.extend(pour(&mut publisher, "t", 3_000..3_010));
+    assert!(texts(&mut reader) == all);
+}

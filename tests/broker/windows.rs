@@ -340,3 +340,22 @@ fn qos_0_waits_only_behind_older_qos_0() {
         worker.expect_payload("newer");
     }
 }
+
+#[test]
+fn a_stream_of_qos_0_that_is_too_fast_does_not_keep_other_messages_away() {
+    let broker = Broker::with(&["limits.outbox_high=64KiB"]);
+    let mut reader = Connect::v5("reader").persistent().receive_buffer(32 << 10).open(&broker);
+    reader.subscribe("#", 1);
+    let mut publisher = broker.v5("p");
+    // It stays behind by 8 MB, more than sockets take, and reads that much in a second or two.
+    for _ in 0..400 {
+        publisher.send_publish(Publish::new("video", [7; 20_000]));
+    }
+    publisher.publish("alarm", "fire", 1);
+    let begun = std::time::Instant::now();
+    while reader.expect_publish().topic == "video" {
+        assert!(begun.elapsed() < crate::support::secs(30), "the alarm has not come");
+        publisher.send_publish(Publish::new("video", [7; 20_000]));
+        std::thread::sleep(crate::support::ms(2));
+    }
+}

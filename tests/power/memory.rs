@@ -1,8 +1,8 @@
 //! A service with a limit on its memory, which the kernel enforces: what it has accepted under that limit it can open under it.
 
-use crate::support::burst::{absent_subscriber, publish_all};
+use crate::support::burst::{absent_subscriber, absent_subscribers, publish_all};
 use crate::support::service::{MemoryLimit, peak_mib};
-use crate::support::{Client, Connect, Publish, secs, wait_until};
+use crate::support::{Broker, Client, Connect, Packet, Publish, Will, prop, secs, wait_until};
 
 const LIMIT_MIB: u64 = 160;
 const SETTINGS: &[&str] = &["store.shards=1", "store.segment_size=64MiB"];
@@ -72,4 +72,102 @@ fn a_retained_message_in_many_queues_is_opened_again() {
     broker.terminate();
     let tables = broker.data().join("sled/db").metadata().unwrap().len();
     assert!(tables < (DEVICES * BYTES / 4) as u64, "the tables have {} MiB", tables >> 20);
+}
+
+/// Waits for a checkpoint of all that was stored, which a stop makes. The next start must fit too.
+fn survives(mut broker: Broker) {
+    assert!(broker.stop().success(), "it was killed");
+    broker.start_again();
+    broker.v5("new").ping();
+}
+
+#[test]
+fn one_write_to_a_topic_of_many_sessions_is_taken_in_steps() {
+    let limit = MemoryLimit::new("broadcast", LIMIT_MIB);
+    let broker = limit.start(SETTINGS);
+    absent_subscribers(&broker, 3_000, |_| "all".to_owned());
+    for (count, bytes) in [(60, 950), (500, 10)] {
+        assert_eq!(publish_all(&mut broker.v5("p"), (0..count).map(|_| Publish::new("all", vec![7; bytes]))), 0);
+    }
+    survives(broker);
+}
+
+#[test]
+fn a_queue_that_is_larger_than_the_memory_can_be_ended() {
+    let limit = MemoryLimit::new("ended", LIMIT_MIB);
+    let mut broker = limit.start(SETTINGS);
+    let long = absent_subscriber(&broker, "long", "t/#");
+    absent_subscriber(&broker, "other", "t/both");
+    let pair = |_| [Publish::new("t/own", [7; 9_000]), Publish::new("t/both", [7; 1_100])];
+    assert_eq!(publish_all(&mut broker.v5("p"), (0..18_000).flat_map(pair)), 0);
+    broker.restart();
+    long.clean(true).expiry(0).open(&broker).disconnect();
+    survives(broker);
+}
+
+#[test]
+fn retained_values_that_grow_are_refused_in_time() {
+    let limit = MemoryLimit::new("growing", LIMIT_MIB);
+    let broker = limit.start(SETTINGS);
+    let fill = |bytes: usize| {
+        let value = |number| Publish::new(&format!("t/{number}"), vec![7; bytes]).retain();
+        publish_all(&mut broker.v5("p"), (0..110_000).map(value))
+    };
+    assert_eq!(fill(2), 0);
+    assert!(fill(900) > 0);
+    assert_eq!(broker.v5("p").retain("t/109999", "1234", 1), 0, "a value of about the same size");
+    survives(broker);
+}
+
+#[test]
+fn filters_wills_and_aliases_are_refused_in_time() {
+    let long = |number: usize| format!("{number}/{}", "x".repeat(30_000));
+    let filters = |broker: &Broker| {
+        let mut client = Connect::v5("filters").persistent().open(broker);
+        (0..10_000).any(|number| client.subscribe(&long(number), 1) == 0x97)
+    };
+    let wills = |broker: &Broker| {
+        let connect =
+            |number| Connect::v5(&format!("{number}")).persistent().will(Will::new("w", long(number)).delay(300));
+        (0..10_000).any(|number| connect(number).open_any(broker).1 == 0x89)
+    };
+    let aliases = |broker: &Broker| {
+        let mut clients = Vec::new();
+        (0..200).any(|number| {
+            let mut client = broker.v5(&format!("{number}"));
+            let is_refused = (1..=64).any(|alias| {
+                client.send_publish(Publish::new(&long(alias.into()), "").qos(1).prop(prop::topic_alias(alias)));
+                matches!(client.recv(), Packet::Disconnect { code: 0x97, .. })
+            });
+            clients.push(client);
+            is_refused
+        })
+    };
+    for is_refused in [&filters as &dyn Fn(&Broker) -> bool, &wills, &aliases] {
+        let limit = MemoryLimit::new("lasting", LIMIT_MIB);
+        let broker = limit.start(SETTINGS);
+        assert!(is_refused(&broker));
+        survives(broker);
+    }
+}
+
+#[test]
+fn large_messages_leave_room_for_their_reader() {
+    let limit = MemoryLimit::new("large", LIMIT_MIB);
+    let broker = limit.start(SETTINGS);
+    let reader = absent_subscriber(&broker, "reader", "t");
+    assert_eq!(publish_all(&mut broker.v5("p"), (0..250).map(|_| Publish::new("t", vec![7; 1_000_000]))), 0);
+    wait_until("the reader is let in", secs(20), || reader.open_any(&broker).1 == 0);
+    survives(broker);
+}
+
+#[test]
+fn what_stays_in_memory_is_refused_while_old_clients_still_get_in() {
+    let limit = MemoryLimit::new("in-memory", LIMIT_MIB);
+    let broker = limit.start(&["store.durability=memory"]);
+    let reader = absent_subscriber(&broker, "reader", "t");
+    let mut publisher = broker.v5("p");
+    assert!((0..5_000).any(|_| publisher.publish("t", [7; 50_000], 1) == 0x97));
+    assert_eq!(Connect::v5("new").persistent().open_any(&broker).1, 0x89);
+    assert_eq!(reader.open(&broker).expect_publish().payload.len(), 50_000);
 }

@@ -75,3 +75,24 @@ fn a_disk_that_a_queue_has_filled_is_freed_by_its_reader() {
         reader.expect_publish();
     }
 }
+
+#[test]
+fn publishers_that_send_one_message_each_leave_as_much_space_as_one_that_stays() {
+    let free = [false, true].map(|reconnects| {
+        let (broker, _disk) = on_disk(128, &["session.queue_bytes=unlimited"]);
+        crate::support::burst::absent_subscriber(&broker, "reader", "t");
+        let mut publisher = broker.v5("p");
+        let mut is_taken = |time| {
+            if reconnects {
+                publisher = broker.v5("p");
+            }
+            publisher.send_publish(Publish::new("t", vec![3; 200_000]).qos(1));
+            publisher.read_packet(time) != Read::Timeout
+        };
+        assert!((0..1_000).any(|_| !is_taken(secs(3))), "more than fits");
+        assert!(!reconnects || (0..60).all(|_| !is_taken(ms(20))));
+        let space = rustix::fs::statvfs(broker.data()).unwrap();
+        (space.f_bavail * space.f_frsize) >> 20
+    });
+    assert!(free[1] >= free[0] / 2, "{free:?} MiB");
+}

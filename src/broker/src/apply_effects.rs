@@ -16,6 +16,7 @@ use nightjar_mqtt::{PacketType, ReasonCode, SubscriptionOptions};
 use nightjar_shard::{DropReason as StoreDrop, Effect, Entry, Holder, Op, PublicationId};
 use nightjar_store::EffectHandler;
 use nightjar_telemetry::escape;
+use std::collections::BTreeMap;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ pub(crate) struct EffectApplier {
     last: Option<(ShardId, SessionId, Arc<Subscriber>)>,
     done: Vec<(ShardId, Op)>,
     /// Shared subscriptions that have messages for members of this node.
-    waiting: Vec<Arc<LocalGroup>>,
+    waiting: BTreeMap<u64, Arc<LocalGroup>>,
     overflowed: HashSet<(ShardId, SessionId)>,
     /// How many messages were dropped from each queue, and why: noted once a batch, since others may hold that lock.
     lost: HashMap<(ShardId, SessionId, DropReason), u64>,
@@ -65,7 +66,7 @@ impl EffectApplier {
     }
 
     fn hand_out(&mut self, group: Option<Arc<LocalGroup>>) {
-        self.waiting.extend(group.filter(|group| !self.waiting.iter().any(|of| Arc::ptr_eq(of, group))));
+        self.waiting.extend(group.map(|group| (group.number, group)));
     }
 
     /// Sends PUBREL to the member that holds the message of a shared subscription.
@@ -259,7 +260,7 @@ impl EffectHandler for EffectApplier {
 
     fn applied(&mut self, _position: Position) {
         self.last = None;
-        std::mem::take(&mut self.waiting).iter().for_each(|group| groups::hand_out(&self.broker, group));
+        std::mem::take(&mut self.waiting).values().for_each(|group| groups::hand_out(&self.broker, group));
         for ((shard, session, reason), count) in std::mem::take(&mut self.lost) {
             if let Some(name) = self.queue_name(shard, session) {
                 self.broker.incidents.dropped_from_store(&name, reason, count, self.broker.clock.now());

@@ -313,11 +313,30 @@ impl Store {
     /// written.
     #[must_use]
     pub fn congested(&self) -> bool {
-        self.core.pending_bytes.load(Ordering::Relaxed) > self.core.config.pending_bytes
+        self.holds_too_much()
             || self.core.is_journal_too_large()
-            || self.core.is_overlay_too_large()
             || self.core.is_ahead_of_checkpoint()
             || !self.core.health.is_writable()
+    }
+
+    /// Whether it is congested so that not even one more message of each publisher fits, into memory or onto the disk.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.holds_too_much() || self.lacks_space()
+    }
+
+    /// Whether it is congested by its disk, which is nearly full or cannot be written.
+    #[must_use]
+    pub fn lacks_space(&self) -> bool {
+        !self.core.health.is_writable()
+            || self.core.is_ahead_of_checkpoint()
+            || (self.core.counters.checkpoint_held.load(Ordering::Relaxed) && self.congested())
+    }
+
+    /// Whether more waits in memory for the journal or for a checkpoint than may.
+    fn holds_too_much(&self) -> bool {
+        self.core.pending_bytes.load(Ordering::Relaxed) > self.core.config.pending_bytes
+            || self.core.is_overlay_too_large()
     }
 
     /// Free bytes on the disk of the data folder; `None` without a disk, or if the system does not say.

@@ -141,8 +141,21 @@ pub(super) fn check_connect(broker: &Broker, connect: &Connect, limits: &Limits)
         return Err(ConnectError::new(ReasonCode::ServerUnavailable, "the broker stops"));
     }
     // A bridge has no such limit, since it takes messages away.
-    if limits.memory_mark != u64::MAX && !overload::has_memory_for(broker, Lasting::Connection, CONNECTION_BYTES) {
+    let will = connect.will.as_ref().map_or(0, |will| will.topic.len() + will.properties.len() + will.payload.len());
+    // A large will may stay with its session, and must leave room for who would end that.
+    let what = if will > CONNECTION_BYTES { Lasting::RetainedTopic } else { Lasting::Connection };
+    if limits.memory_mark != u64::MAX && !overload::has_memory_for(broker, what, CONNECTION_BYTES + will) {
         return Err(ConnectError::new(ReasonCode::ServerBusy, "memory is above limits.memory_high_watermark"));
+    }
+    // Else sessions that are away would leave no room for their clients to come back.
+    let is_new =
+        || broker.store.lock(broker.store.shard_of(&connect.client_id)).session_by_client(&connect.client_id).is_none();
+    let stays = limits.memory_mark != u64::MAX && limits.expiry(connect) > 0;
+    if stays && !overload::has_memory_for(broker, Lasting::Subscription, 0) && is_new() {
+        return Err(ConnectError::new(
+            ReasonCode::ServerBusy,
+            "no new sessions: memory is near limits.memory_high_watermark",
+        ));
     }
     Ok(())
 }

@@ -110,6 +110,8 @@ pub(crate) struct Connection {
     yielded: bool,
     /// The connection is about to end: packets that are held back are handled at once.
     ending: bool,
+    /// There is no room for its last messages.
+    is_shedding: bool,
     /// All that follows from its end is done.
     finished: bool,
     /// A wait during which the client's packets are held back: it has published too much, or the store is behind.
@@ -252,6 +254,7 @@ impl Connection {
 
     /// Submits the ops of this read together, lines up its acknowledgements, and uses the room that it made.
     fn finish_read(&mut self) {
+        self.routes.keep_within(self.limits.memory_mark);
         if !self.results.is_empty()
             && let Some(position) = self.results.submit(&self.broker, &self.client, self.binding.as_ref())
         {
@@ -270,6 +273,7 @@ impl Connection {
             self.client.schedule(&mut state);
         }
         let needs_backlog = state.needs_backlog();
+        state.turn_groups();
         let groups: Vec<_> = state.groups().iter().filter(|group| group.has_waiting()).cloned().collect();
         drop(state);
         groups.iter().for_each(|group| groups::hand_out(&self.broker, group));

@@ -3,6 +3,8 @@
 use crate::access::{DeniedPublish, MayPublish};
 use crate::connection::Connection;
 use crate::disconnect::DisconnectCause;
+use crate::limits::overload::{self, Lasting};
+use crate::limits::reached::LimitReached;
 use crate::loops::{LoopVerdict, Sender};
 use crate::message::MessageView;
 use crate::outbound::client::CloseReason;
@@ -18,6 +20,9 @@ use nightjar_mqtt::{
 use nightjar_shard::Op;
 use std::sync::Arc;
 
+/// Memory is not asked for the alias of a topic up to this length.
+const SHORT_TOPIC: usize = 256;
+
 impl Connection {
     /// Handles one packet. Its results are collected and leave at the end of the read.
     pub(crate) fn handle(&mut self, frame: &Frame<'_>) -> Result<(), DisconnectCause> {
@@ -27,6 +32,12 @@ impl Connection {
         if frame.kind == PacketType::Publish {
             let publish = decode_publish(frame, self.client.version)?;
             return self.publish(&publish);
+        }
+        // The usual form of PUBACK, which is every second packet at QoS 1.
+        if let (PacketType::PubAck, 0, &[high, low]) = (frame.kind, frame.flags, frame.body)
+            && let packet_id @ 1.. = u16::from_be_bytes([high, low])
+        {
+            return self.acked(|state| state.out.puback(packet_id));
         }
         if frame.kind == PacketType::PingReq && frame.body.is_empty() {
             return self.pong();
@@ -209,6 +220,23 @@ impl Connection {
         Ok(())
     }
 
+    /// Whether the packet is a message that would add to the store.
+    pub(super) fn is_for_store(&mut self, frame: &Frame<'_>) -> bool {
+        if frame.kind != PacketType::Publish {
+            return false;
+        }
+        // What is wrong with it shows when it is handled.
+        let Ok(publish) = decode_publish(frame, self.client.version) else { return false };
+        // A deletion makes room. Below the disk's mark, what would be queued is refused.
+        let is_retained = publish.retain && !publish.payload.is_empty();
+        let is_queued = |route: Arc<Route>| {
+            (publish.qos > QoS::AtMostOnce || route.queue_qos0)
+                && (route.has_queues() || route.group_queues.iter().any(Option::is_some))
+        };
+        let is_refused = publish.qos > QoS::AtMostOnce && self.broker.pressure.disk();
+        is_retained || (!is_refused && self.resolve(&publish).is_ok_and(is_queued))
+    }
+
     /// The route of the message's topic, by name or by alias.
     fn resolve(&mut self, publish: &PublishRef<'_>) -> Result<Arc<Route>, DisconnectCause> {
         let Some(alias) = publish.properties.topic_alias else { return self.route_of(publish.topic) };
@@ -217,6 +245,10 @@ impl Connection {
             return self.route_of(topic.as_bytes());
         }
         let route = self.route_of(publish.topic)?;
+        let bytes = publish.topic.len();
+        if bytes > SHORT_TOPIC && !overload::has_memory_for(&self.broker, Lasting::Subscription, bytes) {
+            return Err(DisconnectCause::LimitReached(LimitReached::Memory));
+        }
         self.inbound.set_alias(alias, &route.topic)?;
         Ok(route)
     }
@@ -439,7 +471,15 @@ impl Connection {
             _ => {}
         }
         self.client.schedule(&mut state);
+        let window = state.out.window_beside(packet_id).filter(|_| matches!(acked, Acked::Received(_)));
         drop(state);
+        if let (Some(window), Some(binding)) = (window, self.binding)
+            && self.broker.cluster.has_group_queues()
+        {
+            // Else what is sent in its place would seem to wait, and a full queue could drop it.
+            let (client_id, epoch) = (Arc::clone(&self.client.client_id), binding.epoch);
+            self.results.ops.push((binding.shard, Op::SetWindow { client_id, epoch, window }));
+        }
         self.record_ack(acked)
     }
 

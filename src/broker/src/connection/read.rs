@@ -6,7 +6,9 @@
 
 use crate::connection::{Connection, unfinished};
 use crate::disconnect::DisconnectCause;
+use crate::limits::overload::Lasting;
 use crate::limits::quotas::Throttle;
+use crate::limits::reached::LimitReached;
 use crate::limits::{Limits, overload};
 use crate::outbound::client::CloseReason;
 use crate::stats;
@@ -26,6 +28,8 @@ const READ_BUFFER: usize = 64 * 1024;
 const READS_PER_PASS: usize = 4;
 /// Packets of one read after which other connections go first: a read can hold very many small ones.
 const PACKETS_PER_PASS: u64 = 1000;
+/// Bytes of operations that are submitted before the rest of their read is handled: a short message can be for many thousand queues.
+const OP_BYTES_PER_PASS: usize = 1 << 20;
 /// How long a publisher of durable messages is held back while the store is behind.
 const CONGESTION_PAUSE: Duration = Duration::from_millis(5);
 /// Bytes held back from which on a client is not read.
@@ -218,8 +222,8 @@ impl Connection {
         self.results.now = self.broker.clock.now();
         let (version, max_packet) = (self.client.version, self.limits.max_packet);
         let is_resuming = self.broker.cluster.is_resuming();
-        let mut taken = 0;
-        let mut packets = 0;
+        let (mut taken, mut packets, mut op_bytes) = (0, 0, 0);
+        let mut is_store_full = self.broker.store.is_full();
         let result = loop {
             match frame::peek(&input[taken..], max_packet, version) {
                 Ok(None) => break Ok(()),
@@ -227,10 +231,26 @@ impl Connection {
                     if self.waits_for_quorum(&frame, is_resuming) {
                         break Ok(());
                     }
+                    if is_store_full && self.is_for_store(&frame) {
+                        if self.waits_for_store() {
+                            break Ok(());
+                        }
+                        is_store_full = false;
+                    }
                     taken += frame.size;
                     packets += 1;
+                    if self.is_shedding && frame.kind == PacketType::Publish {
+                        LimitReached::Memory.count_message();
+                        continue;
+                    }
+                    let ops = self.results.ops.len();
                     if let Err(end) = self.handle(&frame).and_then(|()| self.throttle()) {
                         break Err(end);
+                    }
+                    op_bytes += self.results.ops.iter().skip(ops).map(|(_, op)| op.weight()).sum::<usize>();
+                    if op_bytes > OP_BYTES_PER_PASS {
+                        self.finish_read();
+                        (op_bytes, is_store_full) = (0, self.broker.store.is_full());
                     }
                     if self.pause.is_some() {
                         break Ok(());
@@ -319,6 +339,22 @@ impl Connection {
         }
         self.pause = Some(Box::pin(task::sleep(Duration::from_millis(wait))));
         Ok(())
+    }
+
+    /// Holds a message back that would add to a full store, be it the first of its connection. Returns true if it has to wait.
+    /// A connection that ends cannot wait: where disk or memory are short, it loses its last messages, none of which was
+    /// acknowledged.
+    #[cold]
+    fn waits_for_store(&mut self) -> bool {
+        if self.ending {
+            overload::check_memory(&self.broker);
+            self.is_shedding |=
+                self.broker.store.lacks_space() || !overload::has_memory_for(&self.broker, Lasting::RetainedTopic, 0);
+            return false;
+        }
+        self.store_backpressure = true;
+        self.pause = Some(Box::pin(task::sleep(CONGESTION_PAUSE)));
+        true
     }
 
     /// Holds a client back while this node may not acknowledge, which mostly lasts until the cluster has a new leader.

@@ -105,8 +105,11 @@ impl ReadResults {
         let mut state = client.lock();
         let position = match waiter {
             // No answer tells the client that these are stored: after a crash it gets the messages again. One that is
-            // behind must not run far ahead of what the store knows to be in flight.
-            None if !state.lagging && are_removals(&self.ops) => Some(store.submit_deferred(&mut self.ops)),
+            // behind must not run far ahead of what the store knows to be in flight, and no publisher is to be refused for a
+            // place that is free.
+            None if !state.lagging && are_removals(&self.ops) && !broker.limits.load().may_refuse() => {
+                Some(store.submit_deferred(&mut self.ops))
+            }
             waiter if !self.ops.is_empty() => Some(store.submit(&mut self.ops, waiter)),
             Some(waiter) => Some(store.barrier(waiter)),
             None => None,

@@ -83,6 +83,7 @@ impl Connection {
             yield_next: false,
             yielded: false,
             ending: false,
+            is_shedding: false,
             finished: false,
             partial: rest,
             unfinished: UnfinishedPacket::default(),

@@ -1,5 +1,6 @@
 //! The memory of packets of connected clients that have arrived in part. It has one limit together, since nobody knows yet
-//! whether they are worth it. Who has held most for longest is disconnected, not who happens to come last.
+//! whether they are worth it. Who has held most for longest is disconnected, not who happens to come last. The
+//! one that has come furthest and goes on is spared: else uploads of the same pace would all be cut just before their end.
 
 use crate::Broker;
 use crate::outbound::client::{ClientHandle, CloseReason};
@@ -14,6 +15,8 @@ use std::sync::{Arc, Weak};
 const PART: u64 = 4;
 /// When it is too much, this part of the limit is made free, so that not every read has to look for somebody.
 const ROOM: u64 = 8;
+/// A packet goes on if it has grown within so many milliseconds.
+const GOES_ON_MS: u64 = 1_000;
 /// What holds less is not counted.
 const SMALL_PACKET: usize = 4 * 1024;
 
@@ -32,6 +35,8 @@ struct Holder {
     bytes: AtomicU64,
     /// When its packet began.
     since: AtomicU64,
+    /// When it last grew.
+    grown: AtomicU64,
     /// A cycle, which [`UnfinishedPacket`] breaks when it is dropped.
     all: Arc<UnfinishedPackets>,
 }
@@ -69,13 +74,15 @@ pub(super) fn note(broker: &Broker, packet: &mut UnfinishedPacket, client: &Arc<
     }
     let all = &broker.unfinished;
     let holder = packet.0.get_or_insert_with(|| {
-        let (id, client, (bytes, since)) = (client.id, Arc::downgrade(client), Default::default());
-        let holder = Arc::new(Holder { id, client, bytes, since, all: Arc::clone(all) });
+        let (id, client, (bytes, since, grown)) = (client.id, Arc::downgrade(client), Default::default());
+        let holder = Arc::new(Holder { id, client, bytes, since, grown, all: Arc::clone(all) });
         all.holders.lock().insert(id, Arc::clone(&holder));
         holder
     });
+    let now = broker.clock.tick();
+    holder.grown.store(now.0, Ordering::Relaxed);
     if bytes > 0 && (before == 0 || bytes < before) {
-        holder.since.store(broker.clock.tick().0, Ordering::Relaxed);
+        holder.since.store(now.0, Ordering::Relaxed);
     }
     if holder.set(bytes) > broker.limits.load().memory_mark / PART && bytes > before {
         end_largest(broker);
@@ -92,6 +99,10 @@ fn end_largest(broker: &Broker) {
     if total <= limit {
         return;
     }
+    let goes_on = |holder: &Holder| now.since(Tick(holder.grown.load(Ordering::Relaxed))) < GOES_ON_MS;
+    let may_finish = held.iter().filter(|(bytes, holder)| *bytes <= limit / 2 && goes_on(holder));
+    let spared = may_finish.max_by_key(|(bytes, _)| *bytes).map(|(_, holder)| holder.id);
+    held.retain(|(_, holder)| Some(holder.id) != spared);
     let age = |holder: &Holder| now.since(Tick(holder.since.load(Ordering::Relaxed))) + 1;
     held.sort_by_cached_key(|(bytes, holder)| Reverse(bytes.saturating_mul(age(holder))));
     for (bytes, holder) in held {

@@ -55,13 +55,13 @@ pub(crate) fn to_subscriber(
                 client.close_now();
             }
         }
-        queue_for(broker, source, subscriber, session, DeliveryOptions { qos, retain, identifiers, share }, queued);
+        queue_for(broker, source, receiver, session, DeliveryOptions { qos, retain, identifiers, share }, queued);
         return true;
     }
     if queued.queue_qos0 && queued.reservation_token != 0 && waits_for_older(broker, subscriber) {
         if let Some(session) = subscriber.session {
             let options = DeliveryOptions { qos, retain, identifiers, share };
-            queue_for(broker, source, subscriber, session, options, queued);
+            queue_for(broker, source, receiver, session, options, queued);
         }
         return true;
     }
@@ -80,7 +80,7 @@ pub(crate) fn to_subscriber(
             || subscriber.bridge_queue_policy().is_some_and(BridgeQueuePolicy::keeps_qos0);
         if let (Some(session), true) = (subscriber.session, keeps) {
             let options = DeliveryOptions { qos, retain, identifiers, share };
-            queue_for(broker, source, subscriber, session, options, queued);
+            queue_for(broker, source, receiver, session, options, queued);
             return true;
         }
         return false;
@@ -100,12 +100,12 @@ pub(crate) fn to_subscriber(
 fn queue_for(
     broker: &Broker,
     source: &MessageView<'_>,
-    subscriber: &Subscriber,
+    receiver: &Recipient<Arc<Subscriber>>,
     session: (ShardId, SessionId),
     options: DeliveryOptions<'_>,
     queued: &mut QueuedDeliveries,
 ) {
-    let asked_before = source.qos > QoS::AtMostOnce && !source.skip_full_queues;
+    let (subscriber, asked_before) = (&receiver.handle, queued.was_admitted && receiver.qos > QoS::AtMostOnce);
     if queued.reservation_token == 0 || asked_before || {
         let (place, identifiers) = (QueueKey::Session(session.1), options.identifiers.len());
         reserve_one(broker, source, session.0, &place, subscriber.as_queue_owner(), identifiers)

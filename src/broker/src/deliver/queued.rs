@@ -21,6 +21,8 @@ pub(crate) struct QueuedDeliveries {
     pub(crate) forward_targets: ForwardTargets,
     /// The token under which places were reserved for it; 0 if none were.
     pub(crate) reservation_token: u64,
+    /// Whether admission has reserved the places of copies that have QoS 1 or 2 by their subscriptions.
+    pub(crate) was_admitted: bool,
     shards: Vec<(ShardId, Vec<Target>)>,
     groups: Vec<(ShardId, GroupTarget)>,
     /// Recipients that keep the message only until the given time.

@@ -89,7 +89,7 @@ pub(crate) fn offer(
         return (target, None);
     }
     // Older messages of this publisher are on their way to the queue, so this one goes there too.
-    let is_behind = source.queued_jobs.contains(&group.share);
+    let is_behind = source.queued_jobs.binary_search(&group.share).is_ok();
     for asked in 0..if is_behind { 0 } else { members.len().min(MAX_MEMBERS_TRIED) } {
         let member = &members[start.wrapping_add(asked) % members.len()];
         let current = member.handle.client();
@@ -107,10 +107,20 @@ pub(crate) fn offer(
             continue;
         }
         let holder = reserve_for(broker, number, member, client.id, &mut state, source.qos);
+        state.expect(source.parts().payload.len());
         target.holder = Some(holder);
+        pass_turns(group, asked);
         return (target, Some((Arc::clone(client), holder.packet_id)));
     }
     (target, None)
+}
+
+/// So many members were passed over. Their turns do not all go to the one behind them.
+#[inline]
+fn pass_turns(group: &GroupMembers, passed: usize) {
+    if passed > 0 {
+        group.next_member.fetch_add(passed, Ordering::Relaxed);
+    }
 }
 
 /// Makes a member with room the holder of a message of the group with `number`, which was published at `qos`.
@@ -207,7 +217,10 @@ pub(crate) fn deliver_to_member(
     let mut unfit = Vec::new();
     for (asked, member) in in_turn.enumerate() {
         match offer_to(broker, source, member, &group.share, by_reference, queued) {
-            Readiness::Ready => return true,
+            Readiness::Ready => {
+                pass_turns(group, asked);
+                return true;
+            }
             Readiness::Absent => absent.push(member),
             Readiness::Busy => busy.push(member),
             Readiness::Unfit => unfit.push(member),
@@ -396,7 +409,12 @@ pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session:
             let end = store.read_queue(tables, session, from, PAGE_ENTRIES, PAGE_BYTES, &mut page)?;
             Ok((page, end, store.session(session).map_or(0, Session::next_sequence)))
         });
-        let Ok((page, end, next)) = read.await else { return };
+        let (page, end, next) = match read.await {
+            Ok(read) => read,
+            Err(error) => {
+                return tracing::error!(%error, "the jobs in a session's queue cannot be read for other members");
+            }
+        };
         let now = broker.clock.now();
         let mut ops = Vec::new();
         let mut moved = Vec::new();

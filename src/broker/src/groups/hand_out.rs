@@ -20,7 +20,7 @@ use nightjar_shard::{Entry, Op, Session};
 use std::cell::Cell;
 use std::sync::Arc;
 
-/// Entries and bytes that are read together, and entries that are handed out together.
+/// Entries and bytes that are read together, and handed out together.
 const PAGE_ENTRIES: usize = 256;
 const PAGE_BYTES: usize = 1 << 20;
 /// Messages that no ready member may have, before others go first. The search goes on behind them.
@@ -98,7 +98,7 @@ pub(crate) fn hand_out_from_disk(broker: &Broker, group: &Arc<LocalGroup>) {
 fn waits_in_store(broker: &Broker, group: &LocalGroup, members: &GroupMembers) -> bool {
     let has_queues = broker.cluster.has_group_queues();
     let mut round = group.round.lock();
-    let has_persistent = has_queues && round.has_persistent(members);
+    let has_persistent = round.has_persistent(members) && has_queues;
     let in_store = has_persistent || {
         let shard = broker.store.lock(group.shard);
         let has_queue = has_queues && shard.group(&group.share).is_some();
@@ -122,7 +122,8 @@ fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMemb
         return;
     }
     let mut round = group.round.lock();
-    let (is_large, mut last) = (Cell::new(false), None);
+    // Where the first member began to look that has found a message too large.
+    let (large_from, mut last) = (Cell::new(u64::MAX), None);
     while !kept.is_empty()
         && let Some(candidate) = round.roster.behind(last)
     {
@@ -137,7 +138,9 @@ fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMemb
         while has_room {
             let may_have = |message: &Arc<Message>| {
                 let fits = fits(&state, member, message);
-                is_large.set(is_large.get() || !fits);
+                if !fits {
+                    large_from.set(large_from.get().min(candidate.next));
+                }
                 fits && state.may_have(message)
             };
             let Some(waiting) = kept.take_from(&mut next, may_have) else { break };
@@ -164,10 +167,9 @@ fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMemb
         round.progress.is_served |= is_served;
         client.schedule(&mut state);
     }
-    // Each message is passed once by a member, so this is rare.
-    while is_large.get()
-        && let Some(waiting) = kept.take_from(&mut 0, |message| is_too_large_for_all(broker, members, message))
-    {
+    let mut next = large_from.get();
+    round.has_passed_large |= next != u64::MAX;
+    while let Some(waiting) = kept.take_from(&mut next, |message| is_too_large_for_all(broker, members, message)) {
         broker.incidents.dropped_for_share(&group.share, DropReason::TooLarge, waiting.message.topic_bytes());
     }
     if kept.is_empty() {
@@ -244,6 +246,7 @@ fn reserve_found(
                 break;
             }
             let holder = reserve_for(broker, group.number, member, client.id, &mut state, entry.qos);
+            state.expect(entry.message.payload().len());
             let maybe_sent = entry.sequence < first_unsent;
             reserved.push(HeldMessage { queue, holder, entry, begun: false, maybe_sent });
         }
@@ -268,19 +271,21 @@ fn find_messages(
 ) -> Search {
     let wanted = ready.iter().map(|member| member.room).sum::<usize>().min(PAGE_ENTRIES);
     let (mut given, mut passed, mut turn, mut queue) = (0, 0, 0, SessionId(0));
+    let mut bytes = 0;
     let mut from = ready.iter().map(|member| member.next).min().unwrap_or(0);
     loop {
         let mut page = Vec::new();
         let read = broker.store.read(group.shard, |shard, tables| {
             page.clear();
-            let waiting = shard.group(&group.share).and_then(|queue| Some((queue, queue.oldest_waiting()?)));
-            let Some((waiting, oldest)) = waiting else {
+            let Some(waiting) = shard.group(&group.share).filter(|queue| queue.oldest_waiting().is_some()) else {
                 // Under the lock, so that a message that is queued from here on sets the mark again.
                 group.note_none(Waiting::Store);
                 return Ok(Err(Search::Done { queue, has_passed: false }));
             };
             queue = waiting.id();
-            let from = from.max(oldest);
+            let Some(from) = waiting.unheld_from(from) else {
+                return Ok(Err(Search::Done { queue, has_passed: passed > 0 }));
+            };
             let most = if passed == 0 { wanted - given } else { PAGE_ENTRIES };
             let end = if may_read_disk {
                 shard.read_queue(tables, queue, from, most, PAGE_BYTES, &mut page)?
@@ -316,6 +321,7 @@ fn find_messages(
             });
             ready.iter_mut().filter(|of| of.has_room()).for_each(|of| of.next = of.next.max(entry.sequence + 1));
             if let Some(at) = taker {
+                bytes += entry.message.size();
                 ready[at % count].entries.push(entry);
                 turn = at % count + 1;
                 given += 1;
@@ -324,9 +330,11 @@ fn find_messages(
                 if is_too_large && is_too_large_for_all(broker, members, &entry.message) {
                     broker.incidents.dropped_for_share(&group.share, DropReason::TooLarge, entry.message.topic_bytes());
                     ops.push((group.shard, Op::RemoveEntries { session: queue, sequences: vec![entry.sequence] }));
+                } else if is_too_large {
+                    group.round.lock().has_passed_large = true;
                 }
             }
-            if given == wanted {
+            if given == wanted || bytes >= PAGE_BYTES {
                 return Search::Done { queue, has_passed: passed > 0 };
             }
         }
@@ -359,8 +367,11 @@ fn connection_of<'a>(members: &'a GroupMembers, candidate: &Candidate) -> Option
 /// Whether a member can take a message now. One whose window is full is not asked again until it has room.
 fn is_ready(roster: &mut Roster, member: &Member, client: &ClientHandle, state: &mut SendState) -> bool {
     let is_ready = state.readiness_for(member.qos) == Readiness::Ready;
-    if !is_ready && member.qos > QoS::AtMostOnce && state.mark_if_full() {
-        roster.note_full(client.id);
+    if !is_ready {
+        state.mark_if_slow();
+        if member.qos > QoS::AtMostOnce && state.mark_if_full() {
+            roster.note_full(client.id);
+        }
     }
     is_ready
 }

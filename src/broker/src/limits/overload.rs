@@ -138,14 +138,15 @@ pub(crate) fn check_memory(broker: &Broker) {
     broker.pressure.taken.store(0, Ordering::Relaxed);
     let (mark, (resident, _)) = (broker.limits.load().memory_mark, memory::resident_bytes());
     // Far above the mark, as below it, what was freed makes no difference.
-    let matters = resident > Lasting::RetainedTopic.mark(mark) && resident <= mark.saturating_add(mark / FREED_PART);
-    let used = resident.saturating_sub(if matters {
-        broker.pressure.freed_bytes(&broker.clock).min(mark / FREED_PART)
-    } else {
-        0
-    });
+    let is_near = resident > Lasting::RetainedTopic.mark(mark);
+    let is_reused = is_near && memory::has_one_pool();
+    let matters = is_reused || (is_near && resident <= mark.saturating_add(mark / FREED_PART));
+    let freed = if matters { broker.pressure.freed_bytes(&broker.clock) } else { 0 };
     for what in [Lasting::RetainedTopic, Lasting::Subscription, Lasting::Connection] {
-        let is_above = used > what.mark(mark);
+        // A connection fits into any gap. Else nobody would get in after some large messages, though they are long gone.
+        let fits = is_reused && matches!(what, Lasting::Connection);
+        let is_above =
+            resident.saturating_sub(if fits { freed } else { freed.min(mark / FREED_PART) }) > what.mark(mark);
         if broker.pressure.memory[what as usize].swap(is_above, Ordering::Relaxed) == is_above {
             continue;
         }

@@ -201,6 +201,8 @@ impl ClientHandle {
     pub(crate) fn cancel_shared(self: &Arc<Self>, packet_id: u16) {
         let mut state = self.lock();
         state.out.cancel_shared(packet_id);
+        // Its size is not known here. Too little costs no more than a burst.
+        state.expect_less(usize::MAX);
         self.schedule(&mut state);
     }
 
@@ -346,6 +348,12 @@ impl ClientHandle {
             }
         }
         state.note_read();
+        if state.take_slow_mark() {
+            state
+                .groups()
+                .iter()
+                .for_each(|group| crate::outbound::lanes::request_returned(&self.backlog_reader, group));
+        }
         if !state.outbox.is_empty() {
             self.schedule(&mut state);
         } else if state.needs_backlog() {

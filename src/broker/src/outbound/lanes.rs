@@ -134,7 +134,7 @@ pub(crate) fn request_group(backlog_reader: &BacklogReader, group: &Arc<LocalGro
     backlog_reader.push(Lane::Disk, Waiting::Group(Arc::clone(group)));
 }
 
-/// Queues a group, so that messages that came back are handed out: once for all that come back at a time.
+/// Queues a group, so that its messages are handed out: some came back, or a member has caught up. Once for all at a time.
 pub(crate) fn request_returned(backlog_reader: &BacklogReader, group: &Arc<LocalGroup>) {
     if group.set_requested(true) {
         backlog_reader.push(Lane::Memory, Waiting::Returned(Arc::clone(group)));

@@ -16,8 +16,11 @@ use crate::{Broker, groups};
 use nightjar_base::ShardId;
 use nightjar_mqtt::{Message, QoS};
 use nightjar_shard::{GroupTarget, Overflow, QueueKey, QueueOwner};
-use nightjar_store::Full;
+use nightjar_store::{Durability, Full};
 use std::sync::Arc;
+
+/// Roughly the memory of an entry of a queue that stays there.
+const ENTRY_BYTES: usize = 64;
 
 /// The places that were reserved for a message.
 #[derive(Default)]
@@ -48,7 +51,12 @@ impl Admitted {
 #[inline]
 pub(crate) fn admit(broker: &Broker, source: &MessageView<'_>, route: &Route) -> Result<Admitted, LimitReached> {
     // Most messages need neither a place nor a member.
-    let is_plain = || route.plan().groups.is_empty() && !route.may_refuse && !broker.pressure.disk();
+    let is_plain = || {
+        route.plan().groups.is_empty()
+            && !route.may_refuse
+            && !broker.pressure.disk()
+            && !stays_in_memory(broker, source)
+    };
     if source.qos == QoS::AtMostOnce || is_plain() {
         return Ok(Admitted::default());
     }
@@ -79,12 +87,25 @@ fn was_accepted(broker: &Broker, source: &MessageView<'_>) -> bool {
     })
 }
 
+/// Whether a checkpoint leaves more of it in memory than two bytes for each queue.
+#[inline]
+fn stays_in_memory(broker: &Broker, source: &MessageView<'_>) -> bool {
+    source.expires().is_some() || broker.store.durability() == Durability::Memory
+}
+
 fn try_admit(broker: &Broker, source: &MessageView<'_>, route: &Route) -> Result<Admitted, LimitReached> {
     if was_accepted(broker, source) {
         return Ok(find_members(broker, source, route));
     }
     if broker.pressure.disk() && source.qos > QoS::AtMostOnce && route.has_queues() && !source.skip_full_queues {
         return Err(LimitReached::Disk);
+    }
+    let is_queued = || source.qos > QoS::AtMostOnce && !source.skip_full_queues && route.has_queues();
+    if stays_in_memory(broker, source) && is_queued() {
+        let bytes = source.parts().payload.len() + route.receivers() * ENTRY_BYTES;
+        if !overload::has_memory_for(broker, Lasting::Subscription, bytes) {
+            return Err(LimitReached::Memory);
+        }
     }
     let mut admitted = find_members(broker, source, route);
     if route.may_refuse
@@ -174,7 +195,7 @@ pub(crate) fn withdraw(broker: &Broker, admitted: Admitted) {
 /// Reserves room for a message that will be its topic's retained one. The caller must submit it then.
 ///
 /// # Errors
-/// When a limit forbids it. A message that replaces a larger one, or removes it, is always accepted.
+/// When a limit forbids it. A message that removes the retained one is always accepted.
 pub(crate) fn admit_retained(broker: &Broker, source: &MessageView<'_>) -> Result<(), LimitReached> {
     if was_accepted(broker, source) {
         return Ok(());
@@ -186,11 +207,14 @@ fn try_admit_retained(broker: &Broker, message: &Message) -> Result<(), LimitRea
     let most = broker.limits.load().total();
     let (memory, disk) =
         (!overload::has_memory_for(broker, Lasting::RetainedTopic, message.size()), broker.pressure.disk());
-    if (memory || disk)
-        && !message.payload().is_empty()
-        && !broker.store.lock(broker.store.shard_of(message.topic())).has_retained(message.topic())
-    {
-        return Err(if memory { LimitReached::Memory } else { LimitReached::Disk });
+    if (memory || disk) && !message.payload().is_empty() {
+        let shard = broker.store.lock(broker.store.shard_of(message.topic()));
+        if memory && shard.grows_retained(message) {
+            return Err(LimitReached::Memory);
+        }
+        if disk && !shard.has_retained(message.topic()) {
+            return Err(LimitReached::Disk);
+        }
     }
     let is_limited = most.retained != u64::MAX || most.retained_bytes != u64::MAX;
     if is_limited && broker.store.reserve_retained(message, &most).is_err() && !is_presence(message.topic()) {

@@ -106,8 +106,12 @@ pub(crate) fn deliver_admitted(
     }
     let mut queued = QueuedDeliveries::at(now);
     (queued.queue_qos0, queued.skip_live) = (route.queue_qos0, !is_live_only(broker, source));
-    let reserves_one_by_one = (route.may_refuse && source.skip_full_queues)
-        || (route.may_reserve && route.queue_qos0 && source.qos == QoS::AtMostOnce);
+    queued.was_admitted = route.may_refuse && source.qos > QoS::AtMostOnce && !source.skip_full_queues;
+    // A copy of QoS 0 is never refused. If it is queued it needs a place all the same, and later ones must follow it.
+    let may_queue_qos0 = route.may_reserve
+        && (route.queue_qos0 || route.may_refuse)
+        && (source.qos == QoS::AtMostOnce || route.has_session_at_qos0());
+    let reserves_one_by_one = (route.may_refuse && source.skip_full_queues) || may_queue_qos0;
     if admitted.is_reserved() || reserves_one_by_one {
         queued.reservation_token = broker.store.reservation_token();
     }
@@ -116,8 +120,10 @@ pub(crate) fn deliver_admitted(
         deliver::to_subscriber(broker, source, receiver, None, by_reference, &mut queued);
     }
     let mut taken = !route.plan.receivers.is_empty() || !admitted.groups.is_empty();
+    // They are in the order of the plan.
+    let mut with_queues = admitted.groups.iter().peekable();
     for group in &route.plan.groups {
-        if admitted.groups.iter().any(|(_, target)| target.share == group.share) {
+        if with_queues.next_if(|(_, target)| target.share == group.share).is_some() {
             continue;
         }
         let remote_members = route.remote_routes.as_ref().map_or(&[][..], |routes| routes.group(&group.share));
@@ -125,7 +131,7 @@ pub(crate) fn deliver_admitted(
     }
     for (shard, target) in admitted.groups {
         let place = || QueueKey::Group(Arc::clone(&target.share));
-        let has_room = !(reserves_one_by_one && target.holder.is_none())
+        let has_room = !(reserves_one_by_one && !queued.was_admitted && target.holder.is_none())
             || deliver::reserve_one(broker, source, shard, &place(), QueueOwner::Group(target.limits), 0);
         if has_room {
             queued.add_group(shard, target);

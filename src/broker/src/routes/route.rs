@@ -4,12 +4,14 @@ use crate::access::MayPublish;
 use crate::cluster::api::ClusterRoutes;
 use crate::outbound::subscriber::Subscriber;
 use crate::topics::Publisher as Source;
+use nightjar_mqtt::QoS;
 use nightjar_router::{Recipient, Recipients};
 use nightjar_shard::QueueLimits;
 use std::borrow::Borrow;
 use std::collections::HashSet;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The number of routes that one connection caches, and of their recipients. Beyond it the cache is cleared.
 const CACHED_ROUTES: usize = 1024;
@@ -18,6 +20,13 @@ const CACHED_RECEIVERS: u32 = 16_384;
 
 /// Bytes of topics that a connection's routes may hold.
 const CACHED_TOPICS: u32 = 256 * 1024;
+
+/// The caches of all connections may take this part of the memory mark, besides so many bytes each.
+const MEMORY_SHARE: u64 = 16;
+const UNCOUNTED: usize = 2048;
+
+/// The bytes of all caches that count.
+static CACHED: AtomicU64 = AtomicU64::new(0);
 
 /// A topic and its recipients.
 pub(crate) struct Route {
@@ -66,6 +75,11 @@ impl Route {
             || self.plan.groups.iter().any(|group| group.members.iter().any(has_session))
     }
 
+    /// Whether a persistent session has subscribed with QoS 0.
+    pub(crate) fn has_session_at_qos0(&self) -> bool {
+        self.plan.receivers.iter().any(|receiver| receiver.qos == QoS::AtMostOnce && receiver.handle.session.is_some())
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.plan.is_empty() && self.remote_routes.is_none()
     }
@@ -80,6 +94,8 @@ pub(crate) struct RouteCache {
     receivers: u32,
     /// Bytes of their topics.
     topics: u32,
+    /// Its part of [`CACHED`].
+    counted: u64,
     /// Only for a publisher with several topics.
     #[allow(clippy::box_collection, reason = "seldom there")]
     routes: Option<Box<HashSet<ByTopic, foldhash::fast::RandomState>>>,
@@ -108,7 +124,36 @@ impl PartialEq for ByTopic {
 
 impl Eq for ByTopic {}
 
+impl Drop for RouteCache {
+    fn drop(&mut self) {
+        self.count(0);
+    }
+}
+
 impl RouteCache {
+    /// Forgets the routes if all caches together are too large. Each publisher has its own copy of a topic's recipients.
+    #[inline]
+    pub(crate) fn keep_within(&mut self, memory_mark: u64) {
+        let bytes = self.receivers as usize * size_of::<Recipient<Arc<Subscriber>>>()
+            + self.topics as usize
+            + self.routes.as_ref().map_or(0, |routes| routes.len() * size_of::<Route>());
+        let bytes = bytes.saturating_sub(UNCOUNTED) as u64;
+        let has_grown = bytes > self.counted;
+        if self.count(bytes).is_some_and(|all| has_grown && all > memory_mark / MEMORY_SHARE) {
+            self.clear();
+            self.routes = None;
+            self.count(0);
+        }
+    }
+
+    /// Returns the bytes of all caches, if this one's have changed.
+    #[inline]
+    fn count(&mut self, bytes: u64) -> Option<u64> {
+        // Wrapping, so that the sum may shrink.
+        let more = bytes.wrapping_sub(std::mem::replace(&mut self.counted, bytes));
+        (more != 0).then(|| CACHED.fetch_add(more, Ordering::Relaxed).wrapping_add(more))
+    }
+
     /// Clears the cache if routes have changed since the last `version`. Returns whether they have.
     #[inline]
     pub(crate) fn update_version(&mut self, version: u64) -> bool {
@@ -197,6 +242,16 @@ mod tests {
         }
         cache.update_version(1);
         assert!(topics.iter().all(|topic| cache.get(topic.as_bytes()).is_none()));
+    }
+
+    #[test]
+    fn a_large_cache_is_kept_only_where_memory_allows() {
+        for (topic, memory_mark, is_kept) in [(10_000, u64::MAX, true), (10_000, 1 << 10, false), (10, 0, true)] {
+            let (mut cache, topic) = (RouteCache::default(), "t".repeat(topic));
+            cache.insert(&route(&topic));
+            cache.keep_within(memory_mark);
+            assert_eq!(cache.get(topic.as_bytes()).is_some(), is_kept);
+        }
     }
 
     #[test]

@@ -75,6 +75,8 @@ pub(crate) struct Round {
     pub(crate) roster: Roster,
     pub(crate) transits: Transits,
     pub(crate) progress: Progress,
+    /// A message waits that was too large for some members. It may be so for all, once the members change.
+    pub(crate) has_passed_large: bool,
     /// Whether the queue is in the store, so that the roster has its sequences.
     in_store: bool,
     /// The members at the last look, and whether any has a persistent session.
@@ -99,8 +101,11 @@ impl Round {
     pub(crate) fn has_persistent(&mut self, members: &GroupMembers) -> bool {
         let is_current = |(counted, _): &(Weak<[Member]>, bool)| std::ptr::eq(counted.as_ptr(), &*members.members);
         let count = || (Arc::downgrade(&members.members), persistent_members(members) > 0);
-        let counted = self.counted.take().filter(is_current).unwrap_or_else(count);
-        self.counted.insert(counted).1
+        let counted = self.counted.take().filter(is_current);
+        if counted.is_none() && std::mem::take(&mut self.has_passed_large) {
+            self.roster.look_again();
+        }
+        self.counted.insert(counted.unwrap_or_else(count)).1
     }
 
     /// Sets where the group's queue is. Returns whether that has changed.

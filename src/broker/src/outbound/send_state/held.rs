@@ -5,12 +5,18 @@ use crate::message::MessageView;
 use crate::outbound::local_group::LocalGroup;
 use crate::outbound::send_state::shared_in_flight::InFlightMessages;
 use crate::outbound::send_state::{DeliveryOptions, SendState};
-use nightjar_base::{SessionId, Wall};
+use nightjar_base::{SessionId, Tick, Wall};
 use nightjar_flow::SharedMessage;
 use nightjar_mqtt::{PacketType, QoS, ReasonCode, SubscriptionOptions};
+use nightjar_platform::clock;
 use nightjar_shard::{Entry, Holder};
 use std::collections::VecDeque;
 use std::sync::Arc;
+
+/// The part of the memory that large messages of groups without a queue in the store may take while members have them.
+const MEMORY_SHARE: u64 = 8;
+/// Milliseconds after which messages that were chosen for a member are not expected any more: the store may have refused them.
+const EXPECTED_MS: u64 = 5_000;
 
 /// A message of a shared subscription, and its holder.
 pub(crate) struct HeldMessage {
@@ -51,6 +57,12 @@ pub(super) struct Membership {
     left: VecDeque<LeftMessage>,
     /// A group has found its window full, and does not ask it until it is told otherwise.
     is_marked_full: bool,
+    /// A group has found that too much waits for its socket, and is told when that has left.
+    is_marked_slow: bool,
+    /// Bytes of the messages that were chosen for it, and are sent when that is durable.
+    expected: usize,
+    /// When they became too many.
+    expected_since: Option<Tick>,
     /// Messages of groups without a queue in the store, by their sequence on this connection. They go to another member
     /// if this one leaves.
     pub(super) in_flight: InFlightMessages,
@@ -60,6 +72,67 @@ impl SendState {
     /// The shared subscriptions that the client is a member of.
     pub(crate) fn groups(&self) -> &[Arc<LocalGroup>] {
         self.membership.as_ref().map_or(&[], |membership| &membership.groups)
+    }
+
+    /// Lets another group be the first that is asked for messages.
+    pub(crate) fn turn_groups(&mut self) {
+        if let Some(membership) = self.membership.as_mut().filter(|of| of.groups.len() > 1) {
+            membership.groups.rotate_left(1);
+        }
+    }
+
+    /// A message of `bytes` was chosen for the member.
+    pub(crate) fn expect(&mut self, bytes: usize) {
+        let membership = self.membership.get_or_insert_default();
+        if membership.expected_since.take().is_some() {
+            membership.expected = 0;
+        }
+        membership.expected += bytes;
+        if membership.expected >= self.limits.outbox_high {
+            membership.expected_since = Some(clock::uptime());
+        }
+    }
+
+    /// Messages of so many `bytes` are sent, or never will be.
+    pub(crate) fn expect_less(&mut self, bytes: usize) {
+        let Some(membership) = &mut self.membership else { return };
+        membership.expected = membership.expected.saturating_sub(bytes);
+        if membership.expected < self.limits.outbox_high {
+            membership.expected_since = None;
+        }
+    }
+
+    /// Whether so much waits for the member's socket, or soon will, that no further message is chosen for it.
+    pub(super) fn is_slow_member(&self) -> bool {
+        let since = self.membership.as_ref().and_then(|membership| membership.expected_since);
+        self.is_slow() || since.is_some_and(|since| clock::uptime().since(since) < EXPECTED_MS)
+    }
+
+    /// Whether the member has to acknowledge a large message before it gets more, since memory is short.
+    pub(super) fn holds_too_much(&self) -> bool {
+        self.membership.as_ref().is_some_and(|of| of.in_flight.exceeds(self.limits.memory / MEMORY_SHARE))
+    }
+
+    /// Notes if the member is too slow for a message that waits, which [`Self::take_slow_mark`] then tells.
+    pub(crate) fn mark_if_slow(&mut self) {
+        if self.is_slow_member() {
+            self.membership.get_or_insert_default().is_marked_slow = true;
+        }
+    }
+
+    /// Whether a group has found the member too slow, and it is not any more.
+    #[inline]
+    pub(crate) fn take_slow_mark(&mut self) -> bool {
+        let has_caught_up = self.is_marked_slow() && !self.is_slow_member();
+        if has_caught_up {
+            self.membership.get_or_insert_default().is_marked_slow = false;
+        }
+        has_caught_up
+    }
+
+    #[inline]
+    pub(super) fn is_marked_slow(&self) -> bool {
+        self.membership.as_ref().is_some_and(|membership| membership.is_marked_slow)
     }
 
     /// Whether the client ever was a member of one.
@@ -142,6 +215,9 @@ impl SendState {
     ) -> HeldOutcome {
         let HeldMessage { holder, entry, begun, .. } = held;
         let (qos, packet_id) = (holder.qos, holder.packet_id);
+        if !begun {
+            self.expect_less(entry.message.payload().len());
+        }
         if self.is_over() {
             return HeldOutcome::Returned;
         }

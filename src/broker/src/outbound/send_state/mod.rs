@@ -181,15 +181,19 @@ impl SendState {
 
     /// Whether a message of a shared subscription can go here now. One of QoS 0 needs no place in the window.
     pub(crate) fn readiness_for(&self, qos: QoS) -> Readiness {
-        let is_free = match qos {
-            QoS::AtMostOnce => !self.is_slow(),
-            _ => self.has_room() && !self.lagging && !self.has_waiting() && !self.has_left(),
-        };
+        let has_place = || self.has_room() && !self.has_older() && !self.holds_too_much();
+        let is_free = !self.is_slow_member() && (qos == QoS::AtMostOnce || has_place());
         match (self.is_over(), is_free) {
             (true, _) => Readiness::Absent,
             (false, true) => Readiness::Ready,
             (false, false) => Readiness::Busy,
         }
+    }
+
+    /// Whether messages of QoS 1 or 2 wait for this client.
+    #[inline]
+    fn has_older(&self) -> bool {
+        self.lagging || self.has_waiting() || self.has_left()
     }
 
     /// Whether so many answers wait that the client is not read before it reads some.

@@ -122,7 +122,14 @@ impl SendState {
 /// one. That is durable before it is used, since a message keeps its identifier after a crash [MQTT-4.4.0-1].
 pub(crate) fn rename_next(broker: &Broker, client: &Arc<ClientHandle>, state: &mut SendState) {
     let Some((shard, session)) = state.session else { return };
-    if state.blocked_by != Some(Blocked::Identifier) || !broker.cluster.knows_identifiers() {
+    if state.blocked_by != Some(Blocked::Identifier) {
+        return;
+    }
+    if !broker.cluster.knows_identifiers() {
+        if state.out.forget_freed() {
+            state.blocked_by = None;
+            client.schedule(state);
+        }
         return;
     }
     let packet_ids = state.out.rename(state.out.next());

@@ -11,6 +11,7 @@ use nightjar_base::Wall;
 use nightjar_mqtt::{Message, QoS};
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// From this size on a message is allocated.
 const MAX_COPIED_BYTES: usize = 4 * 1024;
@@ -19,8 +20,12 @@ const MAX_DONE_RECORDS: usize = 1024;
 /// A larger buffer is not kept when it is empty.
 const MAX_KEPT_BYTES: usize = 64 * 1024;
 
+/// The bytes of the large messages that all clients have not acknowledged.
+static LARGE: AtomicUsize = AtomicUsize::new(0);
+
 #[derive(Default)]
 pub(super) struct InFlightMessages {
+    large: LargeBytes,
     records: VecDeque<Record>,
     /// Topic, properties and payload of each record that has them here.
     bytes: VecDeque<u8>,
@@ -28,6 +33,26 @@ pub(super) struct InFlightMessages {
     open: usize,
     /// The subscriptions that the records name by their place here.
     shares: Vec<Arc<str>>,
+}
+
+/// One client's part of [`LARGE`].
+#[derive(Default)]
+struct LargeBytes(usize);
+
+impl LargeBytes {
+    fn set(&mut self, bytes: usize) {
+        // Wrapping, so that the sum may shrink.
+        let more = bytes.wrapping_sub(std::mem::replace(&mut self.0, bytes));
+        if more != 0 {
+            LARGE.fetch_add(more, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Drop for LargeBytes {
+    fn drop(&mut self) {
+        self.set(0);
+    }
 }
 
 struct Record {
@@ -59,9 +84,15 @@ impl InFlightMessages {
                 Content::Copied { lengths, qos: source.qos, retain: source.retain, expires: source.expires() }
             }
         };
+        self.large.set(self.large.0 + content.large_bytes());
         let share = self.place_of(share);
         self.records.push_back(Record { sequence, share, qos, is_done: false, content });
         self.open += 1;
+    }
+
+    /// Whether the client has a large message, and those of all clients have more than `bytes`.
+    pub(super) fn exceeds(&self, bytes: u64) -> bool {
+        self.large.0 > 0 && LARGE.load(Ordering::Relaxed) as u64 > bytes
     }
 
     fn place_of(&mut self, share: &Arc<str>) -> usize {
@@ -84,8 +115,14 @@ impl InFlightMessages {
                 Err(_) => return,
             },
         };
-        if !std::mem::replace(&mut self.records[index].is_done, true) {
+        let record = &mut self.records[index];
+        if !std::mem::replace(&mut record.is_done, true) {
             self.open -= 1;
+            self.large.set(self.large.0 - record.content.large_bytes());
+            if matches!(record.content, Content::Allocated(_)) {
+                // The record may stay for long, behind one that takes long.
+                record.content = Content::Copied { lengths: [0; 3], qos: record.qos, retain: false, expires: None };
+            }
         }
         while let Some(record) = self.records.pop_front_if(|record| record.is_done) {
             if let Content::Copied { lengths, .. } = record.content {
@@ -130,6 +167,13 @@ impl InFlightMessages {
 }
 
 impl Content {
+    fn large_bytes(&self) -> usize {
+        let Self::Allocated(message) = self else { return 0 };
+        Some(message.topic_bytes().len() + message.properties_and_payload().len())
+            .filter(|bytes| *bytes > MAX_COPIED_BYTES)
+            .unwrap_or(0)
+    }
+
     /// Topic, properties and payload, if they are the next ones of `bytes`.
     fn fields<'a>(&self, bytes: &mut &'a [u8]) -> [&'a [u8]; 3] {
         match self {
@@ -178,6 +222,18 @@ mod tests {
         });
         assert_eq!(seen, expected);
         assert!(left.iter().all(|of| of.message.topic() == "topic" && of.message.retain && of.qos == QoS::AtLeastOnce));
+    }
+
+    #[test]
+    fn a_large_message_is_freed_when_it_is_done_and_counts_until_then() {
+        let (mut in_flight, share) = (InFlightMessages::default(), "$share/a/t".into());
+        let [small, large] = [1, 100_000].map(|bytes| Arc::new(Message::new("t", &[], &vec![7; bytes])));
+        in_flight.push(0, &MessageView::of_message(&small, Wall(0)), QoS::AtLeastOnce, &share);
+        assert!(!in_flight.exceeds(0));
+        in_flight.push(1, &MessageView::of_message(&large, Wall(0)), QoS::AtLeastOnce, &share);
+        assert!(in_flight.exceeds(99_999) && !in_flight.exceeds(u64::MAX));
+        in_flight.done(1);
+        assert!(Arc::strong_count(&large) == 1 && !in_flight.exceeds(0));
     }
 
     #[test]

@@ -21,6 +21,7 @@ static BURSTS: AtomicUsize = AtomicUsize::new(0);
 
 /// A client that is behind.
 pub(super) struct Lag {
+    began: Tick,
     /// When `until` was set.
     since: Tick,
     /// The count of written bytes at which everything is written that waited then.
@@ -45,7 +46,16 @@ impl SendState {
     /// Whether a message of QoS 0 with `bytes` is dropped: the client lags by time, or memory is short.
     #[inline]
     pub(super) fn has_fallen_behind(&mut self, bytes: usize) -> bool {
-        self.is_slow() && self.lags(bytes)
+        self.starves_others() || (self.is_slow() && self.lags(bytes))
+    }
+
+    /// Whether messages that are never dropped have waited too long for the outbox to become empty.
+    #[inline]
+    fn starves_others(&self) -> bool {
+        let is_overdue = |lag: &Lag| clock::uptime().since(lag.began) > MAX_LAG_MS;
+        let others_wait =
+            || self.out.has_room() && (self.has_older() || !self.replays.is_empty() || self.is_marked_slow());
+        self.lag.as_ref().is_some_and(|lag| others_wait() && is_overdue(lag))
     }
 
     fn lags(&mut self, bytes: usize) -> bool {
@@ -56,7 +66,7 @@ impl SendState {
         let Some(client) = self.client.upgrade() else { return true };
         let (now, written) = (clock::uptime(), client.written());
         let until = written.wrapping_add(u32::try_from(self.outbox.len()).unwrap_or(u32::MAX));
-        let lag = self.lag.get_or_insert_with(|| Box::new(Lag { since: now, until, bytes: 0 }));
+        let lag = self.lag.get_or_insert_with(|| Box::new(Lag { began: now, since: now, until, bytes: 0 }));
         // What waited then is written: the count has passed it, by less than half of all numbers.
         if written.wrapping_sub(lag.until) < u32::MAX / 2 {
             (lag.since, lag.until) = (now, until);
