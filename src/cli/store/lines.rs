@@ -11,8 +11,9 @@ use nightjar_platform::clock::Clock;
 use nightjar_platform::entropy;
 use nightjar_store::Contents;
 use nightjar_transport::{DialTls, DialTlsSettings};
-use std::fs::DirBuilder;
-use std::io::{BufWriter, IsTerminal as _, Write as _};
+use std::fs::{self, DirBuilder, File};
+use std::io::{BufWriter, ErrorKind, IsTerminal as _, Write as _};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use tokio::runtime::Builder;
@@ -110,7 +111,7 @@ pub(super) fn export(export: &Export) -> Result<(), Failure> {
         (Some(folder), _) => write_lines(folder, &selection, &mut out),
         (None, Some(backup)) => {
             let unpacked = Unpacked::new(backup)?;
-            write_lines(&unpacked.0, &selection, &mut out)
+            write_lines(&unpacked.data, &selection, &mut out)
         }
         (None, None) => Err(Failure::Input("expected --data or --backup".into())),
     }
@@ -149,7 +150,12 @@ fn note_damage(places: u64) {
 }
 
 /// A backup as a data folder, for as long as it is read.
-struct Unpacked(PathBuf);
+struct Unpacked {
+    data: PathBuf,
+    /// The folder around it.
+    folder: PathBuf,
+    _open: File,
+}
 
 impl Unpacked {
     fn new(backup: &Path) -> Result<Self, Failure> {
@@ -157,12 +163,16 @@ impl Unpacked {
         let folder = std::env::temp_dir().join(format!("nightjar-export-{:016x}", entropy::u64()));
         let failed = |error| other(format!("cannot make {}: {error}", folder.display()));
         DirBuilder::new().mode(0o700).create(&folder).map_err(failed)?;
-        let unpacked = Self(folder.clone());
-        // Moved first, so that no more files appear in it.
-        let gone = folder.with_extension("gone");
-        on_interrupt(move || drop(std::fs::rename(folder, &gone).and_then(|()| std::fs::remove_dir_all(gone))))?;
+        let open = File::open(&folder).map_err(failed)?;
+        // Not by its name: whoever makes missing parent folders would bring it back after an interrupt has removed it.
+        let data = PathBuf::from(format!("/proc/self/fd/{}/data", open.as_raw_fd()));
+        let unpacked = Self { data, folder: folder.clone(), _open: open };
+        on_interrupt(move || {
+            // Files appear in it meanwhile.
+            while fs::remove_dir_all(&folder).is_err_and(|error| error.kind() == ErrorKind::DirectoryNotEmpty) {}
+        })?;
         let progress = Progress::bytes("unpack");
-        restore(backup, &unpacked.0, None, &mut |done, all| progress.set(done, all))?;
+        restore(backup, &unpacked.data, None, &mut |done, all| progress.set(done, all))?;
         Ok(unpacked)
     }
 }
@@ -170,7 +180,7 @@ impl Unpacked {
 impl Drop for Unpacked {
     fn drop(&mut self) {
         // What stays is in the folder for temporary files, readable for its owner alone.
-        let _ = std::fs::remove_dir_all(&self.0);
+        let _ = fs::remove_dir_all(&self.folder);
     }
 }
 
