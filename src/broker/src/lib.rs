@@ -117,13 +117,13 @@ mod tests {
     /// are for requests to change users.
     #[test]
     fn an_idle_connection_is_small() {
-        assert!(size_of::<super::connection::Connection>() <= 488, "{}", size_of::<super::connection::Connection>());
+        assert!(size_of::<super::connection::Connection>() <= 456, "{}", size_of::<super::connection::Connection>());
         assert!(
             size_of::<super::outbound::client::ClientHandle>() <= 696,
             "{}",
             size_of::<super::outbound::client::ClientHandle>()
         );
-        assert!(super::connect::accept::task_size() <= 200, "{}", super::connect::accept::task_size());
+        assert!(super::connect::accept::task_size() <= 104, "{}", super::connect::accept::task_size());
     }
 
     /// The code of a file or of all files below a folder, without comments and tests.

@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 /// Smaller messages are written into every queue: a read more costs more than the bytes.
 pub(crate) const THRESHOLD: usize = 1024;
 /// Unless the copies take more than this together,
-pub(crate) const MAX_COPIED: usize = 1 << 20;
+pub(crate) const MAX_COPIED: usize = 64 << 10;
 /// and the message is larger than this.
 pub(crate) const TINY: usize = 128;
 

@@ -140,10 +140,10 @@ pub(super) fn check_connect(broker: &Broker, connect: &Connect, limits: &Limits)
     if broker.drain.is_stopping() {
         return Err(ConnectError::new(ReasonCode::ServerUnavailable, "the broker stops"));
     }
-    // A bridge has no such limit, since it takes messages away.
     let will = connect.will.as_ref().map_or(0, |will| will.topic.len() + will.properties.len() + will.payload.len());
     // A large will may stay with its session, and must leave room for who would end that.
     let what = if will > CONNECTION_BYTES { Lasting::RetainedTopic } else { Lasting::Connection };
+    // A bridge has no such limit, since it takes messages away.
     if limits.memory_mark != u64::MAX && !overload::has_memory_for(broker, what, CONNECTION_BYTES + will) {
         return Err(ConnectError::new(ReasonCode::ServerBusy, "memory is above limits.memory_high_watermark"));
     }

@@ -28,7 +28,8 @@ const READ_BUFFER: usize = 64 * 1024;
 const READS_PER_PASS: usize = 4;
 /// Packets of one read after which other connections go first: a read can hold very many small ones.
 const PACKETS_PER_PASS: u64 = 1000;
-/// Bytes of operations that are submitted before the rest of their read is handled: a short message can be for many thousand queues.
+/// Bytes of operations that are submitted before the rest of their read is handled: a short message can be for many
+/// thousand queues.
 const OP_BYTES_PER_PASS: usize = 1 << 20;
 /// How long a publisher of durable messages is held back while the store is behind.
 const CONGESTION_PAUSE: Duration = Duration::from_millis(5);

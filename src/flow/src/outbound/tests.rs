@@ -375,7 +375,7 @@ fn an_identifier_that_was_freed_a_moment_ago_is_not_used_before_that_is_durable(
     let mut out = Outbound::new(5, 1, 0);
     let (job, packet_id) = (SharedMessage { queue: (ShardId(0), SessionId(9)), sequence: 1 }, out.reserve_shared(0));
     assert!(out.send_shared(packet_id, job, QoS::AtLeastOnce, false));
-    let sequence = sequence_of(packet_id, 1).unwrap();
+    let sequence = sequence_of(packet_id, 1).expect("it is not 0");
     out.skip_to(sequence);
     assert_eq!(out.puback(packet_id), Acked::CompleteShared(job));
     assert_eq!(out.offer(sequence, QoS::ExactlyOnce), Offer::Taken);
