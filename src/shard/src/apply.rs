@@ -4,6 +4,8 @@ use crate::attach::Attachment;
 use crate::deadlines::Deadline;
 use crate::dirty::DirtyList;
 use crate::effect::Effect;
+use crate::large_messages::LONG_MESSAGE;
+use crate::loaded;
 use crate::op::{Op, RetainedDelivery, STANDALONE, Subscription, Target};
 use crate::publication_dedup::PublicationKind;
 use crate::session::{RetainedCursor, Session, SubscriptionState};
@@ -16,11 +18,12 @@ impl Shard {
     /// Applies one op of the batch `index`; the ops of one batch share it, and nothing may be frozen between them.
     ///
     /// Never fails: an op for a session or an epoch that is not there any more does nothing.
-    pub fn apply(&mut self, index: u64, op: Op, effects: &mut Vec<Effect>) {
+    pub fn apply(&mut self, index: u64, mut op: Op, effects: &mut Vec<Effect>) {
         self.applied = index;
         if matches!(op, Op::Subscribe { .. } | Op::Attach { .. } | Op::AttachFrom { .. } | Op::AttachOwn { .. }) {
             self.unfrozen_session_bytes += op.weight();
         }
+        share_long_messages(&mut op);
         match op {
             Op::Enqueue { message, targets, now: _ } => self.enqueue(&message, targets, effects),
             Op::RemoveEntries { session, sequences } => self.remove_entries(session, &sequences),
@@ -168,7 +171,7 @@ impl Shard {
         }
         mark_dirty(&mut self.dirty_sessions, session);
         for RetainedDelivery { message, qos, identifiers } in entries {
-            let message = self.queued_retained.share(message);
+            let message = loaded::share(message, None);
             self.enqueue_one(&message, Target { session: id, qos, retain: true, identifiers, share: None }, effects);
         }
     }
@@ -220,6 +223,21 @@ impl Shard {
     fn forget(&mut self, topic: &str) {
         if let Some((topic, Some(at))) = self.retained.remove(topic, &mut self.sessions.freezer) {
             self.deadlines.clear(at, Deadline::Retained(topic));
+        }
+    }
+}
+
+/// Each shard has a copy of its own of a message that was decoded, from the journal or from another node.
+fn share_long_messages(op: &mut Op) {
+    let (message, variants, now) = match op {
+        Op::Enqueue { message, now, .. } => (message, &mut [][..], now),
+        Op::EnqueueOnce { message, variants, now, .. } => (message, &mut variants[..], now),
+        Op::Publish { message, details, now, .. } => (message, &mut details.variants[..], now),
+        _ => return,
+    };
+    if message.size() >= LONG_MESSAGE {
+        for message in variants.iter_mut().map(|(message, _)| message).chain([message]) {
+            *message = loaded::share(Arc::clone(message), Some(*now));
         }
     }
 }

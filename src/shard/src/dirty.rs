@@ -10,6 +10,16 @@ pub(crate) enum Dirty {
     Since(bool),
 }
 
+impl Dirty {
+    /// The mark for the freeze after this one.
+    pub(crate) fn following(self) -> Self {
+        match self {
+            Self::Clean => Self::Clean,
+            Self::Since(turn) => Self::Since(!turn),
+        }
+    }
+}
+
 /// Things that differ from their rows. A freeze takes those that were noted before it began, and what changes meanwhile is
 /// noted for the next one.
 #[derive(Debug)]
@@ -30,6 +40,11 @@ impl<T> DirtyList<T> {
         if std::mem::replace(dirty, Dirty::Since(self.turn)) != Dirty::Since(self.turn) {
             self.noted.push(thing);
         }
+    }
+
+    /// The same for a thing that keeps its mark until the freeze under way has written it.
+    pub(crate) fn note_unmarked(&mut self, thing: T) {
+        self.noted.push(thing);
     }
 
     /// A freeze begins. Returns what it writes, and the mark that each of them has until then.

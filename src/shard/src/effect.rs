@@ -40,11 +40,11 @@ pub enum Effect {
     QueuedForGroup(Box<GroupEntry>),
     /// The answer to a member that asked for messages of a shared subscription.
     Taken(Box<TakeResult>),
-    /// Messages of a shared subscription wait again.
+    /// A message of a shared subscription waits again.
     Returned {
         /// `$share/group/filter`.
         share: Arc<str>,
-        /// The first of them.
+        /// Its sequence.
         first: u64,
     },
     /// PUBREC is durable: PUBREL may be sent.

@@ -3,19 +3,20 @@
 //! A freeze stands for the state at one index. So what it has still to write is written before an operation changes it:
 //! each session in [`Sessions::get_mut`](crate::sessions::Sessions::get_mut), each row of retained messages in
 //! [`RetainedStore`](crate::retained::RetainedStore). Neither may take long. So long queues and long lists of filters are
-//! written ahead, before the freeze begins; very large messages and the deletion of pages are left for later steps.
+//! written ahead, before the freeze begins; very large messages and the deletion of pages are left for later steps. A new
+//! entry at the end of a queue is only counted, since one message may be for all sessions.
 
 mod long_rows;
 
 use crate::codec::{self, FlightV2, GroupV1, IdentifiersV3, QueueV1, RetainedV1, SessionRowV1, SubscriptionV1};
 use crate::dirty::Dirty;
 use crate::keys;
-use crate::large_messages::{LargeMessages, MAX_COPIED, THRESHOLD, TINY};
+use crate::large_messages::{LONG_MESSAGE, LargeMessages, MAX_COPIED, THRESHOLD, TINY};
 use crate::page::{self, Packed, Packer, PageRef};
 use crate::rows::RowReader;
 use crate::session::{RetainedCursor, Session};
 use crate::weight::Weight;
-use long_rows::{LONG_MESSAGE, LongRows, Value};
+use long_rows::{LongRows, Value};
 use nightjar_base::{Change, ChangedRows, SessionId, ShardId, TablesError, parts};
 use nightjar_mqtt::Message;
 use std::sync::Arc;
@@ -132,25 +133,33 @@ impl Freezer {
         parts
     }
 
-    /// Writes the session's rows if a freeze has still to do that.
+    /// Whether a freeze has still to write the session's rows.
+    #[inline]
+    pub(crate) fn has_to_write(&self, session: &Session) -> bool {
+        session.rows.dirty != Dirty::Clean && session.rows.dirty == self.unwritten
+    }
+
+    /// Writes them then.
     #[inline]
     pub(crate) fn write_before_change(&mut self, session: &mut Session) {
-        if session.rows.dirty != Dirty::Clean && session.rows.dirty == self.unwritten {
+        if self.has_to_write(session) {
             self.write_session(session);
         }
     }
 
     fn write_session(&mut self, session: &mut Session) {
-        session.rows.dirty = Dirty::Clean;
+        let appended = std::mem::take(&mut session.rows.appended);
+        session.rows.dirty = if appended > 0 { self.unwritten.following() } else { Dirty::Clean };
         self.work += SESSION_WORK;
         let mut changes = Vec::new();
         write_identity(self.shard, session, &mut changes);
         self.work += write_subscriptions(self.shard, session, usize::MAX, &mut changes);
         write_group(self.shard, session, &mut changes);
-        if std::mem::take(&mut session.rows.queue_dirty) {
+        if std::mem::replace(&mut session.rows.queue_dirty, appended > 0) {
+            let next = session.queue.next() - u64::from(appended);
             self.passed_pages.extend(session.queue.take_passed_pages().into_iter().map(|page| (session.id, page)));
-            self.pack(session, usize::MAX);
-            write_queue(self.shard, session, &mut changes);
+            self.pack(session, next, usize::MAX);
+            write_queue(self.shard, session, next, &mut changes);
         }
         self.write(changes);
     }
@@ -180,19 +189,19 @@ impl Freezer {
                 self.work += 1;
                 return true;
             }
-            self.pack(session, SESSION_STEP);
+            self.pack(session, session.queue.next(), SESSION_STEP);
             self.work += 1;
         }
         self.ahead = Some(ahead);
         false
     }
 
-    /// Moves a queue's oldest entries in memory into pages, for about `most` of work.
-    fn pack(&mut self, session: &mut Session, most: usize) {
+    /// Moves a queue's oldest entries in memory into pages, those before `next`, for about `most` of work.
+    fn pack(&mut self, session: &mut Session, next: u64, most: usize) {
         let (id, queue) = (session.id, &mut session.queue);
         let (before, until) = (queue.unfrozen_bytes(), self.work.saturating_add(most));
-        let (mut packer, mut pages, mut end) = (Packer::default(), Vec::new(), queue.next());
-        for entry in queue.tail_from(0) {
+        let (mut packer, mut pages, mut end) = (Packer::default(), Vec::new(), next);
+        for entry in queue.tail_from(0).take_while(|entry| entry.sequence < next) {
             let weight = queue.weight(entry.sequence).unwrap_or(Weight::GONE);
             let large_message = self.name_of(&entry.message);
             pages.extend(packer.add(entry, weight, large_message).map(|page| self.write_page(id, page)));
@@ -393,17 +402,18 @@ fn write_group(shard: ShardId, session: &mut Session, changes: &mut Vec<Change>)
     }
 }
 
-fn write_queue(shard: ShardId, session: &mut Session, changes: &mut Vec<Change>) {
+/// Writes the queue's row as it was before the entries from `next` on came.
+fn write_queue(shard: ShardId, session: &mut Session, next: u64, changes: &mut Vec<Change>) {
     let queue = &session.queue;
     let (window, end) = queue.flight();
     let row = QueueV1 {
         head: queue.head(),
-        next: queue.next(),
+        next,
         gone: queue.gone(),
         received: queue.received().collect(),
         inbound: session.inbound.clone(),
     };
-    let flight = FlightV2 { stragglers: queue.stragglers().collect(), window, end };
+    let flight = FlightV2 { stragglers: queue.stragglers().collect(), window, end: end.min(next) };
     let digests = if session.digests.iter().all(|&digest| digest == 0) { Vec::new() } else { session.digests.clone() };
     let value = codec::encode_queue(row, flight, IdentifiersV3 { digests, packet_ids: session.packet_ids().collect() });
     let base = keys::queue(shard, session.id);

@@ -2,7 +2,7 @@
 
 use crate::codec;
 use crate::keys;
-use crate::loaded::LoadedMessages;
+use crate::loaded::{self, LoadedMessages};
 use crate::rows::RowReader;
 use nightjar_base::{ShardId, TablesError};
 use nightjar_mqtt::Message;
@@ -15,6 +15,8 @@ pub(crate) const THRESHOLD: usize = 1024;
 pub(crate) const MAX_COPIED: usize = 64 << 10;
 /// and the message is larger than this.
 pub(crate) const TINY: usize = 128;
+/// The size from which on a message takes too long to be encoded at once.
+pub(crate) const LONG_MESSAGE: usize = 64 << 10;
 
 /// Which messages have rows, and how many entries in pages name each.
 #[derive(Debug, Default)]
@@ -114,7 +116,7 @@ impl LargeMessages {
             return Ok(message);
         }
         let base = keys::message(shard, id);
-        let message = Arc::new(codec::decode(&base, &reader.row(&base, row.parts)?)?);
+        let message = loaded::share(Arc::new(codec::decode(&base, &reader.row(&base, row.parts)?)?), None);
         self.loaded.note(id, 0, &message);
         Ok(message)
     }

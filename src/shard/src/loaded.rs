@@ -1,11 +1,36 @@
-//! Large messages that are in the tables and at the same time in use: whoever reads one again shares it.
+//! Large messages that are in use: whoever reads or decodes one again shares it.
 
 use crate::large_messages::THRESHOLD;
-use nightjar_base::fnv1a;
+use nightjar_base::{Wall, fnv1a};
 use nightjar_mqtt::Message;
 use std::cell::RefCell;
 use std::collections::HashMap;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
+
+/// So many bytes at either end of a payload, and so many spread over it, tell messages of one topic and size apart.
+const SAMPLE: usize = 64;
+
+/// Those of all shards, by their content. It changes no state: only whether equal messages have one address.
+static BY_CONTENT: LazyLock<Mutex<LoadedMessages>> = LazyLock::new(Mutex::default);
+
+/// The message itself, or an equal one that came here before, was `published` at the same time, and is still in use.
+pub(crate) fn share(message: Arc<Message>, published: Option<Wall>) -> Arc<Message> {
+    if message.size() <= THRESHOLD {
+        return message;
+    }
+    let payload = message.payload();
+    let spread = payload.iter().step_by(payload.len() / SAMPLE + 1);
+    let ends = payload.iter().take(SAMPLE).chain(payload.iter().rev().take(SAMPLE));
+    let content = fnv1a(&message.topic_bytes().iter().chain(spread).chain(ends).copied().collect::<Vec<u8>>());
+    let other = message.size() as u64 ^ published.map_or(0, |at| at.0 << 28);
+    // Not locked while megabytes are compared.
+    let all = || BY_CONTENT.lock().unwrap_or_else(PoisonError::into_inner);
+    let known = all().get(content, other);
+    known.filter(|known| Arc::ptr_eq(known, &message) || *known == message).unwrap_or_else(|| {
+        all().note(content, other, &message);
+        message
+    })
+}
 
 /// Messages by the number of their row and, where that row can change, the log index that tells its contents apart.
 #[derive(Debug, Default)]
@@ -22,20 +47,6 @@ impl LoadedMessages {
     /// The message, if somebody uses it.
     pub(crate) fn get(&self, row: u64, index: u64) -> Option<Arc<Message>> {
         self.0.borrow().messages.get(&(row, index))?.upgrade()
-    }
-
-    /// The message itself, or an equal one that came here before and is still in use. For messages without a row, so the
-    /// numbers are made of topic and size.
-    pub(crate) fn share(&self, message: Arc<Message>) -> Arc<Message> {
-        if message.size() <= THRESHOLD {
-            return message;
-        }
-        let (topic, size) = (fnv1a(message.topic_bytes()), message.size() as u64);
-        let known = self.get(topic, size).filter(|known| Arc::ptr_eq(known, &message) || *known == message);
-        known.unwrap_or_else(|| {
-            self.note(topic, size, &message);
-            message
-        })
     }
 
     /// Notes a message that was read, or is about to leave memory.

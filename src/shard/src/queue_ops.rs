@@ -8,6 +8,7 @@ use crate::apply::mark_dirty;
 use crate::assignments::Holder;
 use crate::deadlines::Deadline;
 use crate::effect::{DropReason, Effect, Entry, GroupEntry, TakeResult};
+use crate::freezer::Freezer;
 use crate::op::{GroupTarget, NEVER, PublishDetails, QueueLimits, Target};
 use crate::publication_dedup::PublicationKind;
 use crate::queue::{Queue, Released};
@@ -66,9 +67,9 @@ impl Shard {
 
     pub(crate) fn enqueue_one(&mut self, message: &Arc<Message>, target: Target, effects: &mut Vec<Effect>) {
         let Target { session: id, qos, retain, identifiers, share } = target;
-        let Some(session) = self.sessions.get_mut(&id) else { return };
+        let Some((session, freezer)) = self.sessions.get_unwritten(&id) else { return };
         let weight = Weight::of(bytes_of(message, identifiers.len()));
-        if !make_room(session, weight, &mut self.totals, effects) {
+        if !make_room(session, freezer, weight, &mut self.totals, effects) {
             return;
         }
         let identifiers = (!identifiers.is_empty()).then(|| Arc::from(identifiers));
@@ -89,14 +90,15 @@ impl Shard {
     fn enqueue_for_group(&mut self, message: &Arc<Message>, target: GroupTarget, effects: &mut Vec<Effect>) {
         let GroupTarget { share, qos, limits, holder, incarnation } = target;
         let queue = self.group_queue(&share, limits);
-        let Some(session) = self.sessions.get_mut(&queue) else { return };
+        let Some((session, freezer)) = self.sessions.get_unwritten(&queue) else { return };
+        freezer.write_before_change(session);
         if session.limits != limits {
             session.limits = limits;
             session.rows.session_row_dirty = true;
             mark_dirty(&mut self.dirty_sessions, session);
         }
         let weight = Weight::of(bytes_of(message, 0));
-        if holder.is_none() && !make_room(session, weight, &mut self.totals, effects) {
+        if holder.is_none() && !make_room(session, freezer, weight, &mut self.totals, effects) {
             return;
         }
         let sequence = session.queue.next();
@@ -146,14 +148,21 @@ impl Shard {
     }
 
     fn push(&mut self, id: SessionId, entry: Entry, weight: Weight) {
-        let Some(session) = self.sessions.get_mut(&id) else { return };
+        let Some((session, freezer)) = self.sessions.get_unwritten(&id) else { return };
         let expires = entry.message.expires;
         session.queue.push(entry, weight);
         self.totals.messages += 1;
         self.totals.bytes += weight.bytes();
         self.totals.unfrozen_bytes += weight.bytes();
         session.rows.queue_dirty = true;
-        mark_dirty(&mut self.dirty_sessions, session);
+        if freezer.has_to_write(session) {
+            if session.rows.appended == 0 {
+                self.dirty_sessions.note_unmarked(id);
+            }
+            session.rows.appended += 1;
+        } else {
+            mark_dirty(&mut self.dirty_sessions, session);
+        }
         if let Some(at) = expires {
             self.expect_expiry(id, at);
         }
@@ -161,7 +170,7 @@ impl Shard {
 
     /// Messages of a queue expire at `at`, maybe before all others.
     pub(crate) fn expect_expiry(&mut self, id: SessionId, at: Wall) {
-        let Some(session) = self.sessions.get_mut(&id) else { return };
+        let Some((session, _)) = self.sessions.get_unwritten(&id) else { return };
         let known = &mut session.queue.deadline;
         if known.is_none_or(|known| at < known) {
             if let Some(known) = known.replace(at) {
@@ -254,7 +263,7 @@ impl Shard {
     ) {
         let Some(session) = self.sessions.get_mut(&queue) else { return };
         let Some(assignments) = &mut session.assignments else { return };
-        let (mut returned, mut over) = (None, Vec::new());
+        let (mut returned, mut over) = (Vec::new(), Vec::new());
         for &sequence in sequences {
             let Some(holder) = assignments.held().get(&sequence) else { continue };
             if (holder.incarnation, holder.connection) != from {
@@ -263,14 +272,15 @@ impl Shard {
             if maybe_sent && holder.qos == QoS::ExactlyOnce {
                 over.push(sequence);
             } else if assignments.give_back(&session.queue, sequence) {
-                returned = Some(returned.unwrap_or(sequence).min(sequence));
+                returned.push(sequence);
             }
         }
         if !over.is_empty() {
             self.remove_entries(queue, &over);
         }
-        let (Some(session), Some(first)) = (self.sessions.get_mut(&queue), returned) else { return };
-        effects.push(Effect::Returned { share: share_of(session), first });
+        let Some(session) = self.sessions.get_mut(&queue).filter(|_| !returned.is_empty()) else { return };
+        let share = share_of(session);
+        effects.extend(returned.into_iter().map(|first| Effect::Returned { share: Arc::clone(&share), first }));
         session.rows.queue_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
         if let Some(at) = self.sessions.get(&queue).and_then(|session| session.queue.next_expiry(Wall(0))) {
@@ -375,7 +385,13 @@ fn release(session: &mut Session, sequence: u64, totals: &mut Totals, received: 
 
 /// Makes room for an entry of `weight`, by dropping the oldest waiting ones if that is the policy. Returns false if the
 /// new message must be dropped. If the policy is to refuse, the publisher was asked before, and there is always room.
-fn make_room(session: &mut Session, weight: Weight, totals: &mut Totals, effects: &mut Vec<Effect>) -> bool {
+fn make_room(
+    session: &mut Session,
+    freezer: &mut Freezer,
+    weight: Weight,
+    totals: &mut Totals,
+    effects: &mut Vec<Effect>,
+) -> bool {
     if session.queue.has_window() {
         return true;
     }
@@ -402,6 +418,7 @@ fn make_room(session: &mut Session, weight: Weight, totals: &mut Totals, effects
         let oldest = session.oldest_waiting().filter(|_| drops_oldest);
         effects.push(Effect::Dropped { session: session.id, sequence: oldest, reason });
         let Some(oldest) = oldest else { return false };
+        freezer.write_before_change(session);
         release(session, oldest, totals, false);
         match &mut session.assignments {
             Some(assignments) => assignments.pass(oldest),

@@ -88,6 +88,8 @@ pub(crate) struct Rows {
     pub(crate) session_row_parts: u16,
     /// Whether the queue row is out of date.
     pub(crate) queue_dirty: bool,
+    /// Entries that came after the freeze began which has still to write the session. It leaves them out.
+    pub(crate) appended: u32,
     /// How many parts the queue row has.
     pub(crate) queue_parts: u16,
     /// How many parts the row with the holders of a shared subscription's messages has.

@@ -52,6 +52,11 @@ impl Sessions {
         Some(session)
     }
 
+    /// For what no row has, and for entries at the end of its queue: the session may still have to be written.
+    pub(crate) fn get_unwritten(&mut self, id: &SessionId) -> Option<(&mut Session, &mut Freezer)> {
+        Some((self.by_id.get_mut(id)?, &mut self.freezer))
+    }
+
     /// Takes a session from its connection of this `epoch`, if that still has it.
     pub(crate) fn detach(&mut self, id: SessionId, epoch: u64) -> Option<&mut Session> {
         let session = self.by_id.get_mut(&id).filter(|session| session.attached && session.epoch == epoch)?;

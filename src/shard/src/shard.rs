@@ -5,7 +5,6 @@ use crate::deadlines::{Deadline, Deadlines};
 use crate::dirty::DirtyList;
 use crate::effect::{Due, Entry};
 use crate::freeze::{DeletedRows, Freezing};
-use crate::loaded::LoadedMessages;
 use crate::publication_dedup::PublicationDedup;
 use crate::queue_reader;
 use crate::reserve::Reservations;
@@ -63,9 +62,6 @@ pub struct Shard {
     /// Bytes of the filters, wills and client identifiers that came since the last freeze.
     pub(crate) unfrozen_session_bytes: usize,
     pub(crate) retained: retained::RetainedStore,
-    /// Retained messages that were put into queues. Each operation brings its own copy where it was decoded, from the journal
-    /// or from another node.
-    pub(crate) queued_retained: LoadedMessages,
     /// Sessions with changes for the next freeze; some may have ended.
     pub(crate) dirty_sessions: DirtyList<SessionId>,
     /// How many of them have nothing left that takes long to write.
@@ -105,7 +101,6 @@ impl Shard {
             deadlines: Deadlines::default(),
             unfrozen_session_bytes: 0,
             retained: retained::RetainedStore::default(),
-            queued_retained: LoadedMessages::default(),
             dirty_sessions: DirtyList::default(),
             packed_sessions: 0,
             freezing: None,
@@ -389,7 +384,7 @@ impl Shard {
                     out.push(Due::Expired { session: id, client_id: session.client_id.clone(), expires: at });
                 }
                 Deadline::Messages(id) => {
-                    let Some(session) = self.sessions.get_mut(&id) else { continue };
+                    let Some((session, _)) = self.sessions.get_unwritten(&id) else { continue };
                     session.queue.deadline = session.queue.next_expiry(now);
                     if let Some(at) = session.queue.deadline {
                         self.deadlines.set(at, deadline);

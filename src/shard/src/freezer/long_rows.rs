@@ -10,9 +10,6 @@ use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The size from which on a message takes too long to be encoded at once.
-pub(super) const LONG_MESSAGE: usize = 64 << 10;
-
 /// What such a row holds.
 #[derive(Debug)]
 pub(super) enum Value {
@@ -72,6 +69,7 @@ impl LongRows {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::large_messages::LONG_MESSAGE;
 
     #[test]
     fn the_parts_are_those_of_a_row_that_is_encoded_at_once() {

@@ -1,6 +1,6 @@
 //! No step of a freeze takes long, whatever is large: everything durable waits for it.
 
-use crate::bench::{Attach, Bench, Rows, retain, subscribe};
+use crate::bench::{Attach, Bench, Rows, enqueue_to, retain, subscribe};
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_shard::{Op, PublicationId, RetainedDelivery, Shard};
@@ -100,6 +100,43 @@ fn many_sessions_are_looked_at_in_steps() {
         bench.attach(Attach { client: format!("c{number}").leak(), ..Attach::default() });
     }
     assert!(checkpoint(&mut bench, |_| {}).0 >= 3_000 / WORK - 1);
+}
+
+#[test]
+fn a_message_for_all_sessions_leaves_the_writing_to_the_freeze_which_does_not_see_it() {
+    let mut bench = Bench::new();
+    let attach = |number| bench.attach(Attach { client: format!("c{number}").leak(), ..Attach::default() }).0;
+    let sessions: Vec<SessionId> = (0..3_000).map(attach).collect();
+    bench.apply(Op::SetWindow { client_id: "c0".into(), epoch: 1, window: 5 });
+    bench.apply(enqueue_to(&sessions, b"before"));
+    while !bench.shard.prepare_freeze(WORK) {}
+    bench.shard.begin_freeze();
+    (0..2).for_each(|_| drop(bench.apply(enqueue_to(&sessions, b"meanwhile"))));
+    let mut steps = std::iter::repeat_with(|| bench.shard.continue_freeze(&bench.tables, WORK).unwrap()).zip(1..);
+    let (rows, steps) = steps.find_map(|(rows, steps)| Some((rows?, steps))).unwrap();
+    assert!(steps >= 3_000 / WORK, "{steps}");
+    let tables: Rows = rows.to_changes().into_iter().filter_map(|row| Some((row.key, row.value?))).collect();
+    let frozen = Shard::load(ShardId(0), &tables).unwrap();
+    assert_eq!((frozen.queued_messages(), frozen.session(sessions[0]).unwrap().in_flight_end()), (3_000, 2));
+    bench.reload();
+    assert_eq!((bench.shard.queued_messages(), bench.shard.session(sessions[0]).unwrap().in_flight_end()), (9_000, 4));
+}
+
+#[test]
+fn a_large_message_is_held_once_for_all_shards() {
+    let payload = |number: u8| [vec![5; 100_000], vec![number]].concat();
+    let mut shards = [Bench::new(), Bench::new()].map(|mut bench| {
+        let (session, _) = bench.attach(Attach::default());
+        (0..3).for_each(|number| drop(bench.enqueue(session, &payload(number))));
+        (bench, session)
+    });
+    for place in ["in memory", "from the tables"] {
+        let [one, other] = shards.each_ref().map(|(bench, session)| bench.entries(*session, 0));
+        for (number, (one, other)) in (0..).zip(one.into_iter().zip(other)) {
+            assert!(Arc::ptr_eq(&one.message, &other.message) && one.message.payload() == payload(number), "{place}");
+        }
+        shards.iter_mut().for_each(|(bench, _)| bench.reload());
+    }
 }
 
 #[test]
