@@ -454,3 +454,90 @@ fn members_that_are_away_leave_their_turns_to_all_others() {
         assert!(counts.iter().all(|count| (25..=35).contains(count)), "QoS {qos}: {counts:?}");
     }
 }
+
+/// The only member that takes jobs of 300 bytes: away, or else busy and in a group without a queue on disk.
+fn member_for_large_jobs(broker: &Broker, is_away: bool) -> (Connect, Option<(Client, u16)>) {
+    if is_away {
+        return (member(broker, "large"), None);
+    }
+    let connect = Connect::v5("large").receive_maximum(1).manual();
+    let mut busy = connect.open(broker);
+    busy.subscribe("$share/g/t/#", 1);
+    broker.v5("p").publish("t/1", "long", 1);
+    let id = busy.expect_payload("long").id;
+    (connect, Some((busy, id)))
+}
+
+fn member_for_small_jobs(broker: &Broker, id: &str) -> Client {
+    let mut member = Connect::v5(id).prop(prop::maximum_packet_size(200)).manual().open(broker);
+    member.subscribe("$share/g/t/#", 1);
+    member
+}
+
+#[test]
+fn a_queue_full_of_jobs_for_another_member_keeps_none_from_an_idle_one() {
+    for (overflow, is_away) in
+        ["drop_oldest", "drop_newest", "refuse"].into_iter().flat_map(|of| [(of, true), (of, false)])
+    {
+        let overflow = format!("session.queue_overflow={overflow}");
+        let broker = Broker::with(&["session.queue_messages=10", "session.transient_queue_messages=10", &overflow]);
+        let (large, busy) = member_for_large_jobs(&broker, is_away);
+        let (mut small, mut publisher) = (member_for_small_jobs(&broker, "small"), broker.v5("p"));
+        (0..10).for_each(|number| assert_eq!(publisher.publish("t/1", [number; 300], 1), 0));
+        small.expect_nothing();
+        for job in pour(&mut publisher, "t/1", 0..8) {
+            let job = small.expect_payload(&job);
+            small.ack(PUBACK, job.id);
+        }
+        let mut large = match busy {
+            Some((mut busy, long)) => {
+                busy.ack(PUBACK, long);
+                busy
+            }
+            None => large.open(&broker),
+        };
+        large.auto_ack = true;
+        (0..10).for_each(|number| assert_eq!(large.expect_publish().payload, [number; 300], "{overflow}, {is_away}"));
+    }
+}
+
+#[test]
+fn a_job_larger_than_the_queue_goes_to_a_member_that_takes_it_at_once() {
+    let broker = Broker::with(&["session.transient_queue_bytes=1KiB", "session.queue_overflow=refuse"]);
+    let mut worker = Connect::v5("worker").receive_maximum(1).manual().open(&broker);
+    worker.subscribe("$share/g/t/#", 1);
+    worker.ping();
+    let mut publisher = broker.v5("p");
+    assert_eq!([1, 2].map(|job| publisher.publish("t/1", [job; 2_000], 1)), [0, 0x97]);
+    assert_eq!(worker.expect_publish().payload, [1; 2_000]);
+}
+
+#[test]
+fn jobs_for_another_member_are_not_looked_at_again_when_one_comes_back() {
+    let cost = |passed: usize, is_away: bool| {
+        let broker = Broker::start();
+        let _large = member_for_large_jobs(&broker, is_away);
+        let mut members: Vec<Client> = (0..20).map(|n| member_for_small_jobs(&broker, &format!("small {n}"))).collect();
+        let mut publisher = broker.v5("p");
+        pour(&mut publisher, "t/1", 0..20);
+        members.iter_mut().for_each(|member| drop(member.expect_publish()));
+        assert_eq!(publish_all(&mut publisher, (0..passed).map(|_| Publish::new("t/1", [7; 300]))), 0);
+        let (mut last, mut before) = (members.remove(0), ms(0));
+        wait_until("all have passed them", secs(60), || {
+            last.expect_nothing();
+            let earlier = std::mem::replace(&mut before, processor_time(broker.pid()));
+            before - earlier < ms(20)
+        });
+        for member in members {
+            member.disconnect();
+            // One after the other.
+            publisher.retain("synced", "yes", 1);
+        }
+        (1..20).for_each(|_| drop(last.expect_publish()));
+        processor_time(broker.pid()) - before
+    };
+    for is_away in [true, false] {
+        let (few, many) = (cost(100, is_away), cost(30_000, is_away));
+        assert!(many < 2 * few + ms(150), "away {is_away}: {few:?} beside few, {many:?} beside many");
+    }
+}

@@ -50,7 +50,7 @@ fn unfinished_packets_have_a_limit_together() {
 fn a_large_message_for_slow_readers_is_in_memory_once() {
     const DEVICES: usize = 12;
     const MEBIBYTES: usize = 8;
-    let broker = Broker::with(&["store.checkpoint_interval=50ms", "store.shards=1"]);
+    let broker = Broker::with(&["store.checkpoint_interval=50ms", "store.shards=8"]);
     let device = |number: usize| Connect::v5(&format!("device-{number}")).persistent().receive_buffer(4096);
     for number in 0..DEVICES {
         let mut client = device(number).open(&broker);

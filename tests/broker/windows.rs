@@ -359,3 +359,36 @@ fn a_stream_of_qos_0_that_is_too_fast_does_not_keep_other_messages_away() {
         std::thread::sleep(crate::support::ms(2));
     }
 }
+
+#[test]
+fn what_was_received_early_takes_no_place_of_later_messages_in_flight() {
+    let broker = Broker::with(&["session.queue_messages=3"]);
+    let connect = |window| Connect::v5("worker").persistent().receive_maximum(window).manual();
+    let (mut worker, mut publisher) = (connect(5).open(&broker), broker.v5("p"));
+    worker.subscribe("t", 2);
+    (0..5).for_each(|_| assert_eq!(publisher.publish("t", "old", 2), 0));
+    let old: Vec<u16> = (0..5).map(|_| worker.expect_publish().id).collect();
+    worker.rst();
+    let mut worker = connect(2).open(&broker);
+    (0..2).for_each(|_| drop(worker.expect_publish()));
+    old.iter().for_each(|&id| worker.ack(PUBREC, id));
+    (0..5).for_each(|_| assert!(matches!(worker.recv(), Packet::Ack { kind: PUBREL, .. })));
+    old[..2].iter().for_each(|&id| worker.ack(PUBCOMP, id));
+    worker.ping();
+    let new = ["sent 1", "sent 2", "waits 1", "waits 2", "waits 3"];
+    new.iter().for_each(|text| assert_eq!(publisher.publish("t", text, 2), 0));
+    assert_eq!(sent(&mut worker).len(), 2);
+    worker.rst();
+    assert_eq!(sent(&mut connect(10).open(&broker)).iter().map(Publish::text).collect::<Vec<_>>(), new);
+}
+
+#[test]
+fn messages_beyond_outbox_max_come_one_after_the_other() {
+    let broker = Broker::with(&["limits.outbox_max=2MiB"]);
+    let connect = Connect::v5("reader").persistent().receive_buffer(32 << 10);
+    let mut reader = connect.open(&broker);
+    reader.subscribe("t", 1);
+    let mut publisher = broker.v5("p");
+    (0..3).for_each(|number| assert_eq!(publisher.publish("t", vec![number; 10_000_000], 1), 0));
+    (0..3).for_each(|number| assert!(reader.expect_publish().payload == vec![number; 10_000_000]));
+}

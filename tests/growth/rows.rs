@@ -14,6 +14,7 @@ pub(crate) const ROWS: &[Row] = &[
     Row { what: "filters in one SUBSCRIBE, again, and in one UNSUBSCRIBE", size: 10_000, work: filters_at_once },
     Row { what: "filters in one SUBSCRIBE, each with a retained message", size: 2_000, work: filters_with_retained },
     Row { what: "clients that get the same 100 messages", size: 1_000, work: fan_out },
+    Row { what: "absent sessions that get the same 100 messages", size: 1_000, work: broadcast },
     Row { what: "bytes of a queued and a retained message for 25 sessions", size: 1_000_000, work: large_message },
     Row { what: "members of a group, a job for each, that end together", size: 1_000, work: members },
     Row { what: "jobs for one member, beside as many busy members", size: 500, work: busy_members },
@@ -114,6 +115,11 @@ fn fan_out(run: &mut Run, size: usize) {
         publish(&run.broker, (0..20).map(|_| Publish::new("all", "x")));
         readers.iter_mut().for_each(|reader| receive(reader, 20));
     }
+}
+
+fn broadcast(run: &mut Run, size: usize) {
+    absent_subscribers(&run.broker, size, |_| "all".to_owned());
+    publish(&run.broker, (0..100).map(|_| Publish::new("all", [7; 200])));
 }
 
 /// All of them are sent it at the same time, from their queues and then as a retained one.

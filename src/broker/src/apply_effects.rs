@@ -194,9 +194,9 @@ impl EffectHandler for EffectApplier {
                     let group = groups::on_take_result(&self.broker, shard, &taken, &mut self.done);
                     self.hand_out(group);
                 }
-                Effect::Returned { share, .. } => {
+                Effect::Returned { share, first } => {
                     let group = self.broker.groups.get(&share);
-                    group.iter().for_each(|group| group.note_returned());
+                    group.iter().for_each(|group| group.note_returned(first));
                     self.hand_out(group);
                 }
                 Effect::Ended { client_id, .. } if client_id.starts_with('\0') => {

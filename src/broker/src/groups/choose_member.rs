@@ -10,10 +10,11 @@ use crate::deliver::{forward, remove_unauthorized};
 use crate::drop_reason::DropReason;
 use crate::groups::hand_out::hand_out;
 use crate::groups::hand_over::move_to_store;
+use crate::groups::idle_member::{self, takes_now};
 use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::drops::Drops;
-use crate::outbound::local_group::{GroupMembers, Waiting, persistent_members};
+use crate::outbound::local_group::{GroupMembers, Member, Waiting, persistent_members};
 use crate::outbound::send_state::{DeliveryOptions, Readiness, SendState, SharedInFlight};
 use crate::outbound::subscriber::Subscriber;
 use crate::{Broker, deliver};
@@ -60,7 +61,7 @@ pub(crate) fn forwarded_to(member: &Recipient<Arc<Subscriber>>, qos: QoS) -> Opt
 }
 
 /// The options of a copy for a member of a group.
-fn options_for<'a>(member: &'a Recipient<Arc<Subscriber>>, qos: QoS, retain: bool) -> DeliveryOptions<'a> {
+pub(super) fn options_for<'a>(member: &'a Recipient<Arc<Subscriber>>, qos: QoS, retain: bool) -> DeliveryOptions<'a> {
     let (qos, retain) = (qos.min(member.qos), retain && member.retain_as_published);
     DeliveryOptions { qos, retain, identifiers: member.identifiers.as_slice(), share: None }
 }
@@ -89,8 +90,15 @@ pub(crate) fn offer(
         return (target, None);
     }
     // Older messages of this publisher are on their way to the queue, so this one goes there too.
-    let is_behind = source.queued_jobs.binary_search(&group.share).is_ok();
-    for asked in 0..if is_behind { 0 } else { members.len().min(MAX_MEMBERS_TRIED) } {
+    if source.queued_jobs.binary_search(&group.share).is_ok() {
+        return (target, None);
+    }
+    let hold = |number, member: &Member, client: &Arc<ClientHandle>, state: &mut SendState, target| {
+        let holder = reserve_for(broker, number, member, client.id, state, source.qos);
+        state.expect(source.parts().payload.len());
+        (GroupTarget { holder: Some(holder), ..target }, Some((Arc::clone(client), holder.packet_id)))
+    };
+    for asked in 0..members.len().min(MAX_MEMBERS_TRIED) {
         let member = &members[start.wrapping_add(asked) % members.len()];
         let current = member.handle.client();
         let Some(client) = &*current else {
@@ -101,16 +109,20 @@ pub(crate) fn offer(
             continue;
         };
         let mut state = client.lock();
-        let options = options_for(member, source.qos, source.retain);
-        let Some(number) = state.number_unless_behind(&group.share) else { continue };
-        if state.readiness_for(options.qos) != Readiness::Ready || !state.takes_message(&source.parts(), &options) {
-            continue;
+        if let Some(number) = state.number_unless_behind(&group.share)
+            && takes_now(&state, member, source)
+        {
+            pass_turns(group, asked);
+            return hold(number, member, client, &mut state, target);
         }
-        let holder = reserve_for(broker, number, member, client.id, &mut state, source.qos);
-        state.expect(source.parts().payload.len());
-        target.holder = Some(holder);
-        pass_turns(group, asked);
-        return (target, Some((Arc::clone(client), holder.packet_id)));
+    }
+    if let Some(local) = broker.groups.get(&group.share)
+        && let Some((member, client)) = idle_member::find(broker, source, (&local, group), &limits)
+    {
+        let mut state = client.lock();
+        if takes_now(&state, member, source) {
+            return hold(local.number, member, &client, &mut state, target);
+        }
     }
     (target, None)
 }
@@ -216,7 +228,7 @@ pub(crate) fn deliver_to_member(
     let mut absent = Vec::new();
     let mut unfit = Vec::new();
     for (asked, member) in in_turn.enumerate() {
-        match offer_to(broker, source, member, &group.share, by_reference, queued) {
+        match offer_to(broker, source, member, &group.share, (by_reference, false), queued) {
             Readiness::Ready => {
                 pass_turns(group, asked);
                 return true;
@@ -244,14 +256,19 @@ pub(crate) fn deliver_to_member(
     if source.qos > QoS::AtMostOnce
         && let Some(member) = busy.first()
         && member.handle.session.is_none()
-        && let Some(group) = broker.groups.get(&group.share)
+        && let Some(local) = broker.groups.get(&group.share)
     {
         let limits = if origin == Origin::HandedOver { QueueLimits::UNLIMITED } else { broker.limits.load().waiting };
+        if let Some((member, _)) = idle_member::find(broker, source, (&local, group), &limits)
+            && offer_to(broker, source, member, &group.share, (by_reference, true), queued) == Readiness::Ready
+        {
+            return true;
+        }
         let mut drops = Drops::default();
-        let kept = queued.skip_live || group.keep(source, &limits, queued.now(), &mut drops);
+        let kept = queued.skip_live || local.keep(source, &limits, queued.now(), &mut drops);
         broker.incidents.collect_of_share(&group.share, drops);
         // A member may have got room meanwhile.
-        hand_out(broker, &group);
+        hand_out(broker, &local);
         return kept;
     }
     busy.into_iter()
@@ -295,13 +312,13 @@ fn queue_qos0_for_group(
     has_room
 }
 
-/// Delivers to a member of a group if it is ready. Returns whether it was.
+/// Delivers to a member of a group if it is ready. Returns whether it was. `is_idle`: nothing that waits is for it.
 fn offer_to(
     broker: &Broker,
     source: &MessageView<'_>,
     member: &Recipient<Arc<Subscriber>>,
     share: &Arc<str>,
-    by_reference: bool,
+    (by_reference, is_idle): (bool, bool),
     queued: &mut QueuedDeliveries,
 ) -> Readiness {
     let current = member.handle.client();
@@ -319,7 +336,7 @@ fn offer_to(
         return Readiness::Unfit;
     }
     // Older messages that wait for the group go first.
-    let is_behind = source.qos > QoS::AtMostOnce && state.number_unless_behind(share).is_none();
+    let is_behind = source.qos > QoS::AtMostOnce && !is_idle && state.number_unless_behind(share).is_none();
     let readiness = if is_behind { Readiness::Busy } else { state.readiness_for(options.qos) };
     if readiness != Readiness::Ready {
         return readiness;

@@ -18,6 +18,7 @@ use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_shard::{Entry, Op, Session};
 use std::cell::Cell;
+use std::convert::identity;
 use std::sync::Arc;
 
 /// Entries and bytes that are read together, and handed out together.
@@ -98,7 +99,13 @@ pub(crate) fn hand_out_from_disk(broker: &Broker, group: &Arc<LocalGroup>) {
 fn waits_in_store(broker: &Broker, group: &LocalGroup, members: &GroupMembers) -> bool {
     let has_queues = broker.cluster.has_group_queues();
     let mut round = group.round.lock();
-    let has_persistent = round.has_persistent(members) && has_queues;
+    let (has_persistent, are_others) = round.count(members);
+    if are_others && round.largest_passed > 0 && !may_any_take(members, round.largest_passed) {
+        // What is too large for all is dropped when it is looked at.
+        round.largest_passed = 0;
+        round.roster.look_again();
+    }
+    let has_persistent = has_persistent && has_queues;
     let in_store = has_persistent || {
         let shard = broker.store.lock(group.shard);
         let has_queue = has_queues && shard.group(&group.share).is_some();
@@ -122,8 +129,8 @@ fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMemb
         return;
     }
     let mut round = group.round.lock();
-    // Where the first member began to look that has found a message too large.
-    let (large_from, mut last) = (Cell::new(u64::MAX), None);
+    // The largest message that a member has found too large, and where the first such member began to look.
+    let (largest, large_from, mut last) = (Cell::new(0), Cell::new(u64::MAX), None);
     while !kept.is_empty()
         && let Some(candidate) = round.roster.behind(last)
     {
@@ -139,11 +146,13 @@ fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMemb
             let may_have = |message: &Arc<Message>| {
                 let fits = fits(&state, member, message);
                 if !fits {
+                    largest.set(largest.get().max(message.size()));
                     large_from.set(large_from.get().min(candidate.next));
                 }
                 fits && state.may_have(message)
             };
-            let Some(waiting) = kept.take_from(&mut next, may_have) else { break };
+            let first_unseen = |from| round.roster.first_unseen(client.id, from);
+            let Some(waiting) = kept.take_from(&mut next, first_unseen, may_have) else { break };
             is_served = true;
             let now = broker.time.now_for(waiting.message.expires, broker.clock.now());
             if waiting.message.is_expired(now) {
@@ -167,10 +176,13 @@ fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMemb
         round.progress.is_served |= is_served;
         client.schedule(&mut state);
     }
-    let mut next = large_from.get();
-    round.has_passed_large |= next != u64::MAX;
-    while let Some(waiting) = kept.take_from(&mut next, |message| is_too_large_for_all(broker, members, message)) {
-        broker.incidents.dropped_for_share(&group.share, DropReason::TooLarge, waiting.message.topic_bytes());
+    round.largest_passed = round.largest_passed.max(largest.get());
+    if largest.get() > 0 && !may_any_take(members, largest.get()) {
+        let mut next = large_from.get();
+        let is_for_none = |message: &Arc<Message>| is_too_large_for_all(broker, members, message);
+        while let Some(waiting) = kept.take_from(&mut next, identity, is_for_none) {
+            broker.incidents.dropped_for_share(&group.share, DropReason::TooLarge, waiting.message.topic_bytes());
+        }
     }
     if kept.is_empty() {
         group.note_none(Waiting::Memory);
@@ -260,7 +272,7 @@ fn reserve_found(
 }
 
 /// Finds the oldest messages that wait in the store for members that are ready, in rotation. Each member looks at a
-/// message once: what is not for it is passed, until something is returned to the queue.
+/// message once: what is not for it is passed.
 fn find_messages(
     broker: &Broker,
     group: &LocalGroup,
@@ -271,9 +283,9 @@ fn find_messages(
 ) -> Search {
     let wanted = ready.iter().map(|member| member.room).sum::<usize>().min(PAGE_ENTRIES);
     let (mut given, mut passed, mut turn, mut queue) = (0, 0, 0, SessionId(0));
-    let mut bytes = 0;
-    let mut from = ready.iter().map(|member| member.next).min().unwrap_or(0);
+    let (mut bytes, mut from, mut has_skipped) = (0, 0, false);
     loop {
+        has_skipped |= skip_seen(&group.round.lock().roster, ready, &mut from);
         let mut page = Vec::new();
         let read = broker.store.read(group.shard, |shard, tables| {
             page.clear();
@@ -284,7 +296,7 @@ fn find_messages(
             };
             queue = waiting.id();
             let Some(from) = waiting.unheld_from(from) else {
-                return Ok(Err(Search::Done { queue, has_passed: passed > 0 }));
+                return Ok(Err(Search::Done { queue, has_passed: passed > 0 || has_skipped }));
             };
             let most = if passed == 0 { wanted - given } else { PAGE_ENTRIES };
             let end = if may_read_disk {
@@ -331,7 +343,8 @@ fn find_messages(
                     broker.incidents.dropped_for_share(&group.share, DropReason::TooLarge, entry.message.topic_bytes());
                     ops.push((group.shard, Op::RemoveEntries { session: queue, sequences: vec![entry.sequence] }));
                 } else if is_too_large {
-                    group.round.lock().has_passed_large = true;
+                    let mut round = group.round.lock();
+                    round.largest_passed = round.largest_passed.max(entry.message.size());
                 }
             }
             if given == wanted || bytes >= PAGE_BYTES {
@@ -348,6 +361,26 @@ fn find_messages(
     }
 }
 
+/// Lets the members with room skip what they have passed before, and moves `from` to the first of them. Returns whether
+/// any has skipped something.
+fn skip_seen(roster: &Roster, ready: &mut [ReadyMember<'_>], from: &mut u64) -> bool {
+    let (mut has_skipped, mut first) = (false, u64::MAX);
+    for member in ready.iter_mut().filter(|member| member.has_room()) {
+        let next = member.next.max(*from);
+        member.next = roster.first_unseen(member.client.id, next);
+        has_skipped |= member.next > next;
+        first = first.min(member.next);
+    }
+    *from = first;
+    has_skipped
+}
+
+/// Whether a member is away, or takes messages of this [size](Message::size), which is more than that of their packets.
+fn may_any_take(members: &GroupMembers, size: usize) -> bool {
+    let may_take = |member: &Member| member.handle.client().as_ref().is_none_or(|of| of.lock().takes(size));
+    members.members.iter().any(may_take)
+}
+
 /// Whether no member will ever take a message [MQTT-3.1.2-25]. One that is away may come back with another Maximum
 /// Packet Size.
 fn is_too_large_for_all(broker: &Broker, members: &GroupMembers, message: &Arc<Message>) -> bool {
@@ -358,7 +391,10 @@ fn is_too_large_for_all(broker: &Broker, members: &GroupMembers, message: &Arc<M
 }
 
 /// A candidate's subscription and connection, if it has a route and is connected.
-fn connection_of<'a>(members: &'a GroupMembers, candidate: &Candidate) -> Option<(&'a Member, Arc<ClientHandle>)> {
+pub(super) fn connection_of<'a>(
+    members: &'a GroupMembers,
+    candidate: &Candidate,
+) -> Option<(&'a Member, Arc<ClientHandle>)> {
     let member = &members.members[members.members.binary_search_by_key(&candidate.subscriber, |of| of.id).ok()?];
     let client = member.handle.client().clone().filter(|client| client.id == candidate.connection)?;
     Some((member, client))

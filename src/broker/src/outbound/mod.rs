@@ -5,7 +5,7 @@
 //! | `subscriber`, `bridge_queue` | a session as the target of routes, connected or not; what differs for a bridge |
 //! | `client`, `send_state`, `socket_state` | a connected client as other threads see it, and what is behind its lock |
 //! | `outbox`, `flush` | the bytes for a client, and the one write at the end of a pass |
-//! | `transient_queue`, `waiting`, `drops` | what waits in memory, how much that is for all clients, and what was dropped |
+//! | `transient_queue`, `waiting`, `memory_share`, `drops` | what waits in memory, how much that is for all clients, and what was dropped |
 //! | `retained_replay`, `replays` | retained messages that are still to be sent |
 //! | `local_group` | a shared subscription with members here |
 //! | `lanes` | who waits for the backlog reader |
@@ -16,6 +16,7 @@ pub(crate) mod drops;
 pub(crate) mod flush;
 pub(crate) mod lanes;
 pub(crate) mod local_group;
+pub(crate) mod memory_share;
 pub(crate) mod outbox;
 pub(crate) mod replays;
 pub(crate) mod retained_replay;

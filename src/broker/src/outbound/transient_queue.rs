@@ -76,11 +76,13 @@ impl TransientQueue {
         true
     }
 
-    /// Puts a message back that was taken before all that wait. It was accepted, so no limit applies.
-    pub(crate) fn push_front(&mut self, message: &Arc<Message>, options: &DeliveryOptions<'_>) {
+    /// Puts a message back that was taken before all that wait. It was accepted, so no limit applies. Returns its
+    /// number.
+    pub(crate) fn push_front(&mut self, message: &Arc<Message>, options: &DeliveryOptions<'_>) -> u64 {
         let waiting = self.add(message, options);
         let number = self.messages.front().map_or(self.next_number.max(FIRST_NUMBER), |(first, _)| *first) - 1;
         self.messages.push_front((number, waiting));
+        number
     }
 
     fn add(&mut self, message: &Arc<Message>, options: &DeliveryOptions<'_>) -> TransientMessage {
@@ -132,6 +134,15 @@ impl TransientQueue {
         self.next_expiry = self.messages.iter().filter_map(|(_, waiting)| waiting.message.expires).min();
     }
 
+    pub(crate) fn oldest(&self) -> Option<&Arc<Message>> {
+        self.messages.front().map(|(_, waiting)| &waiting.message)
+    }
+
+    /// Whether a message waits with number `next` or a later one.
+    pub(crate) fn has_from(&self, next: u64) -> bool {
+        self.messages.back().is_some_and(|(number, _)| *number >= next)
+    }
+
     /// Takes the oldest message.
     pub(crate) fn pop(&mut self) -> Option<TransientMessage> {
         let (_, waiting) = self.messages.pop_front()?;
@@ -139,18 +150,30 @@ impl TransientQueue {
         Some(waiting)
     }
 
-    /// Takes the oldest message from number `next` on that is `wanted`, and moves `next` behind it.
+    /// Takes the oldest message from number `next` on that is `wanted`, and moves `next` behind it. `first_unseen` says
+    /// which number to go on with, from a given one on.
     pub(crate) fn take_from(
         &mut self,
         next: &mut u64,
+        first_unseen: impl Fn(u64) -> u64,
         wanted: impl Fn(&Arc<Message>) -> bool,
     ) -> Option<TransientMessage> {
-        let first = self.messages.partition_point(|(number, _)| number < next);
-        let at = self.messages.range(first..).position(|(number, waiting)| {
-            *next = number + 1;
-            wanted(&waiting.message)
-        })?;
-        let (_, waiting) = self.messages.remove(first + at)?;
+        let place_of = |next: u64| self.messages.partition_point(|(number, _)| *number < next);
+        let mut at = place_of(*next);
+        loop {
+            let (number, waiting) = self.messages.get(at)?;
+            *next = first_unseen(*number);
+            if *next > *number {
+                at = place_of(*next);
+                continue;
+            }
+            *next += 1;
+            if wanted(&waiting.message) {
+                break;
+            }
+            at += 1;
+        }
+        let (_, waiting) = self.messages.remove(at)?;
         self.bytes -= waiting.message.size() as u64;
         Some(waiting)
     }
@@ -252,9 +275,9 @@ mod tests {
         let options = DeliveryOptions { qos: QoS::AtLeastOnce, retain: false, identifiers: &[], share: None };
         let message = |topic: &str| Arc::new(Message::new(topic, &[], b""));
         let (mut queue, mut next) = (TransientQueue::default(), 0);
-        ["second", "first"].iter().for_each(|topic| queue.push_front(&message(topic), &options));
+        ["second", "first"].iter().for_each(|topic| _ = queue.push_front(&message(topic), &options));
         let mut take = |queue: &mut TransientQueue| {
-            let taken = queue.take_from(&mut next, |message| message.topic() != "first");
+            let taken = queue.take_from(&mut next, |from| from, |message| message.topic() != "first");
             taken.map(|waiting| waiting.message.topic().to_owned())
         };
         assert_eq!(take(&mut queue).as_deref(), Some("second"));

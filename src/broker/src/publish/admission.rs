@@ -4,6 +4,7 @@
 //! arrive at once ([`nightjar_shard::Shard::reserve`]).
 
 use crate::deliver::size_in_queue;
+use crate::groups::idle_member;
 use crate::limits::overload;
 use crate::limits::overload::Lasting;
 use crate::limits::reached::LimitReached;
@@ -146,12 +147,16 @@ fn reserve_all(
     let most = limits.total();
     if limits.waiting.policy == Overflow::Refuse {
         let in_memory = route.plan().groups.iter().zip(&route.group_queues).filter(|(_, queue)| queue.is_none());
-        for group in in_memory.filter_map(|(group, _)| broker.groups.get(&group.share)) {
+        for (group, members) in in_memory.filter_map(|(of, _)| Some((broker.groups.get(&of.share)?, of))) {
             let (now, mut drops) = (broker.clock.now(), Drops::default());
             let room = group.check_room(source, &limits.waiting, now, &mut drops);
             broker.incidents.collect_of_share(&group.share, drops);
-            room.inspect_err(|_| broker.incidents.queue_refused(&group.share, now))
-                .map_err(LimitReached::of_transient_queue)?;
+            if let Err(quantity) = room
+                && idle_member::find(broker, source, (&group, members), &limits.waiting).is_none()
+            {
+                broker.incidents.queue_refused(&group.share, now);
+                return Err(LimitReached::of_transient_queue(quantity));
+            }
         }
     }
     for receiver in route.plan().receivers.iter().filter(|receiver| receiver.qos > QoS::AtMostOnce) {

@@ -2,6 +2,7 @@
 
 use crate::access::MayPublish;
 use crate::cluster::api::ClusterRoutes;
+use crate::outbound::memory_share::CachedRoutes;
 use crate::outbound::subscriber::Subscriber;
 use crate::topics::Publisher as Source;
 use nightjar_mqtt::QoS;
@@ -11,7 +12,6 @@ use std::borrow::Borrow;
 use std::collections::HashSet;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The number of routes that one connection caches, and of their recipients. Beyond it the cache is cleared.
 const CACHED_ROUTES: usize = 1024;
@@ -24,9 +24,6 @@ const CACHED_TOPICS: u32 = 256 * 1024;
 /// The caches of all connections may take this part of the memory mark, besides so many bytes each.
 const MEMORY_SHARE: u64 = 16;
 const UNCOUNTED: usize = 2048;
-
-/// The bytes of all caches that count.
-static CACHED: AtomicU64 = AtomicU64::new(0);
 
 /// A topic and its recipients.
 pub(crate) struct Route {
@@ -94,8 +91,7 @@ pub(crate) struct RouteCache {
     receivers: u32,
     /// Bytes of their topics.
     topics: u32,
-    /// Its part of [`CACHED`].
-    counted: u64,
+    counted: CachedRoutes,
     /// Only for a publisher with several topics.
     #[allow(clippy::box_collection, reason = "seldom there")]
     routes: Option<Box<HashSet<ByTopic, foldhash::fast::RandomState>>>,
@@ -124,12 +120,6 @@ impl PartialEq for ByTopic {
 
 impl Eq for ByTopic {}
 
-impl Drop for RouteCache {
-    fn drop(&mut self) {
-        self.count(0);
-    }
-}
-
 impl RouteCache {
     /// Forgets the routes if all caches together are too large. Each publisher has its own copy of a topic's recipients.
     #[inline]
@@ -137,21 +127,13 @@ impl RouteCache {
         let bytes = self.receivers as usize * size_of::<Recipient<Arc<Subscriber>>>()
             + self.topics as usize
             + self.routes.as_ref().map_or(0, |routes| routes.len() * size_of::<Route>());
-        let bytes = bytes.saturating_sub(UNCOUNTED) as u64;
-        let has_grown = bytes > self.counted;
-        if self.count(bytes).is_some_and(|all| has_grown && all > memory_mark / MEMORY_SHARE) {
+        let before = self.counted.bytes();
+        self.counted.set(bytes.saturating_sub(UNCOUNTED));
+        if self.counted.bytes() > before && CachedRoutes::all() > memory_mark / MEMORY_SHARE {
             self.clear();
             self.routes = None;
-            self.count(0);
+            self.counted.set(0);
         }
-    }
-
-    /// Returns the bytes of all caches, if this one's have changed.
-    #[inline]
-    fn count(&mut self, bytes: u64) -> Option<u64> {
-        // Wrapping, so that the sum may shrink.
-        let more = bytes.wrapping_sub(std::mem::replace(&mut self.counted, bytes));
-        (more != 0).then(|| CACHED.fetch_add(more, Ordering::Relaxed).wrapping_add(more))
     }
 
     /// Clears the cache if routes have changed since the last `version`. Returns whether they have.

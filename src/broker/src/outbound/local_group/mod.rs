@@ -21,7 +21,7 @@ use crate::outbound::local_group::roster::Roster;
 use crate::outbound::local_group::transits::Transits;
 use crate::outbound::send_state::{DeliveryOptions, HeldMessage, SharedInFlight};
 use crate::outbound::subscriber::Subscriber;
-use crate::outbound::transient_queue::{TransientMessage, TransientQueue};
+use crate::outbound::transient_queue::TransientQueue;
 use nightjar_base::{SessionId, ShardId, Tick, Wall};
 use nightjar_mqtt::Message;
 use nightjar_router::{Recipient, SharedRecipients};
@@ -75,10 +75,10 @@ pub(crate) struct Round {
     pub(crate) roster: Roster,
     pub(crate) transits: Transits,
     pub(crate) progress: Progress,
-    /// A message waits that was too large for some members. It may be so for all, once the members change.
-    pub(crate) has_passed_large: bool,
+    /// The size of the largest message that was too large for some members. It may be so for all, once the members change.
+    pub(crate) largest_passed: usize,
     /// Whether the queue is in the store, so that the roster has its sequences.
-    in_store: bool,
+    pub(crate) in_store: bool,
     /// The members at the last look, and whether any has a persistent session.
     counted: Option<(Weak<[Member]>, bool)>,
 }
@@ -97,15 +97,13 @@ impl Round {
         message
     }
 
-    /// Whether any of `members` has a persistent session. They are counted once after each change.
-    pub(crate) fn has_persistent(&mut self, members: &GroupMembers) -> bool {
+    /// Whether any of `members` has a persistent session, and whether they are others than at the last call.
+    pub(crate) fn count(&mut self, members: &GroupMembers) -> (bool, bool) {
         let is_current = |(counted, _): &(Weak<[Member]>, bool)| std::ptr::eq(counted.as_ptr(), &*members.members);
         let count = || (Arc::downgrade(&members.members), persistent_members(members) > 0);
         let counted = self.counted.take().filter(is_current);
-        if counted.is_none() && std::mem::take(&mut self.has_passed_large) {
-            self.roster.look_again();
-        }
-        self.counted.insert(counted.unwrap_or_else(count)).1
+        let are_others = counted.is_none();
+        (self.counted.insert(counted.unwrap_or_else(count)).1, are_others)
     }
 
     /// Sets where the group's queue is. Returns whether that has changed.
@@ -240,18 +238,17 @@ impl LocalGroup {
     pub(crate) fn keep_returned(&self, returned: &[SharedInFlight]) {
         // Under one lock: nobody is handed the newest before the oldest is back.
         let mut kept = self.memory_queue.lock();
-        // They are older than what others have passed.
-        self.round.lock().roster.look_again();
+        let mut round = self.round.lock();
         self.note(Waiting::Memory);
         for SharedInFlight { message, qos, .. } in returned.iter().rev() {
             let options = DeliveryOptions { qos: *qos, retain: message.retain, identifiers: &[], share: None };
-            kept.push_front(message, &options);
+            round.roster.note_returned(kept.push_front(message, &options));
         }
     }
 
-    /// Messages that a member had wait in the store again.
-    pub(crate) fn note_returned(&self) {
-        self.round.lock().roster.look_again();
+    /// A message that a member had waits in the store again.
+    pub(crate) fn note_returned(&self, sequence: u64) {
+        self.round.lock().roster.note_returned(sequence);
         self.note(Waiting::Store);
     }
 
@@ -283,10 +280,7 @@ impl LocalGroup {
 
     /// The message that has waited longest in memory.
     pub(crate) fn oldest_in_memory(&self) -> Option<Arc<Message>> {
-        let mut kept = self.memory_queue.lock();
-        let TransientMessage { message, qos, retain, .. } = kept.pop()?;
-        kept.push_front(&message, &DeliveryOptions { qos, retain, identifiers: &[], share: None });
-        Some(message)
+        self.memory_queue.lock().oldest().cloned()
     }
 
     /// Queues a message in memory until a member has room. Returns false if it was dropped. If the policy is to refuse,

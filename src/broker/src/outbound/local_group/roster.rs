@@ -2,9 +2,14 @@
 //!
 //! Whoever has seen least of the queue comes first. So if nothing waits for the first, nothing waits for the others, and each
 //! member looks at a message once. Members whose window is full are not asked until they acknowledge something.
+//!
+//! When messages come back, all members begin at the start again, but skip what they have passed and has not come back.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
+
+/// So many messages that came back are remembered. With one more, members look at everything again.
+const MAX_RETURNED: usize = 1024;
 
 /// Where a member stands in the order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -13,6 +18,13 @@ struct Rank {
     epoch: u64,
     next: u64,
     turn: u64,
+}
+
+struct Listed {
+    subscriber: u64,
+    rank: Rank,
+    /// The furthest that it has come: `next` of then, and the epoch.
+    furthest: (u64, u64),
 }
 
 /// A member that may have room.
@@ -27,11 +39,15 @@ pub(crate) struct Candidate {
 
 #[derive(Default)]
 pub(crate) struct Roster {
-    /// By connection: the number of its subscriber, and its rank.
-    members: HashMap<u64, (u64, Rank)>,
+    /// By connection.
+    members: HashMap<u64, Listed>,
     /// Connection and subscriber of those that may have room.
     candidates: BTreeMap<Rank, (u64, u64)>,
     epoch: u64,
+    /// What members have passed before this epoch does not count.
+    first_epoch: u64,
+    /// The sequences of the messages that came back since then, each with the epoch that it began.
+    returned: BTreeMap<u64, u64>,
     turns: u64,
 }
 
@@ -44,7 +60,8 @@ impl Roster {
     pub(crate) fn join(&mut self, connection: u64, subscriber: u64) {
         self.leave(connection);
         self.turns += 1;
-        self.members.insert(connection, (subscriber, Rank { epoch: self.epoch, next: 0, turn: self.turns }));
+        let rank = Rank { epoch: self.epoch, next: 0, turn: self.turns };
+        self.members.insert(connection, Listed { subscriber, rank, furthest: (0, self.epoch) });
         self.note_room(connection);
     }
 
@@ -55,37 +72,68 @@ impl Roster {
 
     /// The member is not asked until [`Self::note_room`].
     pub(crate) fn note_full(&mut self, connection: u64) {
-        if let Some((_, rank)) = self.members.get(&connection) {
-            self.candidates.remove(rank);
+        if let Some(member) = self.members.get(&connection) {
+            self.candidates.remove(&member.rank);
         }
     }
 
     pub(crate) fn note_room(&mut self, connection: u64) {
-        if let Some(&(subscriber, rank)) = self.members.get(&connection) {
+        if let Some(&Listed { subscriber, rank, .. }) = self.members.get(&connection) {
             self.candidates.insert(rank, (connection, subscriber));
         }
     }
 
-    /// What was passed is looked at again: messages came back, or rights have changed.
+    /// All that was passed is looked at again: rights have changed, or what sequences mean.
     pub(crate) fn look_again(&mut self) {
         self.epoch += 1;
+        self.first_epoch = self.epoch;
+        self.returned.clear();
     }
 
-    /// Changes with each [`Self::look_again`].
+    /// The message with `sequence` waits again.
+    pub(crate) fn note_returned(&mut self, sequence: u64) {
+        if self.returned.len() >= MAX_RETURNED {
+            return self.look_again();
+        }
+        self.epoch += 1;
+        self.returned.insert(sequence, self.epoch);
+    }
+
+    /// Changes whenever members have to look at something again.
     pub(crate) fn epoch(&self) -> u64 {
         self.epoch
+    }
+
+    /// The first sequence from `from` on that a member has not passed, or that came back since.
+    pub(crate) fn first_unseen(&self, connection: u64, from: u64) -> u64 {
+        let furthest = self.members.get(&connection).map(|member| member.furthest);
+        let Some((end, epoch)) = furthest.filter(|&(end, epoch)| from < end && epoch >= self.first_epoch) else {
+            return from;
+        };
+        self.returned.range(from..end).find(|(_, since)| **since > epoch).map_or(end, |(&sequence, _)| sequence)
     }
 
     /// The candidate behind `last`, or the first one.
     pub(crate) fn behind(&self, last: Option<Candidate>) -> Option<Candidate> {
         let from = last.map_or(Bound::Unbounded, |last| Bound::Excluded(last.rank));
-        let (&rank, &(connection, subscriber)) = self.candidates.range((from, Bound::Unbounded)).next()?;
-        Some(Candidate { connection, subscriber, next: if rank.epoch == self.epoch { rank.next } else { 0 }, rank })
+        self.candidates.range((from, Bound::Unbounded)).next().map(|listed| self.candidate(listed))
+    }
+
+    /// The candidates, from the one that has seen most.
+    pub(crate) fn backwards(&self) -> impl Iterator<Item = Candidate> {
+        self.candidates.iter().rev().map(|listed| self.candidate(listed))
+    }
+
+    fn candidate(&self, (&rank, &(connection, subscriber)): (&Rank, &(u64, u64))) -> Candidate {
+        Candidate { connection, subscriber, next: if rank.epoch == self.epoch { rank.next } else { 0 }, rank }
     }
 
     /// A member has seen what waits before `next`. If it `was_served`, the others that have seen as much come first.
     pub(crate) fn advance(&mut self, connection: u64, next: u64, was_served: bool) {
-        let Some((_, rank)) = self.members.get_mut(&connection) else { return };
+        let Some(Listed { rank, furthest, .. }) = self.members.get_mut(&connection) else { return };
+        if next >= furthest.0 || furthest.1 < self.first_epoch {
+            *furthest = (next, self.epoch);
+        }
         self.turns += u64::from(was_served);
         let new = Rank { epoch: self.epoch, next, turn: if was_served { self.turns } else { rank.turn } };
         if let Some(candidate) = self.candidates.remove(&std::mem::replace(rank, new)) {
@@ -113,6 +161,22 @@ mod tests {
         roster.look_again();
         roster.advance(3, 2, false);
         assert_eq!(order(&roster), [(2, 0), (1, 0), (3, 2)]);
+    }
+
+    #[test]
+    fn of_what_a_member_has_passed_it_sees_again_only_what_came_back() {
+        let mut roster = Roster::default();
+        roster.join(1, 0);
+        roster.note_returned(2);
+        roster.advance(1, 100, false);
+        [7, 50, 120].into_iter().for_each(|sequence| roster.note_returned(sequence));
+        // It takes the first, and has no room for more.
+        roster.advance(1, 8, true);
+        assert_eq!([0, 8, 51, 110].map(|from| roster.first_unseen(1, from)), [7, 50, 100, 110]);
+        roster.advance(1, 100, true);
+        assert_eq!(roster.first_unseen(1, 0), 100);
+        roster.look_again();
+        assert_eq!(roster.first_unseen(1, 0), 0);
     }
 
     #[test]

@@ -6,12 +6,12 @@
 //! are done.
 
 use crate::message::MessageView;
+use crate::outbound::memory_share::LargeJobs;
 use crate::outbound::send_state::SharedInFlight;
 use nightjar_base::Wall;
 use nightjar_mqtt::{Message, QoS};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// From this size on a message is allocated.
 const MAX_COPIED_BYTES: usize = 4 * 1024;
@@ -20,12 +20,9 @@ const MAX_DONE_RECORDS: usize = 1024;
 /// A larger buffer is not kept when it is empty.
 const MAX_KEPT_BYTES: usize = 64 * 1024;
 
-/// The bytes of the large messages that all clients have not acknowledged.
-static LARGE: AtomicUsize = AtomicUsize::new(0);
-
 #[derive(Default)]
 pub(super) struct InFlightMessages {
-    large: LargeBytes,
+    large: LargeJobs,
     records: VecDeque<Record>,
     /// Topic, properties and payload of each record that has them here.
     bytes: VecDeque<u8>,
@@ -33,26 +30,6 @@ pub(super) struct InFlightMessages {
     open: usize,
     /// The subscriptions that the records name by their place here.
     shares: Vec<Arc<str>>,
-}
-
-/// One client's part of [`LARGE`].
-#[derive(Default)]
-struct LargeBytes(usize);
-
-impl LargeBytes {
-    fn set(&mut self, bytes: usize) {
-        // Wrapping, so that the sum may shrink.
-        let more = bytes.wrapping_sub(std::mem::replace(&mut self.0, bytes));
-        if more != 0 {
-            LARGE.fetch_add(more, Ordering::Relaxed);
-        }
-    }
-}
-
-impl Drop for LargeBytes {
-    fn drop(&mut self) {
-        self.set(0);
-    }
 }
 
 struct Record {
@@ -84,7 +61,7 @@ impl InFlightMessages {
                 Content::Copied { lengths, qos: source.qos, retain: source.retain, expires: source.expires() }
             }
         };
-        self.large.set(self.large.0 + content.large_bytes());
+        self.large.set(self.large.bytes() + content.large_bytes());
         let share = self.place_of(share);
         self.records.push_back(Record { sequence, share, qos, is_done: false, content });
         self.open += 1;
@@ -92,7 +69,7 @@ impl InFlightMessages {
 
     /// Whether the client has a large message, and those of all clients have more than `bytes`.
     pub(super) fn exceeds(&self, bytes: u64) -> bool {
-        self.large.0 > 0 && LARGE.load(Ordering::Relaxed) as u64 > bytes
+        self.large.bytes() > 0 && LargeJobs::all() > bytes
     }
 
     fn place_of(&mut self, share: &Arc<str>) -> usize {
@@ -118,7 +95,7 @@ impl InFlightMessages {
         let record = &mut self.records[index];
         if !std::mem::replace(&mut record.is_done, true) {
             self.open -= 1;
-            self.large.set(self.large.0 - record.content.large_bytes());
+            self.large.set(self.large.bytes() - record.content.large_bytes());
             if matches!(record.content, Content::Allocated(_)) {
                 // The record may stay for long, behind one that takes long.
                 record.content = Content::Copied { lengths: [0; 3], qos: record.qos, retain: false, expires: None };

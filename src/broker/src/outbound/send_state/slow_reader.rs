@@ -2,6 +2,7 @@
 //! all the time gets whatever comes at once. What waits for all of them has a limit: see [`crate::outbound::waiting`].
 
 use crate::outbound::client::CloseReason;
+use crate::outbound::memory_share::Burst;
 use crate::outbound::outbox::Outbox;
 use crate::outbound::send_state::SendState;
 use crate::outbound::socket_state::SocketState;
@@ -9,15 +10,11 @@ use crate::outbound::waiting::HeldMemory;
 use nightjar_base::Tick;
 use nightjar_platform::clock;
 use nightjar_shard::Overflow;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// How long the bytes that wait may take to leave before more of them are dropped, in milliseconds.
 const MAX_LAG_MS: u64 = 5_000;
 /// The part of the memory that bursts to all clients may take together.
 const MEMORY_SHARE: u64 = 8;
-
-/// What waits for all clients that are behind, beyond what each may have in any case.
-static BURSTS: AtomicUsize = AtomicUsize::new(0);
 
 /// A client that is behind.
 pub(super) struct Lag {
@@ -26,21 +23,15 @@ pub(super) struct Lag {
     since: Tick,
     /// The count of written bytes at which everything is written that waited then.
     until: u32,
-    /// Its part of [`BURSTS`].
-    bytes: usize,
-}
-
-impl Drop for Lag {
-    fn drop(&mut self) {
-        BURSTS.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
+    burst: Burst,
 }
 
 impl SendState {
-    /// Whether so much waits for the client that nothing is added that can wait elsewhere.
+    /// Whether so much waits for the client that nothing is added that can wait elsewhere. A message beyond
+    /// `outbox_max` has to leave first: a second one would end the connection.
     #[inline]
     pub(crate) fn is_slow(&self) -> bool {
-        self.outbox.backlog() >= self.limits.outbox_high
+        self.outbox.backlog() >= self.limits.outbox_high || self.outbox.len() > self.limits.outbox_max
     }
 
     /// Whether a message of QoS 0 with `bytes` is dropped: the client lags by time, or memory is short.
@@ -66,7 +57,8 @@ impl SendState {
         let Some(client) = self.client.upgrade() else { return true };
         let (now, written) = (clock::uptime(), client.written());
         let until = written.wrapping_add(u32::try_from(self.outbox.len()).unwrap_or(u32::MAX));
-        let lag = self.lag.get_or_insert_with(|| Box::new(Lag { began: now, since: now, until, bytes: 0 }));
+        let lag =
+            self.lag.get_or_insert_with(|| Box::new(Lag { began: now, since: now, until, burst: Burst::default() }));
         // What waited then is written: the count has passed it, by less than half of all numbers.
         if written.wrapping_sub(lag.until) < u32::MAX / 2 {
             (lag.since, lag.until) = (now, until);
@@ -75,10 +67,8 @@ impl SendState {
             return true;
         }
         // What has left since does not count any more.
-        let waiting = (self.outbox.backlog() + bytes).saturating_sub(self.limits.outbox_high);
-        let more = waiting.wrapping_sub(std::mem::replace(&mut lag.bytes, waiting));
-        let bursts = BURSTS.fetch_add(more, Ordering::Relaxed).wrapping_add(more);
-        bursts as u64 > self.limits.memory / MEMORY_SHARE
+        lag.burst.set((self.outbox.backlog() + bytes).saturating_sub(self.limits.outbox_high));
+        Burst::all() > self.limits.memory / MEMORY_SHARE
     }
 
     /// The memory of what waits for the client. None if that is about to be freed, or the client is a bridge of our own.
