@@ -7,8 +7,7 @@
 
 cat >nightjar.toml <<END
 log.level = "error"
-admin.address = "off"
-admin.socket = "off"
+admin.address = "127.0.0.1:$ADMIN_PORT"
 
 [listeners.bench]
 address = "127.0.0.1:$PORT"

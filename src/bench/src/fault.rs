@@ -9,6 +9,12 @@ pub(crate) enum Fault {
     Delivery { expected: u64, lost: u64, repeated: u64, reordered: u64 },
     #[error("a message arrived damaged, or at a client that it was not for")]
     Stray,
+    #[error("the broker changed {0} of a message")]
+    Changed(&'static str),
+    #[error("the broker acknowledged a message that was not in flight")]
+    Acknowledgement,
+    #[error("a retained message is not of this run: repeat an interrupted `retained` at its size, which removes them")]
+    Leftover,
     #[error("a session was lost")]
     SessionLost,
     #[error("the broker refused {0}")]

@@ -22,7 +22,7 @@ Exit code: 1 if a run of the first broker is void, 2 if a row, a broker or the f
 #[derive(Parser)]
 #[command(after_help = BROKERS)]
 pub(crate) struct Options {
-    /// Rows and groups of rows; `goals` are the rows that have one, `all` are all
+    /// Rows and groups of rows; `goals` are those with a ratio as their goal, `all` are all
     #[arg(default_value = "goals")]
     pub(crate) rows: Vec<String>,
     /// Print the rows and their groups
@@ -37,6 +37,9 @@ pub(crate) struct Options {
     /// How long a steady load is measured
     #[arg(long, default_value = "2", value_parser = seconds)]
     pub(crate) seconds: Duration,
+    /// How long CPU and memory still count after messages were stored: a broker may write them to its database later
+    #[arg(long, value_name = "SECONDS", default_value = "12", value_parser = settle)]
+    pub(crate) settle: Duration,
     /// Multiply the clients or topics of each row by this
     #[arg(long, default_value_t = 1.0, value_parser = scale)]
     pub(crate) scale: f64,
@@ -51,6 +54,10 @@ pub(crate) struct Options {
 /// At most half of the clients' keep alive, since they do not ping by themselves.
 fn seconds(text: &str) -> Result<Duration, String> {
     number_within(text, 0.1, 300.0).map(Duration::from_secs_f64)
+}
+
+fn settle(text: &str) -> Result<Duration, String> {
+    number_within(text, 0.0, 300.0).map(Duration::from_secs_f64)
 }
 
 fn scale(text: &str) -> Result<f64, String> {

@@ -8,8 +8,8 @@ use crate::report::{Outcome, Results, Series};
 use crate::rows::{ONE_NODE, Row};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Files that a broker and the load have open besides the connections.
-const OTHER_FILES: u64 = 200;
+/// Files that a broker and the load have open besides the connections. Nightjar reserves up to 512.
+const OTHER_FILES: u64 = 600;
 
 /// A broker with the load that it gets.
 struct Entrant<'b> {
@@ -47,7 +47,8 @@ pub(crate) fn run(row: &'static Row, brokers: &[Broker], options: &Options) -> R
     }
     // A goal holds for Nightjar, at the size of its row.
     let goal = row.goal.filter(|_| brokers[0].name.starts_with("Nightjar") && options.scale == 1.0 && !options.growth);
-    Results { row: row.name, load: load.to_string(), goal, series }
+    let load = if options.growth { format!("{load};\nten times: {}", entrants[0].load) } else { load.to_string() };
+    Results { row: row.name, load, goal, series }
 }
 
 /// Who runs a load. The first is compared with the others.
@@ -80,7 +81,7 @@ impl Entrant<'_> {
 
     fn run(&self, options: &Options) -> Result<Vec<Measurement>, Fault> {
         let mut instance = self.broker.start(self.load.setup(), &options.out)?;
-        let outcome = self.load.run(&mut instance, options.seconds);
+        let outcome = self.load.run(&mut instance, options.seconds, options.settle);
         // That the broker has ended says more than what the clients saw of it.
         instance.check_alive().and(outcome)
     }

@@ -17,7 +17,7 @@ pub(crate) struct Instance {
     /// Where the clients connect: in a cluster, the first node.
     address: SocketAddr,
     certificate: Option<Certificate>,
-    /// Whose CPU and memory count. None, if that is not known.
+    /// Whose CPU and memory count, with their descendants. None, if that is not known.
     processes: Vec<u32>,
     launches: Vec<Launch>,
     nodes: Vec<Node>,
@@ -27,7 +27,7 @@ pub(crate) struct Instance {
 
 impl Instance {
     pub(super) fn running(address: SocketAddr, process: Option<u32>) -> Self {
-        let processes = process.map(usage::with_descendants).unwrap_or_default();
+        let processes = process.into_iter().collect();
         Self { address, certificate: None, processes, launches: Vec::new(), nodes: Vec::new(), folder: None }
     }
 
@@ -48,7 +48,7 @@ impl Instance {
             node.wait_until_it_listens()?;
             // A node of a cluster listens before the cluster has formed.
             let began = Instant::now();
-            while let Err(fault) = self.probe(launch.port) {
+            while let Err(fault) = self.probe((Ipv4Addr::LOCALHOST, launch.port).into()) {
                 self.check_alive()?;
                 if began.elapsed() > START_AND_STOP {
                     return Err(fault);
@@ -56,13 +56,13 @@ impl Instance {
                 thread::sleep(POLL);
             }
         }
-        self.processes = self.nodes.iter().flat_map(Node::processes).collect();
+        self.processes = self.nodes.iter().map(Node::process).collect();
         Ok(())
     }
 
     /// Connects, subscribes and leaves.
-    fn probe(&self, port: u16) -> Result<(), Fault> {
-        let mut network = Network::new((Ipv4Addr::LOCALHOST, port).into(), self.certificate.as_ref())?;
+    pub(super) fn probe(&self, address: SocketAddr) -> Result<(), Fault> {
+        let mut network = Network::new(address, self.certificate.as_ref())?;
         packet::connect(network.open(0)?, "bench-probe", true);
         let mut is_served = false;
         while !is_served {
@@ -88,6 +88,9 @@ impl Instance {
     }
 
     pub(crate) fn check_alive(&self) -> Result<(), Fault> {
+        if self.outlives_the_run() && !self.processes.iter().all(|&id| usage::is_alive(id)) {
+            return Err(Fault::Process { what: "has ended", last_words: String::new() });
+        }
         self.nodes.iter().try_for_each(Node::check_alive)
     }
 
@@ -102,7 +105,9 @@ impl Instance {
     }
 
     pub(crate) fn usage(&self) -> Option<Usage> {
-        (!self.processes.is_empty()).then(|| Usage::of(&self.processes))
+        // Anew each time: a broker may start processes while it runs.
+        let all: Vec<u32> = self.processes.iter().flat_map(|&id| usage::with_descendants(id)).collect();
+        (!all.is_empty()).then(|| Usage::of(&all))
     }
 }
 
@@ -126,13 +131,41 @@ fn launches(
         }
     }
     let launch = |cluster_port: String| {
+        let own = [("CLUSTER_PORT", cluster_port.clone()), ("ADMIN_PORT", port::free()?.to_string())];
         Ok(Launch {
             script: recipe.script.clone(),
             port: port::free()?,
             folder: folder.join(&cluster_port),
             folder_of_run: folder.to_owned(),
-            variables: [common.as_slice(), &[("CLUSTER_PORT", cluster_port)]].concat(),
+            variables: [common.as_slice(), &own].concat(),
         })
     };
     cluster_ports.into_iter().map(launch).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::{Read as _, Write as _};
+    use std::process::{Command, Stdio};
+
+    #[test]
+    fn a_later_child_counts_and_the_end_of_the_process_is_a_fault() {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", "echo; read -r _; cat; true"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut shell = shell.spawn().expect("there is a shell");
+        let (mut input, mut output) = shell.stdin.take().zip(shell.stdout.take()).expect("they are piped");
+        let instance = Instance::running((Ipv4Addr::LOCALHOST, 0).into(), Some(shell.id()));
+        let mut memory_after_a_line = || {
+            output.read_exact(&mut [0]).expect("it prints a line");
+            instance.usage().expect("its process is known").memory
+        };
+        let alone = memory_after_a_line();
+        input.write_all(b"\n\n").expect("it reads");
+        assert!(memory_after_a_line() > alone + 200_000 && instance.check_alive().is_ok());
+
+        drop(input);
+        shell.wait().expect("it ends");
+        assert!(instance.check_alive().is_err());
+    }
 }

@@ -11,7 +11,9 @@ pub(crate) use recipe::Setup;
 pub(crate) use usage::Usage;
 
 use crate::fault::Fault;
+use node::DOES_NOT_LISTEN;
 use recipe::Recipe;
+use std::cell::RefCell;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::Path;
 
@@ -20,6 +22,8 @@ pub(crate) struct Broker {
     /// With its version, as the results show it.
     pub(crate) name: String,
     source: Source,
+    /// The setups in which it did not come to listen. Each further try would take a minute.
+    given_up: RefCell<Vec<Setup>>,
 }
 
 enum Source {
@@ -36,34 +40,52 @@ impl Broker {
             return Self::installed();
         }
         let mut brokers = arguments.iter().map(|argument| Self::parse(argument)).collect::<Result<Vec<_>, _>>()?;
-        // Two builds of one version are told apart by how the user has named them.
-        let names: Vec<String> = brokers.iter().map(|broker| broker.name.clone()).collect();
-        for (broker, argument) in brokers.iter_mut().zip(arguments) {
-            if names.iter().filter(|name| **name == broker.name).count() > 1 {
-                broker.name += &format!(" ({})", argument.rsplit('=').next().unwrap_or(argument));
-            }
-        }
+        // Two builds of one version are told apart by how the user has named them, or else by their place.
+        tell_apart(&mut brokers, |place| arguments[place].rsplit('=').next().unwrap_or_default().to_owned());
+        tell_apart(&mut brokers, |place| (place + 1).to_string());
         Ok(brokers)
     }
 
     fn installed() -> Result<Vec<Self>, String> {
-        let found = recipe::names().map(|name| Self::parse(name).inspect_err(|why| eprintln!("left out: {why}")));
-        let brokers: Vec<Self> = found.flatten().collect();
+        let mut brokers = Vec::new();
+        for name in recipe::names() {
+            match Self::parse(name) {
+                Ok(broker) => brokers.push(broker),
+                Err(why) if recipe::chosen_program(name).is_some() => {
+                    return Err(format!("{}_BIN: {why}", name.to_uppercase()));
+                }
+                Err(why) => eprintln!("left out: {why}"),
+            }
+        }
         if brokers.is_empty() { Err("no broker is installed; name one with --broker".into()) } else { Ok(brokers) }
     }
 
+    fn new(name: String, source: Source) -> Self {
+        Self { name, source, given_up: RefCell::default() }
+    }
+
     fn parse(argument: &str) -> Result<Self, String> {
-        let (what, with) = argument.split_once('=').map_or((argument, None), |(what, with)| (what, Some(with)));
+        // The path of a recipe may hold a `=` itself.
+        let halves = argument.split_once('=').filter(|_| !Path::new(argument).is_file());
+        let (what, with) = halves.map_or((argument, None), |(what, with)| (what, Some(with)));
         let Some(name) = what.strip_prefix("mqtt://") else {
             let recipe = Recipe::load(what, with)?;
-            return Ok(Self { name: recipe.name_and_version(), source: Source::Recipe(recipe) });
+            return Ok(Self::new(recipe.name_and_version(), Source::Recipe(recipe)));
         };
         let addresses =
             name.to_socket_addrs().map_err(|error| format!("{what}: {error}; expected mqtt://HOST:PORT"))?;
         // `localhost` has both families, and most brokers listen on IPv4.
         let address = addresses.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| format!("{what} has no address"))?;
         let process = with.map(|id| usage::process(id).ok_or_else(|| format!("there is no process `{id}`")));
-        Ok(Self { name: name.to_owned(), source: Source::Running { address, process: process.transpose()? } })
+        let process = process.transpose()?;
+        if let Some(id) = process.filter(|&id| !port::is_held_by(address.port(), id)) {
+            if port::is_visible(id) {
+                return Err(format!("{what}: process {id} does not listen on port {}", address.port()));
+            }
+            eprintln!("warning: cannot check that process {id} is the broker at {name}");
+        }
+        Instance::running(address, None).probe(address).map_err(|fault| format!("{what}: {fault}"))?;
+        Ok(Self::new(name.to_owned(), Source::Running { address, process }))
     }
 
     pub(crate) fn supports(&self, setup: Setup) -> bool {
@@ -73,8 +95,25 @@ impl Broker {
     /// Makes the broker ready for one run, with its data in a new folder below `folder`.
     pub(crate) fn start(&self, setup: Setup, folder: &Path) -> Result<Instance, Fault> {
         match &self.source {
-            Source::Recipe(recipe) => Instance::start(recipe, setup, folder),
+            Source::Recipe(_) if self.given_up.borrow().contains(&setup) => {
+                Err(Fault::Process { what: "did not listen on $PORT in an earlier row", last_words: String::new() })
+            }
+            Source::Recipe(recipe) => Instance::start(recipe, setup, folder).inspect_err(|fault| {
+                if matches!(fault, Fault::Process { what: DOES_NOT_LISTEN, .. }) {
+                    self.given_up.borrow_mut().push(setup);
+                }
+            }),
             Source::Running { address, process } => Ok(Instance::running(*address, *process)),
+        }
+    }
+}
+
+/// Adds a mark to each name that is there more than once.
+fn tell_apart(brokers: &mut [Broker], mark: impl Fn(usize) -> String) {
+    let names: Vec<String> = brokers.iter().map(|broker| broker.name.clone()).collect();
+    for (place, broker) in brokers.iter_mut().enumerate() {
+        if names.iter().filter(|name| **name == broker.name).count() > 1 {
+            broker.name += &format!(" ({})", mark(place));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! One run of a recipe: a group of processes that does not outlive the benchmark.
 
-use super::{port, usage};
+use super::port;
 use crate::fault::Fault;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use std::fs::{self, File};
@@ -14,6 +14,9 @@ use std::{io, thread};
 pub(super) const START_AND_STOP: Duration = Duration::from_secs(60);
 /// How often it is looked at meanwhile.
 pub(super) const POLL: Duration = Duration::from_millis(10);
+/// After so long the user is told what the benchmark waits for.
+const NOTICE: Duration = Duration::from_secs(3);
+pub(super) const DOES_NOT_LISTEN: &str = "does not listen on $PORT";
 
 /// Waits until its input closes, which is when the benchmark ends in whatever way. Then it cleans up.
 const WATCHDOG: &str = r#"read -r _; kill -s KILL -- "-$1"; sleep 1; rm -rf "$2""#;
@@ -58,15 +61,14 @@ impl Node {
         }
     }
 
-    /// The leader and all that it has started.
-    pub(super) fn processes(&self) -> Vec<u32> {
-        usage::with_descendants(self.leader.id())
+    pub(super) fn process(&self) -> u32 {
+        self.leader.id()
     }
 
     pub(super) fn wait_until_it_listens(&self) -> Result<(), Fault> {
-        self.wait_until("does not listen on $PORT", || {
+        self.wait_until(DOES_NOT_LISTEN, || {
             self.check_alive()?;
-            Ok(port::is_held_by(self.port, &self.processes()))
+            Ok(port::is_held_by(self.port, self.leader.id()))
         })
     }
 
@@ -86,8 +88,12 @@ impl Node {
     }
 
     fn wait_until(&self, otherwise: &'static str, done: impl Fn() -> Result<bool, Fault>) -> Result<(), Fault> {
-        let began = Instant::now();
+        let (began, mut is_told) = (Instant::now(), false);
         while !done()? {
+            if !is_told && began.elapsed() > NOTICE {
+                eprintln!("  the broker {otherwise} yet; it has {} s", START_AND_STOP.as_secs());
+                is_told = true;
+            }
             if began.elapsed() > START_AND_STOP {
                 return Err(self.fault(otherwise));
             }

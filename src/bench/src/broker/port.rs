@@ -1,5 +1,6 @@
 //! Ports on loopback for the brokers that are started.
 
+use super::usage;
 use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -19,12 +20,23 @@ pub(super) fn free() -> io::Result<u16> {
     found.ok_or_else(|| io::Error::other("no port is free"))
 }
 
-/// Whether one of `processes` listens on `port`. Another program may have taken it meanwhile, and must get no load.
-pub(super) fn is_held_by(port: u16, processes: &[u32]) -> bool {
+/// Whether `process` or a descendant listens on `port`. Another program may have taken it, and must get no load.
+pub(super) fn is_held_by(port: u16, process: u32) -> bool {
     let sockets = listeners(port);
-    let files = processes.iter().flat_map(|id| fs::read_dir(format!("/proc/{id}/fd"))).flatten().flatten();
-    let mut targets = files.flat_map(|file| fs::read_link(file.path()));
-    !sockets.is_empty() && targets.any(|target| sockets.iter().any(|socket| target.as_os_str() == socket.as_str()))
+    // This is asked a hundred times a second while a broker starts, and finding descendants is costly.
+    if sockets.is_empty() {
+        return false;
+    }
+    let folders = usage::with_descendants(process).into_iter().flat_map(|id| fs::read_dir(format!("/proc/{id}/fd")));
+    let mut targets = folders.flatten().flatten().flat_map(|file| fs::read_link(file.path()));
+    targets.any(|target| sockets.iter().any(|socket| target.as_os_str() == socket.as_str()))
+}
+
+/// Whether [`is_held_by`] can know: not of another user's process, nor of one in a container with its own network.
+pub(super) fn is_visible(process: u32) -> bool {
+    let own = fs::read_link("/proc/self/ns/net").ok();
+    let shares_network = |id| own.is_some() && fs::read_link(format!("/proc/{id}/ns/net")).ok() == own;
+    usage::with_descendants(process).into_iter().all(shares_network)
 }
 
 /// The sockets that listen on `port`, as `/proc/PID/fd` names them.
@@ -52,9 +64,9 @@ mod tests {
     #[test]
     fn a_port_is_held_by_the_process_that_listens() {
         let port = free().expect("a free port");
-        assert!(!is_held_by(port, &[process::id()]));
+        assert!(!is_held_by(port, process::id()));
         let _listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).expect("it is free");
-        assert!(is_held_by(port, &[process::id()]));
-        assert!(!is_held_by(port, &[std::os::unix::process::parent_id()]));
+        assert!(is_held_by(port, process::id()));
+        assert!(!is_held_by(port, u32::MAX));
     }
 }

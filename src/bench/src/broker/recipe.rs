@@ -1,8 +1,16 @@
 //! A recipe: a shell script that starts a broker, with a few facts in comments at its head.
 
+use super::node::POLL;
+use rustix::process::{Pid, Signal, kill_process_group};
+use std::os::unix::process::CommandExt as _;
 use std::path::{self, Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::{env, fmt, fs};
+use std::time::{Duration, Instant};
+use std::{env, fmt, fs, thread};
+use tempfile::NamedTempFile;
+
+/// How long a program may take to print its version. A wrapper that drops the option would run for ever.
+const FOR_THE_VERSION: Duration = Duration::from_secs(5);
 
 const BUILT_IN: [(&str, &str); 4] = [
     ("nightjar", include_str!("../../recipes/nightjar.sh")),
@@ -45,6 +53,11 @@ pub(super) fn names() -> impl Iterator<Item = &'static str> {
     BUILT_IN.iter().map(|(name, _)| *name)
 }
 
+/// What the user has put in place of the usual program, as in `MOSQUITTO_BIN`.
+pub(super) fn chosen_program(usual: &str) -> Option<String> {
+    env::var(format!("{}_BIN", usual.to_uppercase())).ok().filter(|program| !program.is_empty())
+}
+
 impl Recipe {
     /// The recipe with this name or in this file, for `program` or else for the one that it names.
     pub(super) fn load(name: &str, program: Option<&str>) -> Result<Self, String> {
@@ -54,12 +67,16 @@ impl Recipe {
                 format!("`{name}` is none of {}, and no recipe: {error}", names().collect::<Vec<_>>().join(", "))
             })?,
         };
+        // The shell would take a carriage return for a part of the line.
+        let script = script.replace("\r\n", "\n");
         let program = program.map(str::to_owned).or_else(|| {
             let usual = fact(&script, "program")?;
-            Some(env::var(format!("{}_BIN", usual.to_uppercase())).unwrap_or_else(|_| usual.to_owned()))
+            Some(chosen_program(usual).unwrap_or_else(|| usual.to_owned()))
         });
         let program = program.map(|program| find(&program).ok_or_else(|| format!("no program `{program}` was found")));
-        Ok(Self { name: fact(&script, "name").unwrap_or(name).to_owned(), program: program.transpose()?, script })
+        // A tab would shift the columns of `runs.tsv`.
+        let name = fact(&script, "name").unwrap_or(name).replace(char::is_control, " ");
+        Ok(Self { name, program: program.transpose()?, script })
     }
 
     pub(super) fn has(&self, setup: Setup) -> bool {
@@ -72,8 +89,16 @@ impl Recipe {
 
     fn version(&self) -> Option<String> {
         let (program, option) = (self.program.as_ref()?, fact(&self.script, "version")?);
-        let output = Command::new(program).arg(option).stdin(Stdio::null()).output().ok()?;
-        version_in(&String::from_utf8_lossy(&output.stdout)).map(str::to_owned)
+        let (output, began, mut command) = (NamedTempFile::new().ok()?, Instant::now(), Command::new(program));
+        command.arg(option).stdin(Stdio::null()).stdout(output.reopen().ok()?).stderr(Stdio::null());
+        let mut child = command.process_group(0).spawn().ok()?;
+        while child.try_wait().ok()?.is_none() {
+            if began.elapsed() > FOR_THE_VERSION {
+                kill_process_group(Pid::from_child(&child), Signal::KILL).ok()?;
+            }
+            thread::sleep(POLL);
+        }
+        version_in(&String::from_utf8_lossy(&fs::read(output.path()).ok()?)).map(str::to_owned)
     }
 }
 
@@ -113,5 +138,13 @@ mod tests {
         assert_eq!(version_in("mosquitto version 2.1.2\n\nmosquitto is an MQTT v5.0 broker."), Some("2.1.2"));
         assert_eq!(version_in("broker v1.4"), Some("1.4"));
         assert_eq!(version_in("usage: broker [-p 1883]"), None);
+    }
+
+    #[test]
+    fn a_program_that_does_not_end_has_no_version() {
+        let recipe = Recipe { name: "a".to_owned(), script: "# version: 60".to_owned(), program: find("sleep") };
+        let began = Instant::now();
+        assert_eq!(recipe.name_and_version(), "a");
+        assert!(began.elapsed() < Duration::from_secs(50));
     }
 }

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
 /// The unit of the times in `/proc/PID/stat`: `USER_HZ` is 100 on x86 and Arm.
@@ -13,7 +12,7 @@ const TICK: Duration = Duration::from_millis(10);
 pub(crate) struct Usage {
     /// User and system time of each thread that lives, from `schedstat`, which counts nanoseconds.
     threads: HashMap<u32, Duration>,
-    /// The same of all threads, also those that have ended, but in ticks.
+    /// The same of all threads and children, also those that have ended, but in ticks.
     ticks: u32,
     processes: u32,
     /// Resident bytes.
@@ -62,13 +61,18 @@ impl Stat {
         // The name, the second field, may hold spaces and parentheses.
         let from_third: Vec<&str> = line.rsplit_once(") ")?.1.split(' ').collect();
         let field = |number: usize| from_third.get(number - 3)?.parse::<u32>().ok();
-        Some(Self { parent: field(4)?, ticks: field(14)? + field(15)? })
+        Some(Self { parent: field(4)?, ticks: (14..=17).map(field).sum::<Option<u32>>()? })
     }
 }
 
 /// The process with this id, if there is one.
 pub(super) fn process(id: &str) -> Option<u32> {
-    id.parse().ok().filter(|id| Path::new(&format!("/proc/{id}")).exists())
+    id.parse().ok().filter(|&id| is_alive(id))
+}
+
+/// A process that has ended has no memory, even if nobody has reaped it.
+pub(super) fn is_alive(process: u32) -> bool {
+    read(&format!("/proc/{process}/status")).contains("VmRSS:")
 }
 
 /// A process, its children, their children and so on.
@@ -121,6 +125,6 @@ mod tests {
     #[test]
     fn the_name_of_a_process_may_be_anything() {
         let line = "42 (a) b (c) S 7 42 42 0 -1 4194304 100 0 0 0 30 12 5 5 20 0 1 0";
-        assert_eq!(Stat::parse(line), Some(Stat { parent: 7, ticks: 42 }));
+        assert_eq!(Stat::parse(line), Some(Stat { parent: 7, ticks: 52 }));
     }
 }

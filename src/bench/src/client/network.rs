@@ -16,7 +16,9 @@ use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 /// A broker that owes an answer and sends nothing for so long will not send it.
-const PATIENCE: Duration = Duration::from_secs(12);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(12);
+/// How long clients stay after their last message.
+const LINGER: Duration = Duration::from_millis(100);
 /// The longest that a turn waits, so that loads can look at the clock.
 const LONGEST_TURN: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
 const TIMER: u64 = u64::MAX;
@@ -113,6 +115,18 @@ impl Network {
     ) -> Result<(), Fault> {
         self.turn(handler)?;
         if self.quiet_since.get_or_insert_with(Instant::now).elapsed() > PATIENCE { Err(Fault::Silent) } else { Ok(()) }
+    }
+
+    /// Turns for a while after all has arrived: a repetition of the last message comes after it.
+    pub(crate) fn linger(
+        &mut self,
+        mut handler: impl FnMut(u32, Packet<'_>, &mut Vec<u8>) -> Result<(), Fault>,
+    ) -> Result<(), Fault> {
+        let end = Instant::now() + LINGER;
+        while Instant::now() < end {
+            self.turn(&mut handler)?;
+        }
+        Ok(())
     }
 
     /// Sends what was written, waits until something arrives, and tells `handler` of each packet: the client that got

@@ -27,12 +27,30 @@ pub(crate) enum Packet<'b> {
         session_present: bool,
     },
     SubAck,
-    Publish {
-        payload: &'b [u8],
+    Publish(Message<'b>),
+    /// A PUBLISH with the flag RETAIN.
+    Retained(Message<'b>),
+    /// PUBACK for QoS 1, PUBCOMP for QoS 2.
+    Acknowledged {
+        qos: u8,
+        id: u16,
     },
-    /// PUBACK or PUBCOMP.
-    Acknowledged,
     PingResp,
+}
+
+impl Packet<'_> {
+    /// The fault, if a load does not wait for this packet.
+    pub(crate) fn unexpected(&self) -> Fault {
+        if matches!(self, Self::Retained(_)) { Fault::Leftover } else { Fault::Stray }
+    }
+}
+
+/// A PUBLISH that has arrived.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Message<'b> {
+    pub(crate) topic: &'b [u8],
+    pub(crate) qos: u8,
+    pub(crate) payload: &'b [u8],
 }
 
 /// The head of a PUBLISH.
@@ -43,6 +61,12 @@ pub(crate) struct Publish<'t> {
     pub(crate) retain: bool,
     /// Counts the messages of the connection, and so gives the packet identifier.
     pub(crate) number: u32,
+}
+
+impl Publish<'_> {
+    pub(crate) fn id(self) -> u16 {
+        (self.number % u32::from(u16::MAX) + 1) as u16
+    }
 }
 
 pub(crate) fn connect(out: &mut Vec<u8>, client_id: &str, clean_session: bool) {
@@ -63,15 +87,15 @@ pub(crate) fn subscribe(out: &mut Vec<u8>, filters: &[String], qos: u8) {
     }
 }
 
-/// A PUBLISH whose payload is `start`, filled up with zeros to `size` bytes.
-pub(crate) fn publish(out: &mut Vec<u8>, head: Publish<'_>, start: &[u8], size: usize) {
-    let id = ((head.number % u32::from(u16::MAX) + 1) as u16).to_be_bytes();
+/// A PUBLISH whose payload is `start`, filled up with `filling` to `size` bytes.
+pub(crate) fn publish(out: &mut Vec<u8>, head: Publish<'_>, start: &[u8], filling: u8, size: usize) {
+    let id = head.id().to_be_bytes();
     let id: &[u8] = if head.qos > 0 { &id } else { &[] };
     fixed_header(out, PUBLISH | head.qos << 1 | u8::from(head.retain), 2 + head.topic.len() + id.len() + size);
     string(out, head.topic);
     out.extend_from_slice(id);
     out.extend_from_slice(start);
-    out.resize(out.len() + size - start.len(), 0);
+    out.resize(out.len() + size - start.len(), filling);
 }
 
 fn fixed_header(out: &mut Vec<u8>, first: u8, mut length: usize) {
@@ -108,15 +132,22 @@ pub(super) fn cut<'b>(input: &mut &'b [u8]) -> Result<Option<(u8, &'b [u8])>, Fa
 pub(super) fn receive<'b>(first: u8, body: &'b [u8], reply: &mut Vec<u8>) -> Result<Option<Packet<'b>>, Fault> {
     match (first, body) {
         _ if first & 0xF0 == PUBLISH => {
-            let (topic, payload) = receive_publish((first >> 1) & 3, body, reply).ok_or(Fault::Malformed)?;
-            Ok(topic.starts_with(OUR_TOPICS).then_some(Packet::Publish { payload }))
+            let message = receive_publish((first >> 1) & 3, body, reply).ok_or(Fault::Malformed)?;
+            let packet = if first & 1 == 1 { Packet::Retained(message) } else { Packet::Publish(message) };
+            Ok(message.topic.starts_with(OUR_TOPICS).then_some(packet))
         }
-        (PUBACK | PUBCOMP, [_, _]) => Ok(Some(Packet::Acknowledged)),
+        (PUBACK | PUBCOMP, &[high, low]) => Ok(Some(Packet::Acknowledged {
+            qos: if first == PUBACK { 1 } else { 2 },
+            id: u16::from_be_bytes([high, low]),
+        })),
         (PUBREC | PUBREL, &[high, low]) => {
             reply.extend([if first == PUBREC { PUBREL } else { PUBCOMP }, 2, high, low]);
             Ok(None)
         }
         (CONNACK, [flags, 0]) => Ok(Some(Packet::ConnAck { session_present: flags & 1 == 1 })),
+        (CONNACK, [_, 1]) => Err(Fault::Refused("MQTT 3.1.1")),
+        (CONNACK, [_, 2]) => Err(Fault::Refused("a client identifier")),
+        (CONNACK, [_, 4 | 5]) => Err(Fault::Refused("a client without a password")),
         (CONNACK, [_, _]) => Err(Fault::Refused("a connection")),
         (SUBACK, [_, _, codes @ ..]) if codes.contains(&0x80) => Err(Fault::Refused("a subscription")),
         (SUBACK, _) => Ok(Some(Packet::SubAck)),
@@ -125,16 +156,15 @@ pub(super) fn receive<'b>(first: u8, body: &'b [u8], reply: &mut Vec<u8>) -> Res
     }
 }
 
-/// The topic and the payload.
-fn receive_publish<'b>(qos: u8, body: &'b [u8], reply: &mut Vec<u8>) -> Option<(&'b [u8], &'b [u8])> {
+fn receive_publish<'b>(qos: u8, body: &'b [u8], reply: &mut Vec<u8>) -> Option<Message<'b>> {
     let (length, rest) = body.split_first_chunk()?;
     let (topic, rest) = rest.split_at_checked(u16::from_be_bytes(*length).into())?;
     if qos == 0 {
-        return Some((topic, rest));
+        return Some(Message { topic, qos, payload: rest });
     }
     let (&[high, low], payload) = rest.split_first_chunk()?;
     reply.extend([if qos == 1 { PUBACK } else { PUBREC }, 2, high, low]);
-    Some((topic, payload))
+    Some(Message { topic, qos, payload })
 }
 
 #[cfg(test)]
@@ -143,7 +173,7 @@ mod tests {
 
     fn published(topic: &str, size: usize) -> Vec<u8> {
         let mut out = Vec::new();
-        publish(&mut out, Publish { topic, qos: 1, retain: false, number: 65_535 }, b"x", size);
+        publish(&mut out, Publish { topic, qos: 1, retain: false, number: 65_535 }, b"x", 0, size);
         out
     }
 
@@ -161,7 +191,8 @@ mod tests {
 
     #[test]
     fn a_message_of_others_is_acknowledged_and_ignored() {
-        for (topic, told) in [("bench/a", Some(Packet::Publish { payload: b"x\0" })), ("home/a", None)] {
+        let ours = Message { topic: b"bench/a", qos: 1, payload: b"x\0" };
+        for (topic, told) in [("bench/a", Some(Packet::Publish(ours))), ("home/a", None)] {
             let (bytes, mut reply) = (published(topic, 2), Vec::new());
             assert_eq!(receive(bytes[0], &bytes[2..], &mut reply).expect("it is well formed"), told);
             assert_eq!(reply, [PUBACK, 2, 0, 1]);
@@ -170,7 +201,9 @@ mod tests {
 
     #[test]
     fn a_refusal_is_a_fault() {
-        assert!(matches!(receive(CONNACK, &[0, 5], &mut Vec::new()), Err(Fault::Refused(_))));
+        assert!(
+            matches!(receive(CONNACK, &[0, 5], &mut Vec::new()), Err(Fault::Refused(why)) if why.contains("password"))
+        );
         assert!(matches!(receive(SUBACK, &[0, 1, 1, 0x80], &mut Vec::new()), Err(Fault::Refused(_))));
     }
 }

@@ -50,7 +50,7 @@ fn handshakes(
             match received {
                 Packet::ConnAck { .. } if subscribe(client, reply) => {}
                 Packet::ConnAck { .. } | Packet::SubAck if unfinished > 0 => unfinished -= 1,
-                _ => return Err(Fault::Stray),
+                _ => return Err(received.unexpected()),
             }
             Ok(())
         })?;

@@ -42,17 +42,22 @@ pub(super) fn run(broker: &Instance, count: u32) -> Result<Vec<Measurement>, Fau
             Stamp::untimed(client, number).publish(network.output(publisher), head, stamp::SIZE);
             sent += 1;
         }
-        waited = network.wait(|client, received, _| {
-            let Packet::Publish { payload } = received else { return Err(Fault::Stray) };
-            let stamp = Stamp::read(payload, stamp::SIZE)?;
-            if stamp.source != client || stamp.number >= EACH {
-                return Err(Fault::Stray);
-            }
-            // Each has a topic of its own, so there is no order among them.
-            ledger.record(client, stamp.number);
-            Ok(())
-        });
+        waited = network.wait(|client, received, _| receive(client, received, &mut ledger));
+        waited = waited.and_then(|()| ledger.check_progress());
     }
+    let publishing = meter.stop_done(broker, "message", all.into());
+    waited = waited.and_then(|()| network.linger(|client, received, _| receive(client, received, &mut ledger)));
     ledger.verdict(sent.into(), waited)?;
-    Ok(vec![subscribing, meter.stop_done(broker, "message", all.into())])
+    Ok(vec![subscribing, publishing])
+}
+
+fn receive(client: u32, received: Packet<'_>, ledger: &mut Ledger) -> Result<(), Fault> {
+    let Packet::Publish(message) = received else { return Err(received.unexpected()) };
+    let stamp = Stamp::read(message, 0, stamp::SIZE)?;
+    if stamp.source != client || stamp.number >= EACH {
+        return Err(Fault::Stray);
+    }
+    // Each has a topic of its own, so there is no order among them.
+    ledger.record(client, stamp.number);
+    Ok(())
 }

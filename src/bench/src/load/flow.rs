@@ -1,5 +1,6 @@
 //! Traffic while it runs: who may send, and what has arrived.
 
+use super::in_flight::InFlight;
 use super::latency::Latencies;
 use super::ledger::Ledger;
 use super::schedule::Schedule;
@@ -20,7 +21,7 @@ const OVERTIME: Duration = Duration::from_secs(3);
 struct Publisher {
     topic: String,
     sent: u32,
-    in_flight: u32,
+    in_flight: InFlight,
     /// Copies of its messages that have not arrived.
     undelivered: u64,
 }
@@ -67,11 +68,10 @@ impl Flow {
     /// Waits for all that is on its way, and judges what has arrived.
     pub(super) fn settle(&mut self, network: &mut Network) -> Result<(), Fault> {
         let mut waited = Ok(());
-        while waited.is_ok() && self.publishers.iter().any(|one| one.in_flight > 0 || one.undelivered > 0) {
-            waited = network.wait(self.receiver());
+        while waited.is_ok() && self.publishers.iter().any(|one| one.in_flight.count > 0 || one.undelivered > 0) {
+            waited = network.wait(self.receiver()).and_then(|()| self.ledger.check_progress());
         }
-        // A repetition of the last message comes after it.
-        waited = waited.and_then(|()| network.turn(self.receiver()));
+        waited = waited.and_then(|()| network.linger(self.receiver()));
         let sent: u64 = self.publishers.iter().map(|publisher| u64::from(publisher.sent)).sum();
         self.ledger.verdict(sent * self.traffic.shape.copies(), waited)
     }
@@ -79,7 +79,7 @@ impl Flow {
     fn fill_windows(&mut self, network: &mut Network, window: u32) {
         let copies = self.traffic.shape.copies();
         let most_undelivered = u64::from(if self.traffic.qos == 0 { window } else { 2 * window }) * copies;
-        let has_room = |one: &Publisher| one.in_flight < window && one.undelivered + copies <= most_undelivered;
+        let has_room = |one: &Publisher| one.in_flight.count < window && one.undelivered + copies <= most_undelivered;
         let (mut stirred, now) = (std::mem::take(&mut self.stirred), stamp::now());
         for number in stirred.drain(..) {
             while has_room(&self.publishers[number as usize]) {
@@ -93,7 +93,7 @@ impl Flow {
         let (now, publishers) = (Instant::now(), self.traffic.publishers);
         self.stirred.clear();
         while let Some(number) = self.schedule.as_mut().and_then(|schedule| schedule.take(now, publishers)) {
-            if self.publishers[number as usize].in_flight == MOST_IN_FLIGHT {
+            if self.publishers[number as usize].in_flight.count == MOST_IN_FLIGHT {
                 return Err(Fault::Behind);
             }
             self.send(network, number, stamp::now());
@@ -107,7 +107,7 @@ impl Flow {
         let stamp = Stamp { source, number: publisher.sent, sent: now };
         stamp.publish(network.output(self.traffic.subscribers() + source), head, size);
         publisher.sent += 1;
-        publisher.in_flight += u32::from(qos > 0);
+        publisher.in_flight.add(head);
         publisher.undelivered += shape.copies();
     }
 
@@ -115,28 +115,25 @@ impl Flow {
     fn receiver(&mut self) -> impl FnMut(u32, Packet<'_>, &mut Vec<u8>) -> Result<(), Fault> {
         let (mut last_client, mut now) = (None, Duration::ZERO);
         move |client, received, _| {
-            let publisher = match (received, client.checked_sub(self.traffic.subscribers())) {
-                (Packet::Acknowledged, Some(publisher)) => self.acknowledged(publisher)?,
-                (Packet::Publish { payload }, None) => {
+            let Traffic { qos, size, .. } = self.traffic;
+            let publisher = match (&received, client.checked_sub(self.traffic.subscribers())) {
+                (_, Some(publisher)) => {
+                    self.publishers[publisher as usize].in_flight.remove(&received, qos)?;
+                    publisher
+                }
+                (&Packet::Publish(message), None) => {
                     if last_client.replace(client) != Some(client) {
                         now = stamp::now();
                     }
-                    self.delivered(client, Stamp::read(payload, self.traffic.size)?, now)?
+                    self.delivered(client, Stamp::read(message, qos, size)?, now)?
                 }
-                _ => return Err(Fault::Stray),
+                _ => return Err(received.unexpected()),
             };
             if self.stirred.last() != Some(&publisher) {
                 self.stirred.push(publisher);
             }
             Ok(())
         }
-    }
-
-    /// Returns the publisher.
-    fn acknowledged(&mut self, number: u32) -> Result<u32, Fault> {
-        let publisher = &mut self.publishers[number as usize];
-        publisher.in_flight = publisher.in_flight.checked_sub(1).ok_or(Fault::Stray)?;
-        Ok(number)
     }
 
     /// Returns the publisher.

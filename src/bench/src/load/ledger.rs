@@ -1,6 +1,8 @@
 //! Finds the messages that were lost, repeated or reordered.
 
+use crate::client::PATIENCE;
 use crate::fault::Fault;
+use std::time::Instant;
 
 /// What has arrived. A *stream* is a sequence of messages, each of which must arrive once. A *lane* is the way of a
 /// stream to one subscriber, on which the order must be kept [MQTT-4.6.0-6].
@@ -14,6 +16,8 @@ pub(super) struct Ledger {
     pub(super) arrived: u64,
     repeated: u64,
     reordered: u64,
+    /// After a repetition: the last value of `arrived`, and since when it has it.
+    progress: Option<(u64, Instant)>,
 }
 
 impl Ledger {
@@ -33,6 +37,20 @@ impl Ledger {
         self.reordered += u64::from(is_new && number < *highest);
         *highest = number.max(*highest);
         is_new
+    }
+
+    /// Ends the wait for a broker that sends nothing but repetitions, which the network does not take for silence.
+    pub(super) fn check_progress(&mut self) -> Result<(), Fault> {
+        match self.progress {
+            _ if self.repeated == 0 => {}
+            Some((arrived, since)) if arrived == self.arrived => {
+                if since.elapsed() > PATIENCE {
+                    return Err(Fault::Silent);
+                }
+            }
+            _ => self.progress = Some((self.arrived, Instant::now())),
+        }
+        Ok(())
     }
 
     /// Judges a load after it has waited for `expected` messages. If it waited in vain, the missing ones are lost.

@@ -2,7 +2,8 @@
 
 use super::latency::Latencies;
 use crate::broker::{Instance, Usage};
-use std::time::Instant;
+use std::thread;
+use std::time::{Duration, Instant};
 
 /// The figures of one part of one run. Times are in seconds. Without the broker's process, CPU and memory are unknown.
 #[derive(Clone, Copy, Default)]
@@ -52,10 +53,25 @@ impl Meter {
         Measurement { memory_each: None, ..self.stop_kept(broker, unit, count) }
     }
 
+    /// After storing. The rate is that until now; CPU and memory include what the broker puts off for up to `settle`.
+    pub(super) fn stop_stored(
+        self,
+        broker: &Instance,
+        unit: &'static str,
+        count: f64,
+        settle: Duration,
+    ) -> Measurement {
+        let took = self.began.elapsed().as_secs_f64();
+        thread::sleep(settle);
+        Measurement { per_second: Some(count / took), took: Some(took), ..self.stop_kept(broker, unit, count) }
+    }
+
     /// After work whose units the broker keeps.
     pub(super) fn stop_kept(self, broker: &Instance, unit: &'static str, count: f64) -> Measurement {
         let took = self.began.elapsed().as_secs_f64();
         let usages = self.before.zip(broker.usage());
+        // A broker that has run before uses again what it has freed, and would seem to need nothing.
+        let is_new = !broker.outlives_the_run();
         let figure = |of: &dyn Fn(&Usage, &Usage) -> f64| usages.as_ref().map(|(before, after)| of(before, after));
         Measurement {
             unit,
@@ -63,7 +79,8 @@ impl Meter {
             per_second: Some(count / took),
             took: Some(took),
             memory: figure(&|_, after| after.memory as f64),
-            memory_each: figure(&|before, after| after.memory.saturating_sub(before.memory) as f64 / count),
+            memory_each: figure(&|before, after| after.memory.saturating_sub(before.memory) as f64 / count)
+                .filter(|_| is_new),
             ..Measurement::default()
         }
     }

@@ -5,6 +5,7 @@ mod churn;
 mod clients;
 mod filters;
 mod flow;
+mod in_flight;
 mod latency;
 mod ledger;
 mod meter;
@@ -56,15 +57,20 @@ pub(crate) enum Load {
 }
 
 impl Load {
-    /// A steady load is measured for `duration`, any other until it is done.
-    pub(crate) fn run(self, broker: &mut Instance, duration: Duration) -> Result<Vec<Measurement>, Fault> {
+    /// A steady load is measured for `duration`, any other until it is done. Storing counts for `settle` longer.
+    pub(crate) fn run(
+        self,
+        broker: &mut Instance,
+        duration: Duration,
+        settle: Duration,
+    ) -> Result<Vec<Measurement>, Fault> {
         match self {
             Self::Idle => Ok(vec![idle(broker, duration)]),
             Self::Traffic(traffic) | Self::Cluster(traffic) => Ok(vec![traffic.run(broker, duration)?]),
             Self::Churn { at_once, handshake } => Ok(vec![churn::run(broker, at_once, handshake, duration)?]),
             Self::Pings { clients } => pings::run(broker, clients, duration),
-            Self::Queues(queues) => queues.run(broker),
-            Self::Retained { topics } => retained::run(broker, topics),
+            Self::Queues(queues) => queues.run(broker, settle),
+            Self::Retained { topics } => retained::run(broker, topics, settle),
             Self::Filters { clients } => filters::run(broker, clients),
         }
     }

@@ -10,6 +10,7 @@ use crate::client::packet::Publish;
 use crate::fault::Fault;
 use crate::units::count;
 use std::fmt;
+use std::time::Duration;
 
 const SIZE: usize = 256;
 const PUBLISHERS: u32 = 20;
@@ -23,7 +24,7 @@ pub(crate) struct Queues {
     pub(crate) interruption: Interruption,
 }
 
-/// What happens to the broker directly after the last acknowledgement. It is started again.
+/// What happens to the broker while the sessions are away. It is started again.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Interruption {
     None,
@@ -32,21 +33,23 @@ pub(crate) enum Interruption {
 }
 
 impl Queues {
-    pub(super) fn run(self, broker: &mut Instance) -> Result<Vec<Measurement>, Fault> {
+    pub(super) fn run(self, broker: &mut Instance, settle: Duration) -> Result<Vec<Measurement>, Fault> {
         visits::forget_sessions(broker, self.sessions)?;
-        let outcome = self.leave_and_return(broker);
+        let outcome = self.leave_and_return(broker, settle);
         let forgotten = visits::forget_sessions(broker, self.sessions);
         outcome.and_then(|parts| forgotten.map(|()| parts))
     }
 
-    fn leave_and_return(self, broker: &mut Instance) -> Result<Vec<Measurement>, Fault> {
+    fn leave_and_return(self, broker: &mut Instance, settle: Duration) -> Result<Vec<Measurement>, Fault> {
         let messages = f64::from(self.sessions) * f64::from(self.messages);
         visits::run(&mut broker.network()?, Errand::Subscribe, AT_ONCE, 0..self.sessions)?;
 
         let mut batch = Batch::connect(broker, PUBLISHERS, IN_FLIGHT)?;
         let meter = Meter::start(broker);
         self.publish(&mut batch)?;
-        let mut parts = vec![meter.stop_kept(broker, "queued message", messages)];
+        // A crash must find out whether an acknowledged message is safe at once.
+        let settle = if self.interruption == Interruption::Kill { Duration::ZERO } else { settle };
+        let mut parts = vec![meter.stop_stored(broker, "queued message", messages, settle)];
 
         match self.interruption {
             Interruption::None => {}
@@ -74,7 +77,7 @@ impl Queues {
             for (session, topic) in (0..).zip(&topics) {
                 let publisher = session % PUBLISHERS;
                 let head = Publish { topic, qos: 1, retain: false, number: published[publisher as usize] };
-                Stamp::untimed(session, number).publish(batch.next(publisher)?, head, SIZE);
+                Stamp::untimed(session, number).publish(batch.next(publisher, head)?, head, SIZE);
                 published[publisher as usize] += 1;
             }
         }
@@ -90,6 +93,7 @@ impl fmt::Display for Queues {
             Interruption::Kill => " after kill -9",
         };
         let (sessions, messages) = (count(self.sessions), count(self.messages));
-        write!(formatter, "{sessions} sessions return{after}, each for {messages} × {SIZE} B, QoS 1")
+        let they_return = if self.sessions == 1 { "session returns" } else { "sessions return" };
+        write!(formatter, "{sessions} {they_return}{after}, each for {messages} × {SIZE} B, QoS 1")
     }
 }

@@ -9,20 +9,21 @@ use crate::broker::Instance;
 use crate::client::Packet;
 use crate::client::packet::{self, Publish};
 use crate::fault::Fault;
+use std::time::Duration;
 
 pub(super) const SIZE: usize = 64;
 const IN_FLIGHT: u32 = 100;
 
-pub(super) fn run(broker: &Instance, topics: u32) -> Result<Vec<Measurement>, Fault> {
+pub(super) fn run(broker: &Instance, topics: u32, settle: Duration) -> Result<Vec<Measurement>, Fault> {
     let mut batch = Batch::connect(broker, 1, IN_FLIGHT)?;
     let meter = Meter::start(broker);
     publish(&mut batch, topics, |out, head| Stamp::untimed(0, head.number).publish(out, head, SIZE))?;
-    let storing = meter.stop_kept(broker, "stored topic", topics.into());
+    let storing = meter.stop_stored(broker, "stored topic", topics.into(), settle);
 
     let reading = read(broker, topics);
     if broker.outlives_the_run() {
         // An empty message removes the retained one [MQTT-3.3.1-10].
-        publish(&mut batch, topics, |out, head| packet::publish(out, head, &[], 0))?;
+        publish(&mut batch, topics, |out, head| packet::publish(out, head, &[], 0, 0))?;
     }
     Ok(vec![storing, reading?])
 }
@@ -30,7 +31,8 @@ pub(super) fn run(broker: &Instance, topics: u32) -> Result<Vec<Measurement>, Fa
 fn publish(batch: &mut Batch, topics: u32, write: impl Fn(&mut Vec<u8>, Publish<'_>)) -> Result<(), Fault> {
     for number in 0..topics {
         let topic = format!("bench/retained/{}/{}/value", number / 1000, number % 1000);
-        write(batch.next(0)?, Publish { topic: &topic, qos: 1, retain: true, number });
+        let head = Publish { topic: &topic, qos: 1, retain: true, number };
+        write(batch.next(0, head)?, head);
     }
     batch.finish()
 }
@@ -45,13 +47,24 @@ fn read(broker: &Instance, topics: u32) -> Result<Measurement, Fault> {
     packet::subscribe(network.output(READER), &["bench/retained/#".to_owned()], 0);
     let (mut ledger, mut waited) = (Ledger::default(), Ok(()));
     while waited.is_ok() && ledger.arrived < topics.into() {
-        waited = network.wait(|_, received, _| {
-            let Packet::Publish { payload } = received else { return Ok(()) };
-            let number = Some(Stamp::read(payload, SIZE)?.number).filter(|number| *number < topics);
-            ledger.record(0, number.ok_or(Fault::Stray)?);
-            Ok(())
-        });
+        waited = network.wait(|_, received, _| receive(received, topics, &mut ledger));
+        waited = waited.and_then(|()| ledger.check_progress());
     }
+    let reading = meter.stop_done(broker, "read topic", topics.into());
+    waited = waited.and_then(|()| network.linger(|_, received, _| receive(received, topics, &mut ledger)));
     ledger.verdict(topics.into(), waited)?;
-    Ok(meter.stop_done(broker, "read topic", topics.into()))
+    Ok(reading)
+}
+
+fn receive(received: Packet<'_>, topics: u32, ledger: &mut Ledger) -> Result<(), Fault> {
+    match received {
+        Packet::SubAck => {}
+        Packet::Retained(message) => {
+            let number = Some(Stamp::read(message, 0, SIZE)?.number).filter(|number| *number < topics);
+            ledger.record(0, number.ok_or(Fault::Leftover)?);
+        }
+        Packet::Publish(_) => return Err(Fault::Changed("the flag RETAIN")),
+        _ => return Err(Fault::Stray),
+    }
+    Ok(())
 }

@@ -11,6 +11,11 @@ use crate::units::count;
 use std::fmt;
 use std::time::Duration;
 
+/// The share of a fixed rate that a broker must deliver.
+const ENOUGH: f64 = 0.9;
+/// The messages of so many seconds may be missing besides, so that one stall does not void a short run.
+const STALL: f64 = 0.1;
+
 #[derive(Clone, Copy)]
 pub(crate) struct Traffic {
     pub(crate) shape: Shape,
@@ -69,7 +74,14 @@ impl Traffic {
         let delivered = flow.latencies.count();
         let measurement = meter.stop(broker, "message", delivered as f64).with(&flow.latencies);
         flow.settle(&mut network)?;
-        if delivered == 0 { Err(Fault::Behind) } else { Ok(measurement) }
+        if delivered < self.least_delivered(duration) { Err(Fault::Behind) } else { Ok(measurement) }
+    }
+
+    /// With fewer deliveries, the figures would not be those of this load.
+    fn least_delivered(self, duration: Duration) -> u64 {
+        let Pace::PerSecond(rate) = self.pace else { return 1 };
+        let messages = f64::from(rate) * (ENOUGH * duration.as_secs_f64() - STALL);
+        (messages as u64 * self.shape.copies()).max(1)
     }
 }
 

@@ -67,6 +67,7 @@ pub(super) fn run(
             let visit = seats[client as usize].as_mut().expect("a connected client has its seat");
             visit.go_on(errand, received, reply, &mut ledger)
         });
+        let waited = waited.and_then(|()| ledger.check_progress());
         if waited.is_err() {
             ledger.verdict(expected, waited)?;
         }
@@ -105,8 +106,8 @@ impl Visit {
                 let head = Publish { topic: &topic(self.device), qos: 0, retain: false, number: 0 };
                 Stamp::untimed(self.device, 0).publish(reply, head, stamp::SIZE);
             }
-            (Errand::Echo, Packet::Publish { payload }) => {
-                self.receive(Stamp::read(payload, stamp::SIZE)?, 1, ledger)?
+            (Errand::Echo, Packet::Publish(message)) => {
+                self.receive(Stamp::read(message, 0, stamp::SIZE)?, 1, ledger)?
             }
 
             (Errand::Subscribe, Packet::ConnAck { .. }) => packet::subscribe(reply, &[topic(self.device)], 1),
@@ -114,8 +115,8 @@ impl Visit {
 
             (Errand::Collect { .. }, Packet::ConnAck { session_present: true }) => {}
             (Errand::Collect { .. }, Packet::ConnAck { session_present: false }) => return Err(Fault::SessionLost),
-            (Errand::Collect { messages, size }, Packet::Publish { payload }) => {
-                self.receive(Stamp::read(payload, size)?, messages, ledger)?;
+            (Errand::Collect { messages, size }, Packet::Publish(message)) => {
+                self.receive(Stamp::read(message, 1, size)?, messages, ledger)?;
             }
             _ => return Err(Fault::Stray),
         }

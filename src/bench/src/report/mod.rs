@@ -10,8 +10,10 @@ pub(crate) use results::{Outcome, Results, Series};
 use crate::load::Measurement;
 use crate::options::Options;
 use crate::units;
+use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::path::Path;
-use std::{fs, io, thread};
+use std::{env, fs, io, thread};
 
 pub(crate) struct Report {
     /// How and where it was measured.
@@ -26,8 +28,12 @@ impl Report {
         let kernel = kernel.trim().split('-').next().unwrap_or_default();
         let (rounds, seconds) = (options.rounds, options.seconds.as_secs_f64());
         let runs = if rounds == 1 { "One run".to_owned() } else { format!("Medians of {rounds} runs in turn") };
+        let storing = format!("Storing includes the next {} s, except before a crash.", options.settle.as_secs_f64());
         Self {
-            caption: format!("{runs}; steady loads for {seconds} s; {cores} cores, Linux {kernel}."),
+            caption: format!(
+                "{runs}; steady loads for {seconds} s; {cores} cores, Linux {kernel}.\n{storing}{}",
+                settings()
+            ),
             rows: Vec::new(),
         }
     }
@@ -49,6 +55,16 @@ impl Report {
         fs::write(folder.join("cpu.svg"), picture::svg(&self.caption, &self.rows))?;
         fs::write(folder.join("runs.tsv"), runs::tsv(&self.rows))
     }
+}
+
+/// A line for each variable that changes a setting of Nightjar. Results are passed on, so secrets are left out.
+fn settings() -> String {
+    let line = |(name, value): (OsString, OsString)| {
+        let name = name.to_str().filter(|name| name.starts_with("NIGHTJAR_") && name.contains("__"))?;
+        let is_secret = ["TOKEN", "PASSWORD", "SECRET", "KEY", "URL", "HEADER"].iter().any(|word| name.contains(word));
+        Some(format!("\nWith `{name}={}`.", if is_secret { "…".into() } else { value.to_string_lossy() }))
+    };
+    env::vars_os().filter_map(line).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// A run in a few words, for those who watch.

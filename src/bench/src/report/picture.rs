@@ -14,7 +14,7 @@ const OTHER_BROKERS: &str = "#a9b1ba";
 pub(super) fn svg(caption: &str, rows: &[Results]) -> String {
     let mut picture = Picture { elements: String::new(), top: MARGIN };
     picture.heading("CPU time of the broker: shorter is better. Each row has its own scale.");
-    picture.line(MARGIN, "", caption);
+    caption.lines().for_each(|line| picture.line(MARGIN, "", line));
     for row in rows {
         for (part, unit) in row.units().into_iter().enumerate() {
             picture.bars(row, part, unit);
@@ -39,7 +39,8 @@ impl Picture {
         let medians: Vec<_> = row.series.iter().map(|series| series.median(part, |run| run.cpu_each)).collect();
         let Some(most) = medians.iter().flatten().copied().reduce(f64::max) else { return };
         self.top += LINE / 2;
-        self.heading(&format!("{} (each {unit})", row.load));
+        // The two sizes of `--growth` are too long for one line.
+        format!("{} (each {unit})", row.load).lines().for_each(|line| self.heading(line));
         for (place, (series, median)) in row.series.iter().zip(medians).enumerate() {
             if let Some(cpu) = median {
                 let length = ((cpu / most * LONGEST_BAR).round() as usize).max(1);

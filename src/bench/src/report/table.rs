@@ -46,7 +46,7 @@ fn figures(row: &Results, part: usize, series: &Series, is_compared: bool) -> [S
     let latency = latency.map(|(p50, p99)| format!("{}, {}", time(p50), time(p99)));
     let each = series.median(part, |run| run.memory_each).map(|each| format!(", {} each", bytes(each)));
     let memory = series.median(part, |run| run.memory).map(|memory| bytes(memory) + &each.unwrap_or_default());
-    let broker = Some(series.broker.replace('|', "\\|"));
+    let broker = Some(escaped(&series.broker));
     [None, None, broker, cpu, ratio, goal, rate, latency, memory].map(Option::unwrap_or_default)
 }
 
@@ -59,14 +59,23 @@ fn aligned(lines: &[[String; 9]]) -> String {
     lines.iter().map(cells).map(|line: String| line + "|\n").collect()
 }
 
-/// What the load is, and why a broker has no figures.
+/// What the load is, why a broker has no figures, and why a goal is not shown.
 fn notes(row: &Results) -> String {
     let note = |series: &Series| match &series.outcome {
         Outcome::Measured(_) => None,
-        Outcome::Void(why) => Some(format!("  - {} is void: {why}\n", series.broker)),
-        Outcome::Skipped(why) => Some(format!("  - {} is skipped: {why}\n", series.broker)),
+        Outcome::Void(why) => Some(format!("  - {} is void: {}\n", escaped(&series.broker), escaped(why))),
+        Outcome::Skipped(why) => Some(format!("  - {} is skipped: {why}\n", escaped(&series.broker))),
     };
-    format!("- `{}`: {}\n{}", row.row, row.load, row.series.iter().filter_map(note).collect::<String>())
+    let unjudged = row.goal.filter(|_| row.series.iter().all(|series| row.goal(0, series).is_none()));
+    let unjudged = unjudged.map(|goal| format!("  - its goal needs {} beside it\n", goal.beside.join(" or ")));
+    let notes: String = row.series.iter().filter_map(note).chain(unjudged).collect();
+    format!("- `{}`: {}\n{notes}", row.row, row.load.replace('\n', " "))
+}
+
+/// What a recipe or a broker has said, so that Markdown shows it as it is.
+fn escaped(text: &str) -> String {
+    let text = text.replace(char::is_control, " ");
+    ['\\', '|', '<', '*', '['].iter().fold(text, |text, &sign| text.replace(sign, &format!("\\{sign}")))
 }
 
 #[cfg(test)]
@@ -82,11 +91,18 @@ mod tests {
         let expected = [
             "| `steady` | message | Nightjar | 3.00 µs | | | | | |",
             "| | | other 2.1 | 4.00 µs | 1.50 (0.25 to 2.00) | **0.8** | | | |",
-            "| | | <a\\|b> | void | | | | | |",
+            "| | | \\<a\\|b> | void | | | | | |",
             "",
             "- `steady`: 20 pairs",
-            "- <a|b> is void: 1 lost",
+            "- \\<a\\|b> is void: 1 lost",
         ];
         assert_eq!(lines, expected);
+    }
+
+    #[test]
+    fn a_goal_without_its_broker_is_noted() {
+        let mut results = example();
+        results.series.remove(1);
+        assert!(notes(&results).ends_with("its goal needs other beside it\n"));
     }
 }

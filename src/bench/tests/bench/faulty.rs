@@ -1,10 +1,13 @@
-//! A broker for one subscriber and one publisher of small messages at QoS 0, which makes one mistake.
+//! A broker for one subscriber and one publisher of small messages at QoS 0 or 1, which makes one mistake.
 
 use std::io::{BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::thread;
+use std::time::Duration;
 
 const CONNACK: [u8; 4] = [0x20, 2, 0, 0];
+/// The topics of the row `retained` at the scale of the tests.
+pub(crate) const RETAINED: usize = 2_000;
 
 /// What it does to the third message.
 #[derive(Clone, Copy)]
@@ -12,8 +15,15 @@ pub(crate) enum Mistake {
     None,
     Lose,
     Repeat,
+    /// Loses it, and sends the next one again and again.
+    LoseAndResend,
     Reorder,
-    Damage,
+    Lengthen,
+    FlipLastBit,
+    ChangeTopic,
+    LowerQos,
+    /// From then on it takes 50 ms for each.
+    SlowDown,
 }
 
 /// Serves until the publisher has left.
@@ -25,23 +35,98 @@ pub(crate) fn start(mistake: Mistake) -> SocketAddr {
 }
 
 fn serve(listener: &TcpListener, mistake: Mistake) -> Option<()> {
-    let mut subscriber = accept(listener)?;
-    let subscribe = read(&mut subscriber)?;
-    subscriber.get_mut().write_all(&[0x90, 3, subscribe[2], subscribe[3], 0]).ok()?;
+    let _probe = accept_subscriber(listener)?;
+    let mut subscriber = accept_subscriber(listener)?;
     let mut publisher = accept(listener)?;
 
     for number in 1.. {
-        let message = read(&mut publisher)?;
-        let output = match mistake {
-            Mistake::Lose if number == 3 => Vec::new(),
-            Mistake::Repeat if number == 3 => message.repeat(2),
-            Mistake::Reorder if number == 3 => [read(&mut publisher)?, message].concat(),
-            Mistake::Damage if number == 3 => [&[message[0], message[1] + 1], &message[2..], &[0]].concat(),
-            _ => message,
-        };
-        subscriber.get_mut().write_all(&output).ok()?;
+        let mut message = read(&mut publisher)?;
+        if message[0] & 6 != 0 {
+            acknowledge(&mut publisher, &message)?;
+        }
+        let last_of_topic = end_of_topic(&message) - 1;
+        match (mistake, number) {
+            (Mistake::Lose | Mistake::LoseAndResend, 3) => message.clear(),
+            (Mistake::Repeat, 3) => message = message.repeat(2),
+            (Mistake::LoseAndResend, 4) => resend(&subscriber, &message),
+            (Mistake::Reorder, 3) => message = [read(&mut publisher)?, message].concat(),
+            (Mistake::Lengthen, 3) => {
+                message[1] += 1;
+                message.push(0);
+            }
+            (Mistake::FlipLastBit, 3) => *message.last_mut()? ^= 1,
+            (Mistake::ChangeTopic, 3) => message[last_of_topic] = b'x',
+            (Mistake::LowerQos, 3) => lower_qos(&mut message),
+            (Mistake::SlowDown, 3..) => thread::sleep(Duration::from_millis(50)),
+            _ => {}
+        }
+        subscriber.get_mut().write_all(&message).ok()?;
     }
     None
+}
+
+/// Until the subscriber has left.
+fn resend(subscriber: &BufReader<TcpStream>, message: &[u8]) {
+    let (mut socket, message) = (subscriber.get_ref().try_clone().unwrap(), message.to_vec());
+    thread::spawn(move || {
+        while socket.write_all(&message).is_ok() {
+            thread::sleep(Duration::from_secs(1));
+        }
+    });
+}
+
+/// Keeps the retained messages of a publisher, and gives them to a subscriber with each of these first bytes, 30 ms
+/// apart.
+pub(crate) fn start_retaining(first_bytes: &'static [u8]) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    thread::spawn(move || {
+        let _probe = accept_subscriber(&listener)?;
+        let mut publisher = accept(&listener)?;
+        let mut stored = Vec::new();
+        while stored.len() < RETAINED {
+            stored.push(take_at_qos_0(&mut publisher)?);
+        }
+        let mut subscriber = accept_subscriber(&listener)?;
+        for &first in first_bytes {
+            stored.iter_mut().for_each(|message| message[0] = first);
+            subscriber.get_mut().write_all(&stored.concat()).ok()?;
+            thread::sleep(Duration::from_millis(30));
+        }
+        // The benchmark removes them.
+        std::iter::from_fn(|| take_at_qos_0(&mut publisher)).last()
+    });
+    address
+}
+
+/// Reads a message of QoS 1, and acknowledges it.
+fn take_at_qos_0(publisher: &mut BufReader<TcpStream>) -> Option<Vec<u8>> {
+    let mut message = read(publisher)?;
+    acknowledge(publisher, &message)?;
+    lower_qos(&mut message);
+    Some(message)
+}
+
+fn acknowledge(publisher: &mut BufReader<TcpStream>, message: &[u8]) -> Option<()> {
+    let id = &message[end_of_topic(message)..];
+    publisher.get_mut().write_all(&[0x40, 2, id[0], id[1]]).ok()
+}
+
+fn lower_qos(message: &mut Vec<u8>) {
+    let id = end_of_topic(message);
+    message.drain(id..id + 2);
+    (message[0], message[1]) = (0x30, message[1] - 2);
+}
+
+fn end_of_topic(message: &[u8]) -> usize {
+    4 + usize::from(message[3])
+}
+
+fn accept_subscriber(listener: &TcpListener) -> Option<BufReader<TcpStream>> {
+    let mut client = accept(listener)?;
+    let subscribe = read(&mut client)?;
+    client.get_mut().write_all(&[0x90, 3, subscribe[2], subscribe[3], *subscribe.last()?]).ok()?;
+    Some(client)
 }
 
 fn accept(listener: &TcpListener) -> Option<BufReader<TcpStream>> {

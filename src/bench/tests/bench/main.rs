@@ -5,6 +5,7 @@
 mod faulty;
 
 use faulty::Mistake;
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -16,7 +17,12 @@ const BENCH: &str = env!("CARGO_BIN_EXE_nightjar-bench");
 /// One short round at a small size, with its files in `folder`.
 fn bench(folder: &TempDir, arguments: &[&str]) -> Command {
     let mut command = Command::new(BENCH);
-    command.args(["--rounds", "1", "--seconds", "0.1", "--scale", "0.02", "--out"]).arg(folder.path()).args(arguments);
+    command.args(["--rounds", "1", "--scale", "0.02", "--out"]).arg(folder.path()).args(arguments);
+    for (option, value) in [("--seconds", "0.1"), ("--settle", "0")] {
+        if !arguments.contains(&option) {
+            command.args([option, value]);
+        }
+    }
     command
 }
 
@@ -60,29 +66,121 @@ fn each_kind_of_load_measures_nightjar() {
     assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 3, "the brokers' data is removed");
 }
 
-/// Runs one pair at QoS 0 against a broker that makes this mistake once.
-fn against(mistake: Mistake) -> (i32, String) {
-    let broker = format!("mqtt://{}", faulty::start(mistake));
-    finish(bench(&TempDir::new().unwrap(), &["pairs-qos0", "--broker", &broker]))
+#[test]
+fn work_that_is_put_off_counts_for_the_cpu_of_storing_but_not_for_its_rate() {
+    let folder = TempDir::new().unwrap();
+    let recipe = folder.path().join("busy.sh");
+    fs::write(&recipe, format!("while :; do :; done &\n{}", include_str!("../../recipes/nightjar.sh"))).unwrap();
+    let broker = nightjar().replacen("nightjar", recipe.to_str().unwrap(), 1);
+    let began = Instant::now();
+    let (code, printed) = finish(bench(&folder, &["retained", "--settle", "3", "--broker", &broker]));
+    assert_eq!(code, 0, "{printed}");
+
+    let runs = fs::read_to_string(folder.path().join("runs.tsv")).unwrap();
+    let fields: Vec<&str> = runs.lines().nth(1).unwrap().split('\t').collect();
+    let (cpu_each, took): (f64, f64) = (fields[4].parse().unwrap(), fields[6].parse().unwrap());
+    assert!(cpu_each * faulty::RETAINED as f64 > 0.2 && took + 3.0 < began.elapsed().as_secs_f64(), "{runs}");
+}
+
+/// Runs a row against the broker at `address`.
+fn against(address: SocketAddr, arguments: &[&str]) -> (i32, String) {
+    finish(bench(&TempDir::new().unwrap(), &[arguments, &["--broker", &format!("mqtt://{address}")]].concat()))
+}
+
+fn assert_void((code, printed): (i32, String), why: &str) {
+    assert!(code == 1 && printed.contains("| void") && printed.contains(why), "{why}: {printed}");
 }
 
 #[test]
 fn a_broker_without_mistakes_has_a_result() {
-    let (code, printed) = against(Mistake::None);
-    assert!(code == 0 && !printed.contains("void"), "{printed}");
+    for (address, row) in [
+        (faulty::start(Mistake::None), "pairs-qos0"),
+        (faulty::start(Mistake::None), "steady"),
+        (faulty::start_retaining(&[0x31]), "retained"),
+    ] {
+        let (code, printed) = against(address, &[row]);
+        assert!(code == 0 && !printed.contains("void"), "{printed}");
+    }
 }
 
 #[test]
 fn one_mistake_voids_the_row() {
-    for (mistake, why) in [
-        (Mistake::Lose, "1 lost, 0 repeated, 0 out of order"),
-        (Mistake::Repeat, "0 lost, 1 repeated, 0 out of order"),
-        (Mistake::Reorder, "0 lost, 0 repeated, 1 out of order"),
-        (Mistake::Damage, "a message arrived damaged"),
+    for (mistake, row, why) in [
+        (Mistake::Lose, "pairs-qos0", "1 lost, 0 repeated, 0 out of order"),
+        (Mistake::Repeat, "pairs-qos0", "0 lost, 1 repeated, 0 out of order"),
+        (Mistake::Reorder, "pairs-qos0", "0 lost, 0 repeated, 1 out of order"),
+        (Mistake::Lengthen, "pairs-qos0", "a message arrived damaged"),
+        (Mistake::FlipLastBit, "pairs-qos0", "a message arrived damaged"),
+        (Mistake::ChangeTopic, "pairs-qos0", "a message arrived damaged"),
+        (Mistake::LowerQos, "pairs-qos1", "changed the QoS"),
     ] {
-        let (code, printed) = against(mistake);
-        assert!(code == 1 && printed.contains("| void") && printed.contains(why), "{printed}");
+        assert_void(against(faulty::start(mistake), &[row]), why);
     }
+}
+
+#[test]
+fn repetitions_do_not_prolong_the_wait_for_a_lost_message() {
+    assert_void(against(faulty::start(Mistake::LoseAndResend), &["steady"]), "1 lost");
+}
+
+#[test]
+fn a_broker_that_falls_behind_a_rate_is_void() {
+    assert_void(against(faulty::start(Mistake::SlowDown), &["steady", "--seconds", "0.5"]), "does not keep up");
+}
+
+#[test]
+fn retained_messages_come_once_and_with_their_flag() {
+    assert_void(against(faulty::start_retaining(&[0x31, 0x31]), &["retained"]), "of 2000 messages, 0 lost");
+    assert_void(against(faulty::start_retaining(&[0x30]), &["retained"]), "the flag RETAIN");
+}
+
+#[test]
+fn a_running_broker_must_answer_and_be_the_process_that_is_named() {
+    let folder = TempDir::new().unwrap();
+    let with = |id: u32| {
+        finish(bench(&folder, &["idle", "--broker", &format!("mqtt://{}={id}", faulty::start(Mistake::None))]))
+    };
+    assert_eq!(with(std::process::id()).0, 0);
+
+    let mut other = Command::new("sleep").arg("60").spawn().unwrap();
+    let (code, printed) = with(other.id());
+    other.kill().and_then(|()| other.wait()).unwrap();
+    assert!(code == 2 && printed.contains("does not listen on port"), "{printed}");
+
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    thread::spawn(move || drop(listener.accept()));
+    let (code, printed) = against(address, &["idle"]);
+    assert!(code == 2 && printed.contains("closed a connection"), "{printed}");
+}
+
+#[test]
+fn a_program_that_is_named_and_missing_is_an_error() {
+    let folder = TempDir::new().unwrap();
+    let mut command = bench(&folder, &["idle"]);
+    command.env("NIGHTJAR_BIN", folder.path().join("missing"));
+    let (code, printed) = finish(command);
+    assert!(code == 2 && printed.contains("NIGHTJAR_BIN: no program"), "{printed}");
+}
+
+#[test]
+fn the_results_say_what_has_changed_them() {
+    let folder = TempDir::new().unwrap();
+    let mut command = bench(&folder, &["steady", "--growth", "--broker", &nightjar()]);
+    command.env("NIGHTJAR_NODE__WORKERS", "1").env("NIGHTJAR_ADMIN__TOKEN", "sixteen-characters-or-more");
+    let (code, printed) = finish(command);
+    assert!(code == 0 && printed.contains("`NIGHTJAR_NODE__WORKERS=1`") && !printed.contains("sixteen"), "{printed}");
+    assert!(printed.contains("80 messages/s; ten times: 10 pairs"), "{printed}");
+}
+
+#[test]
+fn a_recipe_may_have_odd_line_ends_and_names() {
+    let folder = TempDir::new().unwrap();
+    let recipe = folder.path().join("a=b.sh");
+    fs::write(&recipe, "# name: a\tb\r\n\r\necho '<b>'\r\n").unwrap();
+    let recipe = recipe.to_str().unwrap();
+    let (_, printed) = finish(bench(&folder, &["idle", "--broker", recipe, "--broker", recipe]));
+    assert!(printed.contains("a b (b.sh) (2) is void: the broker has ended: \\<b>\n"), "{printed}");
 }
 
 #[test]
