@@ -88,6 +88,7 @@ pub(crate) fn subscribe(out: &mut Vec<u8>, filters: &[String], qos: u8) {
 }
 
 /// A PUBLISH whose payload is `start`, filled up with `filling` to `size` bytes.
+#[inline]
 pub(crate) fn publish(out: &mut Vec<u8>, head: Publish<'_>, start: &[u8], filling: u8, size: usize) {
     let id = head.id().to_be_bytes();
     let id: &[u8] = if head.qos > 0 { &id } else { &[] };
@@ -129,6 +130,7 @@ pub(super) fn cut<'b>(input: &mut &'b [u8]) -> Result<Option<(u8, &'b [u8])>, Fa
 }
 
 /// Reads a packet, and writes to `reply` what its QoS asks for.
+#[inline]
 pub(super) fn receive<'b>(first: u8, body: &'b [u8], reply: &mut Vec<u8>) -> Result<Option<Packet<'b>>, Fault> {
     match (first, body) {
         _ if first & 0xF0 == PUBLISH => {

@@ -137,6 +137,7 @@ impl Flow {
     }
 
     /// Returns the publisher.
+    #[inline]
     fn delivered(&mut self, subscriber: u32, stamp: Stamp, now: Duration) -> Result<u32, Fault> {
         let Traffic { shape, publishers, .. } = self.traffic;
         let publisher = self.publishers.get_mut(stamp.source as usize).filter(|one| stamp.number < one.sent);

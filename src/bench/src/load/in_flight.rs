@@ -12,6 +12,7 @@ pub(super) struct InFlight {
 }
 
 impl InFlight {
+    #[inline]
     pub(super) fn add(&mut self, head: Publish<'_>) {
         if head.qos > 0 {
             self.count += 1;
@@ -20,6 +21,7 @@ impl InFlight {
     }
 
     /// `received` must acknowledge one of them, which were sent with `sent_qos`.
+    #[inline]
     pub(super) fn remove(&mut self, received: &Packet<'_>, sent_qos: u8) -> Result<(), Fault> {
         let &Packet::Acknowledged { qos, id } = received else { return Err(received.unexpected()) };
         self.count = self.count.checked_sub(1).ok_or(Fault::Acknowledgement)?;

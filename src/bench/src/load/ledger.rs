@@ -22,6 +22,7 @@ pub(super) struct Ledger {
 
 impl Ledger {
     /// Notes a message that may come in any order. False if it was there already.
+    #[inline]
     pub(super) fn record(&mut self, stream: u32, number: u32) -> bool {
         let (word, bit) = (grown_to(grown_to(&mut self.seen, stream), number / 64), 1 << (number % 64));
         let is_new = *word & bit == 0;
@@ -31,6 +32,7 @@ impl Ledger {
     }
 
     /// Notes a message that must not come after a later one of its lane. False if it was there already.
+    #[inline]
     pub(super) fn record_in_order(&mut self, stream: u32, lane: u32, number: u32) -> bool {
         let is_new = self.record(stream, number);
         let highest = grown_to(&mut self.highest, lane);

@@ -36,6 +36,7 @@ impl Stamp {
     }
 
     /// Writes a PUBLISH with this stamp, and a payload of `size` bytes.
+    #[inline]
     pub(super) fn publish(self, out: &mut Vec<u8>, head: Publish<'_>, size: usize) {
         let (place, time) = (u64::from(self.source) << 32 | u64::from(self.number), self.sent.as_nanos() as u64);
         let sum = checksum(head.topic.as_bytes(), place, time);
@@ -44,6 +45,7 @@ impl Stamp {
     }
 
     /// The stamp of a message that must have this QoS, and `size` bytes.
+    #[inline]
     pub(super) fn read(message: Message<'_>, qos: u8, size: usize) -> Result<Self, Fault> {
         let (stamp, rest) = message.payload.split_first_chunk::<SIZE>().ok_or(Fault::Stray)?;
         let bits = u128::from_be_bytes(*stamp);
@@ -61,6 +63,7 @@ impl Stamp {
 }
 
 /// One multiplication for eight bytes, since the clients share their cores with the broker.
+#[inline]
 fn checksum(topic: &[u8], place: u64, time: u64) -> u16 {
     let mix = |sum: u64, word: u64| {
         // Both halves of the product, or the high bits of a word would change too little.
