@@ -5,7 +5,7 @@
 
 use nightjar_base::{SessionId, ShardId};
 
-/// The kind of a row. Its number is part of the key, and rows are loaded in this order.
+/// The kind of a row. Its number is part of the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Kind {
@@ -72,11 +72,17 @@ fn numbered(shard: ShardId, kind: Kind, number: u64) -> Vec<u8> {
 }
 
 /// The first key of a shard, and the first behind it.
-pub(crate) fn bounds(shard: ShardId) -> (Vec<u8>, Vec<u8>) {
+fn bounds(shard: ShardId) -> (Vec<u8>, Vec<u8>) {
     let from = shard.0.to_be_bytes().to_vec();
     let mut to = from.clone();
     to.push(u8::MAX);
     (from, to)
+}
+
+/// The same in three ranges. Messages come first: they say when the entries of pages expire.
+pub(crate) fn in_order_of_loading(shard: ShardId) -> [(Vec<u8>, Vec<u8>); 3] {
+    let ((from, to), messages, behind) = (bounds(shard), start(shard, Kind::Message), start(shard, Kind::Retained));
+    [(messages.clone(), behind.clone()), (from, messages), (behind, to)]
 }
 
 pub(crate) fn meta(shard: ShardId) -> Vec<u8> {

@@ -46,7 +46,7 @@ impl LargeMessages {
         self.last
     }
 
-    /// Restores the number of parts of a row, during a load, after all pages.
+    /// Restores the number of parts of a row, during a load.
     pub(crate) fn restore_row(&mut self, id: u64, parts: u16) {
         self.rows.entry(id).or_default().parts = parts;
     }

@@ -1,4 +1,4 @@
-//! Loading: one scan of a shard's rows.
+//! Loading: each row of a shard is read once.
 
 use crate::assignments::{Assignments, Holder};
 use crate::codec::{self, GroupV1, MetaV1, SubscriptionV1};
@@ -16,14 +16,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 impl Shard {
-    /// The shard that the tables hold: one scan.
+    /// The shard that the tables hold.
     ///
     /// # Errors
     /// When the tables cannot be read or are damaged.
     pub fn load(id: ShardId, tables: &dyn Tables) -> Result<Self, TablesError> {
         let mut loader = Loader::new(id);
-        let (from, to) = keys::bounds(id);
-        parts::scan(tables, &from, &to, &mut |base, value, parts| loader.row(base, value, parts))?;
+        for (from, to) in keys::in_order_of_loading(id) {
+            parts::scan(tables, &from, &to, &mut |base, value, parts| loader.row(base, value, parts))?;
+        }
         match loader.finish() {
             (shard, None) => Ok(shard),
             (_, Some(error)) => Err(error),
@@ -37,15 +38,17 @@ impl Shard {
     /// When the tables cannot be read or are damaged.
     pub fn load_without_retained(id: ShardId, tables: &dyn Tables) -> Result<(Self, (u64, u64)), TablesError> {
         let (mut loader, mut retained) = (Loader::new(id), (0, 0));
-        let (from, to) = keys::bounds(id);
-        parts::scan(tables, &from, &to, &mut |base, value, parts| {
+        let mut row = |base: &[u8], value: &[u8], parts| {
             if base.get(2) != Some(&(Kind::Retained as u8)) {
                 return loader.row(base, value, parts);
             }
             let (messages, bytes) = retained::measure_row(base, value)?;
             retained = (retained.0 + messages, retained.1 + bytes);
             Ok(())
-        })?;
+        };
+        for (from, to) in keys::in_order_of_loading(id) {
+            parts::scan(tables, &from, &to, &mut row)?;
+        }
         match loader.finish() {
             (shard, None) => Ok((shard, retained)),
             (_, Some(error)) => Err(error),
@@ -55,8 +58,9 @@ impl Shard {
     /// As much of the shard as can be read of damaged tables. `damaged` is told of each row that is left out.
     pub fn load_readable(id: ShardId, tables: &dyn Tables, damaged: &mut dyn FnMut(TablesError)) -> Self {
         let mut loader = Loader::new(id);
-        let (from, to) = keys::bounds(id);
-        parts::scan_readable(tables, &from, &to, &mut |base, value, parts| loader.row(base, value, parts), damaged);
+        for (from, to) in keys::in_order_of_loading(id) {
+            parts::scan_readable(tables, &from, &to, &mut |base, value, parts| loader.row(base, value, parts), damaged);
+        }
         let (shard, missing) = loader.finish();
         missing.into_iter().for_each(damaged);
         shard
@@ -94,8 +98,8 @@ struct Loader {
     gone: Vec<(SessionId, Vec<u64>)>,
     /// The holders of messages, by the queue of the shared subscription.
     held: BTreeMap<SessionId, BTreeMap<u64, Holder>>,
-    /// Entries whose messages have rows of their own, by the number of the row. The row says when they expire.
-    expiry_in_row: BTreeMap<u64, Vec<(SessionId, u64)>>,
+    /// When the messages expire that have rows of their own, by the number of the row.
+    expiry_in_row: BTreeMap<u64, Wall>,
     /// How many parts the row has that is taken in.
     parts: u16,
 }
@@ -256,7 +260,6 @@ impl Loader {
             }
             if record.large_message != 0 {
                 named.push(record.large_message);
-                self.expiry_in_row.entry(record.large_message).or_default().push((session.id, record.sequence));
                 page.has_large_messages = true;
             }
             let (qos, is_shared, expires) = record.start(key)?;
@@ -264,6 +267,7 @@ impl Loader {
                 session.queue.qos0_end = record.sequence + 1;
             }
             session.queue.has_shared |= is_shared;
+            let expires = expires.or_else(|| self.expiry_in_row.get(&record.large_message).copied());
             session.queue.restore_entry(record.sequence, record.weight, expires);
             page.span = (record.sequence - first) as u32 + 1;
         }
@@ -275,14 +279,7 @@ impl Loader {
     fn message(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
         let id = keys::number(key, 3);
         self.shard.sessions.freezer.large_messages.restore_row(id, self.parts);
-        let entries = self.expiry_in_row.remove(&id).unwrap_or_default();
-        if let Some(at) = codec::expiry(key, codec::strip_version(key, value)?)? {
-            for (session, sequence) in entries {
-                if let Some(session) = self.shard.sessions.get_mut(&session) {
-                    session.queue.restore_expiry(sequence, at);
-                }
-            }
-        }
+        self.expiry_in_row.extend(codec::expiry(key, codec::strip_version(key, value)?)?.map(|at| (id, at)));
         Ok(())
     }
 

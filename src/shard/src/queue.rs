@@ -142,13 +142,6 @@ impl Queue {
         self.expiring.extend(expires.map(|at| (at, sequence)));
     }
 
-    /// During a load: when the entry at `sequence` expires, if there is one.
-    pub(crate) fn restore_expiry(&mut self, sequence: u64, at: Wall) {
-        if self.is_live(sequence) {
-            self.expiring.insert((at, sequence));
-        }
-    }
-
     /// Removes the entries that were removed out of order, at the end of a load.
     pub(crate) fn restore_gone(&mut self, gone: &[u64]) {
         self.weights.resize((self.next - self.head) as usize, Weight::GONE);

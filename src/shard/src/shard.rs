@@ -355,6 +355,12 @@ impl Shard {
         self.retained.would_grow(message)
     }
 
+    /// Whether it is larger than that one at all.
+    #[must_use]
+    pub fn enlarges_retained(&self, message: &Message) -> bool {
+        self.retained.is_larger(message)
+    }
+
     /// Whether `topic` has a retained message.
     #[must_use]
     pub fn has_retained(&self, topic: &str) -> bool {

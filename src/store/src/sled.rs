@@ -8,6 +8,7 @@
 //! ([`failed_reads`]), and its cache is only as small as it was told where pages are used often.
 
 mod failed_reads;
+mod read_bytes;
 
 use super::files::{drop_cached_pages, is_full, sync_folder};
 use crate::table_engine::{EngineError, TableEngine, file_error};
@@ -41,8 +42,11 @@ const MAX_UNSYNCED_BYTES: u64 = 2 << 20;
 /// A cache for rows that are written once and read once, in order. With it the memory does not grow with the tables.
 pub(crate) const STREAMING_CACHE_BYTES: u64 = 256 << 10;
 /// sled evicts pages only after some 16,000 accesses, whatever the size of its cache, and a scan makes one a page: it would keep
-/// a gigabyte. A row that was read or written is therefore asked for once more for each so many of its bytes.
+/// a gigabyte. A row that was read or written is therefore asked for once more for each so many of its bytes, or
+/// of the page that was loaded for it: a small row may have 16 large ones beside it.
 const BYTES_PER_ACCESS: usize = 1024;
+/// After so many accesses to one page sled has counted it.
+const MOST_ACCESSES: usize = 64;
 
 /// sled's default tree in its own folder.
 pub(crate) struct SledEngine {
@@ -79,9 +83,9 @@ impl Drop for Database {
 }
 
 impl Open {
-    /// Has sled's cache count a row that was read or written: see [`BYTES_PER_ACCESS`].
-    fn note_use(&self, key: &[u8], value: &[u8]) -> Result<(), sled::Error> {
-        (0..value.len() / BYTES_PER_ACCESS).try_for_each(|_| self.database.contains_key(key).map(drop))
+    /// Has sled's cache count a row that was read or written as so many `bytes`: see [`BYTES_PER_ACCESS`].
+    fn note_use(&self, key: &[u8], bytes: usize) -> Result<(), sled::Error> {
+        (0..MOST_ACCESSES.min(bytes / BYTES_PER_ACCESS)).try_for_each(|_| self.database.contains_key(key).map(drop))
     }
 
     /// Has sled write. An error of the disk is final; otherwise the write can be repeated after opening sled again.
@@ -139,7 +143,8 @@ impl SledEngine {
         let open = open.as_ref().ok_or_else(|| tables_error(closed_error()))?;
         open.write(|sled| {
             sled.apply_batch(batch)?;
-            chunk.iter().try_for_each(|Change { key, value }| open.note_use(key, value.as_deref().unwrap_or_default()))
+            let loaded = read_bytes::since_last_call() / chunk.len().max(1);
+            chunk.iter().try_for_each(|row| open.note_use(&row.key, loaded.max(row.value.as_ref().map_or(0, Vec::len))))
         })
     }
 
@@ -276,7 +281,7 @@ impl Tables for SledEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, TablesError> {
         self.read(|open| {
             let Some(value) = open.database.get(key)? else { return Ok(None) };
-            open.note_use(key, &value)?;
+            open.note_use(key, read_bytes::since_last_call().max(value.len()))?;
             Ok(Some(value.to_vec()))
         })
     }
@@ -293,7 +298,7 @@ impl Tables for SledEngine {
         self.read(|open| {
             for row in open.database.range(from..to) {
                 let (key, value) = row?;
-                open.note_use(&key, &value)?;
+                open.note_use(&key, value.len())?;
                 if each(&key, &value).is_break() {
                     break;
                 }
@@ -401,6 +406,18 @@ mod tests {
         engine.range(b"a", b"z", &mut each).unwrap();
         assert_eq!(found, [(b"a".to_vec(), b"1".to_vec()), (b"c".to_vec(), b"3".to_vec())]);
         assert_eq!(engine.get(b"b").unwrap(), None);
+    }
+
+    #[test]
+    fn a_page_that_is_loaded_for_a_small_row_is_read_by_the_thread_that_asks() {
+        let folder = tempfile::tempdir().unwrap();
+        let engine = SledEngine::open(folder.path(), 1 << 20).unwrap();
+        engine.write(&[put(b"a", &[7; 12_000]), put(b"b", b"1"), put(b"c", &[7; 12_000])]).unwrap();
+        until("the tables open again", || engine.reopen().is_ok());
+        read_bytes::since_last_call();
+        assert!(engine.read(|open| open.database.contains_key(b"b")).unwrap());
+        assert!(read_bytes::since_last_call() > 24_000);
+        assert!(read_bytes::since_last_call() < BYTES_PER_ACCESS);
     }
 
     #[test]

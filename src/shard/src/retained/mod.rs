@@ -230,6 +230,10 @@ impl RetainedStore {
         self.topics.get(message.topic()).is_none_or(|old| is_larger(resident(old.bytes)))
     }
 
+    pub(crate) fn is_larger(&self, message: &Message) -> bool {
+        u64::from(size_of_message(message)) > self.size_of(message.topic())
+    }
+
     /// The bytes that the topic's message counts; 0 if there is none.
     pub(crate) fn size_of(&self, topic: &str) -> u64 {
         self.topics.get(topic).map_or(0, |retained| retained.bytes.into())
