@@ -199,7 +199,7 @@ fn rights_that_change_free_what_was_passed() {
     two.expect_nothing_for(secs(1));
     broker.write("rules", "allow everyone to all on #\n");
     broker.reload();
-    assert_eq!(texts(&mut two), jobs);
+    jobs.iter().for_each(|job| drop(two.expect_payload(job)));
 }
 
 /// The queue of a group ends, some seconds after its last persistent member, when it is empty. The next one counts from 1.
@@ -474,21 +474,29 @@ fn member_for_small_jobs(broker: &Broker, id: &str) -> Client {
     member
 }
 
+/// Returns when the members have passed what is not for them, which nothing but the broker's rest tells.
+fn wait_until_idle(broker: &Broker, quiet: &mut Client) {
+    wait_until("the broker is idle", secs(60), || {
+        let before = processor_time(broker.pid());
+        quiet.expect_nothing();
+        processor_time(broker.pid()) - before < ms(20)
+    });
+}
+
 #[test]
-fn a_queue_full_of_jobs_for_another_member_keeps_none_from_an_idle_one() {
-    for (overflow, is_away) in
-        ["drop_oldest", "drop_newest", "refuse"].into_iter().flat_map(|of| [(of, true), (of, false)])
-    {
+fn jobs_for_another_member_keep_none_from_those_that_are_idle() {
+    let policies = [("drop_oldest", 10), ("drop_oldest", 9), ("drop_newest", 10), ("refuse", 10)];
+    for ((overflow, waiting), is_away) in policies.into_iter().flat_map(|of| [(of, true), (of, false)]) {
         let overflow = format!("session.queue_overflow={overflow}");
         let broker = Broker::with(&["session.queue_messages=10", "session.transient_queue_messages=10", &overflow]);
         let (large, busy) = member_for_large_jobs(&broker, is_away);
-        let (mut small, mut publisher) = (member_for_small_jobs(&broker, "small"), broker.v5("p"));
-        (0..10).for_each(|number| assert_eq!(publisher.publish("t/1", [number; 300], 1), 0));
-        small.expect_nothing();
-        for job in pour(&mut publisher, "t/1", 0..8) {
-            let job = small.expect_payload(&job);
-            small.ack(PUBACK, job.id);
-        }
+        // More than are asked for one job.
+        let mut idle: Vec<Client> = (0..80).map(|n| member_for_small_jobs(&broker, &format!("small {n}"))).collect();
+        let mut publisher = broker.v5("p");
+        (0..waiting).for_each(|number| assert_eq!(publisher.publish("t/1", [number; 300], 1), 0));
+        wait_until_idle(&broker, &mut publisher);
+        let jobs = pour(&mut publisher, "t/1", 0..80);
+        assert_eq!(sorted(idle.iter_mut().map(|member| member.expect_publish().text()).collect()), jobs);
         let mut large = match busy {
             Some((mut busy, long)) => {
                 busy.ack(PUBACK, long);
@@ -497,7 +505,8 @@ fn a_queue_full_of_jobs_for_another_member_keeps_none_from_an_idle_one() {
             None => large.open(&broker),
         };
         large.auto_ack = true;
-        (0..10).for_each(|number| assert_eq!(large.expect_publish().payload, [number; 300], "{overflow}, {is_away}"));
+        (0..waiting)
+            .for_each(|number| assert_eq!(large.expect_publish().payload, [number; 300], "{overflow}, {is_away}"));
     }
 }
 
@@ -522,12 +531,8 @@ fn jobs_for_another_member_are_not_looked_at_again_when_one_comes_back() {
         pour(&mut publisher, "t/1", 0..20);
         members.iter_mut().for_each(|member| drop(member.expect_publish()));
         assert_eq!(publish_all(&mut publisher, (0..passed).map(|_| Publish::new("t/1", [7; 300]))), 0);
-        let (mut last, mut before) = (members.remove(0), ms(0));
-        wait_until("all have passed them", secs(60), || {
-            last.expect_nothing();
-            let earlier = std::mem::replace(&mut before, processor_time(broker.pid()));
-            before - earlier < ms(20)
-        });
+        wait_until_idle(&broker, &mut publisher);
+        let (mut last, before) = (members.remove(0), processor_time(broker.pid()));
         for member in members {
             member.disconnect();
             // One after the other.
@@ -540,4 +545,20 @@ fn jobs_for_another_member_are_not_looked_at_again_when_one_comes_back() {
         let (few, many) = (cost(100, is_away), cost(30_000, is_away));
         assert!(many < 2 * few + ms(150), "away {is_away}: {few:?} beside few, {many:?} beside many");
     }
+}
+
+#[test]
+fn a_job_for_an_absent_member_does_not_keep_qos_0_in_the_queue() {
+    let broker = Broker::with(&["session.queue_qos0=true", "session.queue_messages=5"]);
+    member(&broker, "away");
+    let mut publisher = broker.v5("p");
+    publisher.publish("t/1", [7; 300], 1);
+    publisher.publish("t/1", "queued", 0);
+    publisher.retain("synced", "yes", 1);
+    let mut small = member_for_small_jobs(&broker, "small");
+    small.expect_payload("queued");
+    wait_until_idle(&broker, &mut publisher);
+    let burst = (0..50).flat_map(|number| Publish::new("t/1", number.to_string()).encode(5));
+    publisher.send(&burst.collect::<Vec<u8>>());
+    (0..50).for_each(|number| drop(small.expect_payload(number.to_string())));
 }

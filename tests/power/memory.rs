@@ -2,7 +2,7 @@
 
 use crate::support::burst::{absent_subscriber, absent_subscribers, publish_all};
 use crate::support::service::{MemoryLimit, peak_mib};
-use crate::support::{Broker, Client, Connect, Packet, Publish, Will, prop, secs, wait_until};
+use crate::support::{Broker, Client, Connect, Packet, Publish, Read, Will, prop, secs, wait_until};
 
 const LIMIT_MIB: u64 = 160;
 const SETTINGS: &[&str] = &["store.shards=1", "store.segment_size=64MiB"];
@@ -170,4 +170,54 @@ fn what_stays_in_memory_is_refused_while_old_clients_still_get_in() {
     assert!((0..5_000).any(|_| publisher.publish("t", [7; 50_000], 1) == 0x97));
     assert_eq!(Connect::v5("new").persistent().open_any(&broker).1, 0x89);
     assert_eq!(reader.open(&broker).expect_publish().payload.len(), 50_000);
+}
+
+#[test]
+fn without_a_disk_retained_values_and_queued_qos_0_end_at_the_mark() {
+    let limit = MemoryLimit::new("no-disk", LIMIT_MIB);
+    let broker = limit.start(&["store.durability=memory", "session.queue_qos0=true"]);
+    absent_subscriber(&broker, "reader", "t");
+    let mut publisher = broker.v5("p");
+    (0..400).for_each(|number| assert_eq!(publisher.retain(&format!("value/{number}"), "1", 1), 0));
+    for _ in 0..5_000 {
+        publisher.send_publish(Publish::new("t", [7; 50_000]));
+    }
+    assert!((0..400).any(|number| publisher.retain(&format!("value/{number}"), vec![7; 500_000], 1) == 0x97));
+    assert_eq!(publisher.retain("value/0", "2", 1), 0);
+}
+
+/// In the tables, the new entry of each session comes to lie beside its large ones.
+#[test]
+fn a_small_message_for_sessions_with_long_queues_needs_little_memory() {
+    const SESSIONS: usize = 1_500;
+    let limit = MemoryLimit::new("beside", LIMIT_MIB);
+    let mut broker = limit.start(SETTINGS);
+    for number in 0..SESSIONS {
+        let mut client = Connect::v5(&format!("device-{number}")).persistent().open(&broker);
+        client.subscribe_many(&[(&format!("to/{number}"), 1), ("all", 1)], &[]);
+        client.disconnect();
+    }
+    let own = (0..24 * SESSIONS).map(|number| Publish::new(&format!("to/{}", number / 24), [7; 5_500]));
+    assert_eq!(publish_all(&mut broker.v5("p"), own), 0);
+    broker.restart();
+    assert_eq!(broker.v5("p").publish("all", "on", 1), 0);
+    survives(broker);
+}
+
+#[test]
+fn messages_that_expire_together_take_no_more_memory_then() {
+    let limit = MemoryLimit::new("expiring", LIMIT_MIB);
+    let broker = limit.start(SETTINGS);
+    absent_subscribers(&broker, 500, |_| "all".to_owned());
+    let message = |_| Publish::new("all", "on").prop(prop::message_expiry(20));
+    assert_eq!(publish_all(&mut broker.v5("p"), (0..1_000).map(message)), 0);
+    let filled = peak_mib(&broker);
+    let mut watcher = broker.v5("watcher");
+    watcher.subscribe("$SYS/broker/publish/messages/dropped", 0);
+    wait_until(
+        "all have expired",
+        secs(120),
+        || matches!(watcher.read_packet(secs(1)), Read::Packet(Packet::Publish(count)) if count.text() == "500000"),
+    );
+    assert!(peak_mib(&broker) < filled + 12, "{filled} MiB, then {}", peak_mib(&broker));
 }

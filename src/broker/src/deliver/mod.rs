@@ -15,6 +15,7 @@ pub(crate) mod queued;
 
 use crate::deliver::queued::QueuedDeliveries;
 use crate::drop_reason::DropReason;
+use crate::limits::overload::{self, Lasting};
 use crate::message::MessageView;
 use crate::outbound::bridge_queue::BridgeQueuePolicy;
 use crate::outbound::client::ClientHandle;
@@ -25,8 +26,11 @@ use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::QoS;
 use nightjar_router::{Recipient, Recipients};
 use nightjar_shard::{QueueKey, QueueOwner, bytes_in_queue};
-use nightjar_store::Store;
+use nightjar_store::{Durability, Store};
 use std::sync::Arc;
+
+/// Roughly the memory of an entry of a queue that stays there.
+pub(crate) const ENTRY_BYTES: usize = 64;
 
 /// Delivers to one subscriber. Returns false if the subscriber is absent and has no queue for it.
 pub(crate) fn to_subscriber(
@@ -137,11 +141,22 @@ pub(crate) fn reserve_one(
     identifiers: usize,
 ) -> bool {
     let bytes = size_in_queue(source, identifiers);
-    let taken = broker.store.reserve(shard, place, receiver, bytes, &broker.limits.load().total()).is_ok();
+    // Others were admitted, and wills are not held back.
+    let lacks_memory = source.qos == QoS::AtMostOnce
+        && stays_in_memory(broker, source)
+        && !overload::has_memory_for(broker, Lasting::Subscription, source.parts().payload.len() + ENTRY_BYTES);
+    let taken =
+        !lacks_memory && broker.store.reserve(shard, place, receiver, bytes, &broker.limits.load().total()).is_ok();
     if !taken {
         stats::dropped(DropReason::QueueFull);
     }
     taken
+}
+
+/// Whether a checkpoint leaves more of a message in memory than two bytes for each queue.
+#[inline]
+pub(crate) fn stays_in_memory(broker: &Broker, source: &MessageView<'_>) -> bool {
+    source.expires().is_some() || broker.store.durability() == Durability::Memory
 }
 
 pub(crate) fn size_in_queue(source: &MessageView<'_>, identifiers: usize) -> u64 {

@@ -117,7 +117,7 @@ pub(crate) fn offer(
         }
     }
     if let Some(local) = broker.groups.get(&group.share)
-        && let Some((member, client)) = idle_member::find(broker, source, (&local, group), &limits)
+        && let Some((member, client)) = idle_member::find(broker, source, &local, group, true)
     {
         let mut state = client.lock();
         if takes_now(&state, member, source) {
@@ -259,7 +259,7 @@ pub(crate) fn deliver_to_member(
         && let Some(local) = broker.groups.get(&group.share)
     {
         let limits = if origin == Origin::HandedOver { QueueLimits::UNLIMITED } else { broker.limits.load().waiting };
-        if let Some((member, _)) = idle_member::find(broker, source, (&local, group), &limits)
+        if let Some((member, _)) = idle_member::find(broker, source, &local, group, true)
             && offer_to(broker, source, member, &group.share, (by_reference, true), queued) == Readiness::Ready
         {
             return true;
@@ -287,7 +287,11 @@ fn has_older_qos0(broker: &Broker, share: &Arc<str>) -> bool {
     let waits = |queue: &Session| {
         // What is on its way back still seems to be held.
         let returning = queue.held().next().filter(|_| group.has(Waiting::Transit)).map(|(sequence, _)| sequence);
-        returning.into_iter().chain(queue.oldest_waiting()).any(|oldest| queue.may_have_qos0_from(oldest))
+        let has_qos0 = |from: Option<u64>| from.is_some_and(|from| queue.may_have_qos0_from(from));
+        // What waits for a member that is away holds up no other.
+        let is_for_those_here =
+            || has_qos0(queue.unheld_from(if round.in_store { round.roster.passed_by_all() } else { 0 }));
+        has_qos0(returning) || (has_qos0(queue.oldest_waiting()) && is_for_those_here())
     };
     round.expects_qos0 || (round.takes_qos0 && round.unknown > 0) || shard.group(share).is_some_and(waits)
 }

@@ -20,6 +20,7 @@ use nightjar_shard::{Entry, Op, Session};
 use std::cell::Cell;
 use std::convert::identity;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// Entries and bytes that are read together, and handed out together.
 const PAGE_ENTRIES: usize = 256;
@@ -100,7 +101,7 @@ fn waits_in_store(broker: &Broker, group: &LocalGroup, members: &GroupMembers) -
     let has_queues = broker.cluster.has_group_queues();
     let mut round = group.round.lock();
     let (has_persistent, are_others) = round.count(members);
-    if are_others && round.largest_passed > 0 && !may_any_take(members, round.largest_passed) {
+    if are_others && round.largest_passed > 0 && !may_any_take(group, members, round.largest_passed) {
         // What is too large for all is dropped when it is looked at.
         round.largest_passed = 0;
         round.roster.look_again();
@@ -129,6 +130,10 @@ fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMemb
         return;
     }
     let mut round = group.round.lock();
+    if round.in_store {
+        // Another thread is about to move them, and the roster has the sequences of the store already.
+        return;
+    }
     // The largest message that a member has found too large, and where the first such member began to look.
     let (largest, large_from, mut last) = (Cell::new(0), Cell::new(u64::MAX), None);
     while !kept.is_empty()
@@ -177,9 +182,9 @@ fn hand_out_from_memory(broker: &Broker, group: &LocalGroup, members: &GroupMemb
         client.schedule(&mut state);
     }
     round.largest_passed = round.largest_passed.max(largest.get());
-    if largest.get() > 0 && !may_any_take(members, largest.get()) {
+    if largest.get() > 0 && !may_any_take(group, members, largest.get()) {
         let mut next = large_from.get();
-        let is_for_none = |message: &Arc<Message>| is_too_large_for_all(broker, members, message);
+        let is_for_none = |message: &Arc<Message>| is_too_large_for_all(broker, group, members, message);
         while let Some(waiting) = kept.take_from(&mut next, identity, is_for_none) {
             broker.incidents.dropped_for_share(&group.share, DropReason::TooLarge, waiting.message.topic_bytes());
         }
@@ -339,7 +344,7 @@ fn find_messages(
                 given += 1;
             } else {
                 passed += 1;
-                if is_too_large && is_too_large_for_all(broker, members, &entry.message) {
+                if is_too_large && is_too_large_for_all(broker, group, members, &entry.message) {
                     broker.incidents.dropped_for_share(&group.share, DropReason::TooLarge, entry.message.topic_bytes());
                     ops.push((group.shard, Op::RemoveEntries { session: queue, sequences: vec![entry.sequence] }));
                 } else if is_too_large {
@@ -376,18 +381,24 @@ fn skip_seen(roster: &Roster, ready: &mut [ReadyMember<'_>], from: &mut u64) -> 
 }
 
 /// Whether a member is away, or takes messages of this [size](Message::size), which is more than that of their packets.
-fn may_any_take(members: &GroupMembers, size: usize) -> bool {
-    let may_take = |member: &Member| member.handle.client().as_ref().is_none_or(|of| of.lock().takes(size));
-    members.members.iter().any(may_take)
+fn may_any_take(group: &LocalGroup, members: &GroupMembers, size: usize) -> bool {
+    is_any_away_or(group, members, |state, _| state.takes(size))
 }
 
-/// Whether no member will ever take a message [MQTT-3.1.2-25]. One that is away may come back with another Maximum
-/// Packet Size.
-fn is_too_large_for_all(broker: &Broker, members: &GroupMembers, message: &Arc<Message>) -> bool {
-    let refuses =
-        |member: &Member| member.handle.client().as_ref().is_some_and(|client| !fits(&client.lock(), member, message));
+/// Whether no member will ever take a message [MQTT-3.1.2-25].
+fn is_too_large_for_all(broker: &Broker, group: &LocalGroup, members: &GroupMembers, message: &Arc<Message>) -> bool {
     let routes = broker.cluster.remote_routes(message.topic());
-    routes.is_none_or(|routes| routes.group(&members.share).is_empty()) && members.members.iter().all(refuses)
+    routes.is_none_or(|routes| routes.group(&members.share).is_empty())
+        && !is_any_away_or(group, members, |state, member| fits(state, member, message))
+}
+
+/// Whether a member `takes` something, or is away: then it may come back with another Maximum Packet Size. It is mostly the
+/// same one, so that is asked first.
+fn is_any_away_or(group: &LocalGroup, members: &GroupMembers, takes: impl Fn(&SendState, &Member) -> bool) -> bool {
+    let (members, first) = (&members.members, group.large_taker.load(Ordering::Relaxed));
+    let may_take = |member: &Member| member.handle.client().as_ref().is_none_or(|client| takes(&client.lock(), member));
+    let found = (first..first + members.len()).map(|at| at % members.len()).find(|&at| may_take(&members[at]));
+    found.inspect(|&at| group.large_taker.store(at, Ordering::Relaxed)).is_some()
 }
 
 /// A candidate's subscription and connection, if it has a route and is connected.
@@ -401,7 +412,7 @@ pub(super) fn connection_of<'a>(
 }
 
 /// Whether a member can take a message now. One whose window is full is not asked again until it has room.
-fn is_ready(roster: &mut Roster, member: &Member, client: &ClientHandle, state: &mut SendState) -> bool {
+pub(super) fn is_ready(roster: &mut Roster, member: &Member, client: &ClientHandle, state: &mut SendState) -> bool {
     let is_ready = state.readiness_for(member.qos) == Readiness::Ready;
     if !is_ready {
         state.mark_if_slow();

@@ -1,42 +1,50 @@
-//! A queue that is full of messages for other members does not keep new ones from a member that has nothing to do.
+//! Messages that wait for other members do not keep new ones from a member that has nothing to do.
 
 use crate::Broker;
 use crate::groups::choose_member::{MAX_MEMBERS_TRIED, options_for};
-use crate::groups::hand_out::connection_of;
+use crate::groups::hand_out::{connection_of, is_ready};
 use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
-use crate::outbound::local_group::roster::Candidate;
 use crate::outbound::local_group::{GroupMembers, LocalGroup, Member, Waiting};
 use crate::outbound::send_state::{Readiness, SendState};
-use nightjar_shard::QueueLimits;
 use std::sync::Arc;
 
-/// If the group's queue has no room for a message, finds a member that can take it now and has passed all that waits. So
-/// the message overtakes none that this member will get.
+/// The next member in turn that can take a message now, and has passed all that waits: the message overtakes none that
+/// this member will get. If it `is_chosen`, the next one has its turn then.
 pub(crate) fn find<'a>(
     broker: &Broker,
     source: &MessageView<'_>,
-    (group, members): (&LocalGroup, &'a GroupMembers),
-    limits: &QueueLimits,
+    group: &LocalGroup,
+    members: &'a GroupMembers,
+    is_chosen: bool,
 ) -> Option<(&'a Member, Arc<ClientHandle>)> {
-    let is_full = |(messages, bytes)| limits.reached(messages, bytes, source.message().size() as u64).is_some();
     let kept = group.memory_queue.lock();
-    let round = group.round.lock();
-    let mut candidates = round.roster.backwards().take(MAX_MEMBERS_TRIED).peekable();
-    if round.is_open || group.has(Waiting::Transit) || candidates.peek().is_none() {
-        return None;
-    }
-    let idle: Vec<Candidate> = if round.in_store {
-        let shard = broker.store.lock(group.shard);
-        let queue = shard.group(&group.share).filter(|queue| kept.is_empty() && is_full(queue.waiting()))?;
-        candidates.take_while(|candidate| queue.unheld_from(candidate.next).is_none()).collect()
-    } else {
-        let (messages, bytes) = kept.size();
-        let is_full = is_full((messages as u64, bytes)) && !group.has(Waiting::Store);
-        candidates.take_while(|candidate| is_full && !kept.has_from(candidate.next)).collect()
+    let mut round = group.round.lock();
+    let in_store = round.in_store;
+    let nothing_waits_from = |next: u64| match in_store {
+        true => {
+            broker.store.lock(group.shard).group(&group.share).is_none_or(|queue| queue.unheld_from(next).is_none())
+        }
+        false => !kept.has_from(next),
     };
-    let mut connected = idle.iter().rev().filter_map(|candidate| connection_of(members, candidate));
-    connected.find(|(member, client)| takes_now(&client.lock(), member, source))
+    let is_moving = group.has(Waiting::Transit) || group.has(if in_store { Waiting::Memory } else { Waiting::Store });
+    let furthest = round.roster.last().filter(|last| !is_moving && nothing_waits_from(last.next))?.next;
+    let mut last = None;
+    for _ in 0..MAX_MEMBERS_TRIED {
+        let candidate = round.roster.behind(last)?;
+        last = Some(candidate);
+        let Some((member, client)) = connection_of(members, &candidate) else { continue };
+        if round.wanted.contains_key(&client.id) || (candidate.next < furthest && !nothing_waits_from(candidate.next)) {
+            continue;
+        }
+        let mut state = client.lock();
+        if is_ready(&mut round.roster, member, &client, &mut state) && takes_now(&state, member, source) {
+            round.roster.advance(client.id, furthest.max(candidate.next), is_chosen);
+            drop(state);
+            return Some((member, client));
+        }
+    }
+    None
 }
 
 /// Whether a member has room for a message, and that is not too large for it.

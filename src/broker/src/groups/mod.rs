@@ -5,7 +5,7 @@
 //! | file | what it does |
 //! | --- | --- |
 //! | `choose_member` | chooses the member for a new message, or puts it into the group's queue |
-//! | `idle_member` | finds a member for a new message beside a queue that is full of messages for others |
+//! | `idle_member` | finds a member for a new message beside messages that wait for others |
 //! | `members` | members that join and leave, and what the store says of the messages that they hold |
 //! | `hand_out` | gives the messages of a group's queue to members with room |
 //! | `hand_over` | moves messages that wait in memory to the store, or to another node |

@@ -3,7 +3,7 @@
 //! So a refused message has changed nothing. An accepted one holds its places from then on, however many messages
 //! arrive at once ([`nightjar_shard::Shard::reserve`]).
 
-use crate::deliver::size_in_queue;
+use crate::deliver::{ENTRY_BYTES, size_in_queue, stays_in_memory};
 use crate::groups::idle_member;
 use crate::limits::overload;
 use crate::limits::overload::Lasting;
@@ -19,9 +19,6 @@ use nightjar_mqtt::{Message, QoS};
 use nightjar_shard::{GroupTarget, Overflow, QueueKey, QueueOwner};
 use nightjar_store::{Durability, Full};
 use std::sync::Arc;
-
-/// Roughly the memory of an entry of a queue that stays there.
-const ENTRY_BYTES: usize = 64;
 
 /// The places that were reserved for a message.
 #[derive(Default)]
@@ -88,12 +85,6 @@ fn was_accepted(broker: &Broker, source: &MessageView<'_>) -> bool {
     })
 }
 
-/// Whether a checkpoint leaves more of it in memory than two bytes for each queue.
-#[inline]
-fn stays_in_memory(broker: &Broker, source: &MessageView<'_>) -> bool {
-    source.expires().is_some() || broker.store.durability() == Durability::Memory
-}
-
 fn try_admit(broker: &Broker, source: &MessageView<'_>, route: &Route) -> Result<Admitted, LimitReached> {
     if was_accepted(broker, source) {
         return Ok(find_members(broker, source, route));
@@ -152,7 +143,7 @@ fn reserve_all(
             let room = group.check_room(source, &limits.waiting, now, &mut drops);
             broker.incidents.collect_of_share(&group.share, drops);
             if let Err(quantity) = room
-                && idle_member::find(broker, source, (&group, members), &limits.waiting).is_none()
+                && idle_member::find(broker, source, &group, members, false).is_none()
             {
                 broker.incidents.queue_refused(&group.share, now);
                 return Err(LimitReached::of_transient_queue(quantity));
@@ -214,7 +205,9 @@ fn try_admit_retained(broker: &Broker, message: &Message) -> Result<(), LimitRea
         (!overload::has_memory_for(broker, Lasting::RetainedTopic, message.size()), broker.pressure.disk());
     if (memory || disk) && !message.payload().is_empty() {
         let shard = broker.store.lock(broker.store.shard_of(message.topic()));
-        if memory && shard.grows_retained(message) {
+        // Then the rows are in memory too.
+        let is_in_memory = broker.store.durability() == Durability::Memory;
+        if memory && (shard.grows_retained(message) || (is_in_memory && shard.enlarges_retained(message))) {
             return Err(LimitReached::Memory);
         }
         if disk && !shard.has_retained(message.topic()) {

@@ -8,7 +8,7 @@ use crate::time::steps::ClockSteps;
 use crate::{Broker, groups, stats};
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_platform::task;
-use nightjar_shard::{Due, Op};
+use nightjar_shard::{Due, Op, Session};
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +26,8 @@ const TICKS_PER_SWEEP: u64 = 50;
 const WILL_DEDUP_MS: u64 = 300_000;
 /// Wills and expiries that are seen to at a time.
 const MAX_DUE_PER_TICK: usize = 256;
+/// Entries of queues that are looked through for expired ones at a time: each that is dropped takes memory for a moment.
+pub(super) const MAX_EXPIRING: u64 = 16_384;
 
 /// The task that handles passed deadlines.
 pub(crate) async fn run(broker: Arc<Broker>) {
@@ -54,7 +56,9 @@ pub(crate) async fn run(broker: Arc<Broker>) {
             take_due(&broker, shard, &steps, &mut due);
             for due in due.drain(..) {
                 // Many run at a time, so that they share syncs. The next ones wait here.
-                let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
+                let Ok(permit) = Arc::clone(&permits).acquire_many_owned(weight(&broker, shard, &due)).await else {
+                    return;
+                };
                 let broker = Arc::clone(&broker);
                 task::spawn(async move {
                     run_due(&broker, shard, due).await;
@@ -67,6 +71,13 @@ pub(crate) async fn run(broker: Arc<Broker>) {
 
 /// By shard: ended sessions that still had deduplication entries at the last sweep.
 type Ended = HashSet<(ShardId, (ShardId, SessionId))>;
+
+/// As how many of [`MAX_DUE_PER_TICK`] something counts.
+fn weight(broker: &Broker, shard: ShardId, due: &Due) -> u32 {
+    let Due::Messages { session } = due else { return 1 };
+    let queued = broker.store.lock(shard).session(*session).map_or(0, Session::queued);
+    (queued.min(MAX_EXPIRING) * MAX_DUE_PER_TICK as u64 / MAX_EXPIRING).max(1) as u32
+}
 
 /// Whether anything may have become due.
 fn is_due(broker: &Broker, shard: ShardId, steps: &ClockSteps) -> bool {
@@ -140,7 +151,8 @@ async fn run_due(broker: &Broker, shard: ShardId, due: Due) {
         Due::Expired { session, client_id, expires } => expire(broker, shard, session, &client_id, expires).await,
         Due::Messages { session } if broker.cluster.has_group_queues() => {
             let now = broker.time.steps().expired_before();
-            broker.store.submit(&mut vec![(shard, Op::DropExpired { session, now })], None);
+            let position = broker.store.submit(&mut vec![(shard, Op::DropExpired { session, now })], None);
+            broker.store.wait(position).await;
         }
         Due::Messages { .. } => {}
         Due::Retained { topic, index } => {

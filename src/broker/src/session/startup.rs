@@ -1,5 +1,6 @@
 //! Recovery before the first client is let in: repairs what a crash, a stop or an older version left behind.
 
+use crate::session::expiry::MAX_EXPIRING;
 use crate::session::stored;
 use crate::{Broker, groups};
 use nightjar_base::{SessionId, ShardId};
@@ -73,10 +74,16 @@ async fn update_queues(broker: &Broker, shard: ShardId) {
 /// would get those of QoS 2 that it may have been sent.
 async fn drop_expired(broker: &Broker, shard: ShardId) {
     let now = broker.time.steps().expired_before();
-    let op = |session: &Session| (shard, Op::DropExpired { session: session.id(), now });
     let has_some = |session: &&Session| session.may_have_expired_messages(now);
-    let mut ops: Vec<_> = broker.store.lock(shard).sessions().filter(has_some).map(op).collect();
-    if !ops.is_empty() {
+    let queues: Vec<_> =
+        broker.store.lock(shard).sessions().filter(has_some).map(|of| (of.id(), of.queued())).collect();
+    let (mut queues, mut ops) = (queues.into_iter().peekable(), Vec::new());
+    while queues.peek().is_some() {
+        let mut entries = 0;
+        while let Some((session, queued)) = queues.next_if(|_| entries < MAX_EXPIRING) {
+            ops.push((shard, Op::DropExpired { session, now }));
+            entries += queued;
+        }
         let position = broker.store.submit(&mut ops, None);
         broker.store.wait(position).await;
     }

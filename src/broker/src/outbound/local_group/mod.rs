@@ -28,7 +28,7 @@ use nightjar_router::{Recipient, SharedRecipients};
 use nightjar_shard::{Op, Overflow, Quantity, QueueLimits};
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 /// A shared subscription with members that are connected here, or with messages that they have left.
@@ -47,6 +47,8 @@ pub(crate) struct LocalGroup {
     /// The backlog reader will look at it.
     is_requested: AtomicBool,
     pub(crate) round: Mutex<Round>,
+    /// The place of the member that was last found to be away, or to take a message that is too large for others.
+    pub(crate) large_taker: AtomicUsize,
 }
 
 /// Where messages may wait. Each mark is taken away under a lock that whoever adds such a message needs.
@@ -152,6 +154,7 @@ impl LocalGroups {
             waiting: AtomicU8::new(Waiting::Store as u8),
             is_requested: AtomicBool::new(false),
             round: Mutex::default(),
+            large_taker: AtomicUsize::new(0),
         };
         Arc::clone(self.by_share.lock().entry(Arc::clone(share)).or_insert_with(|| Arc::new(new())))
     }

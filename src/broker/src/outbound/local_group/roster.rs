@@ -119,13 +119,22 @@ impl Roster {
         self.candidates.range((from, Bound::Unbounded)).next().map(|listed| self.candidate(listed))
     }
 
-    /// The candidates, from the one that has seen most.
-    pub(crate) fn backwards(&self) -> impl Iterator<Item = Candidate> {
-        self.candidates.iter().rev().map(|listed| self.candidate(listed))
+    /// The candidate that has seen most.
+    pub(crate) fn last(&self) -> Option<Candidate> {
+        self.candidates.last_key_value().map(|listed| self.candidate(listed))
+    }
+
+    /// What waits before this sequence is for none of the members.
+    pub(crate) fn passed_by_all(&self) -> u64 {
+        self.members.values().map(|member| self.next_of(member.rank)).min().unwrap_or(0)
+    }
+
+    fn next_of(&self, rank: Rank) -> u64 {
+        if rank.epoch == self.epoch { rank.next } else { 0 }
     }
 
     fn candidate(&self, (&rank, &(connection, subscriber)): (&Rank, &(u64, u64))) -> Candidate {
-        Candidate { connection, subscriber, next: if rank.epoch == self.epoch { rank.next } else { 0 }, rank }
+        Candidate { connection, subscriber, next: self.next_of(rank), rank }
     }
 
     /// A member has seen what waits before `next`. If it `was_served`, the others that have seen as much come first.
