@@ -13,6 +13,7 @@ mod read_bytes;
 use super::files::{drop_cached_pages, is_full, sync_folder};
 use crate::table_engine::{EngineError, TableEngine, file_error};
 use failed_reads::{FailedRead, stop_at_failed_read, system_error};
+use nightjar_platform::clock::Clock;
 use nightjar_platform::entropy;
 use nightjar_shard::{Change, Tables, TablesError};
 use parking_lot::RwLock;
@@ -47,6 +48,8 @@ pub(crate) const STREAMING_CACHE_BYTES: u64 = 256 << 10;
 const BYTES_PER_ACCESS: usize = 1024;
 /// After so many accesses to one page sled has counted it.
 const MOST_ACCESSES: usize = 64;
+/// A read that is quicker has loaded no page worth counting, and to ask the system would take longer than it did.
+const LOADING_MICROS: u64 = 5;
 
 /// sled's default tree in its own folder.
 pub(crate) struct SledEngine {
@@ -56,6 +59,8 @@ pub(crate) struct SledEngine {
     /// Bytes of rows since the last flush, and bytes that sled has written since the last sync.
     unflushed: AtomicU64,
     unsynced: AtomicU64,
+    /// That of the machine, whichever the store has.
+    clock: Clock,
 }
 
 struct Open {
@@ -114,8 +119,8 @@ impl SledEngine {
     /// Opens or creates the tables in `folder`.
     pub(crate) fn open(folder: &Path, cache_bytes: u64) -> Result<Self, OpenError> {
         let open = open(folder, cache_bytes)?;
-        let (unflushed, unsynced) = Default::default();
-        Ok(Self { folder: folder.to_owned(), cache_bytes, open: RwLock::new(Some(open)), unflushed, unsynced })
+        let ((unflushed, unsynced), clock) = (Default::default(), Clock::machine());
+        Ok(Self { folder: folder.to_owned(), cache_bytes, open: RwLock::new(Some(open)), unflushed, unsynced, clock })
     }
 
     /// Opens the tables as they were before a damage in their newest segment. sled refuses them then, since its snapshot is of
@@ -280,8 +285,11 @@ fn remove_leftovers(folder: &Path) -> std::io::Result<()> {
 impl Tables for SledEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, TablesError> {
         self.read(|open| {
+            let began = self.clock.micros();
             let Some(value) = open.database.get(key)? else { return Ok(None) };
-            open.note_use(key, read_bytes::since_last_call().max(value.len()))?;
+            if self.clock.micros().saturating_sub(began) > LOADING_MICROS {
+                open.note_use(key, read_bytes::since_last_call().max(value.len()))?;
+            }
             Ok(Some(value.to_vec()))
         })
     }
