@@ -210,14 +210,19 @@ fn messages_that_expire_together_take_no_more_memory_then() {
     let broker = limit.start(SETTINGS);
     absent_subscribers(&broker, 500, |_| "all".to_owned());
     let message = |_| Publish::new("all", "on").prop(prop::message_expiry(20));
+    let begun = std::time::Instant::now();
     assert_eq!(publish_all(&mut broker.v5("p"), (0..1_000).map(message)), 0);
-    let filled = peak_mib(&broker);
+    let mut filled = peak_mib(&broker);
     let mut watcher = broker.v5("watcher");
     watcher.subscribe("$SYS/broker/publish/messages/dropped", 0);
-    wait_until(
-        "all have expired",
-        secs(120),
-        || matches!(watcher.read_packet(secs(1)), Read::Packet(Packet::Publish(count)) if count.text() == "500000"),
-    );
+    wait_until("all have expired", secs(120), || {
+        // What the checkpoint takes before the first one expires is no cost of expiring.
+        let peak = peak_mib(&broker);
+        if begun.elapsed() < secs(19) {
+            filled = peak;
+        }
+        matches!(watcher.read_packet(secs(1)), Read::Packet(Packet::Publish(count)) if count.text() == "500000")
+    });
+    println!("{filled} MiB before they expire, {} after", peak_mib(&broker));
     assert!(peak_mib(&broker) < filled + 12, "{filled} MiB, then {}", peak_mib(&broker));
 }
