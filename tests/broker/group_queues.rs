@@ -200,6 +200,7 @@ fn rights_that_change_free_what_was_passed() {
     broker.write("rules", "allow everyone to all on #\n");
     broker.reload();
     jobs.iter().for_each(|job| drop(two.expect_payload(job)));
+    two.expect_nothing();
 }
 
 /// The queue of a group ends, some seconds after its last persistent member, when it is empty. The next one counts from 1.
