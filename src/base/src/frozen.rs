@@ -35,11 +35,6 @@ impl ChangedRows {
         self.rows.insert(key, value);
     }
 
-    /// Forgets the change of a row. Returns whether there was one.
-    pub fn forget(&mut self, key: &[u8]) -> bool {
-        self.rows.remove(key).is_some()
-    }
-
     fn keep(&mut self, bytes: Vec<u8>) -> Bytes {
         if bytes.len() > SMALL {
             return bytes.into();

@@ -117,18 +117,18 @@ impl Shard {
         }
     }
 
-    /// Writes long queues and long lists of filters ahead, so that no session takes long to write later: as much work as
-    /// writing `work` entries or KiB is, roughly. Returns whether a freeze may begin.
+    /// Writes long lists of filters ahead, so that no session takes long to write later: as much work as writing `work`
+    /// entries or KiB is, roughly. Returns whether a freeze may begin.
     pub fn prepare_freeze(&mut self, work: usize) -> bool {
         self.sessions.freezer.take_work();
-        while let Some(id) = self.dirty_sessions.noted().get(self.packed_sessions) {
+        while let Some(id) = self.dirty_sessions.noted().get(self.prepared_sessions) {
             if self.freezing.is_some() || !self.is_dirty() {
                 break;
             }
             if !self.sessions.write_ahead(id, work) {
                 return false;
             }
-            self.packed_sessions += 1;
+            self.prepared_sessions += 1;
         }
         true
     }
@@ -138,7 +138,7 @@ impl Shard {
         if self.freezing.is_some() || !self.is_dirty() {
             return;
         }
-        (self.packed_sessions, self.unfrozen_session_bytes) = (0, 0);
+        (self.prepared_sessions, self.unfrozen_session_bytes) = (0, 0);
         let (sessions, mark) = self.dirty_sessions.take();
         let freezer = &mut self.sessions.freezer;
         freezer.begin(mark);
@@ -178,6 +178,14 @@ impl Shard {
     /// Writes a few more rows. Returns whether that was all.
     fn write_next(&mut self, tables: &dyn Tables) -> Result<bool, TablesError> {
         let Some(freezing) = &mut self.freezing else { return Ok(true) };
+        if let Some((id, pages)) = self.sessions.freezer.pack_some() {
+            match self.sessions.get_unwritten(&id) {
+                Some((session, _)) => session.queue.pages.extend(pages),
+                // It has ended since the freeze began.
+                None => self.deleted_rows.pages.extend(pages.into_iter().map(|page| (id, page))),
+            }
+            return Ok(false);
+        }
         if let Some(id) = freezing.sessions.pop() {
             // That writes it, unless it was changed before.
             self.sessions.get_mut(&id);

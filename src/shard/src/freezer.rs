@@ -2,32 +2,34 @@
 //!
 //! A freeze stands for the state at one index. So what it has still to write is written before an operation changes it:
 //! each session in [`Sessions::get_mut`](crate::sessions::Sessions::get_mut), each row of retained messages in
-//! [`RetainedStore`](crate::retained::RetainedStore). Neither may take long. So long queues and long lists of filters are
-//! written ahead, before the freeze begins; very large messages and the deletion of pages are left for later steps. A new
-//! entry at the end of a queue is only counted, since one message may be for all sessions.
+//! [`RetainedStore`](crate::retained::RetainedStore). Neither may take long. So the entries of a queue, very large
+//! messages and the deletion of pages are left for later steps, and long lists of filters are written ahead, before the
+//! freeze begins. A new entry at the end of a queue is only counted, since one message may be for all sessions.
 
 mod long_rows;
 
 use crate::codec::{self, FlightV2, GroupV1, IdentifiersV3, QueueV1, RetainedV1, SessionRowV1, SubscriptionV1};
 use crate::dirty::Dirty;
+use crate::frozen_tail::FrozenTail;
 use crate::keys;
 use crate::large_messages::{LONG_MESSAGE, LargeMessages, MAX_COPIED, THRESHOLD, TINY};
 use crate::page::{self, Packed, Packer, PageRef};
+use crate::reserve::bytes_of;
 use crate::rows::RowReader;
 use crate::session::{RetainedCursor, Session};
 use crate::weight::Weight;
 use long_rows::{LongRows, Value};
 use nightjar_base::{Change, ChangedRows, SessionId, ShardId, TablesError, parts};
 use nightjar_mqtt::Message;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Work is counted in entries. So many bytes cost as much as one.
 const BYTES_PER_WORK: usize = 1024;
-/// The work for the queue of one session at a time, or for its filters. What is more is written ahead.
+/// The work for the queue of one session at a time, or for its filters.
 const SESSION_STEP: usize = 256;
-/// How often the entries are packed that came to a queue meanwhile. Each time there are fewer, unless its publishers are
-/// faster than that; then it must not go on for ever.
-const MOST_PASSES: u8 = 4;
+/// How often the filters of a session are written ahead: a client may change them without an end.
+const MOST_PASSES: usize = 4;
 /// Writing a session costs as much as so many entries.
 const SESSION_WORK: usize = 8;
 /// Deleted pages that are read at a time, for the messages that they name.
@@ -43,6 +45,8 @@ pub(crate) struct Freezer {
     pub(crate) rows: ChangedRows,
     pub(crate) large_messages: LargeMessages,
     long_rows: LongRows,
+    /// What the queues that were written have still to pack.
+    tails: BTreeMap<SessionId, FrozenTail>,
     /// Pages with nothing left, which are still to be deleted.
     passed_pages: Vec<(SessionId, PageRef)>,
     /// Deleted pages that name large messages, and have to be read for that.
@@ -51,18 +55,8 @@ pub(crate) struct Freezer {
     packed_bytes: u64,
     /// What was done, in entries.
     work: usize,
-    ahead: Option<Ahead>,
-}
-
-/// How far a session is that is being written ahead.
-#[derive(Clone, Copy, Debug)]
-struct Ahead {
-    session: SessionId,
-    /// Up to where its queue is packed in this pass, and the number of the pass.
-    goal: u64,
-    pass: u8,
-    /// How many more filters are written: a client may change them without an end.
-    filters: usize,
+    /// The session whose filters are being written ahead, and how many more of them at most.
+    ahead: Option<(SessionId, usize)>,
 }
 
 impl Freezer {
@@ -73,6 +67,7 @@ impl Freezer {
             rows: ChangedRows::default(),
             large_messages: LargeMessages::default(),
             long_rows: LongRows::default(),
+            tails: BTreeMap::new(),
             passed_pages: Vec::new(),
             deleted_pages: Vec::new(),
             packed_bytes: 0,
@@ -158,63 +153,58 @@ impl Freezer {
         if std::mem::replace(&mut session.rows.queue_dirty, appended > 0) {
             let next = session.queue.next() - u64::from(appended);
             self.passed_pages.extend(session.queue.take_passed_pages().into_iter().map(|page| (session.id, page)));
-            self.pack(session, next, usize::MAX);
+            let tail = session.queue.freeze_tail(next);
+            if !tail.is_empty() {
+                self.tails.insert(session.id, tail);
+            }
             write_queue(self.shard, session, next, &mut changes);
         }
         self.write(changes);
     }
 
-    /// Writes the oldest entries of a long queue, and filters of which many have changed, until the work has reached `most`.
-    /// Returns whether little is left. The rows stand for no state yet: what changes them later is written over them.
+    /// Writes filters of which many have changed, until the work has reached `most`. Returns whether few are left. The rows
+    /// stand for no state yet: what changes them later is written over them.
     pub(crate) fn write_ahead(&mut self, session: &mut Session, most: usize) -> bool {
-        let begun = self.ahead.take().filter(|ahead| ahead.session == session.id);
-        let filters = usize::from(MOST_PASSES) * changed_filters(session);
-        let mut ahead = begun.unwrap_or(Ahead { session: session.id, goal: 0, pass: 0, filters });
+        let begun = self.ahead.take().filter(|&(id, _)| id == session.id);
+        let mut left = begun.map_or(MOST_PASSES * changed_filters(session), |(_, left)| left);
         while self.work < most.max(1) {
-            if ahead.filters > 0 && changed_filters(session) > SESSION_STEP {
-                let mut changes = Vec::new();
-                let written = write_subscriptions(self.shard, session, SESSION_STEP, &mut changes);
-                ahead.filters = ahead.filters.saturating_sub(written);
-                self.work += written;
-                self.write(changes);
-                continue;
-            }
-            let queue = &session.queue;
-            let is_long =
-                queue.tail_len() > SESSION_STEP || queue.unfrozen_bytes() > (SESSION_STEP * BYTES_PER_WORK) as u64;
-            if queue.next() - queue.tail_len() as u64 >= ahead.goal {
-                (ahead.goal, ahead.pass) = (queue.next(), ahead.pass + 1);
-            }
-            if !is_long || ahead.pass > MOST_PASSES {
+            if left == 0 || changed_filters(session) <= SESSION_STEP {
                 self.work += 1;
                 return true;
             }
-            self.pack(session, session.queue.next(), SESSION_STEP);
-            self.work += 1;
+            let mut changes = Vec::new();
+            let written = write_subscriptions(self.shard, session, SESSION_STEP, &mut changes);
+            left = left.saturating_sub(written);
+            self.work += written;
+            self.write(changes);
         }
-        self.ahead = Some(ahead);
+        self.ahead = Some((session.id, left));
         false
     }
 
-    /// Moves a queue's oldest entries in memory into pages, those before `next`, for about `most` of work.
-    fn pack(&mut self, session: &mut Session, next: u64, most: usize) {
-        let (id, queue) = (session.id, &mut session.queue);
-        let (before, until) = (queue.unfrozen_bytes(), self.work.saturating_add(most));
-        let (mut packer, mut pages, mut end) = (Packer::default(), Vec::new(), next);
-        for entry in queue.tail_from(0).take_while(|entry| entry.sequence < next) {
-            let weight = queue.weight(entry.sequence).unwrap_or(Weight::GONE);
+    /// The entries of a session's queue that are still to be packed.
+    pub(crate) fn tail(&self, session: SessionId) -> Option<&FrozenTail> {
+        self.tails.get(&session)
+    }
+
+    /// Packs the oldest entries of one such queue. Returns its session and the new pages; `None` when nothing is left.
+    pub(crate) fn pack_some(&mut self) -> Option<(SessionId, Vec<PageRef>)> {
+        let (id, mut tail) = self.tails.pop_first()?;
+        let (mut packer, mut pages, until) = (Packer::default(), Vec::new(), self.work + SESSION_STEP);
+        while self.work < until
+            && let Some(entry) = tail.pop()
+        {
+            let weight = Weight::of(bytes_of(&entry.message, entry.identifiers.as_deref().map_or(0, <[u32]>::len)));
             let large_message = self.name_of(&entry.message);
-            pages.extend(packer.add(entry, weight, large_message).map(|page| self.write_page(id, page)));
+            pages.extend(packer.add(&entry, weight, large_message).map(|page| self.write_page(id, page)));
+            self.packed_bytes += weight.bytes();
             self.work += 1;
-            if self.work >= until {
-                end = entry.sequence + 1;
-                break;
-            }
         }
         pages.extend(packer.finish().map(|page| self.write_page(id, page)));
-        queue.pages.extend(pages);
-        queue.clear_tail(end);
-        self.packed_bytes += before - queue.unfrozen_bytes();
+        if !tail.is_empty() {
+            self.tails.insert(id, tail);
+        }
+        Some((id, pages))
     }
 
     fn write_page(&mut self, session: SessionId, (mut page, value): Packed) -> PageRef {
@@ -250,31 +240,19 @@ impl Freezer {
         id
     }
 
-    /// Removes a row that never changes. If it is new, it never comes to the tables.
     fn delete(&mut self, base: &[u8], parts: u16) {
-        let parts = self.long_rows.remove(base).unwrap_or(parts);
+        let mut changes = Vec::new();
+        parts::remove(&mut changes, base, parts);
         self.work += usize::from(parts);
-        for key in (0..parts).map(|part| parts::key(base, part)) {
-            if !self.rows.forget(&key) {
-                self.rows.insert(Change { key, value: None });
-            }
-        }
+        self.write(changes);
     }
 
+    /// Deletes a page of an earlier freeze.
     pub(crate) fn delete_page(&mut self, session: SessionId, page: PageRef) {
-        let base = keys::page(self.shard, session, page.first);
         if page.has_large_messages {
-            if self.rows.get(&parts::key(&base, 0)).is_some() {
-                let value = (0..page.parts).filter_map(|part| self.rows.get(&parts::key(&base, part))?);
-                let (value, mut ids) = (value.collect::<Vec<_>>().concat(), Vec::new());
-                let written = names(&base, page.first, &value, &mut ids);
-                debug_assert!(written.is_ok(), "this freeze has written it");
-                self.release(&ids);
-            } else {
-                self.deleted_pages.push((session, page));
-            }
+            self.deleted_pages.push((session, page));
         }
-        self.delete(&base, page.parts);
+        self.delete(&keys::page(self.shard, session, page.first), page.parts);
     }
 
     /// Does a little of what was left for later. Returns whether nothing was left.
@@ -301,30 +279,19 @@ impl Freezer {
         below.prepare(pages.iter().map(|(key, page)| (key.clone(), page.parts, 0)))?;
         let mut ids = Vec::new();
         for (key, page) in pages {
-            names(&key, page.first, &below.row(&key, page.parts)?, &mut ids)?;
+            for record in page::records(&key, page.first, &below.row(&key, page.parts)?)? {
+                ids.extend(Some(record?.large_message).filter(|&id| id != 0));
+            }
         }
         self.deleted_pages.truncate(read);
         self.work += PAGES_READ;
-        self.release(&ids);
-        Ok(self.deleted_pages.is_empty())
-    }
-
-    /// Pages that named these messages, once each, are deleted.
-    fn release(&mut self, ids: &[u64]) {
-        for &id in ids {
+        for id in ids {
             if let Some(parts) = self.large_messages.release(id) {
                 self.delete(&keys::message(self.shard, id), parts);
             }
         }
+        Ok(self.deleted_pages.is_empty())
     }
-}
-
-/// The large messages that a page names.
-fn names(key: &[u8], first: u64, value: &[u8], ids: &mut Vec<u64>) -> Result<(), TablesError> {
-    for record in page::records(key, first, value)? {
-        ids.extend(Some(record?.large_message).filter(|&id| id != 0));
-    }
-    Ok(())
 }
 
 fn write_identity(shard: ShardId, session: &mut Session, changes: &mut Vec<Change>) {

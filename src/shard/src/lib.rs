@@ -16,6 +16,7 @@ mod dirty;
 mod effect;
 mod freeze;
 mod freezer;
+mod frozen_tail;
 mod imported;
 mod keys;
 mod large_messages;

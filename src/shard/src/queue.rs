@@ -6,6 +6,8 @@
 //!   in flight --------------------> in_flight.end  waiting -------------------->
 //! ```
 //!
+//! A freeze takes the tail and packs it into pages in steps; meanwhile the rest of it is read as a [`FrozenTail`].
+//!
 //! The weight of each entry is in memory (two bytes), and whether it still exists. So no decision reads the tables or
 //! depends on when a freeze happened.
 //!
@@ -16,11 +18,13 @@
 //! a client that stays away between PUBREC and PUBCOMP blocks nothing.
 
 use crate::effect::Entry;
+use crate::frozen_tail::FrozenTail;
 use crate::page::PageRef;
 use crate::weight::Weight;
 use nightjar_base::Wall;
 use nightjar_mqtt::QoS;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem::replace;
 
 /// The entries that a client has or may have been sent: those before `end`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -36,7 +40,7 @@ struct InFlight {
 #[derive(Debug)]
 struct Straggler {
     weight: Weight,
-    /// `None` once it is in a page.
+    /// `None` once a freeze has taken it.
     entry: Option<Entry>,
 }
 
@@ -44,7 +48,7 @@ struct Straggler {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Released {
     pub(crate) bytes: u64,
-    /// It was in memory.
+    /// No freeze had taken it.
     pub(crate) unfrozen: bool,
 }
 
@@ -62,7 +66,7 @@ pub(crate) struct Queue {
     /// The entries of `tail_start..next`; `None` where one was removed.
     tail: VecDeque<Option<Entry>>,
     tail_start: u64,
-    /// Bytes of the entries in memory.
+    /// Bytes of the entries that no freeze has taken.
     unfrozen_bytes: u64,
     received: VecDeque<u64>,
     /// Expiry times of the entries that expire. Some entries may have been removed.
@@ -170,7 +174,7 @@ impl Queue {
         self.bytes
     }
 
-    /// The bytes of the entries in memory.
+    /// The bytes of the entries that no freeze has taken.
     pub(crate) fn unfrozen_bytes(&self) -> u64 {
         self.unfrozen_bytes
     }
@@ -475,7 +479,7 @@ impl Queue {
         expired.filter(|&sequence| self.is_live(sequence)).collect()
     }
 
-    /// The entries in memory from `from` on.
+    /// The entries from `from` on that no freeze has taken.
     pub(crate) fn tail_from(&self, from: u64) -> impl Iterator<Item = &Entry> {
         let stragglers = self.stragglers.range(from..).filter_map(|(_, straggler)| straggler.entry.as_ref());
         let skip = from.saturating_sub(self.tail_start).min(self.tail.len() as u64) as usize;
@@ -510,27 +514,14 @@ impl Queue {
         passed
     }
 
-    /// The length of the tail.
-    pub(crate) fn tail_len(&self) -> usize {
-        self.tail.len()
-    }
-
-    /// Removes the entries before `end` from memory. The caller has packed them into pages.
-    pub(crate) fn clear_tail(&mut self, end: u64) {
-        for (_, straggler) in self.stragglers.range_mut(..end) {
-            if straggler.entry.take().is_some() {
-                self.unfrozen_bytes -= straggler.weight.bytes();
-            }
-        }
-        while self.tail_start < end {
-            if let Some(Some(entry)) = self.tail.pop_front() {
-                self.unfrozen_bytes -= self.weight(entry.sequence).map_or(0, Weight::bytes);
-            }
-            self.tail_start += 1;
-        }
-        if self.tail.is_empty() {
-            self.tail = VecDeque::new();
-        }
+    /// Gives the entries in memory before `end` to a freeze, which packs them into pages. Takes no time for each of them.
+    pub(crate) fn freeze_tail(&mut self, end: u64) -> FrozenTail {
+        let stragglers = self.stragglers.iter_mut().filter_map(|(&at, straggler)| Some((at, straggler.entry.take()?)));
+        let stragglers = stragglers.collect();
+        let later = self.tail.split_off((end - self.tail_start) as usize);
+        let (start, entries) = (replace(&mut self.tail_start, end), replace(&mut self.tail, later));
+        self.unfrozen_bytes = self.live_from(end).map(|(_, weight)| weight.bytes()).sum();
+        FrozenTail { stragglers, start, entries }
     }
 
     /// Bytes of memory that the queue holds beside the messages.

@@ -1,6 +1,7 @@
 //! Reading a session's queue in order: received sequences, pages, tail.
 
 use crate::effect::Entry;
+use crate::frozen_tail::FrozenTail;
 use crate::keys;
 use crate::large_messages::LargeMessages;
 use crate::page::{self, PageRef, Record};
@@ -73,9 +74,10 @@ impl<'a> QueueReader<'a> {
     }
 
     /// Reads the entries in memory, up to the end of the queue. Returns the sequence to continue from.
-    pub(crate) fn take_tail(mut self) -> u64 {
-        let queue = self.queue;
-        for entry in queue.tail_from(self.from) {
+    pub(crate) fn take_tail(mut self, frozen: Option<&FrozenTail>) -> u64 {
+        let (queue, from) = (self.queue, self.from);
+        let frozen = frozen.into_iter().flat_map(|frozen| frozen.live_from(queue, from));
+        for entry in frozen.chain(queue.tail_from(from)) {
             if !self.take_received(entry.sequence) || !self.fits(entry.message.size()) {
                 return self.position;
             }

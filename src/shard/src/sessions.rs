@@ -86,7 +86,7 @@ impl Sessions {
         self.by_id.len()
     }
 
-    /// Writes of a session what would take long, before a freeze begins. Returns whether that is done.
+    /// Writes the filters of a session that would take long, before a freeze begins. Returns whether that is done.
     pub(crate) fn write_ahead(&mut self, id: &SessionId, most: usize) -> bool {
         let Some(session) = self.by_id.get_mut(id) else { return true };
         self.freezer.write_ahead(session, most)

@@ -24,7 +24,7 @@ use std::sync::Arc;
 pub(crate) struct Totals {
     pub(crate) messages: u64,
     pub(crate) bytes: u64,
-    /// Bytes of the entries that are in memory.
+    /// Bytes of the entries that are in memory, or were when the freeze under way began.
     pub(crate) unfrozen_bytes: u64,
 }
 
@@ -65,7 +65,7 @@ pub struct Shard {
     /// Sessions with changes for the next freeze; some may have ended.
     pub(crate) dirty_sessions: DirtyList<SessionId>,
     /// How many of them have nothing left that takes long to write.
-    pub(crate) packed_sessions: usize,
+    pub(crate) prepared_sessions: usize,
     /// The freeze that is under way.
     pub(crate) freezing: Option<Box<Freezing>>,
     pub(crate) deleted_rows: DeletedRows,
@@ -102,7 +102,7 @@ impl Shard {
             unfrozen_session_bytes: 0,
             retained: retained::RetainedStore::default(),
             dirty_sessions: DirtyList::default(),
-            packed_sessions: 0,
+            prepared_sessions: 0,
             freezing: None,
             deleted_rows: DeletedRows::default(),
             batch_dedup: BatchDedup::default(),
@@ -277,7 +277,7 @@ impl Shard {
         )? {
             return Ok(queue_reader.position());
         }
-        Ok(queue_reader.take_tail())
+        Ok(queue_reader.take_tail(self.sessions.freezer.tail(session.id)))
     }
 
     /// The same without the tables; `None` when they would be needed (`out` is untouched then).
@@ -293,7 +293,9 @@ impl Shard {
         if session.queue.pages_from(from).next().is_some() {
             return None;
         }
-        Some(queue_reader::QueueReader::new(&session.queue, from, max_entries, max_bytes, &self.empty, out).take_tail())
+        let queue_reader =
+            queue_reader::QueueReader::new(&session.queue, from, max_entries, max_bytes, &self.empty, out);
+        Some(queue_reader.take_tail(self.sessions.freezer.tail(session.id)))
     }
 
     /// The retained message of a topic, and the index at which it was retained.

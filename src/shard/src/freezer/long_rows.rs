@@ -46,11 +46,6 @@ impl LongRows {
         parts
     }
 
-    /// Gives a row up, if it is one of them. Returns how many of its parts were written.
-    pub(super) fn remove(&mut self, base: &[u8]) -> Option<u16> {
-        self.0.remove(base).map(|row| row.written)
-    }
-
     /// Encodes one more part; `None` when all are written.
     pub(super) fn next_part(&mut self) -> Option<Change> {
         let mut entry = self.0.first_entry()?;

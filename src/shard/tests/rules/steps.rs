@@ -17,12 +17,29 @@ fn checkpoint(bench: &mut Bench, mut meanwhile: impl FnMut(&mut Bench)) -> (usiz
         meanwhile(bench);
     }
     bench.shard.begin_freeze();
-    while bench.shard.continue_freeze(&bench.tables, WORK).unwrap().is_none() {
-        steps.1 += 1;
-        meanwhile(bench);
-    }
+    steps.1 = finish_freeze(bench, meanwhile).1;
     bench.reload();
     steps
+}
+
+/// The rest of a freeze that has begun. Returns the tables that it leads to, and its steps.
+fn finish_freeze(bench: &mut Bench, mut meanwhile: impl FnMut(&mut Bench)) -> (Rows, usize) {
+    let mut steps = 0;
+    let rows = loop {
+        if let Some(rows) = bench.shard.continue_freeze(&bench.tables, WORK).unwrap() {
+            break rows;
+        }
+        steps += 1;
+        meanwhile(bench);
+    };
+    let mut tables = bench.tables.clone();
+    for row in rows.to_changes() {
+        match row.value {
+            Some(value) => tables.insert(row.key, value),
+            None => tables.remove(&row.key),
+        };
+    }
+    (tables, steps)
 }
 
 fn bytes(tables: &Rows) -> usize {
@@ -51,12 +68,13 @@ fn a_very_large_message_is_written_in_steps_and_can_be_read_meanwhile() {
 }
 
 #[test]
-fn a_very_large_message_that_is_acknowledged_before_it_is_written_leaves_no_row() {
+fn a_very_large_message_that_is_acknowledged_while_it_is_written_leaves_no_row() {
     let mut bench = Bench::new();
     let (session, _) = bench.attach(Attach::default());
     bench.enqueue(session, &vec![1; 1 << 20]);
-    while !bench.shard.prepare_freeze(WORK) {}
+    bench.shard.begin_freeze();
     bench.apply(Op::RemoveEntries { session, sequences: vec![1] });
+    finish_freeze(&mut bench, |_| {});
     bench.reload();
     assert!(bytes(&bench.tables) < 1_000, "{}", bytes(&bench.tables));
 }
@@ -66,12 +84,53 @@ fn a_short_queue_of_large_messages_is_written_and_deleted_in_steps() {
     let mut bench = Bench::new();
     let (session, _) = bench.attach(Attach::default());
     (0..200).for_each(|_| drop(bench.enqueue(session, &[1; 60_000])));
-    let (ahead, _) = checkpoint(&mut bench, |_| {});
-    assert!(ahead > 12_000 / WORK / 3, "{ahead}");
+    let (_, steps) = checkpoint(&mut bench, |_| {});
+    assert!(steps > 12_000 / WORK / 3, "{steps}");
     assert_eq!(bench.sequences(session).len(), 200);
     bench.apply(Op::RemoveEntries { session, sequences: (1..=200).collect() });
     let (_, steps) = checkpoint(&mut bench, |_| {});
     assert!(steps >= 3 && bytes(&bench.tables) < 1_000, "{steps}, {}", bytes(&bench.tables));
+}
+
+#[test]
+fn long_queues_are_packed_as_they_were_when_the_freeze_began_and_read_as_they_are() {
+    const LENGTH: u64 = 4_000;
+    let mut bench = Bench::new();
+    let sessions = ["gaps", "ends", "drains"].map(|client| bench.attach(Attach { client, ..Attach::default() }).0);
+    let [gaps, ends, drains] = sessions;
+    let payload = |sequence: u64| sequence.to_string().repeat(if sequence % 100 == 1 { 1_000 } else { 1 }).into_bytes();
+    (1..=LENGTH).for_each(|sequence| drop(bench.apply(enqueue_to(&sessions, &payload(sequence)))));
+    // So few are left of the first ones that they are kept apart.
+    bench.apply(Op::RemoveEntries { session: gaps, sequences: (1..3_600).filter(|at| at % 10 != 1).collect() });
+    let before = sessions.map(|session| bench.entries(session, 0));
+    assert!(bench.shard.prepare_freeze(WORK), "what comes from here on is left to the next freeze");
+    bench.shard.begin_freeze();
+    let (mut left, mut next) = ([gaps, drains].map(|session| (session, bench.sequences(session))), LENGTH + 1);
+    let (tables, steps) = finish_freeze(&mut bench, |bench| {
+        bench.apply(Op::End { session: ends });
+        bench.apply(enqueue_to(&[gaps, drains], &payload(next)));
+        for (session, left) in &mut left {
+            left.push(next);
+            let mut sequences: Vec<u64> = left.drain(..10).collect();
+            sequences.push(left.remove(left.len() * 2 / 3));
+            bench.apply(Op::RemoveEntries { session: *session, sequences });
+            let from = left.len() / 3;
+            assert_eq!(bench.sequences(*session), *left);
+            let entries = bench.entries(*session, left[from]);
+            assert!(
+                entries.iter().map(|of| of.message.payload().to_vec()).eq(left[from..].iter().map(|at| payload(*at)))
+            );
+        }
+        next += 1;
+    });
+    assert!(steps as u64 > LENGTH / WORK as u64, "{steps}");
+    let frozen = Bench { shard: Shard::load(ShardId(0), &tables).unwrap(), tables, ..Bench::new() };
+    assert!(sessions.map(|session| frozen.entries(session, 0)) == before);
+    bench.reload();
+    left.iter().for_each(|(session, left)| assert_eq!(bench.sequences(*session), *left));
+    [gaps, drains].into_iter().for_each(|session| drop(bench.apply(Op::End { session })));
+    bench.reload();
+    assert!(bytes(&bench.tables) < 100, "{}", bytes(&bench.tables));
 }
 
 #[test]
@@ -112,10 +171,8 @@ fn a_message_for_all_sessions_leaves_the_writing_to_the_freeze_which_does_not_se
     while !bench.shard.prepare_freeze(WORK) {}
     bench.shard.begin_freeze();
     (0..2).for_each(|_| drop(bench.apply(enqueue_to(&sessions, b"meanwhile"))));
-    let mut steps = std::iter::repeat_with(|| bench.shard.continue_freeze(&bench.tables, WORK).unwrap()).zip(1..);
-    let (rows, steps) = steps.find_map(|(rows, steps)| Some((rows?, steps))).unwrap();
+    let (tables, steps) = finish_freeze(&mut bench, |_| {});
     assert!(steps >= 3_000 / WORK, "{steps}");
-    let tables: Rows = rows.to_changes().into_iter().filter_map(|row| Some((row.key, row.value?))).collect();
     let frozen = Shard::load(ShardId(0), &tables).unwrap();
     assert_eq!((frozen.queued_messages(), frozen.session(sessions[0]).unwrap().in_flight_end()), (3_000, 2));
     bench.reload();
@@ -152,10 +209,8 @@ fn many_publishers_are_written_in_steps_as_they_were_when_the_freeze_began() {
     bench.apply(publish(2_998, 2));
     bench.apply(publish(3_000, 1));
     bench.apply(Op::ForgetPublications { session: (ShardId(9), SessionId(2_999)), numbers: [].into() });
-    let mut steps = std::iter::repeat_with(|| bench.shard.continue_freeze(&bench.tables, WORK).unwrap()).zip(1..);
-    let (rows, steps) = steps.find_map(|(rows, steps)| Some((rows?, steps))).unwrap();
+    let (tables, steps) = finish_freeze(&mut bench, |_| {});
     assert!(steps >= 3_000 / WORK, "{steps}");
-    let tables: Rows = rows.to_changes().into_iter().filter_map(|row| Some((row.key, row.value?))).collect();
     assert_eq!(Shard::load(ShardId(0), &tables).unwrap().publication_count(), 3_000);
     bench.reload();
     assert_eq!(bench.shard.publication_count(), 3_001);

@@ -33,8 +33,7 @@ fn a_large_message_outlives_its_pages_in_another_queue() {
     let [long, short] = ["long", "short"].map(|client| bench.attach(Attach { client, ..Attach::default() }).0);
     bench.apply(enqueue_to(&[long, short], &[5; 10_000]));
     (0..1_000).for_each(|_| drop(bench.enqueue(long, b"small")));
-    // The long queue is packed before the freeze begins, and its first pages are acknowledged meanwhile.
-    while !bench.shard.prepare_freeze(300) {}
+    bench.checkpoint();
     bench.apply(Op::RemoveEntries { session: long, sequences: (1..=600).collect() });
     bench.reload();
     assert_eq!(bench.entries(short, 0)[0].message.payload(), [5; 10_000]);
@@ -71,11 +70,6 @@ fn a_freeze_goes_on_in_small_steps() {
     }
     let (long, _) = bench.attach(Attach { client: "long", ..Attach::default() });
     (0..SESSIONS).for_each(|_| drop(bench.enqueue(long, b"before")));
-    let mut steps = 0;
-    while !bench.shard.prepare_freeze(100) {
-        steps += 1;
-    }
-    assert!(steps > SESSIONS / 500, "a long queue is packed before: {steps}");
     bench.shard.begin_freeze();
     let stands_for = bench.shard.applied();
     let mut steps = 0;
