@@ -63,10 +63,11 @@ fn a_damaged_page_costs_its_own_rows() {
 #[test]
 fn damage_in_the_newest_segment_costs_what_was_written_since() {
     let folder = tempfile::tempdir().unwrap();
-    let data = import(folder.path(), 500);
-    damage(&data, "P000400");
+    let data = import(folder.path(), 2_000);
+    damage(&data, "P001600");
     let (_, count) = rescue(&data);
-    assert!((300..=400).contains(&count), "{count}");
+    // What was written at once with it is lost too: 256 KiB.
+    assert!((1_600 - 256..=1_600).contains(&count), "{count}");
 }
 
 #[test]

@@ -11,7 +11,7 @@ use super::core::{Core, PartJob};
 use super::record::encode_parts;
 use super::segment;
 use super::stats::Counters;
-use crate::table_engine::{AppliedState, EngineError, frozen_chunks};
+use crate::table_engine::{AppliedState, EngineError, chunks, frozen_batches};
 use crate::unlocked_reads::FetchedRows;
 use nightjar_base::{FrozenRows, ShardId};
 use nightjar_shard::Change;
@@ -32,6 +32,9 @@ const JOURNAL_ROOM: u64 = 1 << 20;
 /// The space that a change takes until its checkpoint has ended: twice its size in the journal, and up to three times in sled,
 /// which writes a row again when its page is split.
 const SPACE_PER_CHANGE: u64 = 5;
+/// Free space from which on rows are announced to the tables. They then lie so densely that to delete them takes new segments
+/// first; otherwise sled leaves unused ones between them, with which a full disk can be emptied.
+const AMPLE_SPACE: u64 = 256 << 20;
 /// Minimum pause between two rounds.
 const MIN_PAUSE: Duration = Duration::from_millis(5);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -45,6 +48,8 @@ pub(crate) struct Checkpointer {
     previous: Vec<u64>,
     /// Bytes of the messages that were stored when there was enough free space the last time.
     stored: u64,
+    /// Whether [`AMPLE_SPACE`] was free when this round began.
+    has_ample_space: bool,
 }
 
 /// The round was aborted: the store stops, or the journal has failed.
@@ -54,7 +59,7 @@ impl Checkpointer {
     pub(crate) fn new(core: Arc<Core>) -> Self {
         let previous = vec![0; core.checkpointed.len()];
         let stored = core.account.bytes();
-        Self { core, previous, stored }
+        Self { core, previous, stored, has_ample_space: false }
     }
 
     fn checkpointed(&self, group: usize) -> u64 {
@@ -149,6 +154,7 @@ impl Checkpointer {
                 u64::MAX
             }
         };
+        self.has_ample_space = free >= AMPLE_SPACE.saturating_add(SPACE_PER_CHANGE * changes);
         let held = if free / 2 >= floor.saturating_add(3 * changes) {
             self.stored = stored;
             false
@@ -268,8 +274,12 @@ impl Checkpointer {
         loop {
             let engine = &self.core.engine;
             // What a power cut takes of them is in the journal. The last row says that the others are on disk.
-            let mut chunks = frozen_chunks(changes).take_while(|_| self.go_on().is_ok());
-            let written = chunks.try_for_each(|chunk| engine.write_unsynced(&chunk));
+            let written = frozen_batches(changes).take_while(|_| self.go_on().is_ok()).try_for_each(|batch| {
+                if self.has_ample_space {
+                    engine.announce(&batch)?;
+                }
+                chunks(&batch).take_while(|_| self.go_on().is_ok()).try_for_each(|chunk| engine.write_unsynced(chunk))
+            });
             self.go_on()?;
             let written = written.and_then(|()| engine.sync()).and_then(|()| engine.write(last));
             match written {

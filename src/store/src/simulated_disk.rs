@@ -470,6 +470,16 @@ impl TableEngine for SimTables {
         if mood { Err(TablesError::Unavailable("simulated failure".to_owned()).into()) } else { Ok(()) }
     }
 
+    /// As sled does for large ones, new rows are there without their values first.
+    fn announce(&self, changes: &[Change]) -> Result<(), EngineError> {
+        let state = self.disk.state.lock();
+        if state.process != self.disk.process || state.calls >= state.fail_at {
+            return Err(EngineError::Lost(power_off().to_string()));
+        }
+        let new = changes.iter().filter(|row| row.value.is_some() && matches!(self.rows.get(&row.key), Ok(None)));
+        self.rows.write(&new.map(|row| Change { key: row.key.clone(), value: Some(Vec::new()) }).collect::<Vec<_>>())
+    }
+
     fn reopen(&self) -> Result<(), EngineError> {
         Ok(())
     }

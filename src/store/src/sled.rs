@@ -1,6 +1,6 @@
 //! sled, and everything that must be known about it; no other module names it.
 //!
-//! Version 0.34.7 answers `flush` before the disk has anything: every chunk is therefore also synced through a handle of
+//! Version 0.34.7 answers `flush` before the disk has anything: what it writes is therefore also synced through a handle of
 //! our own on its file. A crash while it starts can leave a snapshot that keeps it from opening; a damaged file can make
 //! it panic; and after one failed write it answers every call with that error until it is opened again. That is done only
 //! when the disk was full or sled has panicked: what the system has once failed to write is lost, and sled would find it in
@@ -13,7 +13,6 @@ mod read_bytes;
 use super::files::{drop_cached_pages, is_full, sync_folder};
 use crate::table_engine::{EngineError, TableEngine, file_error};
 use failed_reads::{FailedRead, stop_at_failed_read, system_error};
-use nightjar_platform::clock::Clock;
 use nightjar_platform::entropy;
 use nightjar_shard::{Change, Tables, TablesError};
 use parking_lot::RwLock;
@@ -24,21 +23,21 @@ use std::ops::ControlFlow;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, Ordering};
 
-/// The length of sled's segments. Power cuts give two reasons for this size. sled never syncs the separate files that
-/// it creates for pages above a quarter of a segment, and a page has more than 16 rows, with topics of up to 64 KiB.
-/// And sled overwrites a segment once its rows were written elsewhere *and* the log has advanced by a whole segment.
-/// Those rows are certainly on disk only if there was a sync in between, so each chunk must be smaller than a segment,
-/// including the rows that sled moves because of it.
+/// The length of sled's segments. sled never syncs the separate files that it creates for pages above a quarter of a
+/// segment, and a page has more than 16 rows, with topics of up to 64 KiB.
 const SEGMENT_BYTES: usize = 8 << 20;
-/// Bytes of rows after which sled has to write what it has in memory, if they need no sync.
-const FLUSH_BYTES: u64 = 512 << 10;
-/// What a row counts besides its own bytes, since sled writes the rows beside it again.
-const ROW_COST: usize = 1024;
-/// Bytes that sled may have written before they are synced. With what it writes until the next flush, that is less than a
-/// segment.
-const MAX_UNSYNCED_BYTES: u64 = 2 << 20;
+/// sled's log is synced whenever it has passed a multiple of this, which each end of a segment is. For sled overwrites an old
+/// segment as soon as its rows are in one that has ended, synced or not. Only within a chunk it does not, however much it
+/// moves because of it: a few small rows may each have a page of large ones written again.
+const SYNC_BYTES: i64 = SEGMENT_BYTES as i64 / 4;
+/// sled writes a whole page again whenever it splits it, so a run of new rows would be written five times. If they have this
+/// size, and are so many, their keys come first, and the values when the pages are split.
+const LARGE_ROW: usize = 2048;
+const LONG_RUN: usize = 8;
+/// So many keys split at most 9 pages, and for each sled moves two old ones at most: much less than a segment.
+const KEYS_AT_A_TIME: usize = 64;
 
 /// A cache for rows that are written once and read once, in order. With it the memory does not grow with the tables.
 pub(crate) const STREAMING_CACHE_BYTES: u64 = 256 << 10;
@@ -48,30 +47,32 @@ pub(crate) const STREAMING_CACHE_BYTES: u64 = 256 << 10;
 const BYTES_PER_ACCESS: usize = 1024;
 /// After so many accesses to one page sled has counted it.
 const MOST_ACCESSES: usize = 64;
-/// A read that is quicker has loaded no page worth counting, and to ask the system would take longer than it did.
-const LOADING_MICROS: u64 = 5;
 
 /// sled's default tree in its own folder.
 pub(crate) struct SledEngine {
     folder: PathBuf,
     cache_bytes: u64,
     open: RwLock<Option<Open>>,
-    /// Bytes of rows since the last flush, and bytes that sled has written since the last sync.
-    unflushed: AtomicU64,
-    unsynced: AtomicU64,
-    /// That of the machine, whichever the store has.
-    clock: Clock,
 }
 
 struct Open {
     database: Database,
     /// The same file as sled's own handle: syncing one syncs both.
     file: std::fs::File,
+    /// Where sled's log ended at the last sync.
+    synced: AtomicI64,
 }
 
 /// sled, which is closed without a panic: closing flushes, which may meet an old error or a new one. Neither matters, since
 /// only what was synced counts.
 struct Database(Option<sled::Db>);
+
+impl Database {
+    /// Where the part of its log ends that sled has written. `flush` tells less: not what sled's threads wrote before it.
+    fn written(&self) -> i64 {
+        self.context.pagecache.log.stable_offset() + 1
+    }
+}
 
 impl std::ops::Deref for Database {
     type Target = sled::Db;
@@ -94,17 +95,18 @@ impl Open {
     }
 
     /// Has sled write. An error of the disk is final; otherwise the write can be repeated after opening sled again.
-    fn write(&self, work: impl FnOnce(&sled::Db) -> Result<(), sled::Error>) -> Result<(), EngineError> {
-        match catch_panic(|| work(&self.database))? {
+    fn write(&self, work: impl FnOnce(&Self) -> Result<(), sled::Error>) -> Result<(), EngineError> {
+        match catch_panic(|| work(self))? {
             Err(sled::Error::Io(error)) if !is_full(&error) => Err(lost(&error)),
             Err(error) => Err(tables_error(error).into()),
             Ok(()) => Ok(()),
         }
     }
+}
 
-    fn sync(&self) -> Result<(), EngineError> {
-        sync(&self.file)
-    }
+/// Whether a log that ends at `written` has to be synced, if it ended at `synced` the last time: see [`SYNC_BYTES`].
+fn is_sync_due(written: i64, synced: i64) -> bool {
+    written / SYNC_BYTES != synced / SYNC_BYTES
 }
 
 fn sync(file: &std::fs::File) -> Result<(), EngineError> {
@@ -119,8 +121,7 @@ impl SledEngine {
     /// Opens or creates the tables in `folder`.
     pub(crate) fn open(folder: &Path, cache_bytes: u64) -> Result<Self, OpenError> {
         let open = open(folder, cache_bytes)?;
-        let ((unflushed, unsynced), clock) = (Default::default(), Clock::machine());
-        Ok(Self { folder: folder.to_owned(), cache_bytes, open: RwLock::new(Some(open)), unflushed, unsynced, clock })
+        Ok(Self { folder: folder.to_owned(), cache_bytes, open: RwLock::new(Some(open)) })
     }
 
     /// Opens the tables as they were before a damage in their newest segment. sled refuses them then, since its snapshot is of
@@ -143,13 +144,37 @@ impl SledEngine {
                 None => batch.remove(change.key.as_slice()),
             }
         }
-        // Block readers meanwhile: concurrent reads and writes have caused deadlocks in sled.
-        let open = self.open.write();
-        let open = open.as_ref().ok_or_else(|| tables_error(closed_error()))?;
-        open.write(|sled| {
-            sled.apply_batch(batch)?;
-            let loaded = read_bytes::since_last_call() / chunk.len().max(1);
+        self.change(|open| {
+            open.database.apply_batch(batch)?;
+            let loaded = read_bytes::since_last_call().unwrap_or(0) / chunk.len().max(1);
             chunk.iter().try_for_each(|row| open.note_use(&row.key, loaded.max(row.value.as_ref().map_or(0, Vec::len))))
+        })
+    }
+
+    /// Has sled write all that it has in memory, and syncs if `is_due` says so of the ends of its log now and at the last sync.
+    fn flush(&self, is_due: impl FnOnce(i64, i64) -> bool) -> Result<(), EngineError> {
+        let open = self.open.read_recursive();
+        let open = open.as_ref().ok_or_else(|| tables_error(closed_error()))?;
+        open.write(|open| open.database.flush().map(drop))?;
+        let written = open.database.written();
+        if is_due(written, open.synced.load(Ordering::Relaxed)) {
+            sync(&open.file)?;
+            open.synced.store(written, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Has sled change rows. Readers wait meanwhile: concurrent reads and writes have caused deadlocks in sled.
+    fn change(&self, work: impl FnOnce(&Open) -> Result<(), sled::Error>) -> Result<(), EngineError> {
+        self.open.write().as_ref().ok_or_else(|| tables_error(closed_error()))?.write(work)
+    }
+
+    /// How many of `keys`, from the first on, have no row, and none between them.
+    fn new_run(&self, keys: &[&[u8]]) -> Result<usize, TablesError> {
+        self.read(|open| {
+            let next = open.database.range(keys[0]..).keys().next().transpose()?;
+            open.note_use(keys[0], read_bytes::since_last_call().unwrap_or(0))?;
+            Ok(keys.iter().take_while(|&&key| next.as_deref().is_none_or(|next| key < next)).count())
         })
     }
 
@@ -229,7 +254,7 @@ fn open(folder: &Path, cache_bytes: u64) -> Result<Open, OpenError> {
     if let Some(parent) = folder.parent() {
         sync_folder(parent)?;
     }
-    Ok(Open { database, file })
+    Ok(Open { synced: database.written().into(), database, file })
 }
 
 /// Makes sled's files accessible by their owner alone, as all others are, also in copies: it makes them with the mode that
@@ -285,11 +310,8 @@ fn remove_leftovers(folder: &Path) -> std::io::Result<()> {
 impl Tables for SledEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, TablesError> {
         self.read(|open| {
-            let began = self.clock.micros();
             let Some(value) = open.database.get(key)? else { return Ok(None) };
-            if self.clock.micros().saturating_sub(began) > LOADING_MICROS {
-                open.note_use(key, read_bytes::since_last_call().max(value.len()))?;
-            }
+            open.note_use(key, read_bytes::since_last_call().unwrap_or(value.len()))?;
             Ok(Some(value.to_vec()))
         })
     }
@@ -324,32 +346,31 @@ impl TableEngine for SledEngine {
 
     fn write_unsynced(&self, chunk: &[Change]) -> Result<(), EngineError> {
         self.apply(chunk)?;
-        let bytes = |row: &Change| (ROW_COST + row.key.len() + row.value.as_ref().map_or(0, Vec::len)) as u64;
-        let bytes = chunk.iter().map(bytes).sum();
-        if self.unflushed.fetch_add(bytes, Ordering::Relaxed) + bytes < FLUSH_BYTES {
-            return Ok(());
+        self.flush(is_sync_due)
+    }
+
+    fn announce(&self, changes: &[Change]) -> Result<(), EngineError> {
+        let large = changes.iter().filter(|row| row.value.as_ref().is_some_and(|value| value.len() >= LARGE_ROW));
+        let keys: Vec<&[u8]> = large.map(|row| &*row.key).collect();
+        let mut rest = &keys[..];
+        while rest.len() >= LONG_RUN {
+            let (run, after) = rest.split_at(self.new_run(rest)?);
+            if run.len() < LONG_RUN {
+                rest = &rest[LONG_RUN..];
+                continue;
+            }
+            // In order, which a batch of sled's is not. So a segment may be overwritten meanwhile: see `SYNC_BYTES`.
+            for keys in run.chunks(KEYS_AT_A_TIME) {
+                self.change(|open| keys.iter().try_for_each(|key| open.database.insert(key, &[]).map(drop)))?;
+                self.flush(is_sync_due)?;
+            }
+            rest = after;
         }
-        self.unflushed.store(0, Ordering::Relaxed);
-        let open = self.open.read_recursive();
-        let mut written = 0;
-        open.as_ref().ok_or_else(|| tables_error(closed_error()))?.write(|sled| {
-            written = sled.flush()? as u64;
-            Ok(())
-        })?;
-        if self.unsynced.fetch_add(written, Ordering::Relaxed) + written < MAX_UNSYNCED_BYTES {
-            return Ok(());
-        }
-        drop(open);
-        self.sync()
+        Ok(())
     }
 
     fn sync(&self) -> Result<(), EngineError> {
-        self.unflushed.store(0, Ordering::Relaxed);
-        self.unsynced.store(0, Ordering::Relaxed);
-        let open = self.open.read_recursive();
-        let open = open.as_ref().ok_or_else(|| tables_error(closed_error()))?;
-        open.write(|sled| sled.flush().map(drop))?;
-        open.sync()
+        self.flush(|_, _| true)
     }
 
     fn reserve(&self, bytes: u64, room: u64) -> std::io::Result<()> {
@@ -365,7 +386,7 @@ impl TableEngine for SledEngine {
 
     fn reopen(&self) -> Result<(), EngineError> {
         let mut current = self.open.write();
-        if let Some(Open { database, file }) = current.take() {
+        if let Some(Open { database, file, .. }) = current.take() {
             drop(database);
             sync(&file)?;
         }
@@ -382,6 +403,7 @@ impl TableEngine for SledEngine {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::table_engine::chunks;
     use crate::tests::until;
 
     fn put(key: &[u8], value: &[u8]) -> Change {
@@ -424,8 +446,49 @@ mod tests {
         until("the tables open again", || engine.reopen().is_ok());
         read_bytes::since_last_call();
         assert!(engine.read(|open| open.database.contains_key(b"b")).unwrap());
-        assert!(read_bytes::since_last_call() > 24_000);
-        assert!(read_bytes::since_last_call() < BYTES_PER_ACCESS);
+        assert!(read_bytes::since_last_call().unwrap() > 24_000);
+        assert!(read_bytes::since_last_call().unwrap() < BYTES_PER_ACCESS);
+    }
+
+    #[test]
+    fn a_segment_that_has_ended_is_synced_before_the_next_chunk_whatever_sled_writes_for_one() {
+        let folder = tempfile::tempdir().unwrap();
+        let engine = SledEngine::open(folder.path(), 64 << 20).unwrap();
+        let ends = || {
+            let open = engine.open.read();
+            let open = open.as_ref().unwrap();
+            open.database.flush().unwrap();
+            (open.database.written(), open.synced.load(Ordering::Relaxed))
+        };
+        let mut most = 0;
+        let mut write = |chunk: Vec<Change>| {
+            let before = ends().0;
+            engine.write_unsynced(&chunk).unwrap();
+            let (written, synced) = ends();
+            assert!(written - synced < SYNC_BYTES && written / SEGMENT_BYTES as i64 == synced / SEGMENT_BYTES as i64);
+            most = most.max(written - before);
+        };
+        // Long queues, of which each then gets a short message at each checkpoint.
+        for (queue, pages) in (0..200).flat_map(|queue| [(queue, 0..4), (queue, 4..8)]) {
+            write(pages.map(|page| put(&[queue, page], &[7; 12_000])).collect());
+        }
+        (8..20).for_each(|page| write((0..200).map(|queue| put(&[queue, page], b"short")).collect()));
+        assert!(most > SEGMENT_BYTES as i64, "{most} bytes for one chunk");
+    }
+
+    #[test]
+    fn new_large_rows_that_are_announced_are_written_about_once() {
+        let folder = tempfile::tempdir().unwrap();
+        let engine = SledEngine::open(folder.path(), 64 << 20).unwrap();
+        engine.write(&[put(&[1, 200], b"between"), put(&[2, 0], b"replaced")]).unwrap();
+        let rows: Vec<Change> =
+            (0..4).flat_map(|queue| (0..150).map(move |page| put(&[queue, page], &[page; 12_000]))).collect();
+        engine.announce(&rows).unwrap();
+        chunks(&rows).for_each(|chunk| engine.write_unsynced(chunk).unwrap());
+        let written = engine.open.read().as_ref().unwrap().database.written();
+        assert!(written < 600 * 12_000 * 3 / 2, "{written}");
+        rows.iter().for_each(|row| assert_eq!(engine.get(&row.key).unwrap(), row.value));
+        assert_eq!(engine.get(&[1, 200]).unwrap().unwrap(), b"between");
     }
 
     #[test]

@@ -19,6 +19,11 @@ pub(crate) trait TableEngine: Tables + Send + Sync {
     fn write_unsynced(&self, chunk: &[Change]) -> Result<(), EngineError> {
         self.write(chunk)
     }
+    /// Prepares for `changes`, which are ordered by key and written next. Until then their rows may hold anything, also after
+    /// a crash.
+    fn announce(&self, _changes: &[Change]) -> Result<(), EngineError> {
+        Ok(())
+    }
     /// Returns when everything that was written is on disk.
     fn sync(&self) -> Result<(), EngineError> {
         Ok(())
@@ -73,10 +78,10 @@ fn is_system_refusal(error: &io::Error) -> bool {
         || error.to_string().starts_with("could not acquire lock")
 }
 
-/// Limits for one atomic write. Tests with hard power cuts were made with these values, and they keep the engine's
-/// memory small.
+/// Limits for one atomic write. They keep the engine's memory small and its readers' waits short; each write costs sled two
+/// round trips to the disk.
 const CHUNK_ROWS: usize = 256;
-const CHUNK_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// Splits `changes` into chunks for [`TableEngine::write`].
 pub(crate) fn chunks(changes: &[Change]) -> impl Iterator<Item = &[Change]> {
@@ -94,20 +99,21 @@ pub(crate) fn chunks(changes: &[Change]) -> impl Iterator<Item = &[Change]> {
     })
 }
 
-/// The same for the changes of a freeze, each chunk made when it is needed: together they are as large as all changes.
-pub(crate) fn frozen_chunks(rows: &FrozenRows) -> impl Iterator<Item = Vec<Change>> {
-    let mut rows = rows.iter().peekable();
+/// Splits the changes of a freeze into batches for [`TableEngine::announce`], each made when it is needed: together they are
+/// as large as all changes.
+pub(crate) fn frozen_batches(rows: &FrozenRows) -> impl Iterator<Item = Vec<Change>> {
+    const CHUNKS: usize = 8;
+    let mut rows = rows.iter();
     std::iter::from_fn(move || {
-        let (mut chunk, mut bytes) = (Vec::new(), 0);
-        while let Some((key, value)) = rows.peek() {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while batch.len() < CHUNKS * CHUNK_ROWS
+            && bytes < CHUNKS * CHUNK_BYTES
+            && let Some((key, value)) = rows.next()
+        {
             bytes += key.len() + value.map_or(0, <[u8]>::len);
-            if !chunk.is_empty() && (chunk.len() == CHUNK_ROWS || bytes > CHUNK_BYTES) {
-                break;
-            }
-            chunk.push(Change { key: key.to_vec(), value: value.map(<[u8]>::to_vec) });
-            rows.next();
+            batch.push(Change { key: key.to_vec(), value: value.map(<[u8]>::to_vec) });
         }
-        (!chunk.is_empty()).then_some(chunk)
+        (!batch.is_empty()).then_some(batch)
     })
 }
 
@@ -259,12 +265,12 @@ mod tests {
         let cut: Vec<&[Change]> = chunks(&changes).collect();
         assert_eq!(cut.concat(), changes);
         let frozen: FrozenRows = changes.iter().cloned().collect();
-        assert!(frozen_chunks(&frozen).eq(cut.iter().map(|chunk| chunk.to_vec())));
+        assert_eq!(frozen_batches(&frozen).flatten().collect::<Vec<_>>(), cut.concat());
         for chunk in cut {
             let bytes: usize = chunk.iter().map(|c| c.key.len() + c.value.as_ref().unwrap().len()).sum();
             assert!(chunk.len() <= CHUNK_ROWS && bytes <= CHUNK_BYTES);
         }
-        assert_eq!(chunks(&[change(1, 100_000), change(2, 1)]).count(), 2);
+        assert_eq!(chunks(&[change(1, CHUNK_BYTES + 1), change(2, 1)]).count(), 2);
         assert_eq!(chunks(&[]).count(), 0);
     }
 

@@ -9,12 +9,12 @@ thread_local! {
     static BEFORE: Cell<usize> = const { Cell::new(0) };
 }
 
-/// The bytes that this thread has read from any file since it last asked; 0 where the system does not tell.
-pub(super) fn since_last_call() -> usize {
+/// The bytes that this thread has read from any file since it last asked, if the system tells.
+pub(super) fn since_last_call() -> Option<usize> {
     let all = COUNTS.with(|counts| {
         let mut text = [0; 32];
         let length = counts.as_ref()?.read_at(&mut text, 0).ok()?;
         str::from_utf8(&text[..length]).ok()?.lines().next()?.strip_prefix("rchar: ")?.parse().ok()
     });
-    all.map_or(0, |all: usize| all.saturating_sub(BEFORE.replace(all)))
+    all.map(|all: usize| all.saturating_sub(BEFORE.replace(all)))
 }
