@@ -2,6 +2,8 @@
 
 use crate::queues::{pour, texts};
 use crate::support::burst::publish_all;
+use crate::support::client::ack_bytes;
+use crate::support::service::wait_until_idle;
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL, Packet};
 use crate::support::{Broker, Client, Connect, Publish, Read, V311, ms, processor_time, prop, secs, wait_until};
 use std::collections::HashMap;
@@ -145,6 +147,40 @@ fn jobs_that_only_an_absent_member_may_have_stand_in_nobodys_way() {
         for id in ["one", "two"] {
             Connect::v5(id).open(&broker).disconnect();
         }
+    }
+}
+
+#[test]
+fn a_member_that_completes_a_job_and_leaves_in_one_write_takes_no_other_along() {
+    for is_held_back in [false, true] {
+        let broker = Broker::with(&["limits.publish_bytes=1000"]);
+        let [mut leaver, mut other] = ["leaver", "other"].map(|id| {
+            let mut member = Connect::v5(id).prop(prop::receive_maximum(1)).manual().open(&broker);
+            member.subscribe("$share/g/t", 2);
+            member
+        });
+        let mut publisher = broker.v5("p");
+        (0..5).for_each(|number| assert_eq!(publisher.publish("t", number.to_string(), 2), 0));
+        let take = |member: &mut Client| {
+            let job = member.expect_publish();
+            member.ack(PUBREC, job.id);
+            member.expect_ack(PUBREL, job.id);
+            job
+        };
+        let job = take(&mut leaver);
+        if is_held_back {
+            leaver.publish("elsewhere", [0; 20_000], 0);
+            leaver.ping();
+        }
+        leaver.send(&[ack_bytes(PUBCOMP, job.id), vec![0xe0, 0]].concat());
+        assert_eq!(leaver.expect_closed(), [], "held back: {is_held_back}");
+        let mut done = vec![job.text()];
+        for _ in 0..4 {
+            let job = take(&mut other);
+            other.ack(PUBCOMP, job.id);
+            done.push(job.text());
+        }
+        assert_eq!(sorted(done), ["0", "1", "2", "3", "4"]);
     }
 }
 
@@ -475,15 +511,6 @@ fn member_for_small_jobs(broker: &Broker, id: &str) -> Client {
     member
 }
 
-/// Returns when the members have passed what is not for them, which nothing but the broker's rest tells.
-fn wait_until_idle(broker: &Broker, quiet: &mut Client) {
-    wait_until("the broker is idle", secs(60), || {
-        let before = processor_time(broker.pid());
-        quiet.expect_nothing();
-        processor_time(broker.pid()) - before < ms(20)
-    });
-}
-
 #[test]
 fn jobs_for_another_member_keep_none_from_those_that_are_idle() {
     let policies = [("drop_oldest", 10), ("drop_oldest", 9), ("drop_newest", 10), ("refuse", 10)];
@@ -495,7 +522,7 @@ fn jobs_for_another_member_keep_none_from_those_that_are_idle() {
         let mut idle: Vec<Client> = (0..80).map(|n| member_for_small_jobs(&broker, &format!("small {n}"))).collect();
         let mut publisher = broker.v5("p");
         (0..waiting).for_each(|number| assert_eq!(publisher.publish("t/1", [number; 300], 1), 0));
-        wait_until_idle(&broker, &mut publisher);
+        wait_until_idle(&broker);
         let jobs = pour(&mut publisher, "t/1", 0..80);
         assert_eq!(sorted(idle.iter_mut().map(|member| member.expect_publish().text()).collect()), jobs);
         let mut large = match busy {
@@ -532,7 +559,7 @@ fn jobs_for_another_member_are_not_looked_at_again_when_one_comes_back() {
         pour(&mut publisher, "t/1", 0..20);
         members.iter_mut().for_each(|member| drop(member.expect_publish()));
         assert_eq!(publish_all(&mut publisher, (0..passed).map(|_| Publish::new("t/1", [7; 300]))), 0);
-        wait_until_idle(&broker, &mut publisher);
+        wait_until_idle(&broker);
         let (mut last, before) = (members.remove(0), processor_time(broker.pid()));
         for member in members {
             member.disconnect();
@@ -558,7 +585,7 @@ fn a_job_for_an_absent_member_does_not_keep_qos_0_in_the_queue() {
     publisher.retain("synced", "yes", 1);
     let mut small = member_for_small_jobs(&broker, "small");
     small.expect_payload("queued");
-    wait_until_idle(&broker, &mut publisher);
+    wait_until_idle(&broker);
     let burst = (0..50).flat_map(|number| Publish::new("t/1", number.to_string()).encode(5));
     publisher.send(&burst.collect::<Vec<u8>>());
     (0..50).for_each(|number| drop(small.expect_payload(number.to_string())));

@@ -12,8 +12,8 @@ mod rows;
 use nightjar_test_support as support;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::time::Duration;
-use support::service::{peak_kib, thread_time};
-use support::{Broker, ms, secs, wait_until};
+use support::service::{peak_kib, thread_time, wait_until_idle};
+use support::{Broker, ms};
 
 /// Ten times the work may cost so many times as much: caches are missed more often where there is more, and what is sorted
 /// costs a little more for each.
@@ -60,11 +60,7 @@ impl Run {
 
     /// Waits until the broker has nothing to do.
     pub(crate) fn settle(&self) {
-        wait_until("the broker is idle", secs(300), || {
-            let before = thread_time(&self.broker, "");
-            std::thread::sleep(ms(500));
-            thread_time(&self.broker, "").saturating_sub(before) < ms(5)
-        });
+        wait_until_idle(&self.broker);
     }
 
     /// What came before does not count.

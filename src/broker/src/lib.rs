@@ -117,9 +117,9 @@ mod tests {
     /// are for requests to change users.
     #[test]
     fn an_idle_connection_is_small() {
-        assert!(size_of::<super::connection::Connection>() <= 456, "{}", size_of::<super::connection::Connection>());
+        assert!(size_of::<super::connection::Connection>() <= 312, "{}", size_of::<super::connection::Connection>());
         assert!(
-            size_of::<super::outbound::client::ClientHandle>() <= 696,
+            size_of::<super::outbound::client::ClientHandle>() <= 600,
             "{}",
             size_of::<super::outbound::client::ClientHandle>()
         );

@@ -18,7 +18,8 @@ pub struct Inbound {
     /// Most clients never send at QoS 2.
     taken: Option<Box<Taken>>,
     alias_maximum: u16,
-    aliases: Vec<Option<Arc<str>>>,
+    #[allow(clippy::box_collection, reason = "seldom there")]
+    aliases: Option<Box<Vec<Option<Arc<str>>>>>,
 }
 
 /// The QoS 2 messages between PUBLISH and PUBREL.
@@ -109,7 +110,7 @@ impl Inbound {
         let exchange = |(packet_id, digest)| (packet_id, Exchange { digest, counts: false });
         let by_id: HashMap<u16, Exchange, _> = taken.into_iter().map(exchange).collect();
         let taken = (!by_id.is_empty()).then(|| Box::new(Taken { by_id, counted: 0 }));
-        Self { receive_maximum, taken, alias_maximum, aliases: Vec::new() }
+        Self { receive_maximum, taken, alias_maximum, aliases: None }
     }
 
     /// A QoS 2 PUBLISH with `packet_id` and a message of this digest has come. DUP says nothing: what counts is whether
@@ -177,11 +178,11 @@ impl Inbound {
             return Err(Violation::AliasInvalid);
         }
         // The table grows with use: most connections never set an alias.
-        let index = usize::from(alias) - 1;
-        if self.aliases.len() <= index {
-            self.aliases.resize(index + 1, None);
+        let (index, aliases) = (usize::from(alias) - 1, self.aliases.get_or_insert_default());
+        if aliases.len() <= index {
+            aliases.resize(index + 1, None);
         }
-        Ok(&mut self.aliases[index])
+        Ok(&mut aliases[index])
     }
 }
 

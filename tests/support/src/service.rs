@@ -2,7 +2,7 @@
 //! hang or fail.
 
 use super::broker::program;
-use super::{Broker, WAIT_TIMEOUT, missing, need, wait_until};
+use super::{Broker, WAIT_TIMEOUT, missing, ms, need, secs, wait_until};
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
@@ -126,4 +126,13 @@ impl BadReads {
         let flags = flags.filter(|file| file.file_name().to_string_lossy().starts_with("flag-"));
         flags.for_each(|flag| fs::remove_file(flag.path()).unwrap());
     }
+}
+
+/// Waits until the broker has done all that it does by itself, which nothing but its rest tells.
+pub fn wait_until_idle(broker: &Broker) {
+    wait_until("the broker is idle", secs(300), || {
+        let before = thread_time(broker, "");
+        std::thread::sleep(ms(500));
+        thread_time(broker, "").saturating_sub(before) < ms(5)
+    });
 }

@@ -82,7 +82,7 @@ pub(super) fn connect(
 }
 
 /// The state of sending, which goes on where the session's last connection has ended.
-fn send_state(connect: &Connect, limits: &Limits, start: &SessionStart, rights: &Rights) -> SendState {
+fn send_state(connect: &Connect, limits: &Arc<Limits>, start: &SessionStart, rights: &Rights) -> SendState {
     let mut out = Outbound::new(limits.window(connect), start.head, start.subscriber.first_unsent());
     start.exchanges.packet_ids.iter().for_each(|(sequence, packet_id)| out.keep(*sequence, *packet_id));
     out.keep_sent(start.exchanges.sent.iter().copied());
@@ -111,7 +111,7 @@ fn new_handle(
 }
 
 /// The CONNACK that accepts the client. Another Nightjar learns by it who this one is.
-fn connack(broker: &Broker, client: &ClientHandle, connect: &Connect, limits: &Limits) -> ConnAck {
+fn connack(broker: &Broker, client: &ClientHandle, connect: &Connect, limits: &Arc<Limits>) -> ConnAck {
     let assigned = connect.client_id.is_empty();
     let mut connack =
         limits.connack(connect, &client.client_id, assigned, client.info.present, limits.keep_alive(connect));

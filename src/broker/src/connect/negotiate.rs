@@ -1,13 +1,14 @@
 //! The answer to CONNECT: keep alive, session expiry, limits for sending, and the CONNACK.
 
 use crate::limits::Limits;
-use crate::outbound::send_state::{SendLimits, SendState};
+use crate::outbound::send_state::SendState;
 use crate::refusal::client_maximum;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_flow::{Aliases, Outbound};
 use nightjar_mqtt::property::ConnAckProperties;
 use nightjar_mqtt::{ConnAck, Connect, QoS, ReasonCode, Version};
 use nightjar_platform::entropy;
+use std::sync::Arc;
 
 impl Limits {
     /// The session expiry interval that the connection gets, in seconds.
@@ -27,18 +28,12 @@ impl Limits {
     }
 
     pub(crate) fn sending_state(
-        &self,
+        self: &Arc<Self>,
         connect: &Connect,
         out: Outbound,
         session: Option<(ShardId, SessionId)>,
     ) -> SendState {
-        let limits = SendLimits {
-            packet: client_maximum(connect),
-            outbox_high: self.outbox_high,
-            outbox_max: self.outbox_max,
-            memory: self.memory_mark,
-            waiting: self.waiting,
-        };
+        let limits = (Arc::clone(self), client_maximum(connect));
         // No client before v5 has any.
         let aliases = connect.properties.topic_alias_maximum.min(self.topic_alias_maximum_out);
         let aliases = (aliases > 0).then(|| Aliases::new(aliases));

@@ -45,7 +45,7 @@ impl Connection {
         }
         drop_routes(&self.broker, &self.subscriber, &filters);
         let now = self.broker.clock.now();
-        let mut ops = std::mem::take(&mut self.results.ops);
+        let mut ops = Vec::new();
         let goes_on = self.expiry > 0 && self.binding.is_some_and(|binding| binding.queue);
         groups::leave_all(&self.broker, &self.client, goes_on, &mut ops);
         let mut last = Vec::new();

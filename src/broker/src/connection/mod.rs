@@ -67,12 +67,13 @@ pub(crate) struct Connection {
     connect_expiry: u32,
     inbound: Inbound,
     routes: RouteCache,
-    results: ReadResults,
     /// Shared subscriptions in whose queues its messages wait, which is not applied yet.
     queued_jobs: QueuedJobs,
 
     /// The client has published something for the store: its packets are held back while the store is behind.
     store_backpressure: bool,
+    /// Something was submitted ahead of the ops of its reads; the next acknowledgements wait for that too.
+    waits_for_earlier: bool,
 
     /// Bytes that were read and not handled: packets that are held back, and the beginning of the next one.
     partial: Vec<u8>,
@@ -82,10 +83,9 @@ pub(crate) struct Connection {
     held: usize,
     /// Bytes read on this connection, from 0 again after the largest number.
     received: u32,
-    scratch: Vec<u8>,
     liveness: Liveness,
     /// The slot of this connection's next check, see [`timers`].
-    timer_slot: Option<u64>,
+    timer_slot: u64,
     will: Option<Will>,
     /// The limits in force. What CONNACK has promised stays.
     limits: Arc<Limits>,
@@ -253,14 +253,15 @@ impl Connection {
     }
 
     /// Submits the ops of this read together, lines up its acknowledgements, and uses the room that it made.
-    fn finish_read(&mut self) {
+    fn finish_read(&mut self, results: &mut ReadResults) {
         self.routes.keep_within(self.limits.memory_mark);
-        if !self.results.is_empty()
-            && let Some(position) = self.results.submit(&self.broker, &self.client, self.binding.as_ref())
-        {
-            self.queued_jobs.submitted(position);
+        if !results.is_empty() {
+            self.waits_for_earlier = false;
+            if let Some(position) = results.submit(&self.broker, &self.client, self.binding.as_ref()) {
+                self.queued_jobs.submitted(position);
+            }
         }
-        if std::mem::take(&mut self.results.window_opened) {
+        if std::mem::take(&mut results.window_opened) {
             self.window_opened();
         }
     }

@@ -2,6 +2,7 @@
 
 use crate::access::{DeniedPublish, MayPublish};
 use crate::connection::Connection;
+use crate::connection::results::ReadResults;
 use crate::disconnect::DisconnectCause;
 use crate::limits::overload::{self, Lasting};
 use crate::limits::reached::LimitReached;
@@ -13,7 +14,8 @@ use crate::publish::{Outcome, admission};
 use crate::routes::route::Route;
 use crate::topics::Seen;
 use crate::{groups, loops, publish, stats, trace};
-use nightjar_flow::{Acked, Arrival, SharedMessage, digest};
+use nightjar_base::Wall;
+use nightjar_flow::{Acked, Arrival, SharedMessage};
 use nightjar_mqtt::{
     Disconnect, Frame, Packet, PacketType, PublishRef, QoS, ReasonCode, Version, decode, decode_publish, topic,
 };
@@ -25,19 +27,19 @@ const SHORT_TOPIC: usize = 256;
 
 impl Connection {
     /// Handles one packet. Its results are collected and leave at the end of the read.
-    pub(crate) fn handle(&mut self, frame: &Frame<'_>) -> Result<(), DisconnectCause> {
+    pub(super) fn handle(&mut self, results: &mut ReadResults, frame: &Frame<'_>) -> Result<(), DisconnectCause> {
         if trace::is_enabled() {
-            trace::received(self.results.now, self.client.traced(), frame);
+            trace::received(results.now, self.client.traced(), frame);
         }
         if frame.kind == PacketType::Publish {
             let publish = decode_publish(frame, self.client.version)?;
-            return self.publish(&publish);
+            return self.publish(results, &publish);
         }
         // The usual form of PUBACK, which is every second packet at QoS 1.
         if let (PacketType::PubAck, 0, &[high, low]) = (frame.kind, frame.flags, frame.body)
             && let packet_id @ 1.. = u16::from_be_bytes([high, low])
         {
-            return self.acked(|state| state.out.puback(packet_id));
+            return self.acked(results, |state| state.out.puback(packet_id));
         }
         if frame.kind == PacketType::PingReq && frame.body.is_empty() {
             return self.pong();
@@ -51,12 +53,12 @@ impl Connection {
             _ => {}
         }
         match decode(frame, self.client.version)? {
-            Packet::PubAck(ack) => self.acked(|state| state.out.puback(ack.packet_id)),
-            Packet::PubRec(ack) => self.pubrec(ack.packet_id, ack.reason),
-            Packet::PubRel(ack) => self.pubrel(ack.packet_id),
-            Packet::PubComp(ack) => self.acked(|state| state.out.pubcomp(ack.packet_id)),
-            Packet::Subscribe(subscribe) => self.subscribe(&subscribe),
-            Packet::Unsubscribe(unsubscribe) => self.unsubscribe(&unsubscribe),
+            Packet::PubAck(ack) => self.acked(results, |state| state.out.puback(ack.packet_id)),
+            Packet::PubRec(ack) => self.pubrec(results, ack.packet_id, ack.reason),
+            Packet::PubRel(ack) => self.pubrel(results, ack.packet_id),
+            Packet::PubComp(ack) => self.acked(results, |state| state.out.pubcomp(ack.packet_id)),
+            Packet::Subscribe(subscribe) => self.subscribe(results, &subscribe),
+            Packet::Unsubscribe(unsubscribe) => self.unsubscribe(results, &unsubscribe),
             Packet::Disconnect(disconnect) => Err(self.disconnect(&disconnect)),
             Packet::Auth(auth) => self.auth(&auth),
             // Answered or refused above; PINGREQ with a body, and whatever else is malformed, by the decoder.
@@ -72,28 +74,30 @@ impl Connection {
         Ok(())
     }
 
-    fn publish(&mut self, publish: &PublishRef<'_>) -> Result<(), DisconnectCause> {
+    fn publish(&mut self, results: &mut ReadResults, publish: &PublishRef<'_>) -> Result<(), DisconnectCause> {
         self.client.count_received();
         stats::add(|s| &s.publish_received, 1);
         stats::add(|s| &s.publish_bytes_received, publish.payload.len() as u64);
         if let Some(throttle) = &mut self.throttle {
             throttle.note(publish.payload.len());
         }
-        self.check_publish(publish).inspect_err(|end| self.note_violation(publish.topic, end))?;
-        let route = self.resolve(publish).inspect_err(|end| self.note_violation(publish.topic, end))?;
+        self.check_publish(publish).inspect_err(|end| self.note_violation(publish.topic, end, results.now))?;
+        let route = self.resolve(publish).inspect_err(|end| self.note_violation(publish.topic, end, results.now))?;
         let (mut digest, mut is_reused, mut arrival) = (0, false, Arrival::New);
         if publish.qos == QoS::ExactlyOnce {
-            digest = self.digest(publish, &route);
+            // Without the retain flag: some bridges repeat a message with another one.
+            let properties = publish.properties.forwarded(&mut results.scratch);
+            digest = nightjar_flow::digest(&[route.topic.as_bytes(), properties, publish.payload]);
             is_reused = self.inbound.holds(publish.packet_id);
             arrival = self.inbound.exactly_once(publish.packet_id, digest);
-            self.check_receive_maximum(0)?;
+            self.check_receive_maximum(results, 0)?;
             let is_unconfirmed = self.repeats_publication(publish.packet_id);
             if arrival == Arrival::Repeat && !is_unconfirmed {
                 // Behind whatever still waits for the first one's durability.
-                return self.acknowledge(PacketType::PubRec, publish.packet_id, ReasonCode::Success, false);
+                return acknowledge(results, PacketType::PubRec, publish.packet_id, ReasonCode::Success, false);
             }
         }
-        let before = self.results.ops.len();
+        let before = results.ops.len();
         let mut verdict = LoopVerdict::Plain;
         let cut_off = publish.qos > QoS::AtMostOnce
             && (self.broker.cluster.has_lost_quorum() || (self.ending && self.broker.cluster.lacks_quorum_for_now()));
@@ -116,27 +120,20 @@ impl Connection {
                     subscriber: &self.subscriber,
                     is_bridge_connection: self.is_bridge_connection,
                     since: self.client.info.since,
-                    now: self.results.now,
+                    now: results.now,
                 };
                 verdict = loops::check(&self.broker, &from, publish, &route);
             }
-            self.accept(publish, arrival, &route, &verdict)?
+            self.accept(results, publish, arrival, &route, &verdict)?
         };
         if trace::is_enabled() {
-            trace::routed(
-                self.results.now,
-                self.client.traced(),
-                &route.topic,
-                publish,
-                reason.code,
-                route.receivers(),
-            );
+            trace::routed(results.now, self.client.traced(), &route.topic, publish, reason.code, route.receivers());
         }
         if reason.code.is_error() {
             self.log_refused("PUBLISH", &route.topic, reason);
             self.leave_to_other_node(reason)?;
         } else {
-            self.note_published(&route, publish);
+            self.note_published(&route, publish, results.now);
         }
         if let Some(limit) = reason.limit
             && self.client.version != Version::V5
@@ -145,42 +142,35 @@ impl Connection {
             return Err(DisconnectCause::LimitReached(limit));
         }
         // A message that arrived here before is acknowledged when it is durable, as it was then.
-        let durable =
-            self.results.ops.len() > before || self.results.waits_for_earlier || matches!(verdict, LoopVerdict::Known);
+        let durable = results.ops.len() > before || self.waits_for_earlier || matches!(verdict, LoopVerdict::Known);
         match publish.qos {
             QoS::AtMostOnce => Ok(()),
             QoS::AtLeastOnce => {
-                self.acknowledge(PacketType::PubAck, publish.packet_id, reason, durable)?;
-                self.check_receive_maximum(1)
+                acknowledge(results, PacketType::PubAck, publish.packet_id, reason, durable)?;
+                self.check_receive_maximum(results, 1)
             }
             QoS::ExactlyOnce => {
                 let digest = if route.has_digests { digest } else { 0 };
                 if is_reused && reason.code.is_error() {
                     // Nor does the message count any more that had the identifier before.
-                    self.end_exchange(publish.packet_id, true);
+                    self.end_exchange(results, publish.packet_id, true);
                 }
-                self.received((publish.packet_id, digest), reason, durable)
+                self.received(results, (publish.packet_id, digest), reason, durable)
             }
         }
     }
 
     /// Remembers who published last on the topic, and shows the message to those who look.
     #[inline]
-    fn note_published(&self, route: &Route, publish: &PublishRef<'_>) {
+    fn note_published(&self, route: &Route, publish: &PublishRef<'_>, now: Wall) {
         let topics = &self.broker.topics;
-        topics.published(route.source, self.results.now);
+        topics.published(route.source, now);
         // A request to change users may hold a password.
         if topics.is_followed() && !self.broker.dynsec.is_reserved(&route.topic) {
             let (qos, retain, payload) = (publish.qos, publish.retain, publish.payload);
             let seen = Seen { qos, retain, payload };
-            topics.moved((&route.topic, &self.client.client_id), &seen, self.results.now);
+            topics.moved((&route.topic, &self.client.client_id), &seen, now);
         }
-    }
-
-    /// What tells the message from others with its packet identifier. Some bridges repeat a message with another retain flag.
-    fn digest(&mut self, publish: &PublishRef<'_>, route: &Route) -> u64 {
-        let properties = publish.properties.forwarded(&mut self.scratch);
-        digest(&[route.topic.as_bytes(), properties, publish.payload])
     }
 
     /// The client has no right to publish this.
@@ -273,6 +263,7 @@ impl Connection {
     /// Routes a message that is accepted.
     fn accept(
         &mut self,
+        results: &mut ReadResults,
         publish: &PublishRef<'_>,
         arrival: Arrival,
         route: &Arc<Route>,
@@ -292,16 +283,15 @@ impl Connection {
                 _ => Ok(ReasonCode::PayloadFormatInvalid.into()),
             };
         }
-        let now = self.results.now;
-        let before = self.results.ops.len();
+        let now = results.now;
+        let before = results.ops.len();
         self.queued_jobs.forget(|| broker.store.applied());
         let mut queued_jobs = Vec::new();
         let is_outdated = matches!(verdict, LoopVerdict::Outdated(_));
-        let mut scratch = std::mem::take(&mut self.scratch);
         let outcome = {
             let properties = match verdict {
                 LoopVerdict::Stamped(properties) | LoopVerdict::Outdated(properties) => properties,
-                _ => publish.properties.forwarded(&mut scratch),
+                _ => publish.properties.forwarded(&mut results.scratch),
             };
             let expiry = publish.properties.message_expiry.map(|seconds| (seconds, now));
             let mut source =
@@ -327,8 +317,8 @@ impl Connection {
                 Ok(admitted) if publish.retain && !is_outdated => match admission::admit_retained(broker, &source) {
                     Ok(()) => {
                         let outcome =
-                            publish::deliver_retained(broker, &source, route, admitted, &mut self.results.ops, now);
-                        (self.results.waits_for_earlier, self.store_backpressure) = (true, true);
+                            publish::deliver_retained(broker, &source, route, admitted, &mut results.ops, now);
+                        (self.waits_for_earlier, self.store_backpressure) = (true, true);
                         outcome
                     }
                     Err(limit) => {
@@ -336,17 +326,16 @@ impl Connection {
                         Outcome::Refused(limit)
                     }
                 },
-                Ok(admitted) => publish::deliver_admitted(broker, &source, route, admitted, &mut self.results.ops, now),
+                Ok(admitted) => publish::deliver_admitted(broker, &source, route, admitted, &mut results.ops, now),
             }
         };
         if outcome == Outcome::NoSubscribers {
             stats::add(|s| &s.unmatched, 1);
         }
-        self.scratch = scratch;
         if !queued_jobs.is_empty() {
             self.queued_jobs.note(queued_jobs);
         }
-        self.store_backpressure |= self.results.ops.len() > before || route.remote_routes.is_some();
+        self.store_backpressure |= results.ops.len() > before || route.remote_routes.is_some();
         Ok(match outcome {
             Outcome::NoSubscribers if publish.retain => ReasonCode::Success.into(),
             _ => outcome.reason(),
@@ -356,6 +345,7 @@ impl Connection {
     /// A new QoS 2 message was accepted or refused: PUBREC, when it and its packet identifier are durable.
     fn received(
         &mut self,
+        results: &mut ReadResults,
         (packet_id, digest): (u16, u64),
         reason: AckReason,
         mut durable: bool,
@@ -363,12 +353,12 @@ impl Connection {
         if reason.code.is_error() {
             // [MQTT-4.3.3-9]: refused, so the exchange is over.
             self.inbound.release(packet_id);
-            return self.acknowledge(PacketType::PubRec, packet_id, reason, false);
+            return acknowledge(results, PacketType::PubRec, packet_id, reason, false);
         }
         if let Some(of) = self.binding.filter(|of| of.queue) {
-            self.record_publication(of, packet_id);
+            self.record_publication(results, of, packet_id);
             let session = of.session;
-            self.results.ops.push((
+            results.ops.push((
                 of.shard,
                 match digest {
                     0 => Op::InboundReceived { session, packet_id },
@@ -377,47 +367,35 @@ impl Connection {
             ));
             durable = true;
         }
-        self.acknowledge(PacketType::PubRec, packet_id, reason, durable)
+        acknowledge(results, PacketType::PubRec, packet_id, reason, durable)
     }
 
-    fn pubrel(&mut self, packet_id: u16) -> Result<(), DisconnectCause> {
+    fn pubrel(&mut self, results: &mut ReadResults, packet_id: u16) -> Result<(), DisconnectCause> {
         let known = self.inbound.release(packet_id);
         // The PUBCOMP of an unknown identifier was lost. Not 0x92: clients would take the message for undelivered.
         let reason = ReasonCode::Success;
-        if self.end_exchange(packet_id, known) {
-            return self.acknowledge(PacketType::PubComp, packet_id, reason, true);
+        if self.end_exchange(results, packet_id, known) {
+            return acknowledge(results, PacketType::PubComp, packet_id, reason, true);
         }
-        let durable = !self.results.ops.is_empty() && !self.broker.cluster.is_standalone();
-        self.acknowledge(PacketType::PubComp, packet_id, reason, durable)
+        let durable = !results.ops.is_empty() && !self.broker.cluster.is_standalone();
+        acknowledge(results, PacketType::PubComp, packet_id, reason, durable)
     }
 
     /// Frees the identifier of a QoS 2 message in the store, if it is `known`. Returns whether the store has it.
-    fn end_exchange(&mut self, packet_id: u16, known: bool) -> bool {
-        self.forget_publication(packet_id, known);
+    fn end_exchange(&mut self, results: &mut ReadResults, packet_id: u16, known: bool) -> bool {
+        self.forget_publication(results, packet_id, known);
         let Some(binding) = self.binding.filter(|binding| binding.queue && known) else { return false };
-        self.results.ops.push((binding.shard, Op::InboundReleased { session: binding.session, packet_id }));
+        results.ops.push((binding.shard, Op::InboundReleased { session: binding.session, packet_id }));
         true
-    }
-
-    fn acknowledge(
-        &mut self,
-        kind: PacketType,
-        packet_id: u16,
-        reason: impl Into<AckReason>,
-        durable: bool,
-    ) -> Result<(), DisconnectCause> {
-        let reason = reason.into();
-        self.results.answer(PendingAck::Ack { kind, packet_id, reason }, durable);
-        Ok(())
     }
 
     /// Ends the connection if the client exceeds the receive maximum. `more` is the number of unacknowledged messages
     /// in this read.
-    fn check_receive_maximum(&self, more: usize) -> Result<(), DisconnectCause> {
+    fn check_receive_maximum(&self, results: &ReadResults, more: usize) -> Result<(), DisconnectCause> {
         if self.client.version != Version::V5 {
             return Ok(());
         }
-        let in_this_read = self.results.answers();
+        let in_this_read = results.answers();
         if self.inbound.held() + in_this_read < usize::from(self.limits.receive_maximum) {
             // Most reads bring fewer messages than the maximum, so those of earlier reads need not be counted.
             if self.limits.receive_maximum > 256 {
@@ -425,13 +403,14 @@ impl Connection {
             }
         }
         let pending = self.client.lock().pending_pubacks();
-        let here = if more == 0 { 0 } else { self.results.durable_pubacks() };
+        let here = if more == 0 { 0 } else { results.durable_pubacks() };
         Ok(self.inbound.check_quota(pending + here, self.client.info.ingress.strict)?)
     }
 
     /// PUBACK, PUBCOMP, or a PUBREC that refuses the message.
     fn acked(
         &mut self,
+        results: &mut ReadResults,
         ack: impl FnOnce(&mut crate::outbound::send_state::SendState) -> Acked,
     ) -> Result<(), DisconnectCause> {
         let (acked, was_full) = {
@@ -445,12 +424,12 @@ impl Connection {
         if was_full {
             groups::note_room(&self.client);
         }
-        self.record_ack(acked)
+        self.record_ack(results, acked)
     }
 
-    fn pubrec(&mut self, packet_id: u16, reason: ReasonCode) -> Result<(), DisconnectCause> {
+    fn pubrec(&mut self, results: &mut ReadResults, packet_id: u16, reason: ReasonCode) -> Result<(), DisconnectCause> {
         if reason.is_error() {
-            return self.acked(|state| state.out.pubrec_refused(packet_id));
+            return self.acked(results, |state| state.out.pubrec_refused(packet_id));
         }
         let mut state = self.client.lock();
         let acked = state.out.pubrec(packet_id);
@@ -478,28 +457,28 @@ impl Connection {
         {
             // Else what is sent in its place would seem to wait, and a full queue could drop it.
             let (client_id, epoch) = (Arc::clone(&self.client.client_id), binding.epoch);
-            self.results.ops.push((binding.shard, Op::SetWindow { client_id, epoch, window }));
+            results.ops.push((binding.shard, Op::SetWindow { client_id, epoch, window }));
         }
-        self.record_ack(acked)
+        self.record_ack(results, acked)
     }
 
     /// Submits the operation for a client's acknowledgement, and uses the room in the window.
-    fn record_ack(&mut self, acked: Acked) -> Result<(), DisconnectCause> {
+    fn record_ack(&mut self, results: &mut ReadResults, acked: Acked) -> Result<(), DisconnectCause> {
         match (acked, self.binding.filter(|binding| binding.queue)) {
             (Acked::Complete(sequence), Some(binding)) => {
-                self.results.record_sequence((binding.shard, binding.session), sequence, false);
-                self.results.window_opened = true;
+                results.record_sequence((binding.shard, binding.session), sequence, false);
+                results.window_opened = true;
             }
             (Acked::CompleteShared(SharedMessage { queue, sequence }), _) => {
-                self.results.record_sequence(queue, sequence, false);
-                self.results.window_opened = true;
+                results.record_sequence(queue, sequence, false);
+                results.window_opened = true;
             }
             (Acked::ReceivedShared(SharedMessage { queue, sequence }), _) => {
-                self.results.record_sequence(queue, sequence, true);
+                results.record_sequence(queue, sequence, true);
             }
-            (Acked::Complete(_), None) => self.results.window_opened = true,
+            (Acked::Complete(_), None) => results.window_opened = true,
             (Acked::Received(sequence), Some(binding)) => {
-                self.results.record_sequence((binding.shard, binding.session), sequence, true);
+                results.record_sequence((binding.shard, binding.session), sequence, true);
             }
             (Acked::Misplaced, _) => return Err(protocol("an acknowledgement that belongs to another QoS")),
             _ => {}
@@ -521,6 +500,17 @@ impl Connection {
             disconnected(disconnect)
         }
     }
+}
+
+fn acknowledge(
+    results: &mut ReadResults,
+    kind: PacketType,
+    packet_id: u16,
+    reason: impl Into<AckReason>,
+    durable: bool,
+) -> Result<(), DisconnectCause> {
+    results.answer(PendingAck::Ack { kind, packet_id, reason: reason.into() }, durable);
+    Ok(())
 }
 
 /// Any DISCONNECT but 0x00 leaves the will in force [MQTT-3.1.2-10].

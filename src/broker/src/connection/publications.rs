@@ -3,6 +3,7 @@
 //! the open ones in the same way.
 
 use crate::connection::Connection;
+use crate::connection::results::ReadResults;
 use crate::loops::has_new_stamp;
 use crate::message::MessageView;
 use crate::session::SessionBinding;
@@ -53,7 +54,7 @@ impl Connection {
 
     /// Records the publication in the session's own shard, even without recipients there. So the node that resumes the
     /// session knows that the message was published in a cluster.
-    pub(super) fn record_publication(&mut self, of: SessionBinding, packet_id: u16) {
+    pub(super) fn record_publication(&mut self, results: &mut ReadResults, of: SessionBinding, packet_id: u16) {
         let id = PublicationId { session: (of.shard, of.session), number: packet_id.into() };
         let noted = |op: &(ShardId, Op)| {
             op.0 == of.shard
@@ -63,17 +64,17 @@ impl Connection {
                     _ => false,
                 }
         };
-        if self.has_publications() && !self.results.ops.iter().rev().any(noted) {
+        if self.has_publications() && !results.ops.iter().rev().any(noted) {
             let message = Arc::new(Message::new("", &[], &[]));
             let (targets, variants) = (Vec::new(), Box::default());
             // Of no message: one that does have receivers here is another one.
-            let note = Op::EnqueueOnce { id, digest: 0, message, targets, variants, now: self.results.now };
-            self.results.ops.push((of.shard, note));
+            let note = Op::EnqueueOnce { id, digest: 0, message, targets, variants, now: results.now };
+            results.ops.push((of.shard, note));
         }
     }
 
     /// A QoS 2 message is complete: its identifier stands for another one from now on.
-    pub(super) fn forget_publication(&mut self, packet_id: u16, known: bool) {
+    pub(super) fn forget_publication(&mut self, results: &mut ReadResults, packet_id: u16, known: bool) {
         let Some(binding) = self.binding.filter(|binding| binding.queue && self.has_publications()) else {
             return;
         };
@@ -82,7 +83,7 @@ impl Connection {
         let session = (binding.shard, binding.session);
         for shard in (0..self.broker.store.shard_count()).map(ShardId) {
             if may_be_elsewhere || self.broker.store.lock(shard).has_publisher(session) {
-                self.results.ops.push((shard, Op::ForgetPublications { session, numbers: vec![packet_id.into()] }));
+                results.ops.push((shard, Op::ForgetPublications { session, numbers: vec![packet_id.into()] }));
             }
         }
     }

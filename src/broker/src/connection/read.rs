@@ -4,6 +4,7 @@
 //! A publisher that is too fast is slowed in one way: its packets are held back, in order and up to a bound, until the
 //! store or its rate allows them. Its acknowledgements and pings overtake them.
 
+use crate::connection::results::ReadResults;
 use crate::connection::{Connection, unfinished};
 use crate::disconnect::DisconnectCause;
 use crate::limits::overload::Lasting;
@@ -147,8 +148,7 @@ impl Connection {
             whole.extend_from_slice(bytes);
         }
         let input = if buffered { &whole[..] } else { bytes };
-        let (taken, result) = self.handle_all(input);
-        self.finish_read();
+        let (taken, result) = self.with_results(|this, results| this.handle_all(results, input));
         if taken > 0 {
             self.liveness.packet(self.broker.clock.tick());
         }
@@ -185,6 +185,16 @@ impl Connection {
     /// Examines the packets that arrive while the client is held back. Those that depend on nothing before them are
     /// handled at once.
     fn hold_back(&mut self) -> Result<(), DisconnectCause> {
+        if !self.with_results(Self::handle_overtaking)? {
+            return Ok(());
+        }
+        // Packets after DISCONNECT do not count, and those before it no longer wait.
+        (self.pause, self.ending) = (None, true);
+        self.process_input(&[])
+    }
+
+    /// Returns whether it has come to a DISCONNECT.
+    fn handle_overtaking(&mut self, results: &mut ReadResults) -> Result<bool, DisconnectCause> {
         let version = self.client.version;
         let new = self.partial.split_off(self.held);
         let mut at = 0;
@@ -193,21 +203,29 @@ impl Connection {
             at += found.size;
             if matches!(found.kind, PacketType::PingReq | PacketType::PubAck | PacketType::PubRec | PacketType::PubComp)
             {
-                self.handle_all(packet).1?;
-            } else if found.kind == PacketType::Disconnect {
-                // Packets after DISCONNECT do not count, and those before it no longer wait.
-                self.partial.extend_from_slice(packet);
-                (self.pause, self.ending) = (None, true);
-                return self.process_input(&[]);
+                self.handle_all(results, packet).1?;
             } else {
                 self.partial.extend_from_slice(packet);
+            }
+            if found.kind == PacketType::Disconnect {
+                results.window_opened = false;
+                return Ok(true);
             }
             self.liveness.packet(self.broker.clock.tick());
         }
         self.held = self.partial.len();
         self.partial.extend_from_slice(&new[at..]);
-        self.finish_read();
-        Ok(())
+        Ok(false)
+    }
+
+    /// Has `handle` handle packets, and submits what they lead to.
+    #[inline]
+    fn with_results<T>(&mut self, handle: impl FnOnce(&mut Self, &mut ReadResults) -> T) -> T {
+        ReadResults::lend(self.broker.clock.now(), |results| {
+            let result = handle(self, results);
+            self.finish_read(results);
+            result
+        })
     }
 
     /// Reloads routes, rights and limits if they have changed.
@@ -218,9 +236,8 @@ impl Connection {
         }
     }
 
-    fn handle_all(&mut self, input: &[u8]) -> (usize, Result<(), DisconnectCause>) {
+    fn handle_all(&mut self, results: &mut ReadResults, input: &[u8]) -> (usize, Result<(), DisconnectCause>) {
         self.refresh_routes();
-        self.results.now = self.broker.clock.now();
         let (version, max_packet) = (self.client.version, self.limits.max_packet);
         let is_resuming = self.broker.cluster.is_resuming();
         let (mut taken, mut packets, mut op_bytes) = (0, 0, 0);
@@ -244,13 +261,13 @@ impl Connection {
                         LimitReached::Memory.count_message();
                         continue;
                     }
-                    let ops = self.results.ops.len();
-                    if let Err(end) = self.handle(&frame).and_then(|()| self.throttle()) {
+                    let ops = results.ops.len();
+                    if let Err(end) = self.handle(results, &frame).and_then(|()| self.throttle()) {
                         break Err(end);
                     }
-                    op_bytes += self.results.ops.iter().skip(ops).map(|(_, op)| op.weight()).sum::<usize>();
+                    op_bytes += results.ops.iter().skip(ops).map(|(_, op)| op.weight()).sum::<usize>();
                     if op_bytes > OP_BYTES_PER_PASS {
-                        self.finish_read();
+                        self.finish_read(results);
                         (op_bytes, is_store_full) = (0, self.broker.store.is_full());
                     }
                     if self.pause.is_some() {
@@ -260,6 +277,8 @@ impl Connection {
                 Err(error) => break Err(DisconnectCause::Decode(error)),
             }
         };
+        // Nothing more is sent to a client that has left: a job of QoS 2 could go to no other member then.
+        results.window_opened &= result.is_ok();
         stats::add(|s| &s.packets_received, packets);
         self.yield_next = packets > PACKETS_PER_PASS;
         (taken, result)

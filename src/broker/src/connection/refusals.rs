@@ -6,6 +6,7 @@ use crate::incidents::Kind;
 use crate::limits::reached::LimitReached;
 use crate::outbound::client::CloseReason;
 use crate::outbound::send_state::AckReason;
+use nightjar_base::Wall;
 use nightjar_mqtt::ReasonCode;
 use nightjar_telemetry::{LogThrottle, escape};
 use std::time::Duration;
@@ -37,13 +38,8 @@ impl Connection {
 
     /// Remembers the topic of a PUBLISH for which the connection ends.
     #[cold]
-    pub(super) fn note_violation(&self, topic: &[u8], end: &DisconnectCause) {
-        self.broker.incidents.violated(
-            &self.client,
-            &String::from_utf8_lossy(topic),
-            &end.describe(),
-            self.results.now,
-        );
+    pub(super) fn note_violation(&self, topic: &[u8], end: &DisconnectCause, now: Wall) {
+        self.broker.incidents.violated(&self.client, &String::from_utf8_lossy(topic), &end.describe(), now);
     }
 
     /// An end that the broker forces on a client is a refusal too, unless what caused it is counted as one.

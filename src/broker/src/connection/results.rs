@@ -13,6 +13,7 @@ use nightjar_mqtt::PacketType;
 use nightjar_platform::task;
 use nightjar_shard::Op;
 use nightjar_store::Waiter;
+use std::cell::Cell;
 use std::sync::Arc;
 
 /// An acknowledgement of this read, and whether it must wait for the ops of this read.
@@ -21,26 +22,41 @@ struct Ack {
     pending: PendingAck,
 }
 
-/// The results of one read. A connection keeps one for all its reads, so the memory of the lists is used again.
+/// The results of one read.
 #[derive(Default)]
 pub(super) struct ReadResults {
     /// The time of this read.
     pub(super) now: Wall,
     pub(super) ops: Vec<(ShardId, Op)>,
     acks: Vec<Ack>,
-    /// Something was submitted ahead of this read's ops; its acknowledgements wait for that too.
-    pub(super) waits_for_earlier: bool,
     /// Replays that this read's SUBSCRIBE packets asked for.
     pub(super) new_replays: Vec<RetainedReplay>,
     /// This read contained a SUBSCRIBE. Hold the SUBACK back until all nodes route to the new subscription.
     pub(super) needs_barrier: bool,
     /// The client has acknowledged something in this read.
     pub(super) window_opened: bool,
+    /// Room for the properties of one message.
+    pub(super) scratch: Vec<u8>,
+}
+
+thread_local! {
+    /// The reads of all connections of a thread use the same lists, so that idle ones hold none.
+    static SPARE: Cell<Option<Box<ReadResults>>> = const { Cell::new(None) };
 }
 
 impl ReadResults {
-    pub(super) fn new(now: Wall) -> Self {
-        Self { now, ..Self::default() }
+    /// Lends empty results to a read at `now`, which has to submit them. Those of a read that panics reach no other.
+    #[inline]
+    pub(super) fn lend<T>(now: Wall, read: impl FnOnce(&mut Self) -> T) -> T {
+        let mut results = SPARE.take().unwrap_or_default();
+        results.now = now;
+        let result = read(&mut results);
+        debug_assert!(results.is_empty(), "a read submits its results");
+        // A read without operations and answers submits nothing.
+        results.needs_barrier = false;
+        results.new_replays.clear();
+        SPARE.set(Some(results));
+        result
     }
 
     /// Whether there is nothing to submit or to answer.
@@ -114,7 +130,6 @@ impl ReadResults {
             Some(waiter) => Some(store.barrier(waiter)),
             None => None,
         };
-        self.waits_for_earlier = false;
         for ack in self.acks.drain(..) {
             let held = needs_barrier && matches!(ack.pending, PendingAck::Packet(_));
             let position = position.filter(|_| ack.durable || held);

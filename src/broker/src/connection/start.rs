@@ -4,7 +4,6 @@ use crate::Broker;
 use crate::connection::Connection;
 use crate::connection::queued_jobs::QueuedJobs;
 use crate::connection::reauthentication::Reauthentication;
-use crate::connection::results::ReadResults;
 use crate::connection::unfinished::UnfinishedPacket;
 use crate::limits::Limits;
 use crate::limits::quotas::{Throttle, UserQuota};
@@ -77,9 +76,9 @@ impl Connection {
             unconfirmed_ids: (!unconfirmed_ids.is_empty()).then(|| Box::new(unconfirmed_ids.into_iter().collect())),
             inbound: Inbound::new(announced, alias_maximum, inbound),
             routes: RouteCache::default(),
-            results: ReadResults::new(broker.clock.now()),
             queued_jobs: QueuedJobs::default(),
             store_backpressure: false,
+            waits_for_earlier: false,
             yield_next: false,
             yielded: false,
             ending: false,
@@ -89,9 +88,8 @@ impl Connection {
             unfinished: UnfinishedPacket::default(),
             held: 0,
             received: 0,
-            scratch: Vec::new(),
             liveness: Liveness::new(client.info.keep_alive, now),
-            timer_slot: None,
+            timer_slot: 0,
             will,
             client,
             pause: None,

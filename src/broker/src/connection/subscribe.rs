@@ -4,6 +4,7 @@
 //! that is published after the SUBACK is delivered, and a crash in between leaves at worst an unused route.
 
 use crate::connection::Connection;
+use crate::connection::results::ReadResults;
 use crate::deliver::backlog;
 use crate::disconnect::DisconnectCause;
 use crate::limits::overload;
@@ -75,7 +76,11 @@ struct Granted {
 
 impl Connection {
     /// SUBSCRIBE: each filter gets its own answer, in order [MQTT-3.9.3-1].
-    pub(crate) fn subscribe(&mut self, subscribe: &Subscribe) -> Result<(), DisconnectCause> {
+    pub(super) fn subscribe(
+        &mut self,
+        results: &mut ReadResults,
+        subscribe: &Subscribe,
+    ) -> Result<(), DisconnectCause> {
         // All are checked before the first is routed, so an error leaves nothing behind.
         let mut answers = Vec::with_capacity(subscribe.filters.len());
         for (filter, options) in &subscribe.filters {
@@ -91,7 +96,7 @@ impl Connection {
         self.client.lock().awaits_replays = true;
         let retained_until = RetainedReplay::ceilings(&broker);
         for ((filter, _), answer) in subscribe.filters.iter().zip(answers) {
-            match answer.map_err(AckReason::from).and_then(|options| self.grant(filter, options)) {
+            match answer.map_err(AckReason::from).and_then(|options| self.grant(results, filter, options)) {
                 Ok(grant) => {
                     codes.push(ReasonCode::granted(grant.options.qos));
                     granted.push(grant);
@@ -104,12 +109,12 @@ impl Connection {
             }
         }
         drop(between_deliveries);
-        self.subscribed(granted, self.wanted_since(subscribe), &retained_until);
+        self.subscribed(results, granted, self.wanted_since(subscribe), &retained_until);
         // Messages behind it in the same read are routed to it too.
         self.refresh_routes();
         refusals.into_iter().try_for_each(|reason| self.leave_to_other_node(reason))?;
         let packet = SubAck { packet_id: subscribe.packet_id, properties: AckProperties::default(), codes };
-        self.answer(&Packet::SubAck(packet))
+        self.answer(results, &Packet::SubAck(packet))
     }
 
     /// Checks one filter: its options as they are granted, or the reason why not.
@@ -148,7 +153,12 @@ impl Connection {
     }
 
     /// Routes to one filter.
-    fn grant(&mut self, filter: &str, options: SubscriptionOptions) -> Result<Granted, AckReason> {
+    fn grant(
+        &mut self,
+        results: &mut ReadResults,
+        filter: &str,
+        options: SubscriptionOptions,
+    ) -> Result<Granted, AckReason> {
         let known = self.subscriber.filters().get_key_value(filter).map(|(filter, _)| Arc::clone(filter));
         if known.is_none()
             && let Some(limit) = self.subscription_limit_reached(filter)
@@ -166,12 +176,12 @@ impl Connection {
         let is_known = known.is_some();
         let filter: Arc<str> = known.unwrap_or_else(|| filter.into());
         routes::add(&self.broker, &self.subscriber, &filter, options);
-        self.results.needs_barrier |= !self.broker.cluster.is_standalone();
+        results.needs_barrier |= !self.broker.cluster.is_standalone();
         self.subscriber.filters().insert(Arc::clone(&filter), options);
         if topic::is_shared(&filter) {
             groups::join(&self.broker, &filter, &self.client);
             // Messages that wait for the group may be for this member.
-            self.results.window_opened = true;
+            results.window_opened = true;
         }
         Ok(Granted { filter, options, replay, is_known })
     }
@@ -203,7 +213,13 @@ impl Connection {
 
     /// Records the granted subscriptions, and queues their replays of messages that were retained `since` then. The
     /// routes were added at index `retained_until` of each shard.
-    fn subscribed(&mut self, mut granted: Vec<Granted>, since: Wall, retained_until: &[u64]) {
+    fn subscribed(
+        &mut self,
+        results: &mut ReadResults,
+        mut granted: Vec<Granted>,
+        since: Wall,
+        retained_until: &[u64],
+    ) {
         let binding = self.binding.filter(|binding| binding.queue);
         // In a cluster, other nodes may have acknowledged messages that are not here yet.
         if self.broker.cluster.is_standalone() {
@@ -214,39 +230,43 @@ impl Connection {
         // A replay in progress for the same filter is replaced, also one of this packet.
         let replays = || granted.iter().filter(|grant| grant.replay);
         let renewed: HashSet<&str> = replays().filter(|grant| grant.is_known).map(|grant| &*grant.filter).collect();
-        self.drop_replays(&renewed);
-        let (first, mut seen) = (self.results.new_replays.len(), HashSet::new());
+        self.drop_replays(results, &renewed);
+        let (first, mut seen) = (results.new_replays.len(), HashSet::new());
         for grant in replays().rev().filter(|grant| !renewed.contains(&*grant.filter) || seen.insert(&*grant.filter)) {
             let mut replay = RetainedReplay::new(Arc::clone(&grant.filter), grant.options, binding.is_some());
             replay.begin_at(since);
             replay.asked_at(retained_until);
-            self.results.new_replays.push(replay);
+            results.new_replays.push(replay);
         }
-        self.results.new_replays[first..].reverse();
+        results.new_replays[first..].reverse();
         let now = self.broker.clock.now();
         if let Some(binding) = binding.filter(|_| !granted.is_empty()) {
             let subscriptions = granted
                 .into_iter()
                 .map(|grant| Subscription { filter: grant.filter, options: grant.options, replay: grant.replay })
                 .collect();
-            self.results.ops.push((binding.shard, Op::Subscribe { session: binding.session, subscriptions, now }));
-        } else if !self.results.new_replays.is_empty() && self.broker.store.is_writable() {
+            results.ops.push((binding.shard, Op::Subscribe { session: binding.session, subscriptions, now }));
+        } else if !results.new_replays.is_empty() && self.broker.store.is_writable() {
             // Messages that were retained before the route was added must be among the retained ones, and those after
             // SUBACK must not be sent twice. On a full disk that wait could last for ever.
-            self.results.waits_for_earlier = self.broker.store.submitted() > self.broker.store.applied();
+            self.waits_for_earlier = self.broker.store.submitted() > self.broker.store.applied();
         }
     }
 
     /// Makes the replays of `filters` void, in one pass: a packet may have ten thousand of them.
-    fn drop_replays(&mut self, filters: &HashSet<&str>) {
+    fn drop_replays(&mut self, results: &mut ReadResults, filters: &HashSet<&str>) {
         if !filters.is_empty() {
-            self.results.new_replays.retain(|replay| !filters.contains(&**replay.filter()));
+            results.new_replays.retain(|replay| !filters.contains(&**replay.filter()));
             self.client.lock().drop_replays(filters);
         }
     }
 
     /// UNSUBSCRIBE: removes the routes at once, and answers when that is durable.
-    pub(crate) fn unsubscribe(&mut self, unsubscribe: &Unsubscribe) -> Result<(), DisconnectCause> {
+    pub(super) fn unsubscribe(
+        &mut self,
+        results: &mut ReadResults,
+        unsubscribe: &Unsubscribe,
+    ) -> Result<(), DisconnectCause> {
         let mut codes = Vec::with_capacity(unsubscribe.filters.len());
         let mut removed = Vec::new();
         let rights = self.subscriber.rights();
@@ -263,7 +283,7 @@ impl Connection {
             if let Some((filter, _)) = known {
                 routes::remove(&self.broker, &self.subscriber, &filter);
                 if topic::is_shared(&filter) {
-                    groups::leave(&self.broker, &filter, &self.client, &mut self.results.ops);
+                    groups::leave(&self.broker, &filter, &self.client, &mut results.ops);
                 }
                 codes.push(ReasonCode::Success);
                 removed.push(filter);
@@ -273,19 +293,19 @@ impl Connection {
         }
         if !removed.is_empty() {
             self.refresh_routes();
-            self.drop_replays(&removed.iter().map(|filter| &**filter).collect());
+            self.drop_replays(results, &removed.iter().map(|filter| &**filter).collect());
         }
         if let Some(binding) = self.binding.filter(|binding| binding.queue && !removed.is_empty()) {
-            self.results.ops.push((binding.shard, Op::Unsubscribe { session: binding.session, filters: removed }));
+            results.ops.push((binding.shard, Op::Unsubscribe { session: binding.session, filters: removed }));
         }
         let packet = UnsubAck { packet_id: unsubscribe.packet_id, properties: AckProperties::default(), codes };
-        self.answer(&Packet::UnsubAck(packet))
+        self.answer(results, &Packet::UnsubAck(packet))
     }
 
     /// Queues an answer behind the operations of this read.
-    fn answer(&mut self, packet: &Packet) -> Result<(), DisconnectCause> {
+    fn answer(&mut self, results: &mut ReadResults, packet: &Packet) -> Result<(), DisconnectCause> {
         // While the store is behind, the client is held back: its requests must not gather in memory.
-        self.store_backpressure |= !self.results.ops.is_empty();
+        self.store_backpressure |= !results.ops.is_empty();
         let mut bytes = Vec::new();
         encode(packet, self.client.version, &mut bytes);
         if !self.client.lock().takes(bytes.len()) {
@@ -295,8 +315,8 @@ impl Connection {
                 "the answer is larger than the client takes",
             ));
         }
-        let durable = !self.results.ops.is_empty() || self.results.waits_for_earlier;
-        self.results.answer(PendingAck::Packet(bytes.into_boxed_slice()), durable);
+        let durable = !results.ops.is_empty() || self.waits_for_earlier;
+        results.answer(PendingAck::Packet(bytes.into_boxed_slice()), durable);
         Ok(())
     }
 }

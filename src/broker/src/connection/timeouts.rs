@@ -23,13 +23,11 @@ impl Connection {
 
     fn schedule_at(&mut self, deadline: Tick) {
         self.cancel_deadline();
-        self.timer_slot = Some(timers::schedule(&self.client, deadline));
+        self.timer_slot = timers::schedule(&self.client, deadline);
     }
 
-    pub(crate) fn cancel_deadline(&mut self) {
-        if let Some(slot) = self.timer_slot.take() {
-            timers::cancel(&self.client, slot);
-        }
+    pub(crate) fn cancel_deadline(&self) {
+        timers::cancel(&self.client, self.timer_slot);
     }
 
     /// Ends the connection if its client is late, after reading everything that it has sent. Time in which the broker

@@ -43,7 +43,7 @@ pub(super) fn schedule(client: &Arc<ClientHandle>, deadline: Tick) -> u64 {
     slot
 }
 
-/// Removes the check in `slot`.
+/// Removes the check in `slot`, if there is one.
 pub(super) fn cancel(client: &ClientHandle, slot: u64) {
     NOTES.with(|notes| notes.borrow_mut().remove(&(slot, client.id)));
 }

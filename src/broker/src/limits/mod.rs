@@ -23,7 +23,9 @@ const RESERVED_FILES: usize = 512;
 pub struct Limits {
     pub(crate) connect_timeout: Duration,
     pub(crate) transfer: TransferLimits,
+    /// Above it nothing is added to an outbox but acknowledgements and, for a while, QoS 0.
     pub(crate) outbox_high: usize,
+    /// Above it the connection is closed.
     pub(crate) outbox_max: usize,
     pub(crate) max_connections: usize,
     pub(crate) half_open: usize,

@@ -19,10 +19,10 @@ use nightjar_mqtt::{QoS, ReasonCode, Version};
 use nightjar_transport::{Socket, TlsInfo};
 use parking_lot::{Mutex, MutexGuard};
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
-use tokio::sync::Notify;
+use tokio::sync::Semaphore;
 
 /// The connection was closed: the task must check why.
 const CLOSED: u8 = 1;
@@ -56,8 +56,6 @@ pub(crate) struct ClientHandle {
     written: AtomicU32,
     signals: AtomicU8,
     waker: Mutex<Option<Waker>>,
-    gone: AtomicBool,
-    gone_notify: Notify,
 }
 
 /// The properties of a connection besides its session.
@@ -161,8 +159,6 @@ impl ClientHandle {
             written: AtomicU32::new(0),
             signals: AtomicU8::new(0),
             waker: Mutex::new(None),
-            gone: AtomicBool::new(false),
-            gone_notify: Notify::new(),
         }
     }
 
@@ -380,8 +376,9 @@ impl ClientHandle {
 
     /// The connection has ended, and its task has cleaned up.
     pub(crate) fn set_closed(&self) {
-        self.gone.store(true, Ordering::Release);
-        self.gone_notify.notify_waiters();
+        let mut state = self.lock();
+        state.is_gone = true;
+        state.gone_signal.iter().for_each(|signal| signal.close());
     }
 
     /// Closes the socket now, even if other threads still hold this handle.
@@ -393,15 +390,15 @@ impl ClientHandle {
 
     /// Waits until [`Self::set_closed`] was called.
     pub(crate) async fn wait_closed(&self) {
-        loop {
-            let notified = self.gone_notify.notified();
-            tokio::pin!(notified);
-            notified.as_mut().enable();
-            if self.gone.load(Ordering::Acquire) {
+        let signal = {
+            let mut state = self.lock();
+            if state.is_gone {
                 return;
             }
-            notified.await;
-        }
+            Arc::clone(state.gone_signal.get_or_insert_with(|| Arc::new(Semaphore::new(0))))
+        };
+        // Its error says that it is closed.
+        let _ = signal.acquire().await;
     }
 
     /// The client as a trace tells of it.

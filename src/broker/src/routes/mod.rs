@@ -13,13 +13,15 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+type Subscribers = HashMap<SessionId, Arc<Subscriber>, foldhash::fast::RandomState>;
+
 /// The subscriptions of this node's connections and of all persistent sessions.
 pub(crate) struct Routes {
     router: RwLock<Router<Arc<Subscriber>>>,
     /// Counts changes of the router, so that cached routes can be checked.
     version: AtomicU64,
     /// The subscribers of persistent sessions, by shard.
-    subscribers: Vec<Mutex<HashMap<SessionId, Arc<Subscriber>>>>,
+    subscribers: Vec<Mutex<Subscribers>>,
     /// Read while a retained message is submitted and delivered. Who writes it knows that none is half delivered.
     pub(crate) retained_deliveries: RwLock<()>,
 }
@@ -46,7 +48,7 @@ impl Routes {
     }
 
     /// The subscribers of the persistent sessions of `shard`.
-    pub(crate) fn of_shard(&self, shard: ShardId) -> MutexGuard<'_, HashMap<SessionId, Arc<Subscriber>>> {
+    pub(crate) fn of_shard(&self, shard: ShardId) -> MutexGuard<'_, Subscribers> {
         self.subscribers[usize::from(shard.0)].lock()
     }
 

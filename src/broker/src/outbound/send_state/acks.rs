@@ -5,57 +5,71 @@ use crate::outbound::send_state::SendState;
 use crate::outbound::send_state::types::{AckReason, PendingAck};
 use nightjar_base::Position;
 use nightjar_mqtt::{Ack, Packet, PacketType, ReasonCode, encode};
+use std::collections::VecDeque;
 
 /// The position of an acknowledgement that also waits for a barrier: one that is never reached.
 pub(crate) fn before_barrier(position: Position) -> Position {
     Position(position.0 | 1 << 63)
 }
 
+/// Acknowledgements that wait, each with the position that has to be durable first.
+#[derive(Default)]
+pub(super) struct PendingAcks {
+    queue: VecDeque<(Position, PendingAck)>,
+    /// How many of them are a PUBACK.
+    pubacks: usize,
+}
+
+impl PendingAcks {
+    fn push(&mut self, position: Position, pending: PendingAck) {
+        self.pubacks += usize::from(matches!(pending, PendingAck::Ack { kind: PacketType::PubAck, .. }));
+        self.queue.push_back((position, pending));
+    }
+
+    /// Takes the first one, if it has waited for `applied` or less.
+    fn pop(&mut self, applied: Position) -> Option<PendingAck> {
+        self.queue.front().filter(|(position, _)| *position <= applied)?;
+        let (_, pending) = self.queue.pop_front()?;
+        self.pubacks -= usize::from(matches!(pending, PendingAck::Ack { kind: PacketType::PubAck, .. }));
+        Some(pending)
+    }
+}
+
 impl SendState {
     /// Queues an acknowledgement until `position` is durable, behind those before it: acknowledgements keep the order
     /// of the messages [MQTT-4.6.0-2], [MQTT-4.6.0-3]. `None`: send it as soon as those before it are sent.
     pub(crate) fn queue_ack(&mut self, position: Option<Position>, pending: PendingAck) {
-        let position = match (position, self.pending.back()) {
-            (Some(position), _) => position,
-            (None, Some((last, _))) => *last,
-            (None, None) => return self.send_pending(&pending),
-        };
-        if matches!(pending, PendingAck::Ack { kind: PacketType::PubAck, .. }) {
-            self.pending_pubacks += 1;
+        match position.or_else(|| self.pending.as_ref()?.queue.back().map(|(last, _)| *last)) {
+            Some(position) => self.pending.get_or_insert_default().push(position, pending),
+            None => self.send_pending(&pending),
         }
-        self.pending.push_back((position, pending));
     }
 
     /// Drops the waiting acknowledgements, since they will never be true.
     pub(crate) fn drop_acks(&mut self) {
-        self.pending.clear();
-        self.pending_pubacks = 0;
+        self.pending = None;
     }
 
     /// Whether anything waits to be acknowledged.
     pub(crate) fn has_pending(&self) -> bool {
-        !self.pending.is_empty()
+        self.pending.as_ref().is_some_and(|pending| !pending.queue.is_empty())
     }
 
     /// Releases what waited for the barrier at `position`: from now on it waits for the position alone.
     pub(crate) fn pass_barrier(&mut self, position: Position) {
-        let held = before_barrier(position);
-        self.pending.iter_mut().filter(|(at, _)| *at == held).for_each(|(at, _)| *at = position);
+        let (held, all) = (before_barrier(position), self.pending.iter_mut().flat_map(|pending| &mut pending.queue));
+        all.filter(|(at, _)| *at == held).for_each(|(at, _)| *at = position);
     }
 
     /// QoS 1 messages of the client that are not acknowledged yet.
     pub(crate) fn pending_pubacks(&self) -> usize {
-        self.pending_pubacks as usize
+        self.pending.as_ref().map_or(0, |pending| pending.pubacks)
     }
 
     /// Appends the acknowledgements that waited for `applied` or less; returns whether there were any.
     pub(crate) fn release_acks(&mut self, applied: Position) -> bool {
         let mut any = false;
-        while self.pending.front().is_some_and(|(position, _)| *position <= applied) {
-            let Some((_, pending)) = self.pending.pop_front() else { break };
-            if matches!(pending, PendingAck::Ack { kind: PacketType::PubAck, .. }) {
-                self.pending_pubacks -= 1;
-            }
+        while let Some(pending) = self.pending.as_mut().and_then(|pending| pending.pop(applied)) {
             self.send_pending(&pending);
             any = true;
         }

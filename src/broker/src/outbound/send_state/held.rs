@@ -110,7 +110,7 @@ impl SendState {
 
     /// Whether the member has to acknowledge a large message before it gets more, since memory is short.
     pub(super) fn holds_too_much(&self) -> bool {
-        self.membership.as_ref().is_some_and(|of| of.in_flight.exceeds(self.limits.memory / MEMORY_SHARE))
+        self.membership.as_ref().is_some_and(|of| of.in_flight.exceeds(self.limits.memory_mark / MEMORY_SHARE))
     }
 
     /// Notes if the member is too slow for a message that waits, which [`Self::take_slow_mark`] then tells.

@@ -14,16 +14,18 @@ pub(crate) use crate::outbound::send_state::acks::before_barrier;
 pub(crate) use crate::outbound::send_state::held::{HeldMessage, HeldOutcome, LeftMessage};
 pub(crate) use crate::outbound::send_state::send_stats::SendStats;
 pub(crate) use crate::outbound::send_state::types::{
-    AckReason, DeliveryOptions, OfferResult, PendingAck, Readiness, SendLimits, SharedInFlight,
+    AckReason, DeliveryOptions, OfferResult, PendingAck, Readiness, SharedInFlight,
 };
 pub(crate) use receivable::MutedFilters;
 
 use crate::drop_reason::DropReason;
+use crate::limits::Limits;
 use crate::message::MessageView;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::drops::Drops;
 use crate::outbound::outbox::{MIN_REFERENCED, MIN_REFERENCED_WHILE_BLOCKED, Outbox};
 use crate::outbound::replays::Replays;
+use crate::outbound::send_state::acks::PendingAcks;
 use crate::outbound::send_state::held::Membership;
 use crate::outbound::send_state::live_retained::LiveRetained;
 use crate::outbound::send_state::queue_entries::Blocked;
@@ -42,8 +44,9 @@ use nightjar_mqtt::{
 use nightjar_platform::clock;
 use nightjar_policy::Rights;
 use nightjar_store::Store;
-use std::collections::{HashSet, VecDeque};
+use std::collections::HashSet;
 use std::sync::{Arc, Weak};
+use tokio::sync::Semaphore;
 
 /// Everything about sending to one client, behind the lock of its [`ClientHandle`].
 ///
@@ -57,12 +60,19 @@ pub(crate) struct SendState {
     /// The connection is over: nothing more is appended.
     pub(crate) closed: bool,
     pub(crate) close: Option<CloseReason>,
+    /// Its task has cleaned up.
+    pub(super) is_gone: bool,
+    /// For those who wait for that, which is seldom: it has no permits, and is closed then.
+    pub(super) gone_signal: Option<Arc<Semaphore>>,
     /// Whether an acknowledgement may say in words why a message was refused [MQTT-3.1.2-29].
     pub(crate) explains_refusals: bool,
     pub(crate) out: Outbound,
     /// Most clients allow none.
     aliases: Option<Box<Aliases>>,
-    limits: SendLimits,
+    /// Those that were in force at CONNECT.
+    limits: Arc<Limits>,
+    /// The client's Maximum Packet Size [MQTT-3.1.2-24].
+    max_packet: usize,
     /// What the client may receive; `None` for everything.
     rights: Option<Box<Receivable>>,
     /// Everything before this in the session's queue was certainly sent before. It is sent again even if it has
@@ -70,8 +80,8 @@ pub(crate) struct SendState {
     pub(crate) certainly_sent: u64,
     /// Everything before this was in flight when the last connection ended, as the store knows it.
     pub(crate) in_flight_before: u64,
-    pending: VecDeque<(Position, PendingAck)>,
-    pending_pubacks: u32,
+    /// Most clients never wait for the store.
+    pending: Option<Box<PendingAcks>>,
     /// The persistent session whose queue this connection reads; a transient one has `waiting` instead.
     pub(crate) session: Option<(ShardId, SessionId)>,
     /// The queue of a transient session; idle and persistent ones have none.
@@ -107,7 +117,7 @@ impl SendState {
         version: Version,
         out: Outbound,
         aliases: Option<Aliases>,
-        limits: SendLimits,
+        (limits, max_packet): (Arc<Limits>, usize),
         session: Option<(ShardId, SessionId)>,
     ) -> Self {
         Self {
@@ -117,15 +127,17 @@ impl SendState {
             socket: SocketState::Ready,
             closed: false,
             close: None,
+            is_gone: false,
+            gone_signal: None,
             explains_refusals: false,
             out,
             aliases: aliases.map(Box::new),
             limits,
+            max_packet,
             rights: None,
             certainly_sent: 0,
             in_flight_before: 0,
-            pending: VecDeque::new(),
-            pending_pubacks: 0,
+            pending: None,
             session,
             waiting: None,
             lagging: false,
@@ -381,7 +393,7 @@ impl SendState {
     /// Whether the packet is within the client's Maximum Packet Size [MQTT-3.1.2-24]; a larger one is never sent
     /// [MQTT-3.1.2-25].
     pub(crate) fn takes_message(&self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> bool {
-        if self.limits.packet == usize::MAX {
+        if self.max_packet == usize::MAX {
             return true;
         }
         let delivery = Delivery {
@@ -392,7 +404,7 @@ impl SendState {
             identifiers: options.identifiers,
             alias: None,
         };
-        publish_size(self.version, parts, &delivery) <= self.limits.packet
+        publish_size(self.version, parts, &delivery) <= self.max_packet
     }
 
     /// The same; a message that is too large is counted as dropped.
@@ -406,7 +418,7 @@ impl SendState {
 
     /// The alias for the topic. A new one makes the packet larger: not where that could be too large.
     fn alias(&mut self, parts: &PublishParts<'_>, options: &DeliveryOptions<'_>) -> Option<(u16, bool)> {
-        let limit = self.limits.packet;
+        let limit = self.max_packet;
         let aliases = self.aliases.as_mut()?;
         let most =
             parts.topic.len() + parts.properties.len() + parts.payload.len() + 5 * options.identifiers.len() + 32;
@@ -473,7 +485,7 @@ impl SendState {
 
     /// Whether the client takes a packet of `size` bytes [MQTT-3.1.2-24].
     pub(crate) fn takes(&self, size: usize) -> bool {
-        size <= self.limits.packet
+        size <= self.max_packet
     }
 
     /// Appends a whole packet.

@@ -30,7 +30,7 @@ impl SendState {
             window: in_flight + self.out.room(),
             outbox_bytes: self.outbox.len(),
             unacknowledged: self.pending_pubacks(),
-            maximum_packet: Some(self.limits.packet).filter(|size| *size != usize::MAX),
+            maximum_packet: Some(self.max_packet).filter(|size| *size != usize::MAX),
         }
     }
 }

@@ -68,12 +68,12 @@ impl SendState {
         }
         // What has left since does not count any more.
         lag.burst.set((self.outbox.backlog() + bytes).saturating_sub(self.limits.outbox_high));
-        Burst::all() > self.limits.memory / MEMORY_SHARE
+        Burst::all() > self.limits.memory_mark / MEMORY_SHARE
     }
 
     /// The memory of what waits for the client. None if that is about to be freed, or the client is a bridge of our own.
     pub(crate) fn held_memory(&self) -> HeldMemory {
-        if self.is_over() || self.close.is_some() || self.limits.memory == u64::MAX {
+        if self.is_over() || self.close.is_some() || self.limits.memory_mark == u64::MAX {
             return HeldMemory::default();
         }
         HeldMemory { outbox: self.outbox.memory(), queue: self.waiting.as_ref().map_or(0, |queue| queue.memory()) }

@@ -2,23 +2,7 @@
 
 use crate::limits::reached::LimitReached;
 use nightjar_mqtt::{Message, PacketType, QoS, ReasonCode};
-use nightjar_shard::QueueLimits;
 use std::sync::Arc;
-
-/// The limits of sending to one client.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct SendLimits {
-    /// The client's Maximum Packet Size [MQTT-3.1.2-24].
-    pub(crate) packet: usize,
-    /// Above it nothing is added but acknowledgements and, for a while, QoS 0.
-    pub(crate) outbox_high: usize,
-    /// Above it the connection is closed.
-    pub(crate) outbox_max: usize,
-    /// The bytes of memory that the node may use.
-    pub(crate) memory: u64,
-    /// Bounds of a transient session's queue.
-    pub(crate) waiting: QueueLimits,
-}
 
 /// The reason code of an acknowledgement, and the limit behind it if one has refused the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
