@@ -1,8 +1,9 @@
 //! A service with a limit on its memory, which the kernel enforces: what it has accepted under that limit it can open under it.
 
 use crate::support::burst::{absent_subscriber, absent_subscribers, publish_all};
-use crate::support::service::{MemoryLimit, peak_mib};
+use crate::support::service::{MemoryLimit, peak_mib, wait_until_idle};
 use crate::support::{Broker, Client, Connect, Packet, Publish, Read, Will, prop, secs, wait_until};
+use rustix::process::{Pid, Signal, kill_process};
 
 const LIMIT_MIB: u64 = 160;
 const SETTINGS: &[&str] = &["store.shards=1", "store.segment_size=64MiB"];
@@ -206,23 +207,26 @@ fn a_small_message_for_sessions_with_long_queues_needs_little_memory() {
 
 #[test]
 fn messages_that_expire_together_take_no_more_memory_then() {
-    let limit = MemoryLimit::new("expiring", LIMIT_MIB);
-    let broker = limit.start(SETTINGS);
-    absent_subscribers(&broker, 500, |_| "all".to_owned());
+    let limit = MemoryLimit::new("expiring", 1024);
+    let broker = limit.start(&["store.shards=1", "store.checkpoint_interval=1h"]);
+    absent_subscribers(&broker, 250, |_| "all".to_owned());
     let message = |_| Publish::new("all", "on").prop(prop::message_expiry(20));
-    let begun = std::time::Instant::now();
-    assert_eq!(publish_all(&mut broker.v5("p"), (0..1_000).map(message)), 0);
-    let mut filled = peak_mib(&broker);
+    assert_eq!(publish_all(&mut broker.v5("p"), (0..5_000).map(message)), 0);
+    // What the checkpoint takes is no cost of expiring.
+    wait_until_idle(&broker);
+    let filled = peak_mib(&broker);
+    // While it does not run, all become due, however long it took to publish them.
+    let signal = |signal| kill_process(Pid::from_raw(broker.pid() as i32).unwrap(), signal).unwrap();
+    signal(Signal::STOP);
+    std::thread::sleep(secs(21));
+    signal(Signal::CONT);
     let mut watcher = broker.v5("watcher");
     watcher.subscribe("$SYS/broker/publish/messages/dropped", 0);
-    wait_until("all have expired", secs(120), || {
-        // What the checkpoint takes before the first one expires is no cost of expiring.
-        let peak = peak_mib(&broker);
-        if begun.elapsed() < secs(19) {
-            filled = peak;
-        }
-        matches!(watcher.read_packet(secs(1)), Read::Packet(Packet::Publish(count)) if count.text() == "500000")
-    });
+    wait_until(
+        "all have expired",
+        secs(120),
+        || matches!(watcher.read_packet(secs(1)), Read::Packet(Packet::Publish(count)) if count.text() == "1250000"),
+    );
     println!("{filled} MiB before they expire, {} after", peak_mib(&broker));
     assert!(peak_mib(&broker) < filled + 12, "{filled} MiB, then {}", peak_mib(&broker));
 }
