@@ -194,9 +194,9 @@ impl EffectHandler for EffectApplier {
                     let group = groups::on_take_result(&self.broker, shard, &taken, &mut self.done);
                     self.hand_out(group);
                 }
-                Effect::Returned { share, first } => {
+                Effect::Returned { share, sequence } => {
                     let group = self.broker.groups.get(&share);
-                    group.iter().for_each(|group| group.note_returned(first));
+                    group.iter().for_each(|group| group.note_returned(sequence));
                     self.hand_out(group);
                 }
                 Effect::Ended { client_id, .. } if client_id.starts_with('\0') => {

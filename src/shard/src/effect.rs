@@ -44,8 +44,8 @@ pub enum Effect {
     Returned {
         /// `$share/group/filter`.
         share: Arc<str>,
-        /// Its sequence.
-        first: u64,
+        /// Its place in the queue.
+        sequence: u64,
     },
     /// PUBREC is durable: PUBREL may be sent.
     PubrecReceived {

@@ -14,7 +14,6 @@ use crate::frozen_tail::FrozenTail;
 use crate::keys;
 use crate::large_messages::{LONG_MESSAGE, LargeMessages, MAX_COPIED, THRESHOLD, TINY};
 use crate::page::{self, Packed, Packer, PageRef};
-use crate::reserve::bytes_of;
 use crate::rows::RowReader;
 use crate::session::{RetainedCursor, Session};
 use crate::weight::Weight;
@@ -194,7 +193,7 @@ impl Freezer {
         while self.work < until
             && let Some(entry) = tail.pop()
         {
-            let weight = Weight::of(bytes_of(&entry.message, entry.identifiers.as_deref().map_or(0, <[u32]>::len)));
+            let weight = Weight::of_entry(&entry.message, entry.identifiers.as_deref().unwrap_or_default());
             let large_message = self.name_of(&entry.message);
             pages.extend(packer.add(&entry, weight, large_message).map(|page| self.write_page(id, page)));
             self.packed_bytes += weight.bytes();

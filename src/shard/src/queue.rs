@@ -514,7 +514,7 @@ impl Queue {
         passed
     }
 
-    /// Gives the entries in memory before `end` to a freeze, which packs them into pages. Takes no time for each of them.
+    /// Gives the entries in memory before `end` to a freeze, which packs them into pages. Only stragglers move singly.
     pub(crate) fn freeze_tail(&mut self, end: u64) -> FrozenTail {
         let stragglers = self.stragglers.iter_mut().filter_map(|(&at, straggler)| Some((at, straggler.entry.take()?)));
         let stragglers = stragglers.collect();

@@ -12,7 +12,6 @@ use crate::freezer::Freezer;
 use crate::op::{GroupTarget, NEVER, PublishDetails, QueueLimits, Target};
 use crate::publication_dedup::PublicationKind;
 use crate::queue::{Queue, Released};
-use crate::reserve::bytes_of;
 use crate::session::{Rows, Session};
 use crate::shard::{Shard, Totals};
 use crate::weight::Weight;
@@ -68,7 +67,7 @@ impl Shard {
     pub(crate) fn enqueue_one(&mut self, message: &Arc<Message>, target: Target, effects: &mut Vec<Effect>) {
         let Target { session: id, qos, retain, identifiers, share } = target;
         let Some((session, freezer)) = self.sessions.get_unwritten(&id) else { return };
-        let weight = Weight::of(bytes_of(message, identifiers.len()));
+        let weight = Weight::of_entry(message, &identifiers);
         if !make_room(session, freezer, weight, &mut self.totals, effects) {
             return;
         }
@@ -97,7 +96,7 @@ impl Shard {
             session.rows.session_row_dirty = true;
             mark_dirty(&mut self.dirty_sessions, session);
         }
-        let weight = Weight::of(bytes_of(message, 0));
+        let weight = Weight::of_entry(message, &[]);
         if holder.is_none() && !make_room(session, freezer, weight, &mut self.totals, effects) {
             return;
         }
@@ -280,7 +279,7 @@ impl Shard {
         }
         let Some(session) = self.sessions.get_mut(&queue).filter(|_| !returned.is_empty()) else { return };
         let share = share_of(session);
-        effects.extend(returned.into_iter().map(|first| Effect::Returned { share: Arc::clone(&share), first }));
+        effects.extend(returned.into_iter().map(|sequence| Effect::Returned { share: Arc::clone(&share), sequence }));
         session.rows.queue_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
         if let Some(at) = self.sessions.get(&queue).and_then(|session| session.queue.next_expiry(Wall(0))) {

@@ -1,5 +1,8 @@
 //! The weight of a queue entry, in two bytes.
 
+use crate::reserve::bytes_of;
+use nightjar_mqtt::Message;
+
 /// The bytes of an entry in 16 bits: an 11-bit mantissa and a 5-bit exponent, rounded up; 0 is "no entry".
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Weight(u16);
@@ -18,6 +21,11 @@ impl Weight {
             exponent += 1;
         }
         if exponent > 31 { Self(u16::MAX) } else { Self((exponent as u16) << 11 | mantissa as u16) }
+    }
+
+    /// The weight of a message that is sent with these subscription identifiers.
+    pub(crate) fn of_entry(message: &Message, identifiers: &[u32]) -> Self {
+        Self::of(bytes_of(message, identifiers.len()))
     }
 
     /// In bytes.

@@ -32,7 +32,7 @@ const SEGMENT_BYTES: usize = 8 << 20;
 /// segment as soon as its rows are in one that has ended, synced or not. Only within a chunk it does not, however much it
 /// moves because of it: a few small rows may each have a page of large ones written again.
 const SYNC_BYTES: i64 = SEGMENT_BYTES as i64 / 4;
-/// sled writes a whole page again whenever it splits it, so a run of new rows would be written five times. If they have this
+/// sled writes a whole page again whenever it splits it, so a run of new rows would be written several times. If they have this
 /// size, and are so many, their keys come first, and the values when the pages are split.
 const LARGE_ROW: usize = 2048;
 const LONG_RUN: usize = 8;

@@ -111,7 +111,7 @@ fn new_handle(
 }
 
 /// The CONNACK that accepts the client. Another Nightjar learns by it who this one is.
-fn connack(broker: &Broker, client: &ClientHandle, connect: &Connect, limits: &Arc<Limits>) -> ConnAck {
+fn connack(broker: &Broker, client: &ClientHandle, connect: &Connect, limits: &Limits) -> ConnAck {
     let assigned = connect.client_id.is_empty();
     let mut connack =
         limits.connack(connect, &client.client_id, assigned, client.info.present, limits.keep_alive(connect));

@@ -1,6 +1,6 @@
 //! A shard with its tables, and short words for its ops.
 
-use nightjar_base::{SessionId, ShardId, Wall};
+use nightjar_base::{Change, SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS, SubscriptionOptions};
 use nightjar_shard::{Due, Effect, Entry, NEVER, Op, QueueLimits, STANDALONE, Shard, Subscription, Target, Will};
 use std::collections::BTreeMap;
@@ -13,6 +13,16 @@ pub struct Bench {
     pub shard: Shard,
     pub tables: Rows,
     pub index: u64,
+}
+
+/// Does to `tables` what a checkpoint does.
+pub fn write(tables: &mut Rows, changes: &[Change]) {
+    for change in changes {
+        match &change.value {
+            Some(value) => tables.insert(change.key.clone(), value.clone()),
+            None => tables.remove(&change.key),
+        };
+    }
 }
 
 impl Bench {
@@ -29,12 +39,7 @@ impl Bench {
 
     pub fn checkpoint(&mut self) -> usize {
         let changes = self.shard.freeze(&self.tables).unwrap();
-        for change in changes.iter() {
-            match &change.value {
-                Some(value) => self.tables.insert(change.key.clone(), value.clone()),
-                None => self.tables.remove(&change.key),
-            };
-        }
+        write(&mut self.tables, &changes);
         self.shard.thaw();
         changes.len()
     }

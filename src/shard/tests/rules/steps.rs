@@ -1,6 +1,6 @@
 //! No step of a freeze takes long, whatever is large: everything durable waits for it.
 
-use crate::bench::{Attach, Bench, Rows, enqueue_to, retain, subscribe};
+use crate::bench::{Attach, Bench, Rows, enqueue_to, retain, subscribe, write};
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_shard::{Op, PublicationId, RetainedDelivery, Shard};
@@ -33,12 +33,7 @@ fn finish_freeze(bench: &mut Bench, mut meanwhile: impl FnMut(&mut Bench)) -> (R
         meanwhile(bench);
     };
     let mut tables = bench.tables.clone();
-    for row in rows.to_changes() {
-        match row.value {
-            Some(value) => tables.insert(row.key, value),
-            None => tables.remove(&row.key),
-        };
-    }
+    write(&mut tables, &rows.to_changes());
     (tables, steps)
 }
 
