@@ -26,7 +26,7 @@ growth:
 # Measures Nightjar, built as for the packages unless NIGHTJAR_BIN names another, beside the brokers that are installed.
 # ARGS=--help says how to choose rows and brokers.
 bench:
-	$(if $(NIGHTJAR_BIN)$(filter --list --help -h,$(ARGS)),,$(CARGO) build --profile dist $(CARGOFLAGS))
+	$(if $(NIGHTJAR_BIN)$(filter --list --help -h,$(ARGS)),,$(CARGO) build --profile dist --features post-quantum $(CARGOFLAGS))
 	NIGHTJAR_BIN="$(or $(NIGHTJAR_BIN),$(or $(CARGO_TARGET_DIR),target)/dist/nightjar)" \
 		$(CARGO) run --release -p nightjar-bench $(CARGOFLAGS) -- $(ARGS)
 

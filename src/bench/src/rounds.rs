@@ -55,7 +55,7 @@ pub(crate) fn run(row: &'static Row, brokers: &[Broker], options: &Options) -> R
 fn entrants(load: Load, brokers: &[Broker], growth: bool) -> Vec<Entrant<'_>> {
     let first = |name: &str, load| Entrant { name: name.to_owned(), broker: &brokers[0], load };
     if growth {
-        return vec![first(&format!("{}, ten times", brokers[0].name), load.scaled(10.0)), first("once", load)];
+        return vec![first(&format!("{}, ten times", brokers[0].name), load.grown()), first("once", load)];
     }
     let mut all: Vec<_> = brokers.iter().map(|broker| Entrant { name: broker.name.clone(), broker, load }).collect();
     if let Load::Cluster(traffic) = load

@@ -45,7 +45,7 @@ static ROWS: &[Row] = &[
     row("full", "fan-in", clean(Shape::FanIn, 100, 1, 64, InFlight(10))).goal(0.4, &[FLASHMQ]),
     row("full", "shared", clean(Shape::Shared { members: 10 }, 10, 1, 64, InFlight(50))).goal(0.4, &[FLASHMQ]),
 
-    row("sessions", "sessions-qos1", Load::Traffic(persistent(20, 1, 256, InFlight(50)))),
+    row("sessions", "sessions-qos1", Load::Traffic(persistent(20, 1, 256, InFlight(50)))).goal(1.0, &[FLASHMQ]),
     row("sessions", "sessions-qos2", Load::Traffic(persistent(20, 2, 256, InFlight(20)))),
     row("sessions", "away", queues(20, 5_000, Interruption::None)),
     row("sessions", "crash", queues(10, 2_000, Interruption::Kill)),

@@ -90,6 +90,14 @@ impl Load {
         }
     }
 
+    /// With ten times as many. A fixed rate stays, since a higher one would hide their cost: each read would bring more messages.
+    pub(crate) fn grown(self) -> Self {
+        match (self, self.scaled(10.0)) {
+            (Self::Traffic(once), Self::Traffic(grown)) => Self::Traffic(Traffic { pace: once.pace, ..grown }),
+            (_, grown) => grown,
+        }
+    }
+
     pub(crate) fn setup(self) -> Setup {
         match self {
             Self::Cluster(_) => Setup::Cluster,

@@ -170,7 +170,7 @@ fn the_results_say_what_has_changed_them() {
     command.env("NIGHTJAR_NODE__WORKERS", "1").env("NIGHTJAR_ADMIN__TOKEN", "sixteen-characters-or-more");
     let (code, printed) = finish(command);
     assert!(code == 0 && printed.contains("`NIGHTJAR_NODE__WORKERS=1`") && !printed.contains("sixteen"), "{printed}");
-    assert!(printed.contains("80 messages/s; ten times: 10 pairs"), "{printed}");
+    assert!(printed.contains("80 messages/s; ten times: 10 pairs, QoS 1, 64 B, 80 messages/s"), "{printed}");
 }
 
 #[test]
