@@ -333,6 +333,39 @@ fn a_new_job_does_not_overtake_those_that_move_to_the_store() {
     assert_eq!(texts(&mut new), jobs);
 }
 
+/// The publisher remembers a route to the queue in memory for one topic, and draws one to the store for the other.
+#[test]
+fn jobs_keep_their_order_when_a_persistent_member_joins_in_the_middle_of_a_read() {
+    let broker = Broker::start();
+    for round in 0..20 {
+        let group = format!("$share/g/{round}/#");
+        let mut there = broker.v5("there");
+        there.subscribe(&group, 1);
+        let (mut publisher, mut new) = (broker.v5("p"), Connect::v5(&format!("new{round}")).persistent().open(&broker));
+        let job = |number: u16| Publish::new(&format!("{round}/{}", number % 3), number.to_string()).qos(1).id(number);
+        publisher.publish_as(job(1));
+        there.expect_payload("1");
+        let jobs = (2..=20).flat_map(|number| job(number).encode(5));
+        // These make the read long.
+        let mut bytes = Publish::new("f", "").encode(5).repeat(10_000);
+        bytes.extend(jobs);
+        publisher.send(&bytes);
+        // No answer tells that the read has begun.
+        std::thread::sleep(ms(round % 4));
+        new.subscribe(&group, 1);
+        let mut got = [Vec::new(), Vec::new()];
+        wait_until("all jobs have come", secs(30), || {
+            for (member, got) in [&mut there, &mut new].into_iter().zip(&mut got) {
+                while let Read::Packet(Packet::Publish(job)) = member.read_packet(ms(1)) {
+                    got.push(job.text().parse::<u16>().unwrap());
+                }
+            }
+            got.concat().len() == 19
+        });
+        assert!(got.iter().all(|got| got.is_sorted()), "{got:?}");
+    }
+}
+
 #[test]
 fn jobs_that_came_back_to_a_full_queue_in_memory_stay() {
     let broker = Broker::with(&["session.transient_queue_messages=20"]);

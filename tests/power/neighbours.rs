@@ -4,6 +4,7 @@
 
 use crate::support::burst::{absent_subscriber, absent_subscribers, publish_all};
 use crate::support::service::{BadReads, thread_time};
+use crate::support::wire::PUBACK;
 use crate::support::{Broker, Client, Connect, Publish, Read, ms, prop, secs};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -47,6 +48,57 @@ fn what_is_in_memory_does_not_wait_for_a_read_of_the_disk() {
     assert!(!reading.is_finished());
     reads.mend();
     reading.join().unwrap();
+}
+
+/// What is queued is neither in the broker's memory afterwards, nor in sled's cache.
+fn leave_to_the_disk(broker: &mut Broker) {
+    let reader = absent_subscriber(broker, "reader", "old");
+    assert_eq!(publish_all(&mut broker.v5("p"), (0..4_000).map(|_| Publish::new("old", [7; 10_000]))), 0);
+    broker.restart();
+    let mut reader = reader.open(broker);
+    (0..4_000).for_each(|_| drop(reader.expect_publish()));
+}
+
+#[test]
+fn a_members_own_messages_go_first_while_they_are_read() {
+    let (mut broker, reads, _) = with_old_queues(0, 0);
+    let connect = absent_subscriber(&broker, "worker", "own");
+    let mut worker = connect.open(&broker);
+    worker.subscribe("$share/g/jobs", 1);
+    worker.disconnect();
+    assert_eq!(broker.v5("p").publish("own", "own", 1), 0);
+    leave_to_the_disk(&mut broker);
+    reads.hang();
+    let mut worker = connect.open(&broker);
+    reads.wait_until_met();
+    assert_eq!(broker.v5("p").publish("jobs", "job", 1), 0);
+    worker.expect_nothing();
+    reads.mend();
+    worker.expect_payload("own");
+    worker.expect_payload("job");
+}
+
+#[test]
+fn a_job_that_is_read_to_be_sent_again_keeps_its_place_and_its_turn() {
+    let (mut broker, reads, _) = with_old_queues(0, 0);
+    let connect = Connect::v5("worker").persistent().manual().receive_maximum(1);
+    let mut worker = connect.open(&broker);
+    worker.subscribe("$share/g/jobs", 1);
+    assert_eq!(broker.v5("p").publish("jobs", "first", 1), 0);
+    worker.expect_payload("first");
+    worker.disconnect();
+    leave_to_the_disk(&mut broker);
+    reads.hang();
+    let mut worker = connect.open(&broker);
+    reads.wait_until_met();
+    assert_eq!(broker.v5("p").publish("jobs", "second", 1), 0);
+    worker.expect_nothing();
+    reads.mend();
+    let first = worker.expect_publish();
+    assert_eq!((first.text(), first.dup), ("first".into(), true));
+    worker.expect_nothing();
+    worker.ack(PUBACK, first.id);
+    worker.expect_payload("second");
 }
 
 #[test]

@@ -1,10 +1,22 @@
 //! A message on its way to its recipients. It borrows from the read buffer until it must be stored.
 
-use nightjar_base::Wall;
+use nightjar_base::{Position, Wall};
 use nightjar_mqtt::{Message, PublishParts, QoS};
 use nightjar_proposals::Publication;
+use nightjar_shard::QueueLimits;
 use std::cell::OnceCell;
 use std::sync::Arc;
+
+/// Messages of one publisher on their way to the queue of a shared subscription in the store.
+pub(crate) struct QueuedJob {
+    /// `$share/group/filter`.
+    pub(crate) share: Arc<str>,
+    pub(crate) limits: QueueLimits,
+    /// Whether any of them has no member yet.
+    pub(crate) waits: bool,
+    /// Where the last of them was submitted, if it was.
+    pub(crate) submitted: Option<Position>,
+}
 
 /// One application message. An `Arc` of it is made only when it must be stored.
 pub(crate) struct MessageView<'a> {
@@ -15,8 +27,8 @@ pub(crate) struct MessageView<'a> {
     pub(crate) retain: bool,
     /// Identifies the publication if it may be published again through another node. Shards use it to drop duplicates.
     pub(crate) publication: Option<Publication>,
-    /// Shared subscriptions in whose queues older messages of the publisher wait, which is not applied yet.
-    pub(crate) queued_jobs: &'a [Arc<str>],
+    /// Where older messages of the publisher are on their way to, in the order of the names.
+    pub(crate) queued_jobs: &'a [QueuedJob],
     /// Full queues are skipped, and all others get the message: there is no publisher that could be told.
     pub(crate) skip_full_queues: bool,
     /// It was published before the retained message of its topic, and does not replace it.
@@ -97,5 +109,10 @@ impl<'a> MessageView<'a> {
     #[inline]
     pub(crate) fn parts(&self) -> PublishParts<'a> {
         PublishParts { topic: self.topic, properties: self.properties, payload: self.payload, expiry: self.expiry }
+    }
+
+    /// The older messages of its publisher that are on their way to the queue of `share`.
+    pub(crate) fn queued_job(&self, share: &Arc<str>) -> Option<&'a QueuedJob> {
+        self.queued_jobs.binary_search_by(|job| job.share.cmp(share)).ok().map(|at| &self.queued_jobs[at])
     }
 }

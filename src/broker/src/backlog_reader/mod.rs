@@ -82,7 +82,7 @@ fn step(broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) -> Option<Lane>
     }
     if let Some(left) = state.next_left() {
         drop(state);
-        return (!send_left_again(broker, client, left, lane)).then_some(Lane::Disk);
+        return (!send_left_again(broker, client, &left, lane)).then_some(Lane::Disk);
     }
     if let Some(session) = state.session.filter(|_| state.lagging && state.may_read_queue()) {
         let (from, most) = begin(&mut state);

@@ -108,7 +108,7 @@ pub(crate) struct Connection {
     yield_next: bool,
     /// It has yielded to other connections since its last read.
     yielded: bool,
-    /// The connection is about to end: packets that are held back are handled at once.
+    /// The connection is about to end: packets that are held back are handled at once, and open no window.
     ending: bool,
     /// There is no room for its last messages.
     is_shedding: bool,
@@ -261,7 +261,8 @@ impl Connection {
                 self.queued_jobs.submitted(position);
             }
         }
-        if std::mem::take(&mut results.window_opened) {
+        // Nothing more is sent to a client that leaves: a job of QoS 2 could go to no other member then.
+        if std::mem::take(&mut results.window_opened) && !self.ending {
             self.window_opened();
         }
     }

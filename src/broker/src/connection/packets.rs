@@ -285,8 +285,6 @@ impl Connection {
         }
         let now = results.now;
         let before = results.ops.len();
-        self.queued_jobs.forget(|| broker.store.applied());
-        let mut queued_jobs = Vec::new();
         let is_outdated = matches!(verdict, LoopVerdict::Outdated(_));
         let outcome = {
             let properties = match verdict {
@@ -301,17 +299,12 @@ impl Connection {
             if let Some(publication) = self.publication(publish, arrival, &source) {
                 source.publication = Some(publication);
             }
-            source.queued_jobs = self.queued_jobs.shares();
+            source.queued_jobs = self.queued_jobs.all();
             let admitted = if self.is_bridge_connection {
                 admission::admit_bridged(broker, &mut source, route)
             } else {
                 admission::admit(broker, &source, route)
             };
-            if let Ok(admitted) = &admitted
-                && !admitted.groups.is_empty()
-            {
-                queued_jobs.extend(admitted.queued_groups().cloned());
-            }
             match admitted {
                 Err(limit) => Outcome::Refused(limit),
                 Ok(admitted) if publish.retain && !is_outdated => match admission::admit_retained(broker, &source) {
@@ -332,9 +325,7 @@ impl Connection {
         if outcome == Outcome::NoSubscribers {
             stats::add(|s| &s.unmatched, 1);
         }
-        if !queued_jobs.is_empty() {
-            self.queued_jobs.note(queued_jobs);
-        }
+        results.ops.iter().skip(before).for_each(|(_, op)| self.queued_jobs.note(op));
         self.store_backpressure |= results.ops.len() > before || route.remote_routes.is_some();
         Ok(match outcome {
             Outcome::NoSubscribers if publish.retain => ReasonCode::Success.into(),

@@ -1,51 +1,59 @@
 //! Keeps what one publisher sends to a shared subscription in its order.
 //!
-//! A message that finds no member with room waits in the group's queue, which nobody knows before that is applied. Until
-//! then all that follow go to the queue as well, even if a member has room again.
+//! Nobody knows of a message for a group's queue in the store before that is applied. Until then all that follow go through
+//! the store as well, even if their route says that the queue is in memory; and if it waits there they do too, even if a
+//! member has room again.
 
+use crate::message::QueuedJob;
 use nightjar_base::Position;
+use nightjar_mqtt::QoS;
+use nightjar_shard::{GroupTarget, Op};
 use std::sync::Arc;
 
-/// The shared subscriptions in whose queues messages of one connection wait, as far as that is not applied yet. Most
-/// clients have none.
+/// The queues of shared subscriptions to which messages of one connection are on their way.
 #[derive(Default)]
-pub(crate) struct QueuedJobs(Option<Box<Queued>>);
-
-#[derive(Default)]
-struct Queued {
-    shares: Vec<Arc<str>>,
-    /// Where the last of them was submitted, if it was.
-    submitted: Option<Position>,
-}
+#[allow(clippy::box_collection, reason = "most clients have none")]
+pub(crate) struct QueuedJobs(Option<Box<Vec<QueuedJob>>>);
 
 impl QueuedJobs {
-    /// `$share/group/filter` of each.
-    pub(super) fn shares(&self) -> &[Arc<str>] {
-        self.0.as_ref().map_or(&[], |queued| &queued.shares)
+    /// In the order of their names.
+    pub(super) fn all(&self) -> &[QueuedJob] {
+        self.0.as_ref().map_or(&[], |jobs| jobs)
     }
 
     /// Everything up to `applied` is known.
     #[inline]
     pub(super) fn forget(&mut self, applied: impl FnOnce() -> Position) {
-        if self.0.as_ref().is_some_and(|queued| queued.submitted.is_some_and(|at| at <= applied())) {
-            self.0 = None;
+        let Some(jobs) = &mut self.0 else { return };
+        let applied = applied();
+        jobs.retain(|job| job.submitted.is_none_or(|at| at > applied));
+        self.0.take_if(|jobs| jobs.is_empty());
+    }
+
+    /// An operation is about to be submitted.
+    #[inline]
+    pub(super) fn note(&mut self, op: &Op) {
+        if let Op::Publish { details, .. } = op {
+            details.groups.iter().filter(|group| group.qos > QoS::AtMostOnce).for_each(|group| self.add(group));
         }
     }
 
-    /// Messages are about to be submitted for the queues of `shares`.
-    pub(super) fn note(&mut self, shares: Vec<Arc<str>>) {
-        let queued = self.0.get_or_insert_default();
-        queued.submitted = None;
-        queued.shares.extend(shares);
-        queued.shares.sort_unstable();
-        queued.shares.dedup();
+    fn add(&mut self, GroupTarget { share, limits, holder, .. }: &GroupTarget) {
+        let (jobs, limits, waits) = (self.0.get_or_insert_default(), *limits, holder.is_none());
+        match jobs.binary_search_by(|job| job.share.cmp(share)) {
+            Ok(at) => {
+                let job = &mut jobs[at];
+                (job.limits, job.waits, job.submitted) = (limits, job.waits || waits, None);
+            }
+            Err(at) => jobs.insert(at, QueuedJob { share: Arc::clone(share), limits, waits, submitted: None }),
+        }
     }
 
     /// All messages so far were submitted at `position` or before.
     #[inline]
     pub(super) fn submitted(&mut self, position: Position) {
-        if let Some(queued) = &mut self.0 {
-            queued.submitted.get_or_insert(position);
+        for job in self.0.iter_mut().flat_map(|jobs| jobs.iter_mut()) {
+            job.submitted.get_or_insert(position);
         }
     }
 }
@@ -53,21 +61,29 @@ impl QueuedJobs {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nightjar_shard::QueueLimits;
+
+    fn target(share: &str) -> GroupTarget {
+        let (qos, limits) = (QoS::AtLeastOnce, QueueLimits::UNLIMITED);
+        GroupTarget { share: share.into(), qos, limits, holder: None, incarnation: 0 }
+    }
+
+    fn left_at(jobs: &mut QueuedJobs, applied: u64) -> Vec<&str> {
+        jobs.forget(|| Position(applied));
+        jobs.all().iter().map(|job| &*job.share).collect()
+    }
 
     #[test]
     fn a_queue_is_remembered_until_its_last_message_is_applied() {
         let mut jobs = QueuedJobs::default();
-        jobs.note(vec!["b".into(), "a".into()]);
-        jobs.forget(|| Position(9));
-        assert_eq!(jobs.shares().len(), 2, "nothing was submitted");
+        ["b", "a"].into_iter().for_each(|share| jobs.add(&target(share)));
+        assert_eq!(left_at(&mut jobs, 9), ["a", "b"], "nothing was submitted");
         jobs.submitted(Position(10));
-        jobs.note(vec!["a".into()]);
-        jobs.forget(|| Position(10));
+        jobs.add(&target("a"));
+        assert_eq!(left_at(&mut jobs, 10), ["a"]);
         jobs.submitted(Position(12));
         jobs.submitted(Position(13));
-        jobs.forget(|| Position(11));
-        assert_eq!(jobs.shares().len(), 2);
-        jobs.forget(|| Position(12));
-        assert!(jobs.shares().is_empty());
+        assert_eq!(left_at(&mut jobs, 11), ["a"]);
+        assert!(left_at(&mut jobs, 12).is_empty());
     }
 }

@@ -189,7 +189,7 @@ impl Connection {
             return Ok(());
         }
         // Packets after DISCONNECT do not count, and those before it no longer wait.
-        (self.pause, self.ending) = (None, true);
+        self.pause = None;
         self.process_input(&[])
     }
 
@@ -208,7 +208,7 @@ impl Connection {
                 self.partial.extend_from_slice(packet);
             }
             if found.kind == PacketType::Disconnect {
-                results.window_opened = false;
+                self.ending = true;
                 return Ok(true);
             }
             self.liveness.packet(self.broker.clock.tick());
@@ -238,6 +238,7 @@ impl Connection {
 
     fn handle_all(&mut self, results: &mut ReadResults, input: &[u8]) -> (usize, Result<(), DisconnectCause>) {
         self.refresh_routes();
+        self.queued_jobs.forget(|| self.broker.store.applied());
         let (version, max_packet) = (self.client.version, self.limits.max_packet);
         let is_resuming = self.broker.cluster.is_resuming();
         let (mut taken, mut packets, mut op_bytes) = (0, 0, 0);
@@ -277,8 +278,7 @@ impl Connection {
                 Err(error) => break Err(DisconnectCause::Decode(error)),
             }
         };
-        // Nothing more is sent to a client that has left: a job of QoS 2 could go to no other member then.
-        results.window_opened &= result.is_ok();
+        self.ending |= result.is_err();
         stats::add(|s| &s.packets_received, packets);
         self.yield_next = packets > PACKETS_PER_PASS;
         (taken, result)

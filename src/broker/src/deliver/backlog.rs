@@ -5,9 +5,10 @@
 use crate::Broker;
 use crate::deliver::held;
 use crate::outbound::client::ClientHandle;
-use crate::outbound::lanes::{Lane, Waiting, request};
-use crate::outbound::send_state::{LeftMessage, OfferResult, SendState, queue_entries};
+use crate::outbound::lanes::{Lane, Waiting, request, request_returned};
+use crate::outbound::send_state::{LeftMessage, OfferResult, Readiness, SendState, queue_entries};
 use nightjar_base::{SessionId, ShardId};
+use nightjar_mqtt::QoS;
 use nightjar_shard::{Entry, Op};
 use std::sync::Arc;
 
@@ -25,7 +26,7 @@ pub(crate) fn read_next_page(broker: &Broker, client: &Arc<ClientHandle>) {
         if let Some(left) = state.next_left() {
             state.reading_backlog = true;
             drop(state);
-            if !send_left_again(broker, client, left, Lane::Memory) {
+            if !send_left_again(broker, client, &left, Lane::Memory) {
                 return client.backlog_reader.push(Lane::Disk, Waiting::Client(Arc::clone(client)));
             }
             continue;
@@ -46,8 +47,7 @@ pub(crate) fn read_next_page(broker: &Broker, client: &Arc<ClientHandle>) {
         };
         let Some((end, next)) = read else {
             let mut state = client.lock();
-            state.lagging = true;
-            state.reading_backlog = false;
+            (state.lagging, state.reading_backlog, state.reads_page) = (true, false, false);
             request(client, &mut state);
             return;
         };
@@ -58,9 +58,17 @@ pub(crate) fn read_next_page(broker: &Broker, client: &Arc<ClientHandle>) {
 /// From here on others only mark the connection as lagging. Returns the sequence to go on from, and for how many
 /// entries there is room.
 pub(crate) fn begin(state: &mut SendState) -> (u64, usize) {
-    state.lagging = false;
-    state.reading_backlog = true;
+    (state.lagging, state.reading_backlog, state.reads_page) = (false, true, true);
     (state.out.next(), state.entries_wanted(PAGE_ENTRIES))
+}
+
+/// What was read is sent. The client's groups may have found it busy meanwhile.
+fn end_reading(broker: &Broker, state: &mut SendState) {
+    (state.reading_backlog, state.reads_page) = (false, false);
+    if state.is_member() && state.readiness_for(QoS::AtLeastOnce) == Readiness::Ready {
+        let waiting = state.groups().iter().filter(|group| group.has_waiting());
+        waiting.for_each(|group| request_returned(&broker.backlog_reader, group));
+    }
 }
 
 /// Sends a page of the queue. `end` is the sequence behind the page, `next` the one behind the queue.
@@ -95,7 +103,7 @@ fn send_page(
         state.out.skip_to(end);
     }
     state.lagging |= !whole || end < next;
-    state.reading_backlog = false;
+    end_reading(broker, &mut state);
     if !state.outbox.is_empty() {
         client.schedule(&mut state);
     }
@@ -107,15 +115,14 @@ fn send_page(
 
 /// Sends a message of a shared subscription again that an earlier connection was sent. Returns false, with `reading_backlog`
 /// still set, if it is on a disk that `lane` must not wait for.
-pub(crate) fn send_left_again(broker: &Broker, client: &Arc<ClientHandle>, left: LeftMessage, lane: Lane) -> bool {
-    let sent = held::send_left(broker, &left, lane != Lane::Memory);
-    let mut state = client.lock();
-    if sent {
-        state.reading_backlog = false;
-    } else {
-        state.return_left(left);
+pub(crate) fn send_left_again(broker: &Broker, client: &Arc<ClientHandle>, left: &LeftMessage, lane: Lane) -> bool {
+    if !held::send_left(broker, left, lane != Lane::Memory) {
+        return false;
     }
-    sent
+    let mut state = client.lock();
+    state.pass_left();
+    end_reading(broker, &mut state);
+    true
 }
 
 /// The same for a page of the queue.
@@ -135,7 +142,8 @@ pub(crate) fn read_page(
     });
     match read {
         None => {
-            client.lock().lagging = true;
+            let mut state = client.lock();
+            (state.lagging, state.reads_page) = (true, false);
             return false;
         }
         Some(Ok((end, next))) => send_page(broker, client, (shard, session), &page, end, next),

@@ -55,6 +55,15 @@ pub(crate) struct GroupOffer {
     pub(crate) by_reference: bool,
 }
 
+/// Who gets a message of a group's queue in the store.
+enum Chosen {
+    /// A local one, in whose window it has a place now.
+    Member(Holder, Arc<ClientHandle>),
+    /// That of another node.
+    Process(IncarnationId),
+    Nobody,
+}
+
 /// The process of another node to which a message for this member would be forwarded.
 pub(crate) fn forwarded_to(member: &Recipient<Arc<Subscriber>>, qos: QoS) -> Option<IncarnationId> {
     member.handle.remote_incarnation().filter(|_| qos.min(member.qos) == QoS::AtMostOnce)
@@ -81,30 +90,40 @@ pub(crate) fn offer(
     remote_members: &[IncarnationId],
     limits: QueueLimits,
 ) -> (GroupTarget, Option<(Arc<ClientHandle>, u16)>) {
-    let mut target =
-        GroupTarget { share: Arc::clone(&group.share), qos: source.qos, limits, holder: None, incarnation: 0 };
+    let target = GroupTarget { share: Arc::clone(&group.share), qos: source.qos, limits, holder: None, incarnation: 0 };
+    let incarnation = match choose(broker, source, group, remote_members) {
+        Chosen::Member(holder, client) => {
+            return (GroupTarget { holder: Some(holder), ..target }, Some((client, holder.packet_id)));
+        }
+        Chosen::Process(incarnation) => incarnation.0,
+        Chosen::Nobody => 0,
+    };
+    // Since its route was drawn, older messages may have gone to the queue in memory.
+    broker.groups.get(&group.share).iter().for_each(|local| move_to_store(broker, local));
+    (GroupTarget { incarnation, ..target }, None)
+}
+
+fn choose(broker: &Broker, source: &MessageView<'_>, group: &GroupMembers, remote_members: &[IncarnationId]) -> Chosen {
     let members = &group.members;
     let start = group.next_member.fetch_add(1, Ordering::Relaxed);
     if let Some(incarnation) = remote_members.get(start % (remote_members.len() + members.len())) {
-        target.incarnation = incarnation.0;
-        return (target, None);
+        return Chosen::Process(*incarnation);
     }
     // Older messages of this publisher are on their way to the queue, so this one goes there too.
-    if source.queued_jobs.binary_search(&group.share).is_ok() {
-        return (target, None);
+    if source.queued_job(&group.share).is_some_and(|job| job.waits) {
+        return Chosen::Nobody;
     }
-    let hold = |number, member: &Member, client: &Arc<ClientHandle>, state: &mut SendState, target| {
+    let hold = |number, member: &Member, client: &Arc<ClientHandle>, state: &mut SendState| {
         let holder = reserve_for(broker, number, member, client.id, state, source.qos);
         state.expect(source.parts().payload.len());
-        (GroupTarget { holder: Some(holder), ..target }, Some((Arc::clone(client), holder.packet_id)))
+        Chosen::Member(holder, Arc::clone(client))
     };
     for asked in 0..members.len().min(MAX_MEMBERS_TRIED) {
         let member = &members[start.wrapping_add(asked) % members.len()];
         let current = member.handle.client();
         let Some(client) = &*current else {
             if let Some(incarnation) = member.handle.remote_incarnation().filter(|_| asked == 0) {
-                target.incarnation = incarnation.0;
-                return (target, None);
+                return Chosen::Process(incarnation);
             }
             continue;
         };
@@ -113,18 +132,12 @@ pub(crate) fn offer(
             && takes_now(&state, member, source)
         {
             pass_turns(group, asked);
-            return hold(number, member, client, &mut state, target);
+            return hold(number, member, client, &mut state);
         }
     }
-    if let Some(local) = broker.groups.get(&group.share)
-        && let Some((member, client)) = idle_member::find(broker, source, &local, group, true)
-    {
-        let mut state = client.lock();
-        if takes_now(&state, member, source) {
-            return hold(local.number, member, &client, &mut state, target);
-        }
-    }
-    (target, None)
+    let Some(local) = broker.groups.get(&group.share) else { return Chosen::Nobody };
+    let hold = |member, client: &_, state: &mut _| hold(local.number, member, client, state);
+    idle_member::find(broker, source, &local, group, true, hold).unwrap_or(Chosen::Nobody)
 }
 
 /// So many members were passed over. Their turns do not all go to the one behind them.
@@ -259,7 +272,7 @@ pub(crate) fn deliver_to_member(
         && let Some(local) = broker.groups.get(&group.share)
     {
         let limits = if origin == Origin::HandedOver { QueueLimits::UNLIMITED } else { broker.limits.load().waiting };
-        if let Some((member, _)) = idle_member::find(broker, source, &local, group, true)
+        if let Some(member) = idle_member::find(broker, source, &local, group, true, |member, _, _| member)
             && offer_to(broker, source, member, &group.share, (by_reference, true), queued) == Readiness::Ready
         {
             return true;

@@ -87,6 +87,10 @@ pub(super) fn hand_over(broker: &Broker, group: &Arc<LocalGroup>) {
         return;
     }
     let (mut kept, now) = (group.memory_queue.lock(), broker.clock.now());
+    if members.is_none() && broker.routes.members_of(&group.share).is_some() {
+        // One has joined meanwhile, and messages may have been accepted for it.
+        return;
+    }
     let messages = take_all(broker, group, &mut kept, now);
     group.note_none(Waiting::Memory);
     if members.is_none() {

@@ -10,14 +10,15 @@ use crate::outbound::send_state::{Readiness, SendState};
 use std::sync::Arc;
 
 /// The next member in turn that can take a message now, and has passed all that waits: the message overtakes none that
-/// this member will get. If it `is_chosen`, the next one has its turn then.
-pub(crate) fn find<'a>(
+/// this member will get. If it `is_chosen`, the next one has its turn then. `found` is called while that still holds.
+pub(crate) fn find<'a, T>(
     broker: &Broker,
     source: &MessageView<'_>,
     group: &LocalGroup,
     members: &'a GroupMembers,
     is_chosen: bool,
-) -> Option<(&'a Member, Arc<ClientHandle>)> {
+    found: impl FnOnce(&'a Member, &Arc<ClientHandle>, &mut SendState) -> T,
+) -> Option<T> {
     let kept = group.memory_queue.lock();
     let mut round = group.round.lock();
     let in_store = round.in_store;
@@ -40,8 +41,7 @@ pub(crate) fn find<'a>(
         let mut state = client.lock();
         if is_ready(&mut round.roster, member, &client, &mut state) && takes_now(&state, member, source) {
             round.roster.advance(client.id, furthest.max(candidate.next), is_chosen);
-            drop(state);
-            return Some((member, client));
+            return Some(found(member, &client, &mut state));
         }
     }
     None

@@ -11,12 +11,13 @@ use crate::limits::reached::LimitReached;
 use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::drops::Drops;
+use crate::outbound::local_group::GroupMembers;
 use crate::routes::route::Route;
 use crate::sys_topics::is_presence;
 use crate::{Broker, groups};
 use nightjar_base::ShardId;
 use nightjar_mqtt::{Message, QoS};
-use nightjar_shard::{GroupTarget, Overflow, QueueKey, QueueOwner};
+use nightjar_shard::{GroupTarget, Overflow, QueueKey, QueueLimits, QueueOwner};
 use nightjar_store::{Durability, Full};
 use std::sync::Arc;
 
@@ -31,11 +32,6 @@ pub(crate) struct Admitted {
 }
 
 impl Admitted {
-    /// The shared subscriptions in whose queues it will wait.
-    pub(crate) fn queued_groups(&self) -> impl Iterator<Item = &Arc<str>> {
-        self.groups.iter().filter(|(_, group)| group.holder.is_none()).map(|(_, group)| &group.share)
-    }
-
     /// Whether places in queues were reserved.
     pub(crate) fn is_reserved(&self) -> bool {
         !self.places.is_empty()
@@ -117,15 +113,25 @@ pub(super) fn find_members(broker: &Broker, source: &MessageView<'_>, route: &Ro
     if source.qos == QoS::AtMostOnce {
         return admitted;
     }
-    for (group, limits) in route.plan().groups.iter().zip(&route.group_queues) {
+    for (group, limits) in groups_of(source, route) {
         if let Some(limits) = limits {
             let remote_members = route.remote_routes.as_ref().map_or(&[][..], |routes| routes.group(&group.share));
-            let (target, member) = groups::offer(broker, source, group, remote_members, *limits);
+            let (target, member) = groups::offer(broker, source, group, remote_members, limits);
             admitted.members.extend(member);
             admitted.groups.push((broker.store.shard_of(&group.share), target));
         }
     }
     admitted
+}
+
+/// The shared subscriptions of a route, each with the room in its queue if the message goes to the store. It does where older
+/// ones of its publisher are on their way there: their route may be older or newer than this one.
+fn groups_of<'a>(
+    source: &'a MessageView<'_>,
+    route: &'a Route,
+) -> impl Iterator<Item = (&'a GroupMembers, Option<QueueLimits>)> {
+    let groups = route.plan().groups.iter().zip(&route.group_queues);
+    groups.map(|(group, limits)| (group, limits.or_else(|| Some(source.queued_job(&group.share)?.limits))))
 }
 
 fn reserve_all(
@@ -137,13 +143,13 @@ fn reserve_all(
     let limits = broker.limits.load();
     let most = limits.total();
     if limits.waiting.policy == Overflow::Refuse {
-        let in_memory = route.plan().groups.iter().zip(&route.group_queues).filter(|(_, queue)| queue.is_none());
+        let in_memory = groups_of(source, route).filter(|(_, queue)| queue.is_none());
         for (group, members) in in_memory.filter_map(|(of, _)| Some((broker.groups.get(&of.share)?, of))) {
             let (now, mut drops) = (broker.clock.now(), Drops::default());
             let room = group.check_room(source, &limits.waiting, now, &mut drops);
             broker.incidents.collect_of_share(&group.share, drops);
             if let Err(quantity) = room
-                && idle_member::find(broker, source, &group, members, false).is_none()
+                && idle_member::find(broker, source, &group, members, false, |_, _, _| ()).is_none()
             {
                 broker.incidents.queue_refused(&group.share, now);
                 return Err(LimitReached::of_transient_queue(quantity));

@@ -166,14 +166,15 @@ impl SendState {
         self.membership.get_or_insert_default().left.push_back(left);
     }
 
-    /// Takes the next message that is sent again, if there is room for it.
-    pub(crate) fn next_left(&mut self) -> Option<LeftMessage> {
-        if self.is_over() || !self.has_room() { None } else { self.membership.as_mut()?.left.pop_front() }
+    /// The next message that is sent again, if there is room for it. It stays the first until [`Self::pass_left`]: it is read
+    /// without this lock, and no newer one may take its turn or its place in the window meanwhile.
+    pub(crate) fn next_left(&self) -> Option<LeftMessage> {
+        if self.is_over() || !self.has_room() { None } else { self.membership.as_ref()?.left.front().cloned() }
     }
 
-    /// Puts the message back that [`Self::next_left`] has returned.
-    pub(crate) fn return_left(&mut self, left: LeftMessage) {
-        self.membership.get_or_insert_default().left.push_front(left);
+    /// That message was sent, or never will be.
+    pub(crate) fn pass_left(&mut self) {
+        self.membership.get_or_insert_default().left.pop_front();
     }
 
     /// All messages of shared subscriptions that the client holds and has not completed.

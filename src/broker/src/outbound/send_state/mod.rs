@@ -92,6 +92,8 @@ pub(crate) struct SendState {
     blocked_by: Option<Blocked>,
     /// A thread is reading the queue for this connection.
     pub(crate) reading_backlog: bool,
+    /// It has a page of the session's queue, or is reading one.
+    pub(crate) reads_page: bool,
     pub(crate) replays: Replays,
     /// The filter of the replay that the backlog reader is working on; `None` once another request has replaced it.
     pub(crate) active_replay: Option<Arc<str>>,
@@ -143,6 +145,7 @@ impl SendState {
             lagging: false,
             blocked_by: None,
             reading_backlog: false,
+            reads_page: false,
             replays: Replays::default(),
             active_replay: None,
             membership: None,
@@ -205,7 +208,7 @@ impl SendState {
     /// Whether messages of QoS 1 or 2 wait for this client.
     #[inline]
     fn has_older(&self) -> bool {
-        self.lagging || self.has_waiting() || self.has_left()
+        self.lagging || self.reads_page || self.has_waiting() || self.has_left()
     }
 
     /// Whether so many answers wait that the client is not read before it reads some.
