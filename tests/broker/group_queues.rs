@@ -4,7 +4,7 @@ use crate::queues::{pour, texts};
 use crate::support::burst::publish_all;
 use crate::support::client::ack_bytes;
 use crate::support::service::wait_until_idle;
-use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL, Packet};
+use crate::support::wire::{self, PUBACK, PUBCOMP, PUBREC, PUBREL, Packet};
 use crate::support::{Broker, Client, Connect, Publish, Read, V311, ms, processor_time, prop, secs, wait_until};
 use std::collections::HashMap;
 use std::time::Instant;
@@ -364,6 +364,21 @@ fn jobs_keep_their_order_when_a_persistent_member_joins_in_the_middle_of_a_read(
         });
         assert!(got.iter().all(|got| got.is_sorted()), "{got:?}");
     }
+}
+
+#[test]
+fn a_queue_that_begins_as_its_last_persistent_member_leaves_has_the_room_of_the_others() {
+    let broker = Broker::with(&["session.transient_queue_messages=5", "session.queue_overflow=refuse"]);
+    let mut busy = Connect::v5("busy").receive_maximum(1).manual().open(&broker);
+    busy.subscribe("$share/g/t/#", 1);
+    let mut leaving = member(&broker, "leaving").manual().receive_maximum(1).open(&broker);
+    let job = |id: u16| Publish::new("t/1", "job").qos(1).id(id).encode(5);
+    let unsubscribe = wire::packet(0xa2, &[&[0, 99, 0][..], &wire::field(b"$share/g/t/#")].concat());
+    leaving.send(&[job(1), unsubscribe].into_iter().chain((2..=30).map(job)).flatten().collect::<Vec<_>>());
+    let at_once = (1..=30).filter(|id| leaving.wait_ack(PUBACK, *id) == 0).count();
+    let later = (0..30).filter(|_| leaving.publish("t/1", "job", 1) == 0).count();
+    // Each member may hold one besides.
+    assert!((5..=7).contains(&(at_once + later)), "{at_once} and {later} are accepted");
 }
 
 #[test]

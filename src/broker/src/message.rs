@@ -3,7 +3,6 @@
 use nightjar_base::{Position, Wall};
 use nightjar_mqtt::{Message, PublishParts, QoS};
 use nightjar_proposals::Publication;
-use nightjar_shard::QueueLimits;
 use std::cell::OnceCell;
 use std::sync::Arc;
 
@@ -11,7 +10,6 @@ use std::sync::Arc;
 pub(crate) struct QueuedJob {
     /// `$share/group/filter`.
     pub(crate) share: Arc<str>,
-    pub(crate) limits: QueueLimits,
     /// Whether any of them has no member yet.
     pub(crate) waits: bool,
     /// Where the last of them was submitted, if it was.

@@ -38,14 +38,11 @@ impl QueuedJobs {
         }
     }
 
-    fn add(&mut self, GroupTarget { share, limits, holder, .. }: &GroupTarget) {
-        let (jobs, limits, waits) = (self.0.get_or_insert_default(), *limits, holder.is_none());
+    fn add(&mut self, GroupTarget { share, holder, .. }: &GroupTarget) {
+        let (jobs, waits) = (self.0.get_or_insert_default(), holder.is_none());
         match jobs.binary_search_by(|job| job.share.cmp(share)) {
-            Ok(at) => {
-                let job = &mut jobs[at];
-                (job.limits, job.waits, job.submitted) = (limits, job.waits || waits, None);
-            }
-            Err(at) => jobs.insert(at, QueuedJob { share: Arc::clone(share), limits, waits, submitted: None }),
+            Ok(at) => (jobs[at].waits, jobs[at].submitted) = (jobs[at].waits || waits, None),
+            Err(at) => jobs.insert(at, QueuedJob { share: Arc::clone(share), waits, submitted: None }),
         }
     }
 

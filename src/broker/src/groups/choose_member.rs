@@ -177,14 +177,14 @@ pub(crate) fn queue_limits(broker: &Broker, share: &str) -> Option<QueueLimits> 
 
 /// The room alone, if all members are known already.
 pub(super) fn queue_limits_with(broker: &Broker, share: &str, members: Option<&GroupMembers>) -> Option<QueueLimits> {
-    if !broker.cluster.has_group_queues() {
-        return None;
-    }
-    let persistent = members.map_or(0, persistent_members);
-    if persistent == 0 && broker.store.lock(broker.store.shard_of(share)).group(share).is_none() {
-        return None;
-    }
-    let limits = broker.limits.load();
+    let has_persistent = members.is_some_and(|of| of.members.iter().any(|member| member.handle.session.is_some()));
+    let has_queue = || broker.store.lock(broker.store.shard_of(share)).group(share).is_some();
+    (broker.cluster.has_group_queues() && (has_persistent || has_queue())).then(|| room_in_store(broker, members))
+}
+
+/// The room in the store that a group with these members has, or will have once its queue is there.
+pub(crate) fn room_in_store(broker: &Broker, members: Option<&GroupMembers>) -> QueueLimits {
+    let (persistent, limits) = (members.map_or(0, persistent_members), broker.limits.load());
     let QueueLimits { messages, bytes, policy } = if persistent > 0 { limits.queue } else { limits.waiting };
     // What was accepted stays, however few members are left.
     let policy = if policy == Overflow::DropOldest && broker.cluster.knows_identifiers() {
@@ -193,7 +193,7 @@ pub(super) fn queue_limits_with(broker: &Broker, share: &str, members: Option<&G
         policy
     };
     let members = persistent.max(1);
-    Some(QueueLimits { messages: messages.saturating_mul(members), bytes: bytes.saturating_mul(members), policy })
+    QueueLimits { messages: messages.saturating_mul(members), bytes: bytes.saturating_mul(members), policy }
 }
 
 /// Delivers to one member of a group without a queue in the store [MQTT-4.8.2-4]: a connected one with room, else

@@ -117,7 +117,7 @@ fn waits_in_store(broker: &Broker, group: &LocalGroup, members: &GroupMembers) -
         has_queue
     };
     if round.set_in_store(in_store) && in_store && !has_persistent {
-        // No subscription has changed, and publishers must know of the queue.
+        // Publishers must know of the queue, which may have come with a snapshot.
         broker.routes.changed();
     }
     in_store

@@ -113,6 +113,10 @@ pub(crate) fn on_queued(
     ops: &mut Vec<(ShardId, Op)>,
 ) -> Option<Arc<LocalGroup>> {
     let GroupEntry { queue, share, entry, holder, incarnation } = queued;
+    if entry.sequence == 1 {
+        // A queue counts from 1, so it begins. No subscription has changed, and publishers must know of it.
+        broker.routes.changed();
+    }
     let own = broker.cluster.incarnation();
     let Some(holder) = holder else {
         let group = broker.groups.get(&share)?;

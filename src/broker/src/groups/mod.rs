@@ -22,7 +22,7 @@ mod members;
 mod resume;
 mod transit;
 
-pub(crate) use choose_member::{deliver, deliver_to_member, offer, queue_limits, redistribute_queue};
+pub(crate) use choose_member::{deliver, deliver_to_member, offer, queue_limits, redistribute_queue, room_in_store};
 pub(crate) use cleanup::{shard_replaced, sweep};
 pub(crate) use hand_out::{hand_out, hand_out_all, hand_out_from_disk, hand_out_returned};
 pub(crate) use hand_over::take_back;

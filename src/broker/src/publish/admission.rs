@@ -113,7 +113,7 @@ pub(super) fn find_members(broker: &Broker, source: &MessageView<'_>, route: &Ro
     if source.qos == QoS::AtMostOnce {
         return admitted;
     }
-    for (group, limits) in groups_of(source, route) {
+    for (group, limits) in groups_of(broker, source, route) {
         if let Some(limits) = limits {
             let remote_members = route.remote_routes.as_ref().map_or(&[][..], |routes| routes.group(&group.share));
             let (target, member) = groups::offer(broker, source, group, remote_members, limits);
@@ -127,11 +127,14 @@ pub(super) fn find_members(broker: &Broker, source: &MessageView<'_>, route: &Ro
 /// The shared subscriptions of a route, each with the room in its queue if the message goes to the store. It does where older
 /// ones of its publisher are on their way there: their route may be older or newer than this one.
 fn groups_of<'a>(
+    broker: &'a Broker,
     source: &'a MessageView<'_>,
     route: &'a Route,
 ) -> impl Iterator<Item = (&'a GroupMembers, Option<QueueLimits>)> {
     let groups = route.plan().groups.iter().zip(&route.group_queues);
-    groups.map(|(group, limits)| (group, limits.or_else(|| Some(source.queued_job(&group.share)?.limits))))
+    let room = |share| groups::room_in_store(broker, broker.routes.members_of(share).as_ref());
+    let follows = move |group: &'a GroupMembers| source.queued_job(&group.share).map(|_| room(&group.share));
+    groups.map(move |(group, limits)| (group, limits.or_else(|| follows(group))))
 }
 
 fn reserve_all(
@@ -143,7 +146,7 @@ fn reserve_all(
     let limits = broker.limits.load();
     let most = limits.total();
     if limits.waiting.policy == Overflow::Refuse {
-        let in_memory = groups_of(source, route).filter(|(_, queue)| queue.is_none());
+        let in_memory = groups_of(broker, source, route).filter(|(_, queue)| queue.is_none());
         for (group, members) in in_memory.filter_map(|(of, _)| Some((broker.groups.get(&of.share)?, of))) {
             let (now, mut drops) = (broker.clock.now(), Drops::default());
             let room = group.check_room(source, &limits.waiting, now, &mut drops);
