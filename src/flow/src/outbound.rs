@@ -207,6 +207,7 @@ impl Outbound {
     }
 
     /// PUBACK has come.
+    #[inline]
     pub fn puback(&mut self, packet_id: u16) -> Acked {
         match self.puback_sent(packet_id) {
             Acked::Unknown if self.adopt(packet_id, QoS::AtLeastOnce) => self.puback_apart(packet_id),
@@ -317,6 +318,7 @@ impl Outbound {
         self.slots.get_mut(usize::try_from(sequence.checked_sub(self.base)?).ok()?)
     }
 
+    #[inline]
     fn push(&mut self, slot: Slot) {
         self.slots.push_back(slot);
         self.dense += 1;

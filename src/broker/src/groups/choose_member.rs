@@ -106,8 +106,8 @@ pub(crate) fn offer(
 fn choose(broker: &Broker, source: &MessageView<'_>, group: &GroupMembers, remote_members: &[IncarnationId]) -> Chosen {
     let members = &group.members;
     let start = group.next_member.fetch_add(1, Ordering::Relaxed);
-    if let Some(incarnation) = remote_members.get(start % (remote_members.len() + members.len())) {
-        return Chosen::Process(*incarnation);
+    if let Some(incarnation) = remote_turn(start, group, remote_members) {
+        return Chosen::Process(incarnation);
     }
     // Older messages of this publisher are on their way to the queue, so this one goes there too.
     if source.queued_job(&group.share).is_some_and(|job| job.waits) {
@@ -138,6 +138,16 @@ fn choose(broker: &Broker, source: &MessageView<'_>, group: &GroupMembers, remot
     let Some(local) = broker.groups.get(&group.share) else { return Chosen::Nobody };
     let hold = |member, client: &_, state: &mut _| hold(local.number, member, client, state);
     idle_member::find(broker, source, &local, group, true, hold).unwrap_or(Chosen::Nobody)
+}
+
+/// The process of another node, if `turn` is that of one.
+#[inline]
+fn remote_turn(turn: usize, group: &GroupMembers, remote_members: &[IncarnationId]) -> Option<IncarnationId> {
+    if remote_members.is_empty() {
+        // A division takes as long as much else that is done for a message.
+        return None;
+    }
+    remote_members.get(turn % (remote_members.len() + group.members.len())).copied()
 }
 
 /// So many members were passed over. Their turns do not all go to the one behind them.
@@ -207,10 +217,9 @@ pub(crate) fn deliver(
     by_reference: bool,
     queued: &mut QueuedDeliveries,
 ) -> bool {
-    let members = &group.members;
     let start = group.next_member.fetch_add(1, Ordering::Relaxed);
-    if let Some(incarnation) = remote_members.get(start % (remote_members.len() + members.len())) {
-        queued.forward_targets.add(*incarnation, Some(&group.share));
+    if let Some(incarnation) = remote_turn(start, group, remote_members) {
+        queued.forward_targets.add(incarnation, Some(&group.share));
         return true;
     }
     let offer = GroupOffer { origin: Origin::Published, start, by_reference };
@@ -330,6 +339,7 @@ fn queue_qos0_for_group(
 }
 
 /// Delivers to a member of a group if it is ready. Returns whether it was. `is_idle`: nothing that waits is for it.
+#[inline]
 fn offer_to(
     broker: &Broker,
     source: &MessageView<'_>,

@@ -46,7 +46,8 @@ impl Admitted {
 pub(crate) fn admit(broker: &Broker, source: &MessageView<'_>, route: &Route) -> Result<Admitted, LimitReached> {
     // Most messages need neither a place nor a member.
     let is_plain = || {
-        route.plan().groups.is_empty()
+        route.group_queues.iter().all(Option::is_none)
+            && source.queued_jobs.is_empty()
             && !route.may_refuse
             && !broker.pressure.disk()
             && !stays_in_memory(broker, source)

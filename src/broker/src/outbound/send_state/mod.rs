@@ -195,6 +195,7 @@ impl SendState {
     }
 
     /// Whether a message of a shared subscription can go here now. One of QoS 0 needs no place in the window.
+    #[inline]
     pub(crate) fn readiness_for(&self, qos: QoS) -> Readiness {
         let has_place = || self.has_room() && !self.has_older() && !self.holds_too_much();
         let is_free = !self.is_slow_member() && (qos == QoS::AtMostOnce || has_place());
