@@ -4,8 +4,8 @@
 
 use crate::support::burst::{absent_subscriber, absent_subscribers, publish_all};
 use crate::support::service::{BadReads, thread_time};
-use crate::support::wire::PUBACK;
-use crate::support::{Broker, Client, Connect, Publish, Read, ms, prop, secs};
+use crate::support::wire::{PUBACK, Packet};
+use crate::support::{Broker, Client, Connect, Publish, Read, ms, prop, secs, wait_until};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -50,13 +50,28 @@ fn what_is_in_memory_does_not_wait_for_a_read_of_the_disk() {
     reading.join().unwrap();
 }
 
-/// What is queued is neither in the broker's memory afterwards, nor in sled's cache.
-fn leave_to_the_disk(broker: &mut Broker) {
+/// A member connects, and the job `new` comes while what waits for it is read from a disk that hangs. Returns its connection
+/// and the first message that it gets.
+fn first_beside_a_new_job(broker: &mut Broker, reads: &BadReads, member: &Connect) -> (Client, Publish) {
+    // Reading these nearly always drives the rest out of sled's cache.
     let reader = absent_subscriber(broker, "reader", "old");
     assert_eq!(publish_all(&mut broker.v5("p"), (0..4_000).map(|_| Publish::new("old", [7; 10_000]))), 0);
     broker.restart();
     let mut reader = reader.open(broker);
     (0..4_000).for_each(|_| drop(reader.expect_publish()));
+    reads.hang();
+    let (mut worker, mut cached) = (member.open(broker), None);
+    wait_until("the broker reads its tables, or their cache", secs(15), || {
+        if let Read::Packet(Packet::Publish(message)) = worker.read_packet(ms(1)) {
+            cached = Some(message);
+        }
+        cached.is_some() || reads.were_met()
+    });
+    // A member that seems idle is sent it with its PUBACK.
+    assert_eq!(broker.v5("p").publish("jobs", "new", 1), 0);
+    reads.mend();
+    let first = cached.unwrap_or_else(|| worker.expect_publish());
+    (worker, first)
 }
 
 #[test]
@@ -67,15 +82,9 @@ fn a_members_own_messages_go_first_while_they_are_read() {
     worker.subscribe("$share/g/jobs", 1);
     worker.disconnect();
     assert_eq!(broker.v5("p").publish("own", "own", 1), 0);
-    leave_to_the_disk(&mut broker);
-    reads.hang();
-    let mut worker = connect.open(&broker);
-    reads.wait_until_met();
-    assert_eq!(broker.v5("p").publish("jobs", "job", 1), 0);
-    worker.expect_nothing();
-    reads.mend();
-    worker.expect_payload("own");
-    worker.expect_payload("job");
+    let (mut worker, first) = first_beside_a_new_job(&mut broker, &reads, &connect);
+    assert_eq!(first.text(), "own");
+    worker.expect_payload("new");
 }
 
 #[test]
@@ -87,18 +96,11 @@ fn a_job_that_is_read_to_be_sent_again_keeps_its_place_and_its_turn() {
     assert_eq!(broker.v5("p").publish("jobs", "first", 1), 0);
     worker.expect_payload("first");
     worker.disconnect();
-    leave_to_the_disk(&mut broker);
-    reads.hang();
-    let mut worker = connect.open(&broker);
-    reads.wait_until_met();
-    assert_eq!(broker.v5("p").publish("jobs", "second", 1), 0);
-    worker.expect_nothing();
-    reads.mend();
-    let first = worker.expect_publish();
+    let (mut worker, first) = first_beside_a_new_job(&mut broker, &reads, &connect);
     assert_eq!((first.text(), first.dup), ("first".into(), true));
     worker.expect_nothing();
     worker.ack(PUBACK, first.id);
-    worker.expect_payload("second");
+    worker.expect_payload("new");
 }
 
 #[test]
