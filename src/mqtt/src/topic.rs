@@ -51,19 +51,15 @@ pub fn validate_filter(filter: &str) -> Result<(), DecodeError> {
     if filter.as_bytes().contains(&0) {
         return Err(DecodeError::topic_filter("U+0000 in a topic filter", "MQTT-4.7.3-2"));
     }
-    let mut ended = false;
-    for level in levels(filter) {
-        if ended {
-            return Err(DecodeError::topic_filter("# is not the last level", "MQTT-4.7.1-1"));
-        }
-        match level {
-            "#" => ended = true,
-            "+" => {}
-            _ if level.contains('#') => {
-                return Err(DecodeError::topic_filter("# does not fill its level", "MQTT-4.7.1-1"));
-            }
-            _ if level.contains('+') => {
-                return Err(DecodeError::topic_filter("+ does not fill its level", "MQTT-4.7.1-2"));
+    let bytes = filter.as_bytes();
+    for (at, wildcard) in bytes.iter().enumerate().filter(|(_, byte)| matches!(byte, b'#' | b'+')) {
+        let next = bytes.get(at + 1);
+        let fills_level = matches!((bytes[..at].last(), next), (None | Some(b'/'), None | Some(b'/')));
+        match (wildcard, fills_level) {
+            (b'#', false) => return Err(DecodeError::topic_filter("# does not fill its level", "MQTT-4.7.1-1")),
+            (_, false) => return Err(DecodeError::topic_filter("+ does not fill its level", "MQTT-4.7.1-2")),
+            (b'#', true) if next.is_some() => {
+                return Err(DecodeError::topic_filter("# is not the last level", "MQTT-4.7.1-1"));
             }
             _ => {}
         }
@@ -153,6 +149,13 @@ pub fn levels(topic: &str) -> std::str::Split<'_, char> {
     topic.split('/')
 }
 
+/// How many [`levels`] there are, without cutting them out.
+#[must_use]
+#[inline]
+pub fn depth(topic: &str) -> usize {
+    1 + topic.bytes().filter(|&byte| byte == b'/').count()
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -232,6 +235,22 @@ mod tests {
             ["$share/g", "$share//t", "$share/g+/t", "$share/#/t", "$share/g/", "$share/", "$share//", "$share/g/a#"]
         {
             assert_eq!(parse_filter(text).unwrap_err().reason, ReasonCode::TopicFilterInvalid, "{text}");
+        }
+    }
+
+    #[test]
+    fn every_short_filter_is_judged_by_its_levels() {
+        let mut filters = vec![String::new()];
+        for _ in 0..6 {
+            filters = filters.iter().flat_map(|start| "é/+#".chars().map(move |end| format!("{start}{end}"))).collect();
+            for filter in &filters {
+                let all: Vec<&str> = levels(filter).collect();
+                let is_right = |(at, level): (usize, &&str)| {
+                    *level == "+" || (*level == "#" && at + 1 == all.len()) || !level.contains(['+', '#'])
+                };
+                assert_eq!(validate_filter(filter).is_ok(), all.iter().enumerate().all(is_right), "{filter}");
+                assert_eq!(depth(filter), all.len(), "{filter}");
+            }
         }
     }
 }

@@ -73,7 +73,17 @@ fn path(filter: &str) -> (impl Iterator<Item = &str>, bool) {
         Some(rest) => rest.strip_suffix('/').map_or((Some(filter), false), |levels| (Some(levels), true)),
         None => (Some(filter), false),
     };
-    (levels.into_iter().flat_map(|levels| levels.split('/')), multi)
+    (split(levels), multi)
+}
+
+/// The levels of `rest`. They are too short for the search of `str::split`, which takes several times as long.
+fn split(mut rest: Option<&str>) -> impl Iterator<Item = &str> {
+    std::iter::from_fn(move || {
+        let text = rest.take()?;
+        let end = text.bytes().position(|byte| byte == b'/').unwrap_or(text.len());
+        rest = text.get(end + 1..);
+        Some(&text[..end])
+    })
 }
 
 impl Trie {
@@ -188,7 +198,7 @@ impl Trie {
         let mut next: SmallVec<[u32; 16]> = SmallVec::new();
         // [MQTT-4.7.2-1]: no filter that begins with a wildcard matches a topic that begins with `$`.
         let mut wildcards = !topic.starts_with('$');
-        for text in topic.split('/') {
+        for text in split(Some(topic)) {
             let mut level = None;
             for &number in &active {
                 let node = &self.nodes[number];

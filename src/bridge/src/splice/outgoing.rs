@@ -117,7 +117,7 @@ impl Splice {
         let remote = &self.remote;
         let fits = publish_size(remote.version, &parts, &delivery) <= remote.max_packet
             && counted_topic(&renamed).len() <= remote.max_topic_length
-            && topic::levels(counted_topic(&renamed)).count() <= remote.max_topic_levels;
+            && topic::depth(counted_topic(&renamed)) <= remote.max_topic_levels;
         if fits {
             if qos > QoS::AtMostOnce && self.identifiers.needs_release(publish.packet_id) && self.uses_qos2() {
                 release(remote.version, publish.packet_id, &mut self.released_ids, out);

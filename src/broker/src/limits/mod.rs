@@ -198,7 +198,7 @@ impl Limits {
 
     /// Whether a topic name or filter is neither too long nor too deep.
     pub(crate) fn takes_topic(&self, topic: &str) -> bool {
-        topic.len() <= self.max_topic_length && topic::levels(topic).count() <= self.max_topic_levels
+        topic.len() <= self.max_topic_length && topic::depth(topic) <= self.max_topic_levels
     }
 
     /// The maximum of all queues together, and of all retained messages.
