@@ -4,7 +4,7 @@ use crate::bootstrap::discovery;
 use crate::failure_detector;
 use crate::member::{Member, RunningCluster};
 use crate::reconcile::node_down;
-use crate::requests::{ClusterRequest, error_code};
+use crate::requests::{ClusterRequest, RaftRpc, error_code};
 use crate::rpc::{BoxFuture, ConnectionClass, Peer, RemoteError, Request, RpcHandler};
 use bytes::{Buf as _, Bytes};
 use nightjar_base::{IncarnationId, NodeId, ShardId};
@@ -49,10 +49,11 @@ impl Member {
         let unknown = || RemoteError::new(RemoteError::NOT_UNDERSTOOD, format!("there is no request {kind}"));
         let (group, request) = (ShardId(group), ClusterRequest::from_number(kind).ok_or_else(unknown)?);
         // A connection has a limited number of requests in hand, and Raft's own must never wait for the others.
-        let answer = self.answer_request(running, &from, request, (group, payload));
-        if matches!(request, ClusterRequest::Raft(_)) {
-            return answer.await;
+        if let ClusterRequest::Raft(rpc) = request {
+            return answer_raft(running, &from, rpc, (group, payload)).await;
         }
+        // Boxed: it takes some kilobytes, which each of Raft's requests would have to allocate.
+        let answer = Box::pin(self.answer_request(running, &from, request, (group, payload)));
         let not_yet = |_| RemoteError::new(error_code::NOT_YET, "this takes longer: ask again");
         task::timeout(MAX_REQUEST_TIME, answer).await.map_err(not_yet)?
     }
@@ -65,12 +66,7 @@ impl Member {
         (group, payload): (ShardId, Bytes),
     ) -> Result<Bytes, RemoteError> {
         match request {
-            ClusterRequest::Raft(rpc) => {
-                if group == running.groups.control().id() {
-                    running.barriers.record_leader_contact(from.node);
-                }
-                running.groups.handle(group, rpc, payload).await
-            }
+            ClusterRequest::Raft(rpc) => answer_raft(running, from, rpc, (group, payload)).await,
             ClusterRequest::Propose => running.replicator.handle_proposal(group, &payload).await,
             ClusterRequest::RenewLease => {
                 self.check_not_removed(from.node)?;
@@ -128,6 +124,18 @@ impl Member {
         }
         Ok(Bytes::new())
     }
+}
+
+async fn answer_raft(
+    running: &RunningCluster,
+    from: &Peer,
+    rpc: RaftRpc,
+    (group, payload): (ShardId, Bytes),
+) -> Result<Bytes, RemoteError> {
+    if group == running.groups.control().id() {
+        running.barriers.record_leader_contact(from.node);
+    }
+    running.groups.handle(group, rpc, payload).await
 }
 
 fn malformed(why: impl Into<String>) -> RemoteError {
