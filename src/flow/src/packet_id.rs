@@ -20,10 +20,34 @@ pub fn sequence_of(id: u16, base: u64) -> Option<u64> {
     base.checked_add(offset)
 }
 
+/// A set of packet identifiers, a bit for each.
+#[derive(Default)]
+pub(crate) struct PacketIds(Vec<u64>);
+
+impl PacketIds {
+    /// Returns whether it is new.
+    pub(crate) fn insert(&mut self, id: u16) -> bool {
+        let (word, bit) = (usize::from(id / 64), 1 << (id % 64));
+        if self.0.len() <= word {
+            self.0.resize(word + 1, 0);
+        }
+        let is_new = self.0[word] & bit == 0;
+        self.0[word] |= bit;
+        is_new
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn a_set_takes_each_identifier_once() {
+        let mut set = PacketIds::default();
+        assert!((1..=u16::MAX).all(|id| set.insert(id) && !set.insert(id)));
+        assert!(!(1..=u16::MAX).any(|id| set.insert(id)));
+    }
 
     #[test]
     fn identifiers_run_from_1_to_65535_and_start_again() {

@@ -3,9 +3,8 @@
 
 use super::apart::{Apart, DISTANCE, Owner, Place};
 use super::{Outbound, Slot};
-use crate::packet_id::{packet_id, sequence_of};
+use crate::packet_id::{PacketIds, packet_id, sequence_of};
 use nightjar_mqtt::QoS;
-use std::collections::BTreeSet;
 
 impl Outbound {
     /// Keeps the packet identifiers of messages that an earlier connection may have been sent, until they are offered: no
@@ -13,7 +12,7 @@ impl Outbound {
     ///
     /// Some were only about to be sent. So of two that would have the same identifier the earlier one has it.
     pub fn keep_sent(&mut self, sequences: impl Iterator<Item = u64>) {
-        let (mut given, base) = (BTreeSet::new(), self.base);
+        let (mut given, base) = (PacketIds::default(), self.base);
         for sequence in sequences.filter(|&sequence| sequence >= base) {
             let packet_id = packet_id(sequence);
             if self.has_place(sequence) || !given.insert(packet_id) || self.is_elsewhere(packet_id) {
