@@ -48,7 +48,13 @@ fn run(options: &Options) -> Result<Report, String> {
         return Ok(report);
     }
     let rows = rows::select(&options.rows)?;
-    let brokers = Broker::select(&options.brokers)?;
+    let mut brokers = Broker::select(&options.brokers)?;
+    if options.growth {
+        if options.brokers.len() > 1 {
+            return Err(format!("--growth compares one broker with itself, and {} are named", options.brokers.len()));
+        }
+        brokers.truncate(1);
+    }
     let in_folder = |error| format!("{}: {error}", options.out.display());
     fs::create_dir_all(&options.out).map_err(in_folder)?;
     eprintln!("brokers: {}", brokers.iter().map(|broker| broker.name.as_str()).collect::<Vec<_>>().join(", "));

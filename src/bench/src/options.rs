@@ -43,7 +43,7 @@ pub(crate) struct Options {
     /// Multiply the clients or topics of each row by this
     #[arg(long, default_value_t = 1.0, value_parser = scale)]
     pub(crate) scale: f64,
-    /// Compare the first broker at ten times the size with itself
+    /// Compare one broker at ten times the size with itself
     #[arg(long)]
     pub(crate) growth: bool,
     /// The folder for the results, and for the brokers' data while they run: its disk is the one that is measured

@@ -37,9 +37,9 @@ static ROWS: &[Row] = &[
     row("full", "pairs-qos1", clean(Shape::Pairs, 20, 1, 16, InFlight(50))).goal(0.25, &[FLASHMQ]),
     // mosquitto disconnects a publisher with more than 20 messages of QoS 2 in flight.
     row("full", "pairs-qos2", clean(Shape::Pairs, 20, 2, 16, InFlight(20))).goal(0.35, &[FLASHMQ]),
-    row("full", "pairs-qos0-1k", clean(Shape::Pairs, 20, 0, 1024, InFlight(50))),
-    row("full", "pairs-qos1-1k", clean(Shape::Pairs, 20, 1, 1024, InFlight(50))),
-    row("full", "pairs-qos2-1k", clean(Shape::Pairs, 20, 2, 1024, InFlight(20))),
+    row("full", "pairs-qos0-1k", clean(Shape::Pairs, 20, 0, 1024, InFlight(50))).goal(0.5, &[FLASHMQ]),
+    row("full", "pairs-qos1-1k", clean(Shape::Pairs, 20, 1, 1024, InFlight(50))).goal(0.5, &[FLASHMQ]),
+    row("full", "pairs-qos2-1k", clean(Shape::Pairs, 20, 2, 1024, InFlight(20))).goal(0.5, &[FLASHMQ]),
     row("full", "fan-out-qos0", clean(Shape::FanOut { subscribers: 1_000 }, 1, 0, 64, InFlight(20))),
     row("full", "fan-out-qos1", clean(Shape::FanOut { subscribers: 1_000 }, 1, 1, 64, InFlight(20))),
     row("full", "fan-in", clean(Shape::FanIn, 100, 1, 64, InFlight(10))).goal(0.4, &[FLASHMQ]),
@@ -64,7 +64,7 @@ static ROWS: &[Row] = &[
     row("fleet", "large", clean(Shape::Pairs, 10, 1, 100_000, InFlight(4))),
 
     row("cluster", "cluster-one-at-a-time", Load::Cluster(persistent(1, 1, 256, InFlight(1)))).goal(3.0, &[ONE_NODE]),
-    row("cluster", "cluster-sessions", Load::Cluster(persistent(10, 1, 256, InFlight(50)))),
+    row("cluster", "cluster-sessions", Load::Cluster(persistent(10, 1, 256, InFlight(50)))).goal(4.0, &[ONE_NODE]),
 ];
 
 const fn row(group: &'static str, name: &'static str, load: Load) -> Row {

@@ -2,8 +2,9 @@
 
 use super::node::POLL;
 use rustix::process::{Pid, Signal, kill_process_group};
+use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
-use std::path::{self, Path, PathBuf};
+use std::path::{self, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, fmt, fs, thread};
@@ -73,7 +74,8 @@ impl Recipe {
             let usual = fact(&script, "program")?;
             Some(chosen_program(usual).unwrap_or_else(|| usual.to_owned()))
         });
-        let program = program.map(|program| find(&program).ok_or_else(|| format!("no program `{program}` was found")));
+        let program = program
+            .map(|program| find(&program).ok_or_else(|| format!("no program `{program}` that may be run was found")));
         // A tab would shift the columns of `runs.tsv`.
         let name = fact(&script, "name").unwrap_or(name).replace(char::is_control, " ");
         Ok(Self { name, program: program.transpose()?, script })
@@ -115,17 +117,24 @@ fn version_in(text: &str) -> Option<&str> {
 
 /// Looks for a program as a shell does, and where Debian puts servers.
 fn find(program: &str) -> Option<PathBuf> {
+    let runs = |path: &PathBuf| path.metadata().is_ok_and(|of| of.is_file() && of.permissions().mode() & 0o111 != 0);
     if program.contains('/') {
-        return path::absolute(program).ok().filter(|path| path.is_file());
+        return path::absolute(program).ok().filter(runs);
     }
     let path = env::var_os("PATH").unwrap_or_default();
     let folders = env::split_paths(&path).chain(["/usr/local/sbin", "/usr/sbin"].map(PathBuf::from));
-    folders.map(|folder| folder.join(program)).find(|path| Path::is_file(path)).and_then(|at| path::absolute(at).ok())
+    folders.map(|folder| folder.join(program)).find(runs).and_then(|at| path::absolute(at).ok())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_file_that_may_not_be_run_is_no_program() {
+        let file = NamedTempFile::new().expect("a temporary file");
+        assert_eq!(find(&file.path().to_string_lossy()), None);
+    }
 
     #[test]
     fn the_head_of_a_recipe_says_what_it_can_do() {

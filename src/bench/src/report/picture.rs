@@ -1,6 +1,6 @@
 //! The CPU of each row as bars, in SVG.
 
-use super::results::{Outcome, Results};
+use super::results::{Outcome, Results, Series};
 use crate::units::time;
 
 const WIDTH: usize = 760;
@@ -37,10 +37,15 @@ struct Picture {
 impl Picture {
     fn bars(&mut self, row: &Results, part: usize, unit: &str) {
         let medians: Vec<_> = row.series.iter().map(|series| series.median(part, |run| run.cpu_each)).collect();
-        let Some(most) = medians.iter().flatten().copied().reduce(f64::max) else { return };
+        let is_void = |series: &Series| matches!(series.outcome, Outcome::Void(_));
+        if medians.iter().all(Option::is_none) && !row.series.iter().any(is_void) {
+            return;
+        }
+        let most = medians.iter().flatten().copied().fold(0.0, f64::max);
         self.top += LINE / 2;
         // The two sizes of `--growth` are too long for one line.
-        format!("{} (each {unit})", row.load).lines().for_each(|line| self.heading(line));
+        let heading = if unit.is_empty() { row.load.clone() } else { format!("{} (each {unit})", row.load) };
+        heading.lines().for_each(|line| self.heading(line));
         for (place, (series, median)) in row.series.iter().zip(medians).enumerate() {
             if let Some(cpu) = median {
                 let length = ((cpu / most * LONGEST_BAR).round() as usize).max(1);
@@ -48,7 +53,7 @@ impl Picture {
                 self.elements +=
                     &format!("<rect x=\"{MARGIN}\" y=\"{top}\" width=\"{length}\" height=\"16\" fill=\"{colour}\"/>\n");
                 self.line(MARGIN + length + 6, "", &format!("{}, {}", time(cpu), series.broker));
-            } else if matches!(series.outcome, Outcome::Void(_)) {
+            } else if is_void(series) {
                 self.line(MARGIN, "", &format!("void, {}", series.broker));
             }
         }
@@ -76,5 +81,12 @@ mod tests {
         let bars = svg.lines().filter(|line| line.starts_with("<rect x="));
         assert_eq!(bars.filter_map(|bar| bar.split('"').nth(5)).collect::<Vec<_>>(), ["300", "400"]);
         assert!(svg.contains(">void, &lt;a|b&gt;<"), "{svg}");
+    }
+
+    #[test]
+    fn a_row_is_shown_if_all_brokers_are_void() {
+        let mut row = example();
+        row.series.retain(|series| matches!(series.outcome, Outcome::Void(_)));
+        assert!(svg("", &[row]).contains(">void, "));
     }
 }
