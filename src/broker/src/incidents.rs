@@ -126,8 +126,9 @@ impl<'a> Incident<'a> {
 
     fn repeats(&self, run: &Run) -> bool {
         let ip = |address: Option<ClientAddress>| address.and_then(|address| address.ip());
-        (run.kind, &run.cause, &*run.topic) == (self.kind, &self.cause, &*self.topic)
-            && (run.user.as_deref(), ip(run.address)) == (self.user.as_deref(), ip(self.address))
+        // The texts last: they take longest.
+        (run.kind, ip(run.address)) == (self.kind, ip(self.address))
+            && (&run.cause, &*run.topic, run.user.as_deref()) == (&self.cause, &*self.topic, self.user.as_deref())
     }
 
     fn to_run(&self) -> Run {

@@ -11,6 +11,7 @@ use nightjar_platform::net::{TcpStream, UnixStream};
 use nightjar_platform::task;
 use nightjar_transport::{Acceptor, NewSocket};
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -60,11 +61,11 @@ impl Worker {
                 stats::add(|s| &s.sockets_opened, 1);
                 admit(&broker, &inbox, &listener, socket);
             };
-            let mut moved = std::pin::pin!(moved);
+            let (mut closed, mut moved) = (pin!(listener.closed()), pin!(moved));
             while !broker.drain.is_stopping() {
                 let accepted = tokio::select! {
                     biased;
-                    () = listener.closed() => return,
+                    () = &mut closed => return,
                     () = &mut moved => return acceptor.close().into_iter().for_each(take),
                     accepted = acceptor.accept() => accepted,
                 };

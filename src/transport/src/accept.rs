@@ -171,10 +171,13 @@ impl AcceptError {
 /// When a handshake fails.
 #[doc(hidden)]
 pub async fn accept(new_socket: NewSocket, options: &Options) -> Result<Accepted, AcceptError> {
-    accept_within(new_socket, options, &|_| true).await
+    accept_within(new_socket, options, &|_| true, None).await
 }
 
 /// Runs all handshakes until MQTT begins. The caller limits the time, and by `may_hold` the memory.
+///
+/// The first bytes tell the protocol. With `read_ahead` those of plain MQTT are put there and not left in the socket, which
+/// saves a system call.
 ///
 /// # Errors
 /// When a handshake fails. The client was told why if its protocol allows that.
@@ -182,6 +185,7 @@ pub async fn accept_within(
     new_socket: NewSocket,
     options: &Options,
     may_hold: MayHold<'_>,
+    read_ahead: Option<&mut Vec<u8>>,
 ) -> Result<Accepted, AcceptError> {
     let mut remote = new_socket.remote();
     let raw = match new_socket {
@@ -212,9 +216,13 @@ pub async fn accept_within(
             ProxyHeader::Unknown => (is_check, is_relayed) = (true, true),
         }
     }
-    let first = peek_first_byte(&raw).await.map_err(|error| if is_check { error.of_a_check() } else { error })?;
     let layered = LayeredHandshake::new(raw, may_hold);
     let mut pending = PendingConnection { layered, options, remote, direct, tls: None, is_relayed };
+    let first = match read_ahead.is_some() && options.tls.is_none() {
+        true => pending.read_first_byte().await,
+        false => peek_first_byte(&pending.layered.raw).await,
+    };
+    let first = first.map_err(|error| if is_check { error.of_a_check() } else { error })?;
     if options.tls.is_some() {
         if first != TLS_HANDSHAKE {
             // A client with plain MQTT could not read an alert, but an HTTP client can read a response.
@@ -223,7 +231,8 @@ pub async fn accept_within(
             }
             return Err(AcceptError::PlainOnTls);
         }
-        pending.tls_handshake().await?;
+        // Boxed: it is large, and the state of this function is copied for each connection.
+        Box::pin(pending.tls_handshake()).await?;
     } else if first == TLS_HANDSHAKE {
         return Err(AcceptError::TlsOnPlain);
     }
@@ -232,7 +241,8 @@ pub async fn accept_within(
     } else if common_name.is_some() {
         pending.tls = Some(TlsInfo { version: "proxied", certificate_user: common_name, certificate: None });
     }
-    pending.detect_protocol(first).await
+    let is_websocket = pending.detect_protocol(first).await?;
+    Ok(pending.into_accepted(is_websocket, read_ahead))
 }
 
 fn is_trusted(remote: &ClientAddress, options: &Options) -> bool {
@@ -285,18 +295,19 @@ impl PendingConnection<'_> {
         Ok(())
     }
 
-    /// Distinguishes MQTT and HTTP.
-    async fn detect_protocol(mut self, first: u8) -> Result<Accepted, AcceptError> {
-        let first = if self.tls.as_ref().is_some_and(|_| self.layered.layers.tls().is_some()) {
-            while self.layered.layers.inbox().is_empty() {
-                self.layered.receive_more().await?;
-            }
-            self.layered.layers.inbox()[0]
-        } else {
-            first
-        };
+    /// The first byte above the layers that there are so far.
+    async fn read_first_byte(&mut self) -> Result<u8, AcceptError> {
+        while self.layered.layers.inbox().is_empty() {
+            self.layered.receive_more().await?;
+        }
+        Ok(self.layered.layers.inbox()[0])
+    }
+
+    /// Distinguishes MQTT and HTTP. Returns whether it has become a WebSocket.
+    async fn detect_protocol(&mut self, first: u8) -> Result<bool, AcceptError> {
+        let first = if self.layered.layers.tls().is_some() { self.read_first_byte().await? } else { first };
         if first.is_ascii_alphabetic() {
-            return self.upgrade_websocket().await;
+            return self.upgrade_websocket().await.map(|()| true);
         }
         if first & 0xf0 != CONNECT {
             return Err(AcceptError::NotConnect);
@@ -304,10 +315,10 @@ impl PendingConnection<'_> {
         if !self.options.mqtt {
             return Err(AcceptError::NotWebSocket);
         }
-        Ok(self.into_accepted(false))
+        Ok(false)
     }
 
-    fn into_accepted(self, websocket: bool) -> Accepted {
+    fn into_accepted(self, websocket: bool, read_ahead: Option<&mut Vec<u8>>) -> Accepted {
         let LayeredHandshake { raw, mut layers, .. } = self.layered;
         let encrypted = layers.tls().is_some();
         let kind = match (&raw, encrypted, websocket) {
@@ -317,12 +328,17 @@ impl PendingConnection<'_> {
             (Raw::Tcp(_), false, false) => TransportKind::Tcp,
             (Raw::Unix(_), false, false) => TransportKind::Unix,
         };
-        let socket = if encrypted || websocket { Socket::layered(raw, layers) } else { Socket::plain(raw) };
+        let socket = if encrypted || websocket {
+            Socket::layered(raw, layers)
+        } else {
+            read_ahead.into_iter().for_each(|bytes| *bytes = layers.take_inbox());
+            Socket::plain(raw)
+        };
         let is_local = !self.is_relayed && self.remote.is_local();
         Accepted { socket, remote: self.remote, kind, tls: self.tls, is_local }
     }
 
-    async fn upgrade_websocket(mut self) -> Result<Accepted, AcceptError> {
+    async fn upgrade_websocket(&mut self) -> Result<(), AcceptError> {
         loop {
             match http::parse_request(self.layered.layers.inbox(), self.options.websocket.as_ref()) {
                 Request::Partial => self.layered.receive_more().await?,
@@ -337,7 +353,7 @@ impl PendingConnection<'_> {
                     self.layered.layers.upgrade(Role::Server, self.options.max_first_frame, &rest);
                     self.apply_forwarded_addresses(&forwarded);
                     self.is_relayed |= is_relayed;
-                    return Ok(self.into_accepted(true));
+                    return Ok(());
                 }
             }
         }

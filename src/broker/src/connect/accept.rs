@@ -14,7 +14,7 @@ use nightjar_platform::task;
 use nightjar_telemetry::{LogThrottle, escape};
 use nightjar_transport::{AcceptError, NewSocket};
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -123,8 +123,8 @@ async fn enter(
     let counted = if by_balancer { None } else { places::count_address(broker, &direct)? };
     let half_sent = ArrivingShare::new(broker);
     let opening = async {
-        let arrived =
-            nightjar_transport::accept_within(socket, &settings.transport, &|bytes| half_sent.may_hold(bytes)).await;
+        let (may_hold, mut read) = (|bytes| half_sent.may_hold(bytes), Vec::new());
+        let arrived = nightjar_transport::accept_within(socket, &settings.transport, &may_hold, Some(&mut read)).await;
         let arrived = arrived.map_err(|refused| match &refused {
             // As with a wrong password, it is the name that the client claims.
             AcceptError::Certificate { name, .. } => {
@@ -134,11 +134,11 @@ async fn enter(
         })?;
         *remote = arrived.remote;
         let counted = if by_balancer { places::count_address(broker, remote)? } else { counted };
-        let request = receive_connect(&arrived.socket, &settings.limits, &half_sent).await?;
+        let request = receive_connect(&arrived.socket, read, &settings.limits, &half_sent).await?;
         Ok((arrived, counted, request))
     };
-    // One deadline for all of it: proxies, handshakes and CONNECT.
-    let opened = task::timeout(settings.limits.connect_timeout, opening).await;
+    // One deadline for all of it: proxies, handshakes and CONNECT. Pinned here, it is not copied on its way.
+    let opened = task::timeout(settings.limits.connect_timeout, pin!(opening)).await;
     let (arrived, counted, request) = opened.unwrap_or(Err(ConnectRefused::Timeout))?;
     let ingress = Ingress {
         listener,

@@ -33,22 +33,23 @@ impl ConnectRequest {
     }
 }
 
-/// Reads CONNECT; the caller bounds the time.
+/// Reads CONNECT, of which `buffer` has what was read already; the caller bounds the time.
 ///
 /// The buffer grows with the bytes that arrive, never with a length that a packet claims. A packet that is larger
 /// than a CONNECT may be is refused as soon as its header is there.
 pub(super) async fn receive_connect(
     socket: &Socket,
+    mut buffer: Vec<u8>,
     limits: &Limits,
     half_sent: &ArrivingShare<'_>,
 ) -> Result<ConnectRequest, ConnectRefused> {
-    let mut buffer = Vec::new();
+    stats::add(|s| &s.bytes_received, buffer.len() as u64);
     loop {
-        read_some(socket, &mut buffer, half_sent).await?;
         if buffer.first().is_some_and(|first| first >> 4 != PacketType::Connect as u8) {
             return Err(ConnectRefused::NotConnect);
         }
         let Some(frame) = frame::peek(&buffer, limits.max_connect, Version::V31)? else {
+            read_some(socket, &mut buffer, half_sent).await?;
             continue;
         };
         let size = frame.size;

@@ -163,7 +163,9 @@ impl Connection {
 
     /// Handles the packets that were held back, as far as that is allowed now.
     pub(super) fn handle_held(&mut self) -> Result<(), DisconnectCause> {
-        self.process_input(&[])?;
+        if !self.partial.is_empty() {
+            self.process_input(&[])?;
+        }
         self.note_unfinished();
         self.note_progress();
         Ok(())
