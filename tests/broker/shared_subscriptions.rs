@@ -1,6 +1,7 @@
 //! Shared subscriptions, of clients of every version.
 
 use crate::queues::{pour, texts};
+use crate::support::burst::absent_subscriber;
 use crate::support::wire::{PUBACK, PUBCOMP, PUBREC, PUBREL};
 use crate::support::{Broker, Client, Connect, Packet, Publish, Read, VERSIONS, ms, prop, secs, wait_until};
 use std::collections::BTreeMap;
@@ -360,4 +361,26 @@ fn what_waits_goes_to_the_others_when_the_last_persistent_member_leaves() {
     }
     got.sort();
     assert_eq!(got, jobs);
+}
+
+#[test]
+fn the_few_members_that_are_there_share_qos_0_among_many_that_are_away() {
+    let broker = Broker::start();
+    let member = |id: &str| {
+        let mut member = Connect::v5(id).receive_maximum(1).manual().open(&broker);
+        member.subscribe("$share/g/t", 1);
+        member
+    };
+    let mut members = vec![member("first")];
+    let mut publisher = broker.v5("p");
+    // Its window is full from here on.
+    publisher.publish("t", "job", 1);
+    members[0].expect_payload("job");
+    (0..200).for_each(|number| drop(absent_subscriber(&broker, &format!("away-{number}"), "$share/g/t")));
+    members.extend([member("second"), member("third")]);
+    (0..300).for_each(|number| _ = publisher.publish("t", number.to_string(), 0));
+    publisher.ping();
+    let (counts, seen) = collect(&mut members);
+    assert!(seen.len() == 300 && seen.values().all(|times| *times == 1), "{counts:?}");
+    assert!(counts.iter().all(|count| (70..=130).contains(count)), "{counts:?}");
 }

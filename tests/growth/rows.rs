@@ -18,6 +18,11 @@ pub(crate) const ROWS: &[Row] = &[
     Row { what: "bytes of a queued and a retained message for 25 sessions", size: 1_000_000, work: large_message },
     Row { what: "members of a group, a job for each, that end together", size: 1_000, work: members },
     Row { what: "jobs for one member, beside as many busy members", size: 500, work: busy_members },
+    Row {
+        what: "absent members, and ten messages of QoS 0 each, on topics of their own",
+        size: 1_000,
+        work: absent_members,
+    },
 ];
 
 fn receive(client: &mut Client, count: usize) {
@@ -161,4 +166,22 @@ fn busy_members(run: &mut Run, size: usize) {
     let mut worker = Connect::v5("worker").persistent().receive_maximum(1).open(&run.broker);
     worker.subscribe("$share/all/jobs", 1);
     receive(&mut worker, size);
+}
+
+/// Half of the messages find no member, the others one.
+fn absent_members(run: &mut Run, size: usize) {
+    absent_subscribers(&run.broker, size, |_| "$share/all/jobs/+".to_owned());
+    run.begin();
+    let mut publisher = run.broker.v5("publisher");
+    let mut publish = |numbers: std::ops::Range<usize>| {
+        let message = |number| Publish::new(&format!("jobs/{number}"), "x").encode(5);
+        publisher.send(&numbers.flat_map(message).collect::<Vec<u8>>());
+        publisher.ping();
+    };
+    publish(0..5 * size);
+    let mut worker = subscribers(&run.broker, 1, "$share/all/jobs/+", |connect| connect).remove(0);
+    for first in (0..5 * size).step_by(1_000) {
+        publish(first..first + 1_000);
+        receive(&mut worker, 1_000);
+    }
 }

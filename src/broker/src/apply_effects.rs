@@ -5,7 +5,7 @@ use crate::dynsec::follow;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::flush;
 use crate::outbound::local_group::LocalGroup;
-use crate::outbound::send_state::{OfferResult, queue_entries};
+use crate::outbound::send_state::{OfferResult, Reading, queue_entries};
 use crate::outbound::subscriber::Subscriber;
 use crate::session::takeover::AttachedSession;
 use crate::session::{shard_replacement, takeover};
@@ -157,7 +157,7 @@ impl EffectApplier {
 /// Sends a message that has just been queued, if the connection is not behind.
 fn offer_live(client: &Arc<ClientHandle>, entry: &Entry, now: Wall) -> OfferResult {
     let mut state = client.lock();
-    if state.lagging || state.reading_backlog {
+    if state.lagging || state.reading != Reading::Idle {
         state.lagging = true;
         return OfferResult::Later;
     }

@@ -33,7 +33,13 @@ pub(crate) struct MessageView<'a> {
     pub(crate) is_outdated: bool,
     expiry: Option<u32>,
     expires: Option<Wall>,
-    message: OnceCell<Arc<Message>>,
+    origin: Origin<'a>,
+}
+
+enum Origin<'a> {
+    /// From a read, with this topic; and the message, once it is made.
+    Arrived(&'a str, OnceCell<Arc<Message>>),
+    Stored(&'a Arc<Message>),
 }
 
 impl<'a> MessageView<'a> {
@@ -58,7 +64,7 @@ impl<'a> MessageView<'a> {
             is_outdated: false,
             expiry: expiry.map(|(seconds, _)| seconds),
             expires: expiry.map(|(seconds, now)| now.plus_seconds(seconds.into())),
-            message: OnceCell::new(),
+            origin: Origin::Arrived(topic, OnceCell::new()),
         }
     }
 
@@ -77,7 +83,7 @@ impl<'a> MessageView<'a> {
             is_outdated: false,
             expiry: message.expires.map(left),
             expires: message.expires,
-            message: OnceCell::from(Arc::clone(message)),
+            origin: Origin::Stored(message),
         }
     }
 
@@ -88,14 +94,20 @@ impl<'a> MessageView<'a> {
 
     /// The message as it is stored, if it is already.
     pub(crate) fn allocated(&self) -> Option<&Arc<Message>> {
-        self.message.get()
+        match &self.origin {
+            Origin::Arrived(_, message) => message.get(),
+            Origin::Stored(message) => Some(message),
+        }
     }
 
     /// The message as it is stored.
     pub(crate) fn message(&self) -> &Arc<Message> {
-        self.message.get_or_init(|| {
-            let mut message =
-                Message::new(std::str::from_utf8(self.topic).unwrap_or_default(), self.properties, self.payload);
+        let (topic, message) = match &self.origin {
+            Origin::Arrived(topic, message) => (topic, message),
+            Origin::Stored(message) => return message,
+        };
+        message.get_or_init(|| {
+            let mut message = Message::new(topic, self.properties, self.payload);
             message.qos = self.qos;
             message.retain = self.retain;
             message.expires = self.expires;

@@ -18,7 +18,7 @@ const PARTS: usize = 64;
 /// The connections, by client identifier.
 pub(crate) struct Registry {
     parts: Vec<Mutex<HashMap<ClientId, Arc<Slot>>>>,
-    hasher: std::hash::RandomState,
+    hasher: foldhash::fast::RandomState,
     connected: AtomicUsize,
     maximum: AtomicUsize,
     /// The clients whose connection was taken over in the last minute, by a hash of the client identifier. In a cluster
@@ -62,7 +62,7 @@ impl Registry {
     pub(crate) fn new() -> Self {
         Self {
             parts: (0..PARTS).map(|_| Mutex::default()).collect(),
-            hasher: std::hash::RandomState::new(),
+            hasher: foldhash::fast::RandomState::default(),
             connected: AtomicUsize::new(0),
             maximum: AtomicUsize::new(0),
             takeovers: Mutex::default(),

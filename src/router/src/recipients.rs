@@ -2,8 +2,8 @@
 
 use crate::subscribers::{Subscribers, Subscription};
 use nightjar_mqtt::QoS;
-use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, OnceLock};
 
 /// All who receive what one publisher publishes on one topic. Valid until any subscription changes.
 #[derive(Clone, Debug)]
@@ -38,6 +38,23 @@ pub struct SharedRecipients<H> {
     pub members: Arc<[Recipient<H>]>,
     /// Whose turn it is: counts messages, for as long as the group has members.
     pub next_member: Arc<AtomicUsize>,
+    /// See [`Self::count_once`].
+    pub(crate) counted: Arc<OnceLock<usize>>,
+}
+
+impl<H: Clone> SharedRecipients<H> {
+    /// The group with only some of its members. There may be none.
+    #[must_use]
+    pub fn only(&self, stays: impl Fn(&Recipient<H>) -> bool) -> Self {
+        let members = self.members.iter().filter(|member| stays(member)).cloned().collect();
+        Self { members, counted: Arc::default(), ..self.clone() }
+    }
+
+    /// How many members are of a kind. All plans share the answer until the members change, so it must always be the
+    /// same kind, and one that a member keeps.
+    pub fn count_once(&self, is_of_kind: impl Fn(&H) -> bool) -> usize {
+        *self.counted.get_or_init(|| self.members.iter().filter(|member| is_of_kind(&member.handle)).count())
+    }
 }
 
 /// Subscription identifiers, ascending, each once. Allocates only for more than one.

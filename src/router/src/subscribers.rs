@@ -102,22 +102,19 @@ struct Group<H> {
     members: Members<H>,
     /// What plans hold of the members. Made by the first plan after a change: a thousand who subscribe one after the
     /// other cost one copy, not a thousand.
-    receivers: OnceLock<Arc<[Recipient<H>]>>,
+    receivers: OnceLock<SharedRecipients<H>>,
     next_member: Arc<AtomicUsize>,
 }
 
 impl<H: Clone> Group<H> {
     fn plan(&self) -> SharedRecipients<H> {
-        let members = self.receivers.get_or_init(|| {
-            let mut receivers = Vec::with_capacity(self.members.len());
-            self.members.each(|member| receivers.push(Recipient::of(member)));
-            receivers.into()
-        });
-        SharedRecipients {
-            share: Arc::clone(&self.share),
-            members: Arc::clone(members),
-            next_member: Arc::clone(&self.next_member),
-        }
+        let draw = || {
+            let mut members = Vec::with_capacity(self.members.len());
+            self.members.each(|member| members.push(Recipient::of(member)));
+            let (share, next_member) = (Arc::clone(&self.share), Arc::clone(&self.next_member));
+            SharedRecipients { share, members: members.into(), next_member, counted: Arc::default() }
+        };
+        self.receivers.get_or_init(draw).clone()
     }
 }
 
@@ -278,7 +275,7 @@ impl<H: Clone> Subscribers<H> {
             Members::Many(many) => many.len() * (subscription + 8) * 3 / 2,
         };
         let group = |group: &Group<H>| {
-            let shared = group.receivers.get().map_or(0, |receivers| size_of_val::<[_]>(receivers));
+            let shared = group.receivers.get().map_or(0, |receivers| size_of_val::<[_]>(&receivers.members));
             // The share name is also the key.
             members(&group.members) + shared + 2 * group.share.len() + size_of::<Group<H>>() + 64
         };

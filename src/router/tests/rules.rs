@@ -214,3 +214,19 @@ fn receivers_are_ordered_by_id_however_many_there_are() {
     expected.sort_unstable();
     assert_eq!(ids(&router.plan("a/b", NOBODY)), expected);
 }
+
+#[test]
+fn members_are_counted_once_until_they_change() {
+    let mut router = Router::new();
+    let join = |router: &mut Router<u64>, id| router.subscribe("t", Some("g"), id, &id, SubscriptionOptions::default());
+    let group = |router: &Router<u64>| router.plan("t", NOBODY).groups.remove(0);
+    let is_odd = |id: &u64| id % 2 == 1;
+    (1..=4).for_each(|id| assert!(join(&mut router, id)));
+    assert_eq!(group(&router).count_once(is_odd), 2);
+    assert_eq!(group(&router).count_once(|_| panic!("they are counted")), 2);
+    assert_eq!(group(&router).only(|member| member.id > 1).count_once(is_odd), 1);
+    join(&mut router, 5);
+    assert_eq!(group(&router).count_once(is_odd), 3);
+    router.unsubscribe("t", Some("g"), 1);
+    assert_eq!(group(&router).count_once(is_odd), 2);
+}

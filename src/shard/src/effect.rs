@@ -127,6 +127,14 @@ pub struct GroupEntry {
     pub incarnation: u64,
 }
 
+impl GroupEntry {
+    /// Whether the queue begins with it.
+    #[must_use]
+    pub fn is_first(&self) -> bool {
+        self.entry.sequence == crate::queue::FIRST_SEQUENCE
+    }
+}
+
 /// The result of `Take`: which messages of a shared subscription the member got.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TakeResult {

@@ -83,7 +83,7 @@ pub(crate) struct Queue {
 }
 
 /// The sequence of the first entry of all.
-const FIRST_SEQUENCE: u64 = 1;
+pub(crate) const FIRST_SEQUENCE: u64 = 1;
 /// Up to this length, gaps cost too little memory to move entries.
 const DENSE: usize = 256;
 

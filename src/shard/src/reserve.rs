@@ -118,7 +118,7 @@ pub fn bytes_in_queue(topic: usize, properties: usize, payload: usize, identifie
 }
 
 pub(crate) fn bytes_of(message: &Message, identifiers: usize) -> u64 {
-    bytes_in_queue(message.topic().len(), message.properties().len(), message.payload().len(), identifiers)
+    bytes_in_queue(message.topic_bytes().len(), message.properties().len(), message.payload().len(), identifiers)
 }
 
 impl QueueLimits {

@@ -2,7 +2,7 @@
 //!
 //! Queues in memory are read on the connection's own thread ([`backlog`](crate::deliver::backlog)). The rest is left to the
 //! *backlog reader*, so that no event loop ever waits for a disk. That has a thread for each [`Lane`], so that what is in
-//! memory waits for no disk either. Only one of them all reads for a connection at a time: `reading_backlog` is set under its
+//! memory waits for no disk either. Only one of them all reads for a connection at a time: [`Reading`] is set under its
 //! lock meanwhile, and entries that are applied in between only mark the connection as lagging.
 
 pub(crate) mod replay;
@@ -13,6 +13,7 @@ use crate::deliver::backlog::{begin, read_page, send_left_again};
 use crate::outbound::client::ClientHandle;
 use crate::outbound::flush;
 use crate::outbound::lanes::{Lane, Waiting, request};
+use crate::outbound::send_state::Reading;
 use crate::{Broker, groups};
 use nightjar_platform::task;
 use std::sync::Arc;
@@ -69,11 +70,11 @@ fn serve_client(broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) {
 }
 
 /// One step for one connection: a page of its queue, or of its retained messages. Returns the lane that has to take it instead,
-/// for which `reading_backlog` stays set.
+/// for which it stays [`Reading::Busy`].
 fn step(broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) -> Option<Lane> {
     let mut state = client.lock();
     if state.is_over() {
-        state.reading_backlog = false;
+        state.reading = Reading::Idle;
         state.replays.clear();
         return None;
     }
@@ -91,7 +92,7 @@ fn step(broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) -> Option<Lane>
     }
     let next = state.next_replay(Some(broker.store.applied()));
     let Some(mut replay) = next.and_then(|next| state.replays.remove(next)) else {
-        state.reading_backlog = false;
+        state.reading = Reading::Idle;
         return None;
     };
     state.active_replay = Some(Arc::clone(replay.filter()));
@@ -99,7 +100,7 @@ fn step(broker: &Broker, client: &Arc<ClientHandle>, lane: Lane) -> Option<Lane>
     let step = replay.step(broker, client, lane);
     let mut state = client.lock();
     let moves_to = if let Step::Move(lane) = step { Some(lane) } else { None };
-    state.reading_backlog = moves_to.is_some();
+    state.reading = if moves_to.is_some() { Reading::Busy } else { Reading::Idle };
     let replaced = state.active_replay.take().is_none();
     match step {
         _ if state.is_over() || replaced => {}

@@ -164,7 +164,7 @@ impl RetainedReplay {
                 || message.is_expired(now)
                 // It may have been retained before, and would pass for an answer.
                 || broker.dynsec.is_reserved(message.topic())
-                || !state.may_receive(message.topic())
+                || !state.may_receive(message.topic_bytes())
             {
                 continue;
             }
@@ -208,7 +208,7 @@ impl RetainedReplay {
     fn send_sys(&self, broker: &Broker, client: &Arc<ClientHandle>, now: Wall) {
         let mut state = client.lock();
         for message in broker.sys.matching(&self.filter) {
-            if !state.may_receive(message.topic()) {
+            if !state.may_receive(message.topic_bytes()) {
                 continue;
             }
             self.send(&mut state, &message, QoS::AtMostOnce, now);

@@ -6,7 +6,7 @@ use crate::Broker;
 use crate::deliver::held;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::lanes::{Lane, Waiting, request, request_returned};
-use crate::outbound::send_state::{LeftMessage, OfferResult, Readiness, SendState, queue_entries};
+use crate::outbound::send_state::{LeftMessage, OfferResult, Readiness, Reading, SendState, queue_entries};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::QoS;
 use nightjar_shard::{Entry, Op};
@@ -20,11 +20,11 @@ const PAGE_BYTES: usize = 256 * 1024;
 pub(crate) fn read_next_page(broker: &Broker, client: &Arc<ClientHandle>) {
     loop {
         let mut state = client.lock();
-        if state.is_over() || state.reading_backlog {
+        if state.is_over() || state.reading != Reading::Idle {
             return;
         }
         if let Some(left) = state.next_left() {
-            state.reading_backlog = true;
+            state.reading = Reading::Busy;
             drop(state);
             if !send_left_again(broker, client, &left, Lane::Memory) {
                 return client.backlog_reader.push(Lane::Disk, Waiting::Client(Arc::clone(client)));
@@ -47,7 +47,7 @@ pub(crate) fn read_next_page(broker: &Broker, client: &Arc<ClientHandle>) {
         };
         let Some((end, next)) = read else {
             let mut state = client.lock();
-            (state.lagging, state.reading_backlog, state.reads_page) = (true, false, false);
+            (state.lagging, state.reading) = (true, Reading::Idle);
             request(client, &mut state);
             return;
         };
@@ -58,13 +58,13 @@ pub(crate) fn read_next_page(broker: &Broker, client: &Arc<ClientHandle>) {
 /// From here on others only mark the connection as lagging. Returns the sequence to go on from, and for how many
 /// entries there is room.
 pub(crate) fn begin(state: &mut SendState) -> (u64, usize) {
-    (state.lagging, state.reading_backlog, state.reads_page) = (false, true, true);
+    (state.lagging, state.reading) = (false, Reading::Page);
     (state.out.next(), state.entries_wanted(PAGE_ENTRIES))
 }
 
 /// What was read is sent. The client's groups may have found it busy meanwhile.
 fn end_reading(broker: &Broker, state: &mut SendState) {
-    (state.reading_backlog, state.reads_page) = (false, false);
+    state.reading = Reading::Idle;
     if state.is_member() && state.readiness_for(QoS::AtLeastOnce) == Readiness::Ready {
         let waiting = state.groups().iter().filter(|group| group.has_waiting());
         waiting.for_each(|group| request_returned(&broker.backlog_reader, group));
@@ -113,8 +113,8 @@ fn send_page(
     }
 }
 
-/// Sends a message of a shared subscription again that an earlier connection was sent. Returns false, with `reading_backlog`
-/// still set, if it is on a disk that `lane` must not wait for.
+/// Sends a message of a shared subscription again that an earlier connection was sent. Returns false, still
+/// [`Reading::Busy`], if it is on a disk that `lane` must not wait for.
 pub(crate) fn send_left_again(broker: &Broker, client: &Arc<ClientHandle>, left: &LeftMessage, lane: Lane) -> bool {
     if !held::send_left(broker, left, lane != Lane::Memory) {
         return false;
@@ -143,14 +143,14 @@ pub(crate) fn read_page(
     match read {
         None => {
             let mut state = client.lock();
-            (state.lagging, state.reads_page) = (true, false);
+            (state.lagging, state.reading) = (true, Reading::Busy);
             return false;
         }
         Some(Ok((end, next))) => send_page(broker, client, (shard, session), &page, end, next),
         Some(Err(error)) => {
             // Never skip an entry that cannot be read. The session stays as it is, and the client is told to reconnect.
+            // Until then it counts as being read, so that nothing newer is sent.
             tracing::error!(%error, client = %nightjar_telemetry::escape(&client.client_id), "a queue cannot be read");
-            client.lock().reading_backlog = false;
             client.close(crate::outbound::client::CloseReason::StoreFailed);
         }
     }

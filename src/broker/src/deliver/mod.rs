@@ -197,7 +197,7 @@ pub(crate) fn remove_unauthorized(plan: &mut Recipients<Arc<Subscriber>>, topic:
     plan.receivers.retain(permitted);
     for group in &mut plan.groups {
         if !group.members.iter().all(permitted) {
-            group.members = group.members.iter().filter(|member| permitted(member)).cloned().collect();
+            *group = group.only(permitted);
         }
     }
     plan.groups.retain(|group| !group.members.is_empty());

@@ -8,6 +8,7 @@ use crate::outbound::subscriber::Subscriber;
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_proposals::Publication;
 use nightjar_shard::{GroupTarget, Op, PublishDetails, Target};
+use smallvec::SmallVec;
 use std::sync::Arc;
 
 /// The durable deliveries of one message, by shard.
@@ -23,7 +24,7 @@ pub(crate) struct QueuedDeliveries {
     pub(crate) reservation_token: u64,
     /// Whether admission has reserved the places of copies that have QoS 1 or 2 by their subscriptions.
     pub(crate) was_admitted: bool,
-    shards: Vec<(ShardId, Vec<Target>)>,
+    shards: SmallVec<[(ShardId, Vec<Target>); 1]>,
     groups: Vec<(ShardId, GroupTarget)>,
     /// Recipients that keep the message only until the given time.
     age_limited: Vec<(ShardId, Target, Wall)>,

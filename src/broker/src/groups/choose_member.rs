@@ -8,7 +8,7 @@
 use crate::deliver::queued::QueuedDeliveries;
 use crate::deliver::{forward, remove_unauthorized};
 use crate::drop_reason::DropReason;
-use crate::groups::hand_out::hand_out;
+use crate::groups::hand_out::{connection_of, hand_out};
 use crate::groups::hand_over::move_to_store;
 use crate::groups::idle_member::{self, takes_now};
 use crate::message::MessageView;
@@ -21,7 +21,7 @@ use crate::{Broker, deliver};
 use nightjar_base::{IncarnationId, SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_proposals::Publication;
-use nightjar_router::{Recipient, SharedRecipients};
+use nightjar_router::Recipient;
 use nightjar_shard::{Entry, GroupTarget, Holder, Op, Overflow, QueueKey, QueueLimits, QueueOwner, Session};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -187,7 +187,7 @@ pub(crate) fn queue_limits(broker: &Broker, share: &str) -> Option<QueueLimits> 
 
 /// The room alone, if all members are known already.
 pub(super) fn queue_limits_with(broker: &Broker, share: &str, members: Option<&GroupMembers>) -> Option<QueueLimits> {
-    let has_persistent = members.is_some_and(|of| of.members.iter().any(|member| member.handle.session.is_some()));
+    let has_persistent = members.is_some_and(|of| persistent_members(of) > 0);
     let has_queue = || broker.store.lock(broker.store.shard_of(share)).group(share).is_some();
     (broker.cluster.has_group_queues() && (has_persistent || has_queue())).then(|| room_in_store(broker, members))
 }
@@ -262,6 +262,14 @@ pub(crate) fn deliver_to_member(
         if asked >= MAX_MEMBERS_TRIED && !busy.is_empty() {
             break;
         }
+        if asked == MAX_MEMBERS_TRIED {
+            match offer_to_connected(broker, source, group, by_reference, queued) {
+                Readiness::Ready => return true,
+                // In a cluster, those that are not here may be at other nodes.
+                Readiness::Absent if broker.cluster.is_standalone() => break,
+                _ => {}
+            }
+        }
     }
     if busy.is_empty()
         && let Some(incarnation) = next_node()
@@ -297,6 +305,27 @@ pub(crate) fn deliver_to_member(
         .chain(absent)
         .chain(unfit)
         .any(|member| deliver::to_subscriber(broker, source, member, Some(&group.share), by_reference, queued))
+}
+
+/// Delivers to the next ready member that is connected here, without a look at those that are away, which may be thousands.
+fn offer_to_connected(
+    broker: &Broker,
+    source: &MessageView<'_>,
+    group: &GroupMembers,
+    by_reference: bool,
+    queued: &mut QueuedDeliveries,
+) -> Readiness {
+    let Some(local) = broker.groups.get(&group.share) else { return Readiness::Absent };
+    let connected = local.round.lock().roster.len();
+    let in_turn = std::iter::from_fn(|| local.round.lock().roster.next_in_turn());
+    for candidate in in_turn.take(connected.min(MAX_MEMBERS_TRIED)) {
+        if let Some((member, _)) = connection_of(group, &candidate)
+            && offer_to(broker, source, member, &group.share, (by_reference, false), queued) == Readiness::Ready
+        {
+            return Readiness::Ready;
+        }
+    }
+    if connected == 0 { Readiness::Absent } else { Readiness::Busy }
 }
 
 /// Whether messages of QoS 0 are in a group's queue, on their way to it, or on their way from it to a member. A new one
@@ -400,17 +429,8 @@ pub(super) fn redistribute(
     let group = plan.groups.iter().find(|group| group.share == *share).and_then(|group| {
         // Mostly its route is gone already.
         let is_there = leaver.is_some_and(|leaver| group.members.binary_search_by_key(&leaver, |of| of.id).is_ok());
-        let others: Arc<[_]> = if is_there {
-            group.members.iter().filter(|member| Some(member.id) != leaver).cloned().collect()
-        } else {
-            Arc::clone(&group.members)
-        };
-        let others = Some(others).filter(|others| !others.is_empty())?;
-        Some(SharedRecipients {
-            share: Arc::clone(share),
-            members: others,
-            next_member: Arc::clone(&group.next_member),
-        })
+        let others = if is_there { group.only(|member| Some(member.id) != leaver) } else { group.clone() };
+        Some(others).filter(|others| !others.members.is_empty())
     });
     let taken = match (group, remote_members.first()) {
         (Some(group), _) => {

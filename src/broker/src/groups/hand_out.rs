@@ -11,7 +11,7 @@ use crate::groups::transit::end_transits;
 use crate::message::MessageView;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::local_group::roster::{Candidate, Roster};
-use crate::outbound::local_group::{GroupMembers, LocalGroup, Member, Round, Waiting};
+use crate::outbound::local_group::{GroupMembers, LocalGroup, Member, Round, Waiting, persistent_members};
 use crate::outbound::send_state::{DeliveryOptions, HeldMessage, Readiness, SendState};
 use crate::outbound::{flush, lanes};
 use nightjar_base::{SessionId, ShardId};
@@ -100,13 +100,12 @@ pub(crate) fn hand_out_from_disk(broker: &Broker, group: &Arc<LocalGroup>) {
 fn waits_in_store(broker: &Broker, group: &LocalGroup, members: &GroupMembers) -> bool {
     let has_queues = broker.cluster.has_group_queues();
     let mut round = group.round.lock();
-    let (has_persistent, are_others) = round.count(members);
-    if are_others && round.largest_passed > 0 && !may_any_take(group, members, round.largest_passed) {
+    if round.are_others(members) && round.largest_passed > 0 && !may_any_take(group, members, round.largest_passed) {
         // What is too large for all is dropped when it is looked at.
         round.largest_passed = 0;
         round.roster.look_again();
     }
-    let has_persistent = has_persistent && has_queues;
+    let has_persistent = has_queues && persistent_members(members) > 0;
     let in_store = has_persistent || {
         let shard = broker.store.lock(group.shard);
         let has_queue = has_queues && shard.group(&group.share).is_some();

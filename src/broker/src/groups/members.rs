@@ -112,11 +112,11 @@ pub(crate) fn on_queued(
     queued: GroupEntry,
     ops: &mut Vec<(ShardId, Op)>,
 ) -> Option<Arc<LocalGroup>> {
-    let GroupEntry { queue, share, entry, holder, incarnation } = queued;
-    if entry.sequence == 1 {
-        // A queue counts from 1, so it begins. No subscription has changed, and publishers must know of it.
+    if queued.is_first() {
+        // No subscription has changed, and publishers must know of the new queue.
         broker.routes.changed();
     }
+    let GroupEntry { queue, share, entry, holder, incarnation } = queued;
     let own = broker.cluster.incarnation();
     let Some(holder) = holder else {
         let group = broker.groups.get(&share)?;

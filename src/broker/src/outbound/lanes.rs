@@ -2,7 +2,7 @@
 
 use crate::outbound::client::ClientHandle;
 use crate::outbound::local_group::LocalGroup;
-use crate::outbound::send_state::SendState;
+use crate::outbound::send_state::{Reading, SendState};
 use crate::outbound::waiting::WaitingMemory;
 use nightjar_base::ShardId;
 use nightjar_shard::{Shard, Tables, TablesError};
@@ -123,8 +123,8 @@ impl BacklogReader {
 
 /// Queues `client` for the backlog reader, unless its backlog is being read already.
 pub(crate) fn request(client: &Arc<ClientHandle>, state: &mut SendState) {
-    if !state.reading_backlog {
-        state.reading_backlog = true;
+    if state.reading == Reading::Idle {
+        state.reading = Reading::Busy;
         client.backlog_reader.push(Lane::Memory, Waiting::Client(Arc::clone(client)));
     }
 }

@@ -81,8 +81,8 @@ pub(crate) struct Round {
     pub(crate) largest_passed: usize,
     /// Whether the queue is in the store, so that the roster has its sequences.
     pub(crate) in_store: bool,
-    /// The members at the last look, and whether any has a persistent session.
-    counted: Option<(Weak<[Member]>, bool)>,
+    /// The members at the last look.
+    members: Option<Weak<[Member]>>,
 }
 
 pub(crate) type Member = Recipient<Arc<Subscriber>>;
@@ -99,13 +99,13 @@ impl Round {
         message
     }
 
-    /// Whether any of `members` has a persistent session, and whether they are others than at the last call.
-    pub(crate) fn count(&mut self, members: &GroupMembers) -> (bool, bool) {
-        let is_current = |(counted, _): &(Weak<[Member]>, bool)| std::ptr::eq(counted.as_ptr(), &*members.members);
-        let count = || (Arc::downgrade(&members.members), persistent_members(members) > 0);
-        let counted = self.counted.take().filter(is_current);
-        let are_others = counted.is_none();
-        (self.counted.insert(counted.unwrap_or_else(count)).1, are_others)
+    /// Whether `members` are others than at the last call.
+    pub(crate) fn are_others(&mut self, members: &GroupMembers) -> bool {
+        let are_others = self.members.as_ref().is_none_or(|last| !std::ptr::eq(last.as_ptr(), &*members.members));
+        if are_others {
+            self.members = Some(Arc::downgrade(&members.members));
+        }
+        are_others
     }
 
     /// Sets where the group's queue is. Returns whether that has changed.
@@ -310,5 +310,5 @@ pub(crate) type GroupMembers = SharedRecipients<Arc<Subscriber>>;
 
 /// How many members of a group have persistent sessions.
 pub(crate) fn persistent_members(group: &GroupMembers) -> u64 {
-    group.members.iter().filter(|member| member.handle.session.is_some()).count() as u64
+    group.count_once(|member| member.session.is_some()) as u64
 }

@@ -5,7 +5,7 @@
 //!
 //! When messages come back, all members begin at the start again, but skip what they have passed and has not come back.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::ops::Bound;
 
 /// So many messages that came back are remembered. With one more, members look at everything again.
@@ -40,7 +40,7 @@ pub(crate) struct Candidate {
 #[derive(Default)]
 pub(crate) struct Roster {
     /// By connection.
-    members: HashMap<u64, Listed>,
+    members: BTreeMap<u64, Listed>,
     /// Connection and subscriber of those that may have room.
     candidates: BTreeMap<Rank, (u64, u64)>,
     epoch: u64,
@@ -49,11 +49,25 @@ pub(crate) struct Roster {
     /// The sequences of the messages that came back since then, each with the epoch that it began.
     returned: BTreeMap<u64, u64>,
     turns: u64,
+    /// The connection that [`Self::next_in_turn`] has named last.
+    named: u64,
 }
 
 impl Roster {
     pub(crate) fn is_empty(&self) -> bool {
         self.members.is_empty()
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.members.len()
+    }
+
+    /// Names each member in turn, also those whose window is full: QoS 0 needs no place there.
+    pub(crate) fn next_in_turn(&mut self) -> Option<Candidate> {
+        let mut later = self.members.range((Bound::Excluded(self.named), Bound::Unbounded));
+        let (&connection, member) = later.next().or_else(|| self.members.first_key_value())?;
+        self.named = connection;
+        Some(self.candidate((&member.rank, &(connection, member.subscriber))))
     }
 
     /// Adds a member. One that subscribes again begins anew.

@@ -241,7 +241,7 @@ impl SendState {
                 return HeldOutcome::Done;
             }
             // Its rights have changed since it was chosen.
-            if !self.may_receive(entry.message.topic()) {
+            if !self.may_receive(entry.message.topic_bytes()) {
                 self.out.cancel_shared(packet_id);
                 return HeldOutcome::Returned;
             }

@@ -39,7 +39,7 @@ impl LiveRetained {
         applied: impl FnOnce() -> Position,
         submitted: impl FnOnce() -> Position,
     ) -> bool {
-        self.bytes += message.topic().len() + message.payload().len();
+        self.bytes += message.topic_bytes().len() + message.payload().len();
         self.newer.insert(message.topic().into(), Arc::clone(message));
         if (self.newer.len() >= BATCH || self.bytes >= BATCH_BYTES) && !reading && applied() >= self.until {
             self.older = mem::take(&mut self.newer);

@@ -14,7 +14,7 @@ pub(crate) use crate::outbound::send_state::acks::before_barrier;
 pub(crate) use crate::outbound::send_state::held::{HeldMessage, HeldOutcome, LeftMessage};
 pub(crate) use crate::outbound::send_state::send_stats::SendStats;
 pub(crate) use crate::outbound::send_state::types::{
-    AckReason, DeliveryOptions, OfferResult, PendingAck, Readiness, SharedInFlight,
+    AckReason, DeliveryOptions, OfferResult, PendingAck, Readiness, Reading, SharedInFlight,
 };
 pub(crate) use receivable::MutedFilters;
 
@@ -90,10 +90,7 @@ pub(crate) struct SendState {
     pub(crate) lagging: bool,
     /// What the next entry of the session's queue waits for, if it was offered.
     blocked_by: Option<Blocked>,
-    /// A thread is reading the queue for this connection.
-    pub(crate) reading_backlog: bool,
-    /// It has a page of the session's queue, or is reading one.
-    pub(crate) reads_page: bool,
+    pub(crate) reading: Reading,
     pub(crate) replays: Replays,
     /// The filter of the replay that the backlog reader is working on; `None` once another request has replaced it.
     pub(crate) active_replay: Option<Arc<str>>,
@@ -144,8 +141,7 @@ impl SendState {
             waiting: None,
             lagging: false,
             blocked_by: None,
-            reading_backlog: false,
-            reads_page: false,
+            reading: Reading::Idle,
             replays: Replays::default(),
             active_replay: None,
             membership: None,
@@ -175,10 +171,11 @@ impl SendState {
     }
 
     /// Whether the client may receive messages on `topic`. Checked again for queued messages.
-    pub(crate) fn may_receive(&mut self, topic: &str) -> bool {
-        let may = self.rights.as_ref().is_none_or(|of| of.rights.receive(topic));
+    #[inline]
+    pub(crate) fn may_receive(&mut self, topic: &[u8]) -> bool {
+        let may = self.rights.as_ref().is_none_or(|of| str::from_utf8(topic).is_ok_and(|name| of.rights.receive(name)));
         if !may {
-            self.dropped(DropReason::Denied, topic.as_bytes());
+            self.dropped(DropReason::Denied, topic);
         }
         may
     }
@@ -209,7 +206,7 @@ impl SendState {
     /// Whether messages of QoS 1 or 2 wait for this client.
     #[inline]
     fn has_older(&self) -> bool {
-        self.lagging || self.reads_page || self.has_waiting() || self.has_left()
+        self.lagging || self.reading == Reading::Page || self.has_waiting() || self.has_left()
     }
 
     /// Whether so many answers wait that the client is not read before it reads some.
@@ -273,7 +270,7 @@ impl SendState {
     pub(crate) fn has_backlog(&self, applied: Option<Position>) -> bool {
         let sends = self.has_room() && (self.has_waiting() || self.has_left());
         let has_work = sends || (self.lagging && self.may_read_queue()) || self.next_replay(applied).is_some();
-        has_work && !self.is_over() && !self.reading_backlog
+        has_work && !self.is_over() && self.reading == Reading::Idle
     }
 
     /// The first replay that can make progress. Messages of a persistent session's queue go first.
@@ -305,10 +302,7 @@ impl SendState {
             return false;
         }
         // The route of a persistent session may have been drawn while it was away, and its rights were not known.
-        if self.session.is_some()
-            && self.rights.is_some()
-            && !std::str::from_utf8(source.parts().topic).is_ok_and(|topic| self.may_receive(topic))
-        {
+        if self.session.is_some() && !self.may_receive(source.parts().topic) {
             return false;
         }
         if options.qos == QoS::AtMostOnce {
@@ -365,7 +359,7 @@ impl SendState {
                 self.dropped(DropReason::Expired, waiting.message.topic_bytes());
                 continue;
             }
-            if !self.may_receive(waiting.message.topic()) {
+            if !self.may_receive(waiting.message.topic_bytes()) {
                 continue;
             }
             let source = MessageView::of_message(&waiting.message, now);

@@ -74,3 +74,13 @@ pub(crate) enum OfferResult {
     /// Finished without an acknowledgement of the client (expired, too large, QoS 0).
     Done,
 }
+
+/// Whether a thread reads the backlog of a connection. Only one does at a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reading {
+    Idle,
+    /// One does, or it waits for its turn.
+    Busy,
+    /// One has a page of the session's queue, or is reading it: newer messages must not pass those.
+    Page,
+}
