@@ -291,12 +291,22 @@ impl Queue {
 
     /// Received sequences from `from` on, ascending.
     pub(crate) fn received_from(&self, from: u64) -> impl Iterator<Item = u64> {
-        self.received.range(self.received.partition_point(|&sequence| sequence < from)..).copied()
+        let (Ok(first) | Err(first)) = self.find_received(from);
+        self.received.range(first..).copied()
+    }
+
+    /// Where `sequence` is among the received ones, or would be. Clients answer in order, so mostly at one end.
+    fn find_received(&self, sequence: u64) -> Result<usize, usize> {
+        match (self.received.front(), self.received.back()) {
+            (Some(&first), _) if first == sequence => Ok(0),
+            (_, Some(&last)) if last < sequence => Err(self.received.len()),
+            _ => self.received.binary_search(&sequence),
+        }
     }
 
     /// Whether PUBREC was seen for `sequence`, and PUBCOMP was not.
     pub(crate) fn is_received(&self, sequence: u64) -> bool {
-        self.received.binary_search(&sequence).is_ok()
+        self.find_received(sequence).is_ok()
     }
 
     /// Whether there is an entry at `sequence`.
@@ -454,7 +464,7 @@ impl Queue {
         if sequence >= self.next() {
             return false;
         }
-        if let Err(at) = self.received.binary_search(&sequence) {
+        if let Err(at) = self.find_received(sequence) {
             self.received.insert(at, sequence);
         }
         true
@@ -462,7 +472,7 @@ impl Queue {
 
     /// Forgets that `sequence` was received; whether it was.
     pub(crate) fn complete(&mut self, sequence: u64) -> bool {
-        let Ok(at) = self.received.binary_search(&sequence) else { return false };
+        let Ok(at) = self.find_received(sequence) else { return false };
         self.received.remove(at);
         self.fill_window();
         true

@@ -140,11 +140,11 @@ impl RetainedReplay {
         let is_bridge = subscriber.as_ref().is_some_and(|subscriber| subscriber.is_bridge_connection());
         let overlaps = subscriber.as_ref().map(|of| of.overlapping_rules(&self.filter)).unwrap_or_default();
         let mut state = client.lock();
-        let mut complete = true;
+        let (mut complete, mut last) = (true, None);
         for RetainedMessage { message, present_since_index, at } in page {
-            let mut message = state.newest_retained(message);
+            let (name, mut message) = (message.topic(), state.newest_retained(message));
             let now = broker.time.now_for(message.expires, now);
-            let options = overlaps.options(self.options, message.topic());
+            let options = overlaps.options(self.options, name);
             let qos = message.qos.min(options.qos);
             let qos = subscriber.as_ref().map_or(qos, |subscriber| subscriber.copy_qos(qos, true));
             let is_other_part = match self.part {
@@ -155,15 +155,14 @@ impl RetainedReplay {
             // Messages of QoS 0 were not queued while the session was away.
             let queued = qos > QoS::AtMostOnce && self.asked.is_some_and(|asked| *at > asked);
             let removed = message.payload().is_empty() || *at < self.not_before;
-            let live = *present_since_index > ceiling
-                || (*present_since_index > asked_at && state.was_sent_live(message.topic()));
+            let live = *present_since_index > ceiling || (*present_since_index > asked_at && state.was_sent_live(name));
             if is_other_part
                 || live
                 || queued
                 || removed
                 || message.is_expired(now)
                 // It may have been retained before, and would pass for an answer.
-                || broker.dynsec.is_reserved(message.topic())
+                || broker.dynsec.is_reserved(name)
                 || !state.may_receive(message.topic_bytes())
             {
                 continue;
@@ -183,7 +182,10 @@ impl RetainedReplay {
                 complete = false;
                 break;
             }
-            self.after = Some(message.topic().into());
+            last = Some(name);
+        }
+        if let Some(last) = last {
+            self.after = Some(last.into());
         }
         if !state.outbox.is_empty() {
             client.schedule(&mut state);
