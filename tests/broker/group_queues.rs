@@ -445,6 +445,23 @@ fn members_that_are_busy_cost_the_others_nothing() {
 }
 
 #[test]
+fn qos_0_for_a_group_stays_in_order_while_its_only_member_returns() {
+    let broker = Broker::with(&["session.queue_qos0=true"]);
+    let (connect, mut publisher) = (member(&broker, "worker"), broker.v5("p"));
+    for _ in 0..200 {
+        let mut worker = connect.send_to(&broker);
+        for first in (0..100).step_by(25) {
+            let message = |number: u32| Publish::new("t/job", number.to_string()).encode(5);
+            publisher.send(&(first..first + 25).flat_map(message).collect::<Vec<u8>>());
+            publisher.ping();
+        }
+        worker.recv_where("CONNACK", |packet| matches!(packet, Packet::Connack { .. }).then_some(()));
+        (0..100).for_each(|number| drop(worker.expect_payload(number.to_string())));
+        worker.disconnect();
+    }
+}
+
+#[test]
 fn qos_0_for_a_group_waits_only_behind_older_qos_0() {
     let broker = Broker::with(&["session.queue_qos0=true"]);
     let connect = member(&broker, "worker").receive_maximum(1).manual();

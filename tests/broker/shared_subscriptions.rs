@@ -384,3 +384,18 @@ fn the_few_members_that_are_there_share_qos_0_among_many_that_are_away() {
     assert!(seen.len() == 300 && seen.values().all(|times| *times == 1), "{counts:?}");
     assert!(counts.iter().all(|count| (70..=130).contains(count)), "{counts:?}");
 }
+
+#[test]
+fn a_bridge_among_many_members_that_are_away_keeps_retained_qos_0() {
+    let broker = Broker::start();
+    (0..200).for_each(|number| drop(absent_subscriber(&broker, &format!("away-{number}"), "$share/g/t")));
+    let connect = Connect::v5("bridge").persistent().prop(prop::user("nightjar-bridge", "east"));
+    let (mut bridge, retain_as_published) = (connect.open(&broker), 0x08);
+    bridge.subscribe_many(&[("$share/g/t", retain_as_published)], &[]);
+    bridge.disconnect();
+    let mut publisher = broker.v5("p");
+    (0..201).for_each(|number| _ = publisher.retain("t", number.to_string(), 0));
+    publisher.retain("synced", "yes", 1);
+    let mut bridge = connect.open(&broker);
+    (0..201).for_each(|number| drop(bridge.expect_payload(number.to_string())));
+}

@@ -265,8 +265,7 @@ pub(crate) fn deliver_to_member(
         if asked == MAX_MEMBERS_TRIED {
             match offer_to_connected(broker, source, group, by_reference, queued) {
                 Readiness::Ready => return true,
-                // In a cluster, those that are not here may be at other nodes.
-                Readiness::Absent if broker.cluster.is_standalone() => break,
+                Readiness::Absent if are_absent_alike(broker, source) => break,
                 _ => {}
             }
         }
@@ -328,10 +327,17 @@ fn offer_to_connected(
     if connected == 0 { Readiness::Absent } else { Readiness::Busy }
 }
 
+/// Whether the members that are not connected here all do the same with a message. In a cluster some may be at other nodes,
+/// and bridges keep what others do not: see [`deliver::to_subscriber`].
+fn are_absent_alike(broker: &Broker, source: &MessageView<'_>) -> bool {
+    broker.cluster.is_standalone() && !source.retain && !broker.expected_bridges.any_keeps_qos0()
+}
+
 /// Whether messages of QoS 0 are in a group's queue, on their way to it, or on their way from it to a member. A new one
 /// must not overtake them [MQTT-4.6.0-5]; it does overtake what waits for a window.
 fn has_older_qos0(broker: &Broker, share: &Arc<str>) -> bool {
-    let Some(group) = broker.groups.get(share) else { return false };
+    // No member is connected here, but one may be in a moment. In a cluster the message may be for another node.
+    let Some(group) = broker.groups.get(share) else { return broker.cluster.is_standalone() };
     let mut round = group.round.lock();
     let shard = broker.store.lock(group.shard);
     round.expects_qos0 &= shard.is_reserved(&QueueKey::Group(Arc::clone(share)));

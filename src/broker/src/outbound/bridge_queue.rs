@@ -107,6 +107,10 @@ impl ExpectedBridges {
         self.0.lock().insert(client_id, (max_age, queue_qos0));
     }
 
+    pub(crate) fn any_keeps_qos0(&self) -> bool {
+        self.0.lock().values().any(|(_, queue_qos0)| *queue_qos0)
+    }
+
     /// Keeps the queue of a bridge of our own as that wants it.
     pub(crate) fn apply_queue_policy(&self, subscriber: &Subscriber) {
         if !is_bridge(&subscriber.client_id) {

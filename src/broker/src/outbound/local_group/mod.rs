@@ -153,7 +153,8 @@ impl LocalGroups {
             memory_queue: Mutex::default(),
             waiting: AtomicU8::new(Waiting::Store as u8),
             is_requested: AtomicBool::new(false),
-            round: Mutex::default(),
+            // Nobody has noted what was sent on its way before.
+            round: Mutex::new(Round { expects_qos0: true, ..Round::default() }),
             large_taker: AtomicUsize::new(0),
         };
         Arc::clone(self.by_share.lock().entry(Arc::clone(share)).or_insert_with(|| Arc::new(new())))
