@@ -15,12 +15,16 @@ pub(crate) enum Safeguard {
     FinishJoint,
     /// The votes of nodes that stay away move to others.
     MoveVotes,
+    /// A node gets a vote when it has the log.
+    CatchUpBeforeVoting,
     /// Time-outs follow from what a sync takes, and a leader is confirmed without the disk.
     FollowDisks,
     /// A node that is short of memory or disk leaves its clients to those with more room.
     LeaveToRoomier,
     /// A node whose submissions are stuck does without its lease.
     GiveUpWhenStalled,
+    /// The other voters replace a leader whose entries do not get through.
+    ReplaceSlowLeader,
     /// Some heartbeats are as large as a packet can be.
     PadHeartbeats,
     /// The votes of a node whose disk hangs move to others.

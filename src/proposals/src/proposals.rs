@@ -67,8 +67,17 @@ impl ProposalQueue {
     /// Has all batches in flight of `shard` sent again, because the leader that had them may be another one now.
     pub fn resend_all(&mut self, shard: ShardId) {
         let shard_proposals = &mut self.shards[usize::from(shard.0)];
-        shard_proposals.sent = 0;
+        (shard_proposals.sent, shard_proposals.times_overdue) = (0, 0);
         shard_proposals.round += 1;
+    }
+
+    /// Has the batches in flight of all shards sent again that are [overdue](Self::overdue).
+    pub fn resend_overdue(&mut self, now: Tick) {
+        for shard_proposals in self.shards.iter_mut().filter(|shard_proposals| shard_proposals.is_overdue(now)) {
+            shard_proposals.sent = 0;
+            shard_proposals.round += 1;
+            shard_proposals.times_overdue += 1;
+        }
     }
 
     /// The number of times that all batches in flight were sent again.
@@ -379,6 +388,18 @@ mod tests {
         let in_flight_bytes = batches.iter().map(Bytes::len).sum::<usize>() as u64;
         assert_eq!(queue.overdue(Tick(RESEND_AFTER_MS + in_flight_bytes / 1024 - 1)).count(), 0);
         assert_eq!(queue.overdue(Tick(RESEND_AFTER_MS + in_flight_bytes / 1024)).count(), 1);
+    }
+
+    #[test]
+    fn copies_of_a_large_batch_do_not_pile_up_on_a_slow_link() {
+        let (mut queue, shard) = (ProposalQueue::new(7, 1), ShardId(0));
+        queue.submit(&[1], &mut [(shard, retain(100_000))].into(), Tick(0));
+        let is_sent = |now: &u64| {
+            queue.resend_overdue(Tick(*now));
+            !queue.next_batches(shard, Tick(*now)).is_empty()
+        };
+        let sent: Vec<u64> = (0..20_000).step_by(100).filter(is_sent).collect();
+        assert_eq!(sent, [0, 1_100, 2_900, 10_200, 17_500]);
     }
 
     #[test]

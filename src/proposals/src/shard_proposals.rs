@@ -34,6 +34,10 @@ pub(crate) const ACK_GROUP_DELAY_MS: u64 = 2;
 pub(crate) const RESEND_AFTER_MS: u64 = 1_000;
 const MAX_RESEND_AFTER_MS: u64 = 10_000;
 const RESEND_FACTOR: u64 = 4;
+/// The bytes that a link is taken to carry in a millisecond: at first, and each time that the batches were overdue.
+const BYTES_PER_MS: [u64; 3] = [1_024, 128, 16];
+/// The most time that their size adds, in milliseconds.
+const MAX_TRANSFER_MS: u64 = 30_000;
 /// The first publication number of a session that the broker assigns itself.
 const FIRST_BROKER_PUBLICATION: u64 = 1 << 62;
 
@@ -68,6 +72,8 @@ pub(crate) struct ShardProposals {
     pub(crate) sent: usize,
     /// The number of times that all had to be sent again.
     pub(crate) round: u64,
+    /// The number of times that they were overdue, since one was applied or they went to another leader.
+    pub(crate) times_overdue: usize,
     /// The time when the oldest batch was sent, or when one was last applied.
     pub(crate) progress_at: Tick,
     /// The time that the last batch took until it was applied, in milliseconds.
@@ -179,15 +185,16 @@ impl ShardProposals {
 
     /// Records that the oldest batch, which is no longer in flight, was applied.
     pub(crate) fn completed(&mut self, batch: &InFlightBatch, now: Tick) {
-        self.taken_ms = now.since(batch.packed_at);
+        (self.taken_ms, self.times_overdue) = (now.since(batch.packed_at), 0);
         (self.progress_at, self.expected_ops) = (now, self.gathered.len() + batch.op_count);
     }
 
-    /// Whether the batches in flight have made no progress for too long. Each KiB adds a millisecond, since sending large batches
-    /// again would only delay them.
+    /// Whether the batches in flight have made no progress for too long. Their size adds time, and more each time: on a slow link
+    /// copies would pile up in front of all that follows.
     pub(crate) fn is_overdue(&self, now: Tick) -> bool {
         let timeout = (RESEND_FACTOR * self.taken_ms).clamp(RESEND_AFTER_MS, MAX_RESEND_AFTER_MS);
-        self.sent > 0 && now.since(self.progress_at) >= timeout + self.in_flight_bytes() as u64 / 1024
+        let transfer_ms = self.in_flight_bytes() as u64 / BYTES_PER_MS[self.times_overdue.min(BYTES_PER_MS.len() - 1)];
+        self.sent > 0 && now.since(self.progress_at) >= timeout + transfer_ms.min(MAX_TRANSFER_MS)
     }
 
     /// Since when the oldest operations wait, if a client waits for them or for later ones.

@@ -9,11 +9,14 @@
 //! Once a second a heartbeat is padded, and so are all that follow until one is answered. So a link that loses full packets, as
 //! by a wrong MTU, counts as cut.
 //!
+//! A leader that responds and whose entries do not get through is replaced in the same way: see [`slow_leader`].
+//!
 //! Being wrong is harmless: a leader that was given up too early is replaced by an ordinary election.
 
 mod candidate_order;
 mod peer_health;
 mod report_codec;
+mod slow_leader;
 
 pub(crate) use crate::failure_detector::peer_health::{Condition, HealthReport};
 
@@ -21,6 +24,7 @@ use crate::cluster_time::PeerClock;
 use crate::failure_detector::candidate_order::{ElectionSchedule, candidates};
 use crate::failure_detector::peer_health::{HANGS_MS, PeerHealth};
 use crate::failure_detector::report_codec::{decode, encode, pad};
+use crate::failure_detector::slow_leader::{LedLog, SlowLeader};
 use crate::member::{Member, RunningCluster};
 use crate::raft::{Group, Leadership};
 use crate::replication::stall;
@@ -43,6 +47,9 @@ const MISSED_HEARTBEATS: u32 = 3;
 /// The time for which a shard may lack a leader before this node counts as unable to acknowledge, in milliseconds. An election
 /// takes less.
 const UNLED_PATIENCE_MS: u64 = 1_500;
+/// The time for a leader to commit an entry where disks are fast. With few heartbeats it has more: followers that have fallen
+/// silent must be suspected before.
+const COMMITTED_WITHIN: Duration = Duration::from_secs(2);
 /// The version of the protocol since which a report has more than clock, unreachable nodes, led groups and `is_emptied`.
 pub(crate) const REPORTED_SINCE_PROTOCOL: u16 = 3;
 
@@ -51,6 +58,7 @@ pub(crate) const REPORTED_SINCE_PROTOCOL: u16 = 3;
 pub(crate) struct FailureDetector {
     peer_health: Mutex<PeerHealth>,
     elections: Mutex<ElectionSchedule>,
+    slow_leader: Mutex<SlowLeader>,
     timeout: Duration,
     /// Starts the next round of heartbeats at once.
     check: Notify,
@@ -63,7 +71,8 @@ impl FailureDetector {
     pub(crate) fn new(own: NodeId, heartbeat: Duration) -> Self {
         let timeout = heartbeat * MISSED_HEARTBEATS;
         let peer_health = Mutex::new(PeerHealth::new(own, millis(timeout)));
-        Self { peer_health, elections: Mutex::default(), timeout, check: Notify::new(), unled_since: Mutex::default() }
+        let (elections, slow_leader, unled_since) = Default::default();
+        Self { peer_health, elections, slow_leader, timeout, check: Notify::new(), unled_since }
     }
 
     /// Starts a round of heartbeats at once, because a connection was lost: more may be wrong.
@@ -110,6 +119,11 @@ impl FailureDetector {
     /// Whether `node` may not acknowledge for now, by its last report.
     pub(crate) fn lacks_lease(&self, node: NodeId) -> bool {
         self.peer_health.lock().lacks_lease(node)
+    }
+
+    /// Whether `node` has been a [slow leader](slow_leader) of late, by its last report.
+    pub(crate) fn is_slow_leader(&self, node: NodeId) -> bool {
+        self.peer_health.lock().is_slow_leader(node)
     }
 
     /// What keeps `node` from serving clients, by its last report; `None` if it does not respond.
@@ -168,6 +182,7 @@ pub(crate) async fn run(member: Arc<Member>) {
             *unled_since = if are_led { None } else { unled_since.or(Some(now)) };
         }
         stall::check(&member);
+        check_own_commits(&member);
         let now = member.failure_detector.suspected(member.clock.tick());
         if now != suspected {
             // The others may suspect the same nodes, so they get this report at once.
@@ -176,6 +191,34 @@ pub(crate) async fn run(member: Arc<Member>) {
         }
         check_leaders(&member);
     }
+}
+
+/// Finds out whether this node is a slow leader. Where the other voters could not lead either, it is not to blame.
+fn check_own_commits(member: &Member) {
+    let Some(running) = member.running.get().filter(|_| Safeguard::ReplaceSlowLeader.is_on()) else { return };
+    let (detector, now) = (&member.failure_detector, member.clock.tick());
+    let patience_ms = millis(COMMITTED_WITHIN.max(detector.timeout + 2 * member.settings.timing.heartbeat))
+        + 2 * millis(running.groups.write_time())
+        + running.replicator_state.large_entries.allowance_ms(now);
+    let is_replaceable = |group: &Group| detector.peer_health.lock().could_replace(member.node, &group.members(), now);
+    let led = running.groups.all().filter(|group| group.leads() && is_replaceable(group));
+    let logs: Vec<LedLog> = led
+        .map(|group| {
+            let (_, last, applied) = group.progress();
+            LedLog { group: group.id(), last, applied }
+        })
+        .collect();
+    let mut slow_leader = detector.slow_leader.lock();
+    let was_slow = slow_leader.is_slow(now);
+    slow_leader.observe(logs.into_iter(), patience_ms, now);
+    if slow_leader.is_slow(now) && !was_slow {
+        tracing::warn!("entries of this node take seconds to reach the others: it leaves it to them to lead");
+        detector.check_now();
+    }
+}
+
+fn is_own_leadership_slow(member: &Member) -> bool {
+    member.failure_detector.slow_leader.lock().is_slow(member.clock.tick())
 }
 
 /// The nodes of the cluster, and those of them that are marked as down.
@@ -251,6 +294,7 @@ fn health_report(member: &Member) -> HealthReport {
         is_emptied: member.broker().is_some_and(|broker| broker.is_emptied()),
         time: member.shared_time().filter(|_| is_understood),
         lacks_lease: is_understood && !member.may_acknowledge(),
+        is_slow_leader: is_understood && is_own_leadership_slow(member),
         sync_ms: if is_understood { own_sync_ms(member) } else { 0 },
         large_entry_ms: running.map_or(0, |running| running.replicator_state.large_entries.own_ms(member.clock.tick())),
         condition: condition.unwrap_or_default(),
@@ -287,11 +331,17 @@ fn check_leaders(member: &Arc<Member>) {
 fn may_campaign(member: &Member, running: &RunningCluster, group: &Group) -> Option<Leadership> {
     let (own, now, id) = (member.node, member.clock.tick(), group.id());
     // Before the others are locked: the status locks them in this order.
-    let preferred = member.control.lock().placement().of(id).to_vec();
+    let (preferred, is_serving) = {
+        let control = member.control.lock();
+        (control.placement().of(id).to_vec(), control.node(own).is_some_and(Node::is_serving))
+    };
+    let is_slow = is_own_leadership_slow(member);
+    // Another node would lose the election by its log, or give the group back at once.
+    let is_fit = is_serving && !is_slow && running.barriers.may_acknowledge();
     let (peer_health, mut elections) =
         (member.failure_detector.peer_health.lock(), member.failure_detector.elections.lock());
-    let leadership = group.leadership();
-    let voters: BTreeSet<NodeId> = group.members().voters.iter().copied().map(NodeId).collect();
+    let (leadership, members) = (group.leadership(), group.members());
+    let voters: BTreeSet<NodeId> = members.voters.iter().copied().map(NodeId).collect();
     let timeout = millis(member.failure_detector.timeout);
     let grace_ms = match leadership.leader {
         _ if group.leads() || voters.len() < 2 || !voters.contains(&own) => None,
@@ -300,6 +350,9 @@ fn may_campaign(member: &Member, running: &RunningCluster, group: &Group) -> Opt
         Some(leader) if leader == own || peer_health.disclaims_leadership(leader, id, now) => Some(timeout),
         // A node that has stood still misses all others for a moment.
         Some(leader) if peer_health.lacks_majority(leader, &voters, now) => Some(timeout),
+        Some(leader) if is_fit && peer_health.is_slow_leader(leader) => {
+            (peer_health.could_replace(leader, &members, now) && !peer_health.reaches_more(leader, now)).then_some(0)
+        }
         Some(_) => None,
         // The schedule decides how long to wait for a running election.
         None => Some(0),
@@ -308,8 +361,9 @@ fn may_campaign(member: &Member, running: &RunningCluster, group: &Group) -> Opt
         elections.leader_found(id);
         return None;
     };
-    let next =
+    let mut next =
         candidates(&preferred, &voters, leadership.leader.filter(|leader| *leader != own), &peer_health.suspected(now));
+    next.sort_by_key(|node| if *node == own { is_slow } else { peer_health.is_slow_leader(*node) });
     let time_ms = millis(running.groups.election_time());
     elections.is_due(id, leadership, (grace_ms, time_ms), &next, own, now).then_some(leadership)
 }

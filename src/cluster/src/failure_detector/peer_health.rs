@@ -1,6 +1,7 @@
 //! The state of the other nodes as this one sees it. Pure: callers pass the time.
 
 use crate::cluster_time::{PeerClock, SharedTime};
+use crate::raft::Members;
 use nightjar_base::{NodeId, ShardId, Tick, Wall};
 use nightjar_broker::Shortage;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +26,8 @@ pub(crate) struct HealthReport {
     pub(crate) time: Option<SharedTime>,
     /// Whether it may not acknowledge for now.
     pub(crate) lacks_lease: bool,
+    /// Whether its entries took seconds to be committed while it led, of late.
+    pub(crate) is_slow_leader: bool,
     /// The time that its disk took for the last sync, in milliseconds.
     pub(crate) sync_ms: u32,
     /// The time that others are given for a large entry of a shard that it leads, in milliseconds.
@@ -198,6 +201,18 @@ impl PeerHealth {
     /// Whether `node` may not acknowledge for now, by its last report.
     pub(crate) fn lacks_lease(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.report.lacks_lease)
+    }
+
+    /// Whether `node` has been a slow leader of late, by its last report.
+    pub(crate) fn is_slow_leader(&self, node: NodeId) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.report.is_slow_leader)
+    }
+
+    /// Whether the voters besides `leader` that respond and whose disks work are a majority.
+    pub(crate) fn could_replace(&self, leader: NodeId, members: &Members, now: Tick) -> bool {
+        let hangs = |node| self.peers.get(&node).is_some_and(|peer| peer.report.sync_ms >= HANGS_MS);
+        let can_vote = |node| node != leader && self.is_reached(node, now) && !hangs(node);
+        members.is_majority(|voter| can_vote(NodeId(voter)))
     }
 
     /// Whether `node` is being drained and has no client left, by its last report.

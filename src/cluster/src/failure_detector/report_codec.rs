@@ -24,6 +24,8 @@ const SHORTAGE: u16 = u16::MAX - 6;
 const LARGE_ENTRY: u16 = u16::MAX - 7;
 /// Stands behind all of them. The rest means nothing.
 const PADDING: u16 = u16::MAX - 8;
+/// Stands among them if the node has been a slow leader of late.
+const SLOW_LEADER: u16 = u16::MAX - 9;
 
 const SHORTAGES: [Shortage; 4] =
     [Shortage::RetainedTopics, Shortage::Subscriptions, Shortage::Messages, Shortage::Connections];
@@ -54,6 +56,9 @@ pub(super) fn encode(report: &HealthReport) -> Bytes {
     }
     if report.lacks_lease {
         out.put_u16_le(LACKS_LEASE);
+    }
+    if report.is_slow_leader {
+        out.put_u16_le(SLOW_LEADER);
     }
     if report.sync_ms > 0 {
         out.put_u16_le(SYNC);
@@ -89,6 +94,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<HealthReport> {
                 report.time = Some(SharedTime { now, untrusted_ms: bytes.try_get_u64_le().ok()? });
             }
             LACKS_LEASE => report.lacks_lease = true,
+            SLOW_LEADER => report.is_slow_leader = true,
             SYNC => report.sync_ms = bytes.try_get_u32_le().ok()?,
             LACKS_QUORUM => report.condition.lacks_quorum = true,
             IS_LATE => report.condition.is_late = true,
@@ -116,7 +122,7 @@ mod tests {
         };
         let time = Some(SharedTime { now: Wall(4), untrusted_ms: 5 });
         let with_time = HealthReport { time, ..some.clone() };
-        let slow = HealthReport { sync_ms: 1_500, lacks_lease: true, ..with_time.clone() };
+        let slow = HealthReport { sync_ms: 1_500, lacks_lease: true, is_slow_leader: true, ..with_time.clone() };
         let emptied = HealthReport { is_emptied: true, ..some.clone() };
         let large = HealthReport { large_entry_ms: 700, ..slow.clone() };
         let troubled = SHORTAGES.map(|shortage| HealthReport {

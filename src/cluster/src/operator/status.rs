@@ -4,11 +4,13 @@ use crate::failure_detector;
 use crate::member::{Member, RunningCluster};
 use crate::raft::Members;
 use nightjar_base::{IncarnationId, NodeId, ShardId, Wall};
+use nightjar_broker::Handle;
 use nightjar_broker::inspect::Time;
 use nightjar_broker::{ClusterCounts, ClusterHandle as _};
 use nightjar_control::{Control, Node, Stage};
 use serde::Serialize;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 /// The cluster as one of its nodes sees it.
 #[derive(Clone, Debug, Serialize)]
@@ -171,10 +173,14 @@ fn state(control: &Control, own: NodeId, incarnation: IncarnationId, has_cluster
     }
 }
 
+const HELD_BACK: &str = "this node holds publishers back, since its store or another node does not keep up with them: \
+                         look at how long a sync takes (nightjar ctl status --figures)";
+
 /// What an operator can do: one sentence for each thing, the most urgent first.
 fn advice(nodes: &[NodeStatus], cannot_acknowledge: Option<&str>, shards_missing_replicas: usize) -> Vec<String> {
     let mut advice = Vec::new();
     let down: Vec<&NodeStatus> = nodes.iter().filter(|node| !node.up).collect();
+    let is_copying = cannot_acknowledge.is_none() && shards_missing_replicas > 0 && down.is_empty();
     if let Some(why) = cannot_acknowledge {
         advice.push(format!("this node acknowledges nothing, and sends its clients to others: {why}"));
     }
@@ -184,13 +190,13 @@ fn advice(nodes: &[NodeStatus], cannot_acknowledge: Option<&str>, shards_missing
              (nightjar ctl cluster replace {id})"
         ));
     }
+    if is_copying {
+        advice.push("replicas are being copied: wait before you stop a node".to_owned());
+    }
     for NodeStatus { name, id, .. } in nodes.iter().filter(|node| node.drained && node.up) {
         advice.push(format!(
             "{name} is drained: take it out (nightjar ctl cluster leave {id}), or let it stay (nightjar ctl cluster resume {id})"
         ));
-    }
-    if cannot_acknowledge.is_none() && shards_missing_replicas > 0 && advice.is_empty() {
-        advice.push("replicas are being copied: wait before you stop a node".to_owned());
     }
     advice
 }
@@ -239,6 +245,7 @@ impl Member {
         let groups = self.running.get().map(GroupView::all).unwrap_or_default();
         let cluster = self.identity.lock().as_ref().map(crate::bootstrap::identity::ClusterIdentity::name);
         let (in_touch, forward_waiting_bytes) = (self.has_quorum(), self.forward_waiting_bytes());
+        let is_held_back = self.broker().is_some_and(|broker| Handle::new(Arc::clone(broker)).holds_publishers_back());
         let control = self.control.lock();
         let shards = groups.split_last().map_or(&[][..], |(_, shards)| shards);
         let state = state(&control, self.node, self.incarnation(), cluster.is_some());
@@ -270,6 +277,7 @@ impl Member {
         let mut advice = advice(&nodes, cannot_acknowledge.as_deref(), shards_missing_replicas.len());
         advice.extend(single_voter_advice(&control));
         advice.extend(lack_of_room.map(|why| format!("this node sends clients to others: {why}")));
+        advice.extend(is_held_back.then(|| HELD_BACK.to_owned()));
         Status {
             cluster,
             node: self.node.to_string(),
@@ -441,5 +449,6 @@ pub(crate) mod tests {
         );
         (nodes[1].up, nodes[2].drained) = (true, true);
         assert!(advice(&nodes, None, 0)[0].starts_with("n3 is drained"));
+        assert!(advice(&nodes, None, 1)[0].contains("being copied"));
     }
 }

@@ -190,13 +190,27 @@ impl Group {
         }
     }
 
-    /// Adds a learner. With `wait`, returns when it has caught up.
+    /// Adds a learner. With `wait`, returns when it has the entry that adds it, and so all before.
     ///
     /// # Errors
     /// As [`propose`](Self::propose), or during another change of members.
     pub async fn add_learner(&self, node: NodeId, wait: bool) -> Result<(), GroupError> {
-        let added = self.raft.add_learner(node.0, EmptyNode::new(), wait).await;
-        added.map(drop).map_err(|error| self.write_error(error))
+        // openraft would wait until the lag is below that which asks for a snapshot, and any is: see `raft_config`.
+        let added = self.raft.add_learner(node.0, EmptyNode::new(), false).await;
+        let entry = entry_id_of(Some(added.map_err(|error| self.write_error(error))?.log_id));
+        if wait { self.wait_for_member(node, entry).await } else { Ok(()) }
+    }
+
+    /// As the leader: waits until `node` has the log up to `entry`.
+    async fn wait_for_member(&self, node: NodeId, entry: EntryId) -> Result<(), GroupError> {
+        let mut metrics = self.raft.metrics();
+        loop {
+            let matched = metrics.borrow_and_update().replication.as_ref().and_then(|all| all.get(&node.0).copied());
+            if entry_id_of(matched.ok_or_else(|| self.not_leader(None))?).index >= entry.index {
+                return Ok(());
+            }
+            metrics.changed().await.map_err(|_| self.refused("it has stopped"))?;
+        }
     }
 
     /// Changes the voters. Former voters become learners, except those in `removed`, which are no members any more.
@@ -487,12 +501,13 @@ impl Group {
     }
 
     /// Answers a request for a vote. A candidate that knows the leader to be dead has voted for itself, and cannot win
-    /// if its log is older than this voter's. So this voter starts the next election itself.
+    /// if its log is older than this voter's. So this voter starts the next election itself, unless it is the leader that the
+    /// others have given up.
     async fn vote(&self, request: VoteRequest<Types>) -> Result<VoteResponse<Types>, RaftError<Types>> {
         let (is_sure, term, last) = (request.leadership_transfer, request.vote.leader_id.term, request.last_log_id);
         let answer = self.raft.vote(request).await?;
         let has_less = is_sure && !answer.vote_granted && last < answer.last_log_id;
-        if has_less && self.leadership().term < term && self.members().voters.contains(&self.node.0) {
+        if has_less && !self.leads() && self.leadership().term < term && self.members().voters.contains(&self.node.0) {
             // If this fails, the next candidate tries.
             let _ = self.campaign_after(term).await;
         }

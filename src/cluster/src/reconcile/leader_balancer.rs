@@ -42,16 +42,17 @@ fn successors(member: &Member, running: &RunningCluster) -> Vec<(Arc<Group>, Nod
 }
 
 /// The next leader of `group` after this node: the first voter in the order of the placement that serves and may acknowledge.
-/// `None` while the voters change.
+/// Slow leaders come last. `None` while the voters change.
 fn successor(member: &Member, group: &Group) -> Option<NodeId> {
     let (members, control) = (group.members(), member.control.lock());
     let preferred = control.placement().of(group.id());
-    let mut all = preferred.iter().copied().chain(members.voters.iter().copied().map(NodeId));
+    let all = preferred.iter().copied().chain(members.voters.iter().copied().map(NodeId));
     let is_fit = |node: &NodeId| *node != member.node && members.voters.contains(&node.0);
     let serves = |node: &NodeId| {
         control.node(*node).is_some_and(Node::is_serving) && !member.failure_detector.lacks_lease(*node)
     };
-    all.find(|node| !members.is_joint && is_fit(node) && serves(node))
+    let able = all.filter(|node| !members.is_joint && is_fit(node) && serves(node));
+    able.min_by_key(|node| member.failure_detector.is_slow_leader(*node))
 }
 
 /// Transfers groups to their preferred leaders, one at a time and not soon after an election. If another voter reaches
@@ -151,6 +152,7 @@ fn preferred_leader(member: &Member, group: &Group) -> Option<NodeId> {
     let (_, last, _) = group.progress();
     let is_behind =
         group.lagging_followers().iter().any(|(node, index)| *node == first && index + MAX_LAG_ENTRIES < last);
-    let is_worse = member.failure_detector.reaches_less(first, member.clock.tick());
+    let is_worse = member.failure_detector.reaches_less(first, member.clock.tick())
+        || member.failure_detector.is_slow_leader(first);
     (!is_behind && !is_worse).then_some(first)
 }

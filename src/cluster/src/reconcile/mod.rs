@@ -30,8 +30,9 @@ use std::time::Duration;
 
 /// The longest pause between two passes. Known changes start one at once.
 const POLL_INTERVAL: Duration = Duration::from_millis(400);
-/// The time for a new voter to catch up, before other groups are checked.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time for a new voter to show that it has caught up, where disks are fast. The next pass tries again, if the placement
+/// still wants it.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time for a change of members.
 const RECONCILE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -205,10 +206,11 @@ async fn reconcile_voters(member: &Arc<Member>, group: &Arc<Group>) -> Result<()
     if wanted_voters == voters && removed.is_empty() {
         return Ok(());
     }
+    let timeout = CATCH_UP_TIMEOUT + member.running.get().map_or(Duration::ZERO, |of| 2 * of.groups.write_time());
     for node in wanted_voters.difference(&voters) {
-        // A voter that lags would hold back all commits.
-        let caught_up =
-            up.contains(node) && task::timeout(CATCH_UP_TIMEOUT, group.add_learner(*node, true)).await.is_ok();
+        // A voter that lags is no replica: the group would bear one loss less.
+        let wait = Safeguard::CatchUpBeforeVoting.is_on();
+        let caught_up = up.contains(node) && task::timeout(timeout, group.add_learner(*node, wait)).await == Ok(Ok(()));
         if !caught_up {
             return Ok(());
         }

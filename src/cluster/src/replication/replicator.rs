@@ -28,7 +28,7 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
@@ -40,6 +40,8 @@ const COMPACT_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// The time for a leader to commit a batch.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time after which a commit says nothing of the next one, in milliseconds. This node may not lead any more.
+const COMMIT_COUNTS_MS: u64 = 10_000;
 
 /// Is called with committed control operations, on the thread that runs the groups.
 pub trait ControlListener: Send + Sync {
@@ -69,8 +71,8 @@ pub struct ReplicatorState {
     applied: watch::Sender<()>,
     pub(crate) pause_detector: PauseDetector,
     pub(crate) lease: Mutex<Lease>,
-    /// The time in milliseconds that commits take in the shards that this node leads: the longest of late.
-    commit_ms: AtomicU32,
+    /// The time in milliseconds that commits take in the shards that this node leads: the longest of late, and when the last ended.
+    commit_ms: Mutex<(u64, Tick)>,
     pub(crate) large_entries: LargeEntries,
 }
 
@@ -101,7 +103,7 @@ impl ReplicatorState {
             applied,
             pause_detector,
             lease: Mutex::default(),
-            commit_ms: AtomicU32::new(0),
+            commit_ms: Mutex::default(),
             large_entries: LargeEntries::default(),
         })
     }
@@ -109,20 +111,26 @@ impl ReplicatorState {
     /// The request for a lease, given the last entry of each group that this node has applied.
     pub(crate) fn renewal(&self, applied: Vec<u64>) -> Renewal {
         // A follower is given the time of two commits.
-        let large_commit_ms = self.large_entries.allowance_ms(self.clock.tick()) / 2;
+        let now = self.clock.tick();
+        let commit_ms = self.recent_commit_ms(now).max(self.large_entries.allowance_ms(now) / 2);
         Renewal {
             incarnation: self.incarnation(),
             clients: self.control_listener.client_count(),
-            commit_ms: self.commit_ms.load(Ordering::Relaxed).max(u32::try_from(large_commit_ms).unwrap_or(u32::MAX)),
+            commit_ms: u32::try_from(commit_ms).unwrap_or(u32::MAX),
             applied,
         }
     }
 
     /// Records the time that a commit has taken since `begin`.
     fn record_commit(&self, begin: Tick) {
-        let taken = u32::try_from(self.clock.tick().since(begin)).unwrap_or(u32::MAX);
-        let recent = self.commit_ms.load(Ordering::Relaxed);
-        self.commit_ms.store(taken.max(recent - recent.div_ceil(4)), Ordering::Relaxed);
+        let now = self.clock.tick();
+        let recent = self.recent_commit_ms(now);
+        *self.commit_ms.lock() = (now.since(begin).max(recent - recent.div_ceil(4)), now);
+    }
+
+    fn recent_commit_ms(&self, now: Tick) -> u64 {
+        let (commit_ms, ended) = *self.commit_ms.lock();
+        if now.since(ended) < COMMIT_COUNTS_MS { commit_ms } else { 0 }
     }
 
     /// The shards that submissions wait for: since how many milliseconds, and the bytes that are on their way.
@@ -358,8 +366,7 @@ impl Replicator {
 
     fn send_batches(self: &Arc<Self>, now: Tick) {
         let mut proposals = self.state.proposal_queue.lock();
-        let overdue: Vec<ShardId> = proposals.overdue(now).collect();
-        overdue.into_iter().for_each(|shard| proposals.resend_all(shard));
+        proposals.resend_overdue(now);
         let ready: Vec<ShardId> = proposals.ready(now).collect();
         for shard in ready {
             let Some(group) = self.groups.get(shard) else { continue };

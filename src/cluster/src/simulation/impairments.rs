@@ -8,8 +8,9 @@ use super::scenarios::{TIMEOUT, check, check_in, client_in, node, profile, run, 
 use super::scripted_client::{Client, with_session, with_session_for_hours, without_session};
 use super::service::is_served;
 use super::world::{FaultProfile, World};
+use crate::operator::commands::ClusterCommand;
 use crate::rpc::{ConnectionClass, LinkConditions};
-use crate::safeguard::Safeguard;
+use crate::safeguard::{SWITCHED_OFF, Safeguard};
 use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_broker::ClusterHandle as _;
 use nightjar_mqtt::{Message, QoS, ReasonCode};
@@ -146,6 +147,19 @@ fn nobody_waits_for_ever_behind_a_shard_without_a_leader() {
     });
 }
 
+fn slow_down_uplink(world: &World, of: NodeId) {
+    for to in world.ids().into_iter().filter(|to| *to != of) {
+        world.set_conditions(of, to, LinkConditions { bytes_per_second: 8_000, ..LinkConditions::default() });
+    }
+}
+
+/// Submits a retained message of so many bytes, for which no client waits.
+fn submit_retained(node: &SimulatedNode, bytes: usize) {
+    let message = Arc::new(Message::new("large", &[], &vec![0; bytes]));
+    let retain = Op::Retain { message, now: node.member.clock.now() };
+    node.store.submit(&mut vec![(node.store.shard_of("large"), retain)], None);
+}
+
 /// All that a follower sends is very slow. Its heartbeats pass, its messages do not. The others answer SUBSCRIBE and take its
 /// clients.
 #[test]
@@ -154,9 +168,7 @@ fn a_node_with_a_very_slow_uplink_holds_nobody_up() {
         let (leader, slow) = (node(world, 0), node(world, 1));
         let mut publisher = Client::connect(&slow, "publisher", with_session).await.unwrap();
         let mut subscriber = Client::connect(&leader, "subscriber", with_session).await.unwrap();
-        for to in world.ids().into_iter().filter(|to| *to != slow.id) {
-            world.set_conditions(slow.id, to, LinkConditions { bytes_per_second: 8_000, ..LinkConditions::default() });
-        }
+        slow_down_uplink(world, slow.id);
         publisher.send_retained("large", &"x".repeat(150_000));
         task::sleep(SECOND).await;
         if !subscriber.subscribe("topic", 4 * SECOND).await {
@@ -167,6 +179,109 @@ fn a_node_with_a_very_slow_uplink_holds_nobody_up() {
         assert!(Client::connect_soon(&leader, "publisher", with_session, 5 * SECOND).await.is_some());
         world.heal();
         is_served(world, 1, TIMEOUT).await
+    });
+}
+
+/// All that the preferred leader sends is very slow. Another node takes over before anybody is sent away, and keeps the shard.
+#[test]
+fn a_leader_with_a_very_slow_uplink_is_replaced() {
+    check_in(
+        FaultProfile { shards: 1, ..roomy() },
+        InjectedFault::Without(Safeguard::ReplaceSlowLeader),
+        async |world| {
+            let (leader, followers, _) = roles(world).await;
+            let (slow, other) = (node(world, leader), node(world, followers[0]));
+            let mut publisher = Client::connect(&other, "publisher", with_session).await.unwrap();
+            slow_down_uplink(world, slow.id);
+            for timeout in [4 * SECOND, SECOND] {
+                publisher.send_retained("large", &"x".repeat(150_000));
+                if publisher.next_reason(timeout).await.is_none_or(ReasonCode::is_error) {
+                    return false;
+                }
+                task::sleep(20 * SECOND).await;
+            }
+            true
+        },
+    );
+}
+
+/// All links are so slow that each leader is. They do not replace each other for ever.
+#[test]
+fn the_last_slow_leader_stays() {
+    assert!(run(FaultProfile { shards: 1, ..roomy() }, InjectedFault::None, &async |world: &Arc<World>| {
+        let (sender, ids) = (node(world, 0), world.ids());
+        for (from, to) in ids.iter().flat_map(|from| ids.iter().map(move |to| (*from, *to))) {
+            world.set_conditions(from, to, LinkConditions { bytes_per_second: 20_000, ..LinkConditions::default() });
+        }
+        let mut terms = Vec::new();
+        for _ in 0..3 {
+            submit_retained(&sender, 100_000);
+            task::timeout(4 * TIMEOUT, sender.store.wait_idle()).await.expect("it is committed");
+            terms.push(sender.groups().unwrap().get(ShardId(0)).unwrap().leadership().term);
+        }
+        terms[0] > 1 && terms[1] == terms[2]
+    }));
+}
+
+/// 1. A slow leader was replaced, and its successor stops in order.
+/// 2. The third node gets the shard, though the slow one is preferred: without the second, nobody could replace it.
+#[test]
+fn a_slow_leader_is_the_last_choice_of_one_that_stops() {
+    assert!(run(FaultProfile { shards: 1, ..roomy() }, InjectedFault::None, &async |world: &Arc<World>| {
+        let (slow, followers, _) = roles(world).await;
+        slow_down_uplink(world, world.ids()[slow]);
+        submit_retained(&node(world, followers[0]), 150_000);
+        task::sleep(2 * TIMEOUT).await;
+        let leads = |number: &usize| node(world, *number).member.leads(ShardId(0));
+        let (second, third): (Vec<usize>, Vec<usize>) = followers.into_iter().partition(leads);
+        assert!(node(world, slow).member.may_acknowledge());
+        world.stop(second[0]).await;
+        leads(&third[0])
+    }));
+}
+
+/// 1. The leader of the shard takes four seconds for one commit, and then leads no more.
+/// 2. A while later another node gets no entries. It has no more time for that than ever.
+#[test]
+fn a_slow_commit_of_a_former_leader_keeps_no_lease_alive() {
+    assert!(run(FaultProfile { shards: 1, ..profile() }, InjectedFault::None, &async |world: &Arc<World>| {
+        let (former, followers, _) = roles(world).await;
+        let from_node = world.ids()[former];
+        world.lost_requests.set(move |from, _, class, _| from == from_node && class == ConnectionClass::Bulk);
+        SWITCHED_OFF.set(vec![Safeguard::ReplaceSlowLeader]);
+        submit_retained(&node(world, former), 10);
+        task::sleep(3 * SECOND).await;
+        world.lost_requests.clear();
+        node(world, former).store.wait_idle().await;
+        task::sleep(6 * SECOND).await;
+        transfer(world, ShardId(0), followers[0]).await;
+        task::sleep(6 * SECOND).await;
+        let lagging = node(world, followers[1]);
+        let to_node = lagging.id;
+        world.lost_requests.set(move |_, to, class, _| to == to_node && class == ConnectionClass::Bulk);
+        submit_retained(&node(world, followers[0]), 10);
+        task::sleep(2 * SECOND).await;
+        !lagging.member.may_acknowledge()
+    }));
+}
+
+/// 1. Of four nodes, the one without a vote gets no entries of the shard. A voter is drained.
+/// 2. The vote moves only when that node has the entries. Until then the shard bears the loss of any voter.
+#[test]
+fn no_vote_moves_to_a_node_that_lags() {
+    let four = FaultProfile { nodes: 4, shards: 1, ..profile() };
+    check_in(four, InjectedFault::Without(Safeguard::CatchUpBeforeVoting), async |world| {
+        let (leader, followers, learners) = roles(world).await;
+        let (leader, drained, lagging) = (node(world, leader), world.ids()[followers[0]], world.ids()[learners[0]]);
+        world.lost_requests.set(move |_, to, class, request| {
+            to == lagging && class != ConnectionClass::Heartbeat && request.group == 0
+        });
+        leader.member.command(ClusterCommand::Drain(drained.to_string())).await.unwrap();
+        task::sleep(10 * SECOND).await;
+        let is_kept = !voters(&leader, 0).contains(&lagging.0);
+        world.lost_requests.clear();
+        until("the vote moves", || !voters(&leader, 0).contains(&drained.0)).await;
+        is_kept
     });
 }
 
@@ -312,9 +427,7 @@ async fn stays_beside_large_message(world: &World, from: usize, to: usize) -> bo
     let mut client = Client::connect(&follower, "client", with_session).await.unwrap();
     let conditions = LinkConditions { bytes_per_second: 2 << 20, ..LinkConditions::default() };
     world.set_conditions(sender.id, node(world, to).id, conditions);
-    let message = Arc::new(Message::new("large", &[], &vec![0; 12 << 20]));
-    let retain = Op::Retain { message, now: sender.member.clock.now() };
-    sender.store.submit(&mut vec![(sender.store.shard_of("large"), retain)], None);
+    submit_retained(&sender, 12 << 20);
     client.send_retained("small", "value");
     let is_accepted = client.next_reason(TIMEOUT).await.is_some_and(|reason| !reason.is_error());
     is_accepted && client.next_reason(8 * SECOND).await.is_none()

@@ -65,6 +65,7 @@ impl InjectedFault {
         Some(match self {
             Self::OwnClock => LastingFault::WrongClock,
             Self::NoRoutesDuringSnapshot | Self::Without(Safeguard::LeaseForFollowers) => LastingFault::SlowLink,
+            Self::Without(Safeguard::ReplaceSlowLeader) => LastingFault::SlowUplink,
             Self::Without(Safeguard::SetAside) => LastingFault::MissEachOther,
             Self::Without(Safeguard::FenceForwarded) => LastingFault::LateProcess,
             Self::Without(Safeguard::KeepLog) => LastingFault::Comeback,
@@ -79,7 +80,9 @@ impl InjectedFault {
     pub(super) fn switch_safeguards(self) {
         SWITCHED_OFF.set(match self {
             Self::Without(safeguard) => vec![safeguard],
-            Self::NoRoutesDuringSnapshot => vec![Safeguard::LeaseForFollowers, Safeguard::KeepLog],
+            Self::NoRoutesDuringSnapshot => {
+                vec![Safeguard::LeaseForFollowers, Safeguard::KeepLog, Safeguard::GiveUpWhenStalled]
+            }
             _ => Vec::new(),
         });
     }
@@ -91,11 +94,12 @@ impl InjectedFault {
 }
 
 /// Found within a few seeds.
-pub(super) const FOUND: [InjectedFault; 11] = [
+pub(super) const FOUND: [InjectedFault; 13] = [
     InjectedFault::LyingDisk,
     InjectedFault::LostLog,
     InjectedFault::NoPublicationDedup,
     InjectedFault::OwnClock,
+    InjectedFault::NoRoutesDuringSnapshot,
     InjectedFault::Without(Safeguard::LeaseForFollowers),
     InjectedFault::Without(Safeguard::SetAside),
     InjectedFault::Without(Safeguard::FenceForwarded),
@@ -103,10 +107,10 @@ pub(super) const FOUND: [InjectedFault; 11] = [
     InjectedFault::Without(Safeguard::FinishJoint),
     InjectedFault::Without(Safeguard::MoveVotes),
     InjectedFault::Without(Safeguard::FollowDisks),
+    InjectedFault::Without(Safeguard::ReplaceSlowLeader),
 ];
 /// Found rarely, because two events must coincide. The scripted scenarios force them.
-pub(super) const RARE: [InjectedFault; 7] = [
-    InjectedFault::NoRoutesDuringSnapshot,
+pub(super) const RARE: [InjectedFault; 6] = [
     InjectedFault::NoWillDedup,
     InjectedFault::NoBatchDedup,
     InjectedFault::NoEpoch,

@@ -6,6 +6,7 @@
 use super::load;
 use super::quiescence::{self, until};
 use super::service::{Service, is_served};
+use super::steady_publisher::SteadyPublisher;
 use super::world::{FaultProfile, World};
 use crate::operator::commands::ClusterCommand;
 use crate::raft::RaftTiming;
@@ -33,6 +34,8 @@ pub(super) enum LastingFault {
     MovingVotes,
     /// A node lags behind a slow link, so that it gets a snapshot. It serves clients meanwhile.
     SlowLink,
+    /// All that a node sends is very slow, while others publish. Its heartbeats pass.
+    SlowUplink,
     /// A node comes back over a slow link and needs a snapshot, while others publish.
     Comeback,
     /// The disks take a second for each sync.
@@ -41,13 +44,14 @@ pub(super) enum LastingFault {
     LateProcess,
 }
 
-const ALL: [LastingFault; 9] = [
+const ALL: [LastingFault; 10] = [
     LastingFault::MissEachOther,
     LastingFault::OneWay,
     LastingFault::LostMinority,
     LastingFault::WrongClock,
     LastingFault::MovingVotes,
     LastingFault::SlowLink,
+    LastingFault::SlowUplink,
     LastingFault::Comeback,
     LastingFault::SlowDisks,
     LastingFault::LateProcess,
@@ -91,7 +95,7 @@ impl LastingFault {
             Self::WrongClock => profile.clocks_agree = false,
             _ => {}
         }
-        if matches!(self, Self::SlowLink | Self::Comeback | Self::SlowDisks) {
+        if matches!(self, Self::SlowLink | Self::SlowUplink | Self::Comeback | Self::SlowDisks) {
             // A store of a few KB would hold publishers back for each checkpoint, whose thread also pauses by the real clock.
             (profile.journal_budget, profile.checkpoint_overlay_bytes) = (16 << 20, 16 << 20);
         }
@@ -124,7 +128,8 @@ impl LastingFault {
                 move_votes(world, random).await?;
                 service.check(count - 1).await;
             }
-            Self::SlowLink => slow_link(world, random, &mut service).await,
+            Self::SlowLink => slow_link(world, random, &mut service).await?,
+            Self::SlowUplink => slow_uplink(world, random, &mut service).await,
             Self::Comeback => come_back(world, random).await,
             Self::SlowDisks => {
                 let latency = 500 + random.below(1_000);
@@ -287,15 +292,16 @@ fn set_speed(world: &World, to: NodeId, bytes_per_second: u64) {
     }
 }
 
-async fn slow_link(world: &Arc<World>, random: &mut Random, service: &mut Service) {
+async fn slow_link(world: &Arc<World>, random: &mut Random, service: &mut Service) -> Result<(), String> {
     let slow = random.below(world.count() as u64) as usize;
+    let publisher = SteadyPublisher::start(&*world.node(slow).ok_or("a node is down before the fault")?).await?;
     let others: Vec<usize> = (0..world.count()).filter(|number| *number != slow).collect();
-    let _load = load::start(world, &others);
+    let load = load::start(world, &others);
     let id = world.ids()[slow];
     world.history.record(|| format!("{id} is behind a slow link"));
     world.set_disk_latency(slow, 20 + random.below(200));
     set_speed(world, id, 50_000);
-    let _short_of_room = (random.below(2) == 0).then(|| keep_dropping_logs(world));
+    let short_of_room = (random.below(2) == 0).then(|| keep_dropping_logs(world));
     task::sleep(Duration::from_millis(1_000 + random.below(5_000))).await;
     service.check(world.count() - 1).await;
     set_speed(world, id, 0);
@@ -303,6 +309,20 @@ async fn slow_link(world: &Arc<World>, random: &mut Random, service: &mut Servic
     task::sleep(Duration::from_millis(2_000 + random.below(3_000))).await;
     service.check(world.count() - 1).await;
     world.set_disk_latency(slow, 0);
+    drop((load, short_of_room));
+    quiescence::wait_until_serving(world).await?;
+    publisher.end(world).await;
+    Ok(())
+}
+
+async fn slow_uplink(world: &Arc<World>, random: &mut Random, service: &mut Service) {
+    let slow = random.below(world.count() as u64) as usize;
+    let others: Vec<usize> = (0..world.count()).filter(|number| *number != slow).collect();
+    let (ids, conditions) = (world.ids(), LinkConditions { bytes_per_second: 3_000, ..LinkConditions::default() });
+    world.history.record(|| format!("{} is behind a very slow uplink", ids[slow]));
+    others.iter().for_each(|to| world.set_conditions(ids[slow], ids[*to], conditions));
+    let _load = load::start(world, &others);
+    service.check(others.len()).await;
 }
 
 /// Drops the logs of all running nodes, so that one that is down needs snapshots.

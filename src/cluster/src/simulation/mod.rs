@@ -7,7 +7,7 @@
 //! | `node`, `node_log` | a real broker and member, as `src/node` builds them; what they log |
 //! | `client`, `live_subscriber`, `mqtt_client` | random clients; their connections |
 //! | `faults` | random faults |
-//! | `lasting_faults`, `service`, `load` | faults during which a majority is well and has to serve |
+//! | `lasting_faults`, `service`, `load`, `steady_publisher` | faults during which a majority is well and has to serve |
 //! | `history`, `quiescence`, `reachability`, `check` | what clients sent and received, and whether it is right |
 //! | `replicas` | compares the replicas at every step |
 //! | `injected_faults` | faults in the code itself, which the checks must find |
@@ -40,6 +40,7 @@ mod replicas;
 mod scenarios;
 mod scripted_client;
 mod service;
+mod steady_publisher;
 mod tests;
 mod transfer;
 mod world;

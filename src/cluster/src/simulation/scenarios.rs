@@ -14,11 +14,13 @@ use crate::raft::RaftTiming;
 use crate::requests::{ClusterRequest, RaftRpc};
 use crate::rpc::{ConnectionClass, LinkConditions, Request};
 use crate::safeguard::{SWITCHED_OFF, Safeguard};
+use futures_util::FutureExt as _;
 use nightjar_base::{NodeId, ShardId};
 use nightjar_mqtt::QoS;
 use nightjar_platform::task;
 use nightjar_shard::{Op, Session};
 use nightjar_store::simulated_disk::Random;
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -68,9 +70,11 @@ pub(super) fn run(profile: FaultProfile, fault: InjectedFault, scenario: &impl A
         for group in (0..=profile.shards).map(ShardId).filter(|_| profile.nodes == 3) {
             transfer(&world, group, 0).await;
         }
-        let is_kept = scenario(&world).await;
+        // The story is needed most after a panic.
+        let is_kept = AssertUnwindSafe(scenario(&world)).catch_unwind().await;
         world.end().await;
         println!("with {fault:?}:\n  {}", world.history.story().join("\n  "));
+        let is_kept = is_kept.unwrap_or_else(|panic| resume_unwind(panic));
         let violations = world.history.violations();
         assert!(fault != InjectedFault::None || violations.is_empty(), "{violations:?}");
         is_kept

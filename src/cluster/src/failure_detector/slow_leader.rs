@@ -1,0 +1,98 @@
+//! Finds out that this node is a slow leader: its heartbeats pass while its entries hardly do, as behind a very slow uplink. All
+//! nodes would wait for it. It says so in its reports, and the other voters elect one of themselves.
+//!
+//! It keeps that mark for long. So it does not get its groups back at once, and where all links are slow, each voter is tried
+//! once and the last one stays.
+//!
+//! Pure: callers pass the time.
+
+use nightjar_base::{ShardId, Tick};
+use std::collections::BTreeMap;
+
+/// The time for which a node counts as a slow leader, in milliseconds.
+const REMEMBERED_MS: u64 = 600_000;
+
+/// The log of a group that this node leads.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LedLog {
+    pub(super) group: ShardId,
+    pub(super) last: u64,
+    pub(super) applied: u64,
+}
+
+/// An entry that is not committed yet.
+#[derive(Clone, Copy, Debug)]
+struct AwaitedEntry {
+    index: u64,
+    since: Tick,
+    /// The most time that it was given: that for a large entry ends by itself.
+    patience_ms: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct SlowLeader {
+    awaited: BTreeMap<ShardId, AwaitedEntry>,
+    found_at: Option<Tick>,
+}
+
+impl SlowLeader {
+    /// Looks at the logs of the groups that this node leads and others could. An entry has `patience_ms` milliseconds.
+    /// Call it several times a second.
+    pub(super) fn observe(&mut self, logs: impl Iterator<Item = LedLog>, patience_ms: u64, now: Tick) {
+        let awaited = |log: LedLog| {
+            let known = self.awaited.get(&log.group).filter(|entry| log.applied < entry.index);
+            let entry = known.copied().unwrap_or(AwaitedEntry { index: log.last, since: now, patience_ms });
+            (log.group, AwaitedEntry { patience_ms: entry.patience_ms.max(patience_ms), ..entry })
+        };
+        self.awaited = logs.filter(|log| log.applied < log.last).map(awaited).collect();
+        if self.awaited.values().any(|entry| now.since(entry.since) >= entry.patience_ms) {
+            self.found_at = Some(now);
+        }
+    }
+
+    /// Whether this node has been a slow leader of late.
+    pub(super) fn is_slow(&self, now: Tick) -> bool {
+        self.found_at.is_some_and(|at| now.since(at) < REMEMBERED_MS)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_slow(leader: &mut SlowLeader, (applied, last): (u64, u64), added_ms: u64, now: u64) -> bool {
+        leader.observe([LedLog { group: ShardId(0), last, applied }].into_iter(), 2_000 + added_ms, Tick(now));
+        leader.is_slow(Tick(now))
+    }
+
+    #[test]
+    fn a_busy_leader_is_not_slow() {
+        let mut leader = SlowLeader::default();
+        // Each entry takes a second, and there is always one that waits.
+        assert!((1_000..20_000).step_by(400).all(|now| !is_slow(&mut leader, (now - 1_000, now), 0, now)));
+    }
+
+    #[test]
+    fn one_late_entry_makes_a_slow_leader_for_a_while() {
+        let mut leader = SlowLeader::default();
+        assert!(!is_slow(&mut leader, (3, 9), 0, 100) && !is_slow(&mut leader, (8, 12), 0, 2_099));
+        assert!(is_slow(&mut leader, (8, 12), 0, 2_100), "those before it do not count");
+        assert!(is_slow(&mut leader, (12, 12), 0, 2_099 + REMEMBERED_MS));
+        assert!(!is_slow(&mut leader, (12, 12), 0, 2_100 + REMEMBERED_MS));
+    }
+
+    #[test]
+    fn an_entry_keeps_the_time_that_was_added_for_it() {
+        let mut leader = SlowLeader::default();
+        assert!(!is_slow(&mut leader, (0, 1), 0, 0) && !is_slow(&mut leader, (0, 1), 5_000, 400));
+        assert!(!is_slow(&mut leader, (0, 1), 0, 6_999) && is_slow(&mut leader, (0, 1), 0, 7_000));
+    }
+
+    #[test]
+    fn the_wait_begins_anew_after_no_other_node_could_lead() {
+        let mut leader = SlowLeader::default();
+        assert!(!is_slow(&mut leader, (0, 1), 0, 0));
+        leader.observe(std::iter::empty(), 2_000, Tick(1_000));
+        assert!(!is_slow(&mut leader, (0, 1), 0, 9_000));
+    }
+}

@@ -1,0 +1,69 @@
+//! A publisher that stays at one node and does not wait for acknowledgements, so that its messages are routed there whatever
+//! the node is doing. Its subscriber is away.
+
+use super::mqtt_client::{MqttConnection, Received};
+use super::node::SimulatedNode;
+use super::scripted_client::{Client, with_session};
+use super::world::World;
+use nightjar_mqtt::{Connect, Packet, Publish, QoS, Version};
+use nightjar_platform::task;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+
+const TOPIC: &str = "steady";
+const SUBSCRIBER: &str = "steady subscriber";
+const INTERVAL: Duration = Duration::from_millis(50);
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) struct SteadyPublisher {
+    /// The numbers of its messages, which are their packet identifiers too.
+    acknowledged: Arc<Mutex<Vec<u16>>>,
+    task: task::AbortOnDrop,
+}
+
+impl SteadyPublisher {
+    /// Publishes at `node` until that closes the connection.
+    pub(super) async fn start(node: &SimulatedNode) -> Result<Self, String> {
+        let subscriber = Client::connect_soon(node, SUBSCRIBER, with_session, TIMEOUT).await;
+        if !subscriber.ok_or("the steady subscriber is not let in")?.subscribe(TOPIC, TIMEOUT).await {
+            return Err("the steady subscriber gets no SUBACK".to_owned());
+        }
+        let mut connection = MqttConnection::new(node.connect().ok_or("the steady publisher is not let in")?).await;
+        connection.send(&Packet::Connect(Box::new(Connect::new(Version::V5, "steady publisher"))));
+        let acknowledged = Arc::default();
+        let task = task::spawn_owned(publish(connection, Arc::clone(&acknowledged)));
+        Ok(Self { acknowledged, task })
+    }
+
+    /// When all nodes serve again: checks that the subscriber gets what was acknowledged.
+    pub(super) async fn end(self, world: &World) {
+        drop(self.task);
+        let Some(node) = world.nodes().into_iter().next() else { return };
+        let Some(mut subscriber) = Client::connect_soon(&node, SUBSCRIBER, with_session, TIMEOUT).await else {
+            return world.history.violation(format!("{} does not let the steady subscriber in", node.id));
+        };
+        subscriber.receive_all().await;
+        let mut missing = self.acknowledged.lock().clone();
+        missing.retain(|number| !subscriber.received.contains(&number.to_string()));
+        if !missing.is_empty() && !world.profile.may_drop() {
+            world.history.violation(format!("the steady subscriber never gets {missing:?}"));
+        }
+    }
+}
+
+async fn publish(mut connection: MqttConnection, acknowledged: Arc<Mutex<Vec<u16>>>) {
+    let mut numbers = 1..=u16::MAX;
+    loop {
+        match connection.receive_within(INTERVAL).await {
+            Received::Packet(Packet::PubAck(ack)) if !ack.reason.is_error() => acknowledged.lock().push(ack.packet_id),
+            Received::Packet(_) => {}
+            Received::Closed => return,
+            Received::TimedOut => {
+                let Some(packet_id) = numbers.next() else { return };
+                let (qos, topic, payload) = (QoS::AtLeastOnce, TOPIC.to_owned(), packet_id.to_string().into_bytes());
+                connection.send(&Packet::Publish(Publish { qos, topic, packet_id, payload, ..Publish::default() }));
+            }
+        }
+    }
+}
