@@ -39,6 +39,7 @@ kill_at_start() { NIGHTJAR_CRASH_STARTUP_KILLS=150 cargo_test --test power start
 fill_the_disk() { NIGHTJAR_CRASH_FULL_ROUNDS=6 cargo_test --test power full_disk --; }
 kill_bridges() { NIGHTJAR_BRIDGE_ROUNDS=60 cargo_test --test bridge crash --; }
 kill_nodes() { NIGHTJAR_NODES_ROUNDS=60 cargo_test --test cluster long_run -- --ignored; }
+kill_two_of_five() { NIGHTJAR_NODES_ROUNDS=40 cargo_test --test cluster of_five -- --ignored; }
 keep_leaders() { NIGHTJAR_BUSY_SECONDS=600 cargo_test --test cluster busy -- --ignored; }
 part_networks() { NIGHTJAR_NODES_ROUNDS=30 cargo_test --test cluster in_namespaces -- --ignored; }
 break_machines() { NIGHTJAR_MACHINE_ROUNDS=30 cargo_test --test cluster machines --; }
@@ -52,7 +53,7 @@ simulate_nodes() {
 }
 
 parts=(build_clients kill_a_process cut_the_power fail_disks spare_neighbours grow kill_at_start fill_the_disk kill_bridges kill_nodes keep_leaders
-    part_networks break_machines attack simulate_nodes back_up model_queues find_old_faults)
+    kill_two_of_five part_networks break_machines attack simulate_nodes back_up model_queues find_old_faults)
 [ $# -gt 0 ] || set -- "${parts[@]}"
 for part in "$@"; do
     [ "$part" != today ] || part=${parts[day % ${#parts[@]}]}

@@ -5,10 +5,10 @@ use crate::machines::{need_faketime, with_clock};
 use crate::support::{Connect, Publish, Will, prop, secs, wait_until};
 use crate::{leave_session, payloads};
 
-const SIX_HOURS: u32 = 6 * 3_600;
+pub(crate) const SIX_HOURS: u32 = 6 * 3_600;
 
 /// Sets the clock that a node starts with.
-fn set_clock(cluster: &Cluster, node: usize, hours: i32) {
+pub(crate) fn set_clock(cluster: &Cluster, node: usize, hours: i32) {
     std::fs::write(cluster[node].scratch().join("clock"), format!("{hours:+}h\n")).expect("set the clock");
 }
 

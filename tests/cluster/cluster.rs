@@ -57,7 +57,7 @@ impl Cluster {
     /// The same with settings of the form `section.key=value` in addition to the config files.
     #[track_caller]
     pub(crate) fn with_links_and(count: usize, settings: &[&str]) -> Self {
-        Self::of(count, |listen_ports| Net::Links(Links::to(listen_ports)), settings).all()
+        Self::prepare_linked_with(count, settings).all()
     }
 
     /// Starts a cluster with a network namespace for each node.
@@ -93,7 +93,9 @@ impl Cluster {
         std::fs::write(&path, config + &hub).expect("write the config");
     }
 
-    fn all(mut self) -> Self {
+    /// Starts all nodes, and waits until they serve and vote.
+    #[track_caller]
+    pub(crate) fn all(mut self) -> Self {
         self.launch_all();
         self.wait_all();
         self.wait_for_voters();
@@ -172,7 +174,12 @@ impl Cluster {
 
     /// Prepares a cluster with links that can be cut.
     pub(crate) fn prepare_linked(count: usize) -> Self {
-        Self::of(count, |listen_ports| Net::Links(Links::to(listen_ports)), &[])
+        Self::prepare_linked_with(count, &[])
+    }
+
+    /// The same with settings of the form `section.key=value` in addition to the config files.
+    pub(crate) fn prepare_linked_with(count: usize, settings: &[&str]) -> Self {
+        Self::of(count, |listen_ports| Net::Links(Links::to(listen_ports)), settings)
     }
 
     /// Prepares a cluster with settings of the form `section.key=value` in addition to the config files.

@@ -3,12 +3,17 @@
 //!
 //! `cargo test --test cluster` runs a short one. `NIGHTJAR_NODES_ROUNDS=300 cargo test --release --test cluster long_run
 //! -- --ignored --nocapture` is the long one; `NIGHTJAR_NODES_SEED=n` repeats a run's random choices. `in_namespaces`
-//! is the same with a network namespace for each node, where the kernel loses packets.
+//! is the same with a network namespace for each node, where the kernel loses packets. `of_five` has five nodes,
+//! and the faults that need so many.
 
+use crate::clocks::{SIX_HOURS, set_clock};
 use crate::links::LinkMode;
 use crate::load::{Load, finish};
-use crate::support::{Connect, Publish, Random, Will, ms, secs};
+use crate::machines::{need_faketime, with_clock};
+use crate::support::{Connect, Publish, Random, Will, ms, secs, wait_until};
 use crate::{Cluster, RetryingPublisher, leave_session, payloads};
+use serde_json::Value;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
 
 const ROUNDS: &str = "NIGHTJAR_NODES_ROUNDS";
@@ -46,6 +51,12 @@ fn nothing_acknowledged_is_lost_in_namespaces() {
     run(from_env(ROUNDS).unwrap_or(100), Network::Namespaces);
 }
 
+#[test]
+#[ignore = "a long run, with libfaketime"]
+fn nothing_acknowledged_is_lost_in_a_cluster_of_five() {
+    run(from_env(ROUNDS).unwrap_or(100), Network::FiveNodes);
+}
+
 /// The network of the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Network {
@@ -53,6 +64,8 @@ enum Network {
     Short,
     /// Links that the test cuts.
     Links,
+    /// The same between five nodes, whose clocks the test sets.
+    FiveNodes,
     /// Network namespaces.
     Namespaces,
 }
@@ -80,6 +93,12 @@ enum Fault {
     Lag,
     /// This percentage of packets is lost between all nodes.
     Loss(u8),
+    /// SIGKILL, and of another node too.
+    KillTwo,
+    /// SIGKILL while the votes of another node move, which is drained.
+    KillWhileVotesMove,
+    /// SIGTERM, and it starts with a clock that is so many hours off, while another node is down.
+    WrongClock(i32),
 }
 
 impl Fault {
@@ -94,6 +113,9 @@ impl Fault {
             Self::Unreached => "unreached",
             Self::Lag => "lagging",
             Self::Loss(_) => "lossy",
+            Self::KillTwo => "killed with another",
+            Self::KillWhileVotesMove => "killed while votes move",
+            Self::WrongClock(_) => "restarted with a wrong clock",
         }
     }
 
@@ -102,7 +124,11 @@ impl Fault {
         if network == Network::Namespaces && random.below(5) == 0 {
             return Self::Loss(1 + random.below(20) as u8);
         }
-        if network == Network::Links && random.below(6) == 0 {
+        if network == Network::FiveNodes && random.below(3) > 0 {
+            let hours = if random.below(4) > 0 { 24 } else { -24 };
+            return [Self::KillTwo, Self::KillWhileVotesMove, Self::WrongClock(hours)][random.below(3) as usize];
+        }
+        if matches!(network, Network::Links | Network::FiveNodes) && random.below(6) == 0 {
             return if random.below(2) == 0 { Self::Unreached } else { Self::Lag };
         }
         let mode = if random.below(2) == 0 { LinkMode::Closed } else { LinkMode::Silent };
@@ -133,7 +159,7 @@ struct Times(Vec<(Fault, Outage)>);
 
 impl Times {
     fn print(&self) {
-        for name in ["killed", "replaced", "restarted", "moved", "paused", "cut off", "unreached", "lagging", "lossy"] {
+        for name in self.0.iter().map(|(fault, _)| fault.name()).collect::<BTreeSet<_>>() {
             let of: Vec<Outage> = self.0.iter().filter(|(fault, _)| fault.name() == name).map(|(_, of)| *of).collect();
             for (who, time) in [("others", (|of| of.others) as fn(&Outage) -> Duration), ("its own", |of| of.moved)] {
                 let mut times: Vec<Duration> = of.iter().map(time).collect();
@@ -160,12 +186,15 @@ fn run(rounds: u64, network: Network) {
     let mut cluster = match network {
         Network::Short => Cluster::start(3),
         Network::Links => Cluster::with_links_and(3, SMALL_JOURNAL),
+        Network::FiveNodes => five_with_clocks(),
         Network::Namespaces => Cluster::in_namespaces(3),
     };
+    let nodes = cluster.count();
     for number in 0..MAX_PROBES {
         leave_session(&cluster, number % 3, &Connect::v5(&format!("probed {number}")).persistent(), "probe");
     }
-    let heir = Connect::v5("heir").persistent().expiry(u32::MAX);
+    // A clock that is a day ahead would end this session.
+    let heir = Connect::v5("heir").persistent().expiry(SIX_HOURS);
     leave_session(&cluster, 0, &heir, "wills/#");
     let load = Load::start(&cluster.ports(), random.next());
     let (mut times, start) = (Times::default(), Instant::now());
@@ -177,12 +206,12 @@ fn run(rounds: u64, network: Network) {
         std::thread::sleep(ms(100 + random.below(1_000)));
         let fault = if short { Fault::Kill } else { Fault::any(network, &mut random) };
         let node = if short { random.below(3) as usize } else { leader(&cluster, &mut random) };
-        let other = (node + 1 + random.below(2) as usize) % 3;
+        let other = (node + 1 + random.below(nodes as u64 - 1) as usize) % nodes;
         // The probe's own session must not be at a lost node, which would first have to be declared down.
         let mut ports = vec![cluster.port(other)];
         if matches!(fault, Fault::OneWay(_)) {
             // Of two nodes that miss each other one does not serve.
-            ports.push(cluster.port(3 - node - other));
+            ports.push(cluster.port(third(&cluster, node, other)));
         }
         let mut retrying_publisher = RetryingPublisher::among(ports.clone(), &format!("probes {round}"));
         let will = Will::new(&format!("wills/{round}"), format!("{round}")).qos(2);
@@ -214,11 +243,35 @@ fn run(rounds: u64, network: Network) {
     assert!(wills.iter().enumerate().all(|(round, will)| *will == round.to_string()), "each once: {wills:?}");
 }
 
-/// Chooses a node, preferably the leader of the control group.
+fn five_with_clocks() -> Cluster {
+    need_faketime();
+    let mut cluster = Cluster::prepare_linked_with(5, SMALL_JOURNAL);
+    let program = with_clock(cluster[0].scratch());
+    cluster.set_program(Some(&program));
+    (0..5).for_each(|node| set_clock(&cluster, node, 0));
+    cluster.all()
+}
+
+/// Chooses a node, preferably the leader of the control group or of the shard.
 fn leader(cluster: &Cluster, random: &mut Random) -> usize {
-    let any = random.below(3) as usize;
-    let leads = cluster.leader(any);
-    leads.filter(|_| random.below(2) == 0).unwrap_or(any)
+    let any = random.below(cluster.count() as u64) as usize;
+    let leads = match random.below(3) {
+        0 => cluster.leader(any),
+        1 => (0..cluster.count()).find(|node| described(cluster, any, *node)["leads"] == 1),
+        _ => None,
+    };
+    leads.unwrap_or(any)
+}
+
+/// What node `asked` says of `node`.
+fn described(cluster: &Cluster, asked: usize, node: usize) -> Value {
+    let (status, name) = (cluster.status(asked), format!("n{}", node + 1));
+    status["nodes"].as_array().into_iter().flatten().find(|of| of["name"] == *name).cloned().unwrap_or_default()
+}
+
+/// A node that is neither of these.
+fn third(cluster: &Cluster, node: usize, other: usize) -> usize {
+    cluster.others(node).into_iter().find(|third| *third != other).expect("there are three nodes")
 }
 
 /// Injects the fault at `node`, lets `probe` measure when the others serve again, and repairs it.
@@ -230,6 +283,7 @@ fn inject_fault(
     random: &mut Random,
     probe: impl FnOnce() -> Outage,
 ) -> Outage {
+    let third = third(cluster, node, other);
     let time;
     match fault {
         Fault::Kill => {
@@ -299,6 +353,35 @@ fn inject_fault(
             time = probe();
             std::thread::sleep(ms(random.below(4_000)));
             cluster.lose(0);
+        }
+        Fault::KillTwo => {
+            [node, third].into_iter().for_each(|of| cluster.kill(of));
+            time = probe();
+            std::thread::sleep(ms(random.below(4_000)));
+            [node, third].into_iter().for_each(|of| cluster.start_again(of));
+        }
+        Fault::KillWhileVotesMove => {
+            let name = format!("n{}", third + 1);
+            cluster.ctl(other, &["cluster", "drain", &name]);
+            std::thread::sleep(ms(random.below(20)));
+            cluster.kill(node);
+            time = probe();
+            cluster.start_again(node);
+            wait_until("the drained node has no roles", secs(60), || {
+                described(cluster, other, third)["drained"] == true
+            });
+            cluster.ctl(other, &["cluster", "resume", &name]);
+            cluster.wait_serves(third);
+            cluster.wait_for_voters();
+        }
+        Fault::WrongClock(hours) => {
+            [third, node].into_iter().for_each(|of| cluster.terminate(of));
+            time = probe();
+            set_clock(cluster, node, hours);
+            cluster.start_again(node);
+            std::thread::sleep(ms(random.below(4_000)));
+            set_clock(cluster, node, 0);
+            cluster.start_again(third);
         }
     }
     cluster.wait_serves(node);

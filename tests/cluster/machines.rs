@@ -1,7 +1,7 @@
 //! What the machine beneath a node can do, under load: its power fails, its disk is full, hangs or is slow, its clock is set.
 //! Then everything that was acknowledged is counted.
 //!
-//! `cargo test --test cluster` has each of them once. `NIGHTJAR_MACHINE_ROUNDS=100 cargo test --test cluster machines --
+//! `cargo test --test cluster` has each fault of one machine once. `NIGHTJAR_MACHINE_ROUNDS=100 cargo test --test cluster machines --
 //! --nocapture` is the long one. It needs root, loop devices and `libfaketime`.
 
 use crate::cluster::started_by;
@@ -9,6 +9,7 @@ use crate::load::{Load, finish};
 use crate::support::{Connect, Disk, Random, missing, ms, need, secs};
 use crate::{Cluster, RetryingPublisher, leave_session};
 use std::path::Path;
+use std::sync::mpsc::{self, TryRecvError};
 use std::time::{Duration, Instant};
 
 const ROUNDS: &str = "NIGHTJAR_MACHINE_ROUNDS";
@@ -22,7 +23,7 @@ const SETTINGS: &[&str] = &[
     "store.reserve=1MiB",
 ];
 
-/// A fault of one node's machine.
+/// A fault of one node's machine, or of all.
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     /// A power cut: everything that was not synced is lost.
@@ -35,13 +36,17 @@ enum Fault {
     Slow,
     /// The clock is wrong by this many hours.
     Clock(i32),
+    /// Every write takes a second and a half, at all nodes.
+    AllSlow,
 }
 
-const FAULTS: [Fault; 6] = [Fault::Power, Fault::Full, Fault::Hangs, Fault::Slow, Fault::Clock(5), Fault::Clock(-5)];
+/// Only the long run gets to the last one.
+const FAULTS: [Fault; 7] =
+    [Fault::Power, Fault::Full, Fault::Hangs, Fault::Slow, Fault::Clock(5), Fault::Clock(-5), Fault::AllSlow];
 
 #[test]
 fn nothing_acknowledged_is_lost_by_machine_faults() {
-    let rounds = std::env::var(ROUNDS).map_or(FAULTS.len(), |rounds| rounds.parse().expect("a number"));
+    let rounds = std::env::var(ROUNDS).map_or(FAULTS.len() - 1, |rounds| rounds.parse().expect("a number"));
     let mut cluster = Cluster::prepare_with(3, SETTINGS);
     let disk =
         |node: usize| Disk::ext4(&cluster[node].data(), cluster[node].scratch().join("image"), 256, "data=ordered");
@@ -64,9 +69,10 @@ fn nothing_acknowledged_is_lost_by_machine_faults() {
         let node = cluster.leader(0).unwrap_or(round % 3);
         let mut retrying_publisher = RetryingPublisher::at(cluster.port((node + 1) % 3), &format!("probes {round}"));
         let probe = || retrying_publisher.publish("probe", &format!("{round}"), 1);
-        let time = inject_fault(&mut cluster, &disks[node], node, fault, probe);
+        let time = inject_fault(&mut cluster, &disks, node, fault, probe);
         println!("round {round}: {fault:?} at node {node}, others serve again after {time:?}");
-        assert!(time < secs(10), "{fault:?} of one node stops all");
+        let limit = if matches!(fault, Fault::AllSlow) { secs(30) } else { secs(10) };
+        assert!(time < limit, "{fault:?} stops all");
         cluster.wait_serves(node);
     }
     load.wait_more();
@@ -90,11 +96,12 @@ pub(crate) fn with_clock(folder: &Path) -> String {
 /// Injects the fault at `node`, lets `probe` measure when the others serve again, and repairs it.
 fn inject_fault(
     cluster: &mut Cluster,
-    disk: &Disk,
+    disks: &[Disk],
     node: usize,
     fault: Fault,
     probe: impl FnOnce() -> Duration,
 ) -> Duration {
+    let disk = &disks[node];
     match fault {
         Fault::Power => {
             disk.cut();
@@ -119,21 +126,8 @@ fn inject_fault(
             disk.resume();
             time
         }
-        Fault::Slow => std::thread::scope(|scope| {
-            let begin = Instant::now();
-            let slow = scope.spawn(move || {
-                while begin.elapsed() < secs(8) {
-                    disk.hang();
-                    std::thread::sleep(ms(500));
-                    disk.resume();
-                    std::thread::sleep(ms(2));
-                }
-            });
-            std::thread::sleep(secs(1));
-            let time = probe();
-            slow.join().expect("the disk is slow");
-            time
-        }),
+        Fault::Slow => while_slow(&disks[node..=node], ms(500), probe),
+        Fault::AllSlow => while_slow(disks, ms(1_500), probe),
         Fault::Clock(hours) => {
             let clock = cluster[node].scratch().join("clock");
             std::fs::write(&clock, format!("{hours:+}h\n")).expect("set the clock");
@@ -145,4 +139,23 @@ fn inject_fault(
             time
         }
     }
+}
+
+/// Lets `probe` measure while each write to these disks takes `latency`. They stay slow for eight seconds at least.
+fn while_slow(disks: &[Disk], latency: Duration, probe: impl FnOnce() -> Duration) -> Duration {
+    let (begin, (probing, probed)) = (Instant::now(), mpsc::sync_channel::<()>(0));
+    std::thread::scope(|scope| {
+        scope.spawn(move || {
+            while begin.elapsed() < secs(8) || probed.try_recv() == Err(TryRecvError::Empty) {
+                disks.iter().for_each(Disk::hang);
+                std::thread::sleep(latency);
+                disks.iter().for_each(Disk::resume);
+                std::thread::sleep(ms(2));
+            }
+        });
+        // Dropped by a panic too.
+        let _probing = probing;
+        std::thread::sleep(secs(1));
+        probe()
+    })
 }
