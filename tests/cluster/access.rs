@@ -9,7 +9,7 @@ use std::path::Path;
 
 const SECRET: &str = "a secret that signs tokens";
 /// What a node answers while the cluster elects a leader or a client identifier is in use: the client tries again.
-const NOT_NOW: [u8; 2] = [0x88, 0x89];
+const NOT_NOW: [u8; 3] = [0x88, 0x89, 0x9C];
 
 fn write(folder: &Path, name: &str, text: &str) -> String {
     let path = folder.join(name);

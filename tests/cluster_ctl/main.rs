@@ -103,8 +103,10 @@ fn a_node_with_a_lost_disk_is_replaced() {
     one.ctl_fails(&["replace", "n3"], 1);
     let before = node(&one.status(), "n3")["id"].clone();
     three.lose_disk();
-    let seen = one.wait_status("n3 down", |seen| node(seen, "n3")["up"] == false);
-    assert!(seen["advice"][0].as_str().unwrap().starts_with("n3 is down: start it"), "{seen}");
+    // For a moment the other node may still report that it reaches it.
+    let is_down = |advice: &str| advice.starts_with("n3 is down: start it");
+    let seen = one.wait_status("n3 down", |seen| seen["advice"][0].as_str().is_some_and(is_down));
+    assert_eq!(node(&seen, "n3")["up"], false);
     assert!(
         node(&seen, "n3")["last_seen"].is_string() && !seen["shards_missing_replicas"].as_array().unwrap().is_empty()
     );

@@ -5,6 +5,7 @@
 //! start ─► a node that has served says what time the cluster has ─► that counts
 //!     └──► all have answered, and none knows it ─► the clock in the middle counts; of two, the earlier one,
 //!                                                   unless the other is nearer to the last time that the cluster has recorded
+//!     └──► no other node answers the only voter ─► its clock counts, but nothing expires by it until most clocks agree
 //! later ─► the clocks of most nodes agree ─► theirs counts
 //!     └──► they do not ─► the time goes on
 //! ```
@@ -73,17 +74,25 @@ struct Clocks<'a> {
 }
 
 impl Clocks<'_> {
+    fn machines(&self) -> Vec<Wall> {
+        self.peers.iter().map(|peer| peer.machine).chain([self.machine]).collect()
+    }
+
+    /// The time on which the clocks of most nodes agree.
+    fn agreed(&self) -> Option<Wall> {
+        let middle = earlier_middle(self.machines())?;
+        let agree = self.machines().into_iter().filter(|machine| are_close(*machine, middle)).count();
+        (agree * 2 > self.nodes).then_some(middle)
+    }
+
     /// The time of the cluster. `None` if only other nodes could tell it, and `others_know` that they do not.
     fn choose(&self, may_decide: bool) -> Option<Wall> {
-        let machines = || self.peers.iter().map(|peer| peer.machine).chain([self.machine]);
-        let middle = earlier_middle(machines().collect())?;
-        let agree = machines().filter(|machine| are_close(*machine, middle)).count();
         let shared = self.peers.iter().filter_map(|peer| Some(peer.shared?.now)).chain(self.shared);
         let chosen = match (self.shared, earlier_middle(shared.collect())) {
-            (Some(_), _) if agree * 2 > self.nodes => middle,
+            (Some(_), _) if self.agreed().is_some() => self.agreed()?,
             (Some(own), Some(shared)) if are_close(own, shared) => own,
             (_, Some(shared)) => shared,
-            (_, None) if may_decide => nearer_middle(machines().collect(), self.recorded)?,
+            (_, None) if may_decide => nearer_middle(self.machines(), self.recorded)?,
             (_, None) => return None,
         };
         // So small corrections of this machine's clock are followed.
@@ -117,6 +126,8 @@ pub(crate) struct ClusterTime {
     is_known: AtomicBool,
     /// Whether this process has served by the cluster's time, so that it can tell it to others.
     has_served: AtomicBool,
+    /// Whether it began to serve by nothing but the clock of this machine, and most clocks have not agreed since.
+    is_unconfirmed: AtomicBool,
     /// Whether the clock of this machine differs from the cluster's time.
     differs: AtomicBool,
     /// The latest time at which a node has started, ended or changed its stage.
@@ -170,9 +181,15 @@ impl Member {
         let all_answered = asked + 1 >= nodes || waited >= millis(ANSWER_TIMEOUT);
         let Some(start_time) = clocks.choose(is_majority && all_answered) else { return };
         self.clock.set_start_time(start_time);
-        if !has_served && let Some(broker) = self.broker() {
-            let untrusted = peers.iter().filter_map(|peer| peer.shared).map(|time| time.untrusted_ms).max();
-            broker.adopt_time(untrusted.unwrap_or(0));
+        if let Some(broker) = self.broker() {
+            if !has_served {
+                let is_alone = peers.is_empty() && nodes > 1 && Safeguard::DistrustLoneClock.is_on();
+                self.time.is_unconfirmed.store(is_alone, Ordering::Relaxed);
+                let untrusted = peers.iter().filter_map(|peer| peer.shared).map(|time| time.untrusted_ms).max();
+                broker.adopt_time(if is_alone { start_time.0 } else { untrusted.unwrap_or(0) });
+            } else if clocks.agreed().is_some() && self.time.is_unconfirmed.swap(false, Ordering::Relaxed) {
+                broker.adopt_time(0);
+            }
         }
         self.time.is_known.store(true, Ordering::Relaxed);
         self.log_difference(machine, start_time);

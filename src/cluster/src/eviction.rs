@@ -5,6 +5,7 @@ use crate::requests::ClusterRequest;
 use crate::rpc::ConnectionClass;
 use bytes::{BufMut as _, BytesMut};
 use nightjar_base::{ClientId, IncarnationId, ShardId};
+use nightjar_broker::ClusterHandle as _;
 use nightjar_control::Node;
 use nightjar_platform::task;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ const EVICTION_TIMEOUT_MS: u64 = 20_000;
 
 impl Member {
     /// Has the process `incarnation` close a client's connection. Returns when nothing of the connection can arrive any
-    /// more; false if that takes too long.
+    /// more; false if that takes too long, or this node sends its clients to others meanwhile.
     pub(super) async fn evict_from(
         self: Arc<Self>,
         incarnation: IncarnationId,
@@ -31,7 +32,7 @@ impl Member {
         payload.put_u64_le(epoch);
         payload.extend_from_slice(client_id.as_bytes());
         let payload = payload.freeze();
-        while self.clock.tick().since(begin) < EVICTION_TIMEOUT_MS {
+        while self.clock.tick().since(begin) < EVICTION_TIMEOUT_MS && !self.has_lost_quorum() {
             if !self.can_tell_whether_down(running, incarnation).await {
                 continue;
             }

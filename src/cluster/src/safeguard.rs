@@ -31,6 +31,10 @@ pub(crate) enum Safeguard {
     MoveVotesOfHanging,
     /// A clock that is far behind what the cluster has recorded does not decide the time.
     RecordedTime,
+    /// Nothing expires by the clock of the only voter, while no other node has started.
+    DistrustLoneClock,
+    /// A group whose voters mostly have disks that hang counts as one without a leader.
+    NoticeHangingMajority,
     /// Nodes have more time while a large entry is on its way.
     AllowForLargeEntries,
     /// A snapshot that a follower does not need is answered when the log that has its entries is on the disk.

@@ -121,6 +121,9 @@ async fn start_session(
     let will = will.map(will_of);
     let start = match acquire_session::acquire(broker, &client, &client_id, will.clone()).await {
         Ok(start) => start,
+        Err(NO_QUORUM) if broker.cluster.has_lost_quorum() && !client.ingress.listener.settings().bridge => {
+            return Err(broker.drain.refuse_for_another(&client.socket, connect, NO_QUORUM.why).await);
+        }
         Err(refused) => return Err(refuse(&client.socket, connect, refused).await),
     };
     Ok((enter::connect(broker, client, &client_lock, rights, will, start, user_quota), places))

@@ -96,6 +96,11 @@ impl FailureDetector {
         self.peer_health.lock().is_reached(node, now)
     }
 
+    /// Whether a node that this one reaches has heard from `node` lately.
+    pub(crate) fn is_reached_by_others(&self, node: NodeId, now: Tick) -> bool {
+        self.peer_health.lock().is_reached_by_others(node, now)
+    }
+
     /// Whether some shard has had no leader for a while that this node reaches. Its messages cannot be acknowledged.
     pub(crate) fn has_unled_shard(&self, now: Tick) -> bool {
         self.unled_since.lock().is_some_and(|since| now.since(since) >= UNLED_PATIENCE_MS)
@@ -312,6 +317,15 @@ pub(crate) fn hanging_nodes(member: &Member) -> BTreeSet<NodeId> {
     let (own, peer_health) = ((member.node, own_sync_ms(member)), member.failure_detector.peer_health.lock());
     let all = peer_health.reports(member.clock.tick()).map(|(node, report)| (node, report.sync_ms)).chain([own]);
     all.filter(|(_, sync_ms)| *sync_ms >= HANGS_MS).map(|(node, _)| node).collect()
+}
+
+/// Whether disks that hang keep `group` from committing: the other voters that respond are no majority.
+pub(crate) fn is_held_by_disks(member: &Member, group: &Group) -> bool {
+    let (hanging, members, now) = (hanging_nodes(member), group.members(), member.clock.tick());
+    let can_vote = |voter: NodeId| !hanging.contains(&voter) && member.failure_detector.is_reached(voter, now);
+    hanging.iter().any(|node| members.voters.contains(&node.0))
+        && !members.is_majority(|voter| can_vote(NodeId(voter)))
+        && Safeguard::NoticeHangingMajority.is_on()
 }
 
 /// Starts an election in every group whose leader does not respond, if this node is the next candidate.

@@ -30,7 +30,7 @@ pub(crate) struct HealthReport {
     pub(crate) is_slow_leader: bool,
     /// The time that its disk took for the last sync, in milliseconds.
     pub(crate) sync_ms: u32,
-    /// The time that others are given for a large entry of a shard that it leads, in milliseconds.
+    /// The time that others are given for a large entry that it proposes, in milliseconds.
     pub(crate) large_entry_ms: u16,
     /// What keeps it from serving clients.
     pub(crate) condition: Condition,
@@ -233,6 +233,11 @@ impl PeerHealth {
         let reports = responding.map(|(node, peer)| (*node, &peer.report.unreachable)).chain([(self.own, &own)]);
         let pairs = reports.flat_map(|(node, lost)| self.running(lost).into_iter().map(move |other| (node, *other)));
         pairs.map(|(node, other)| (node.min(other), node.max(other))).collect()
+    }
+
+    /// Whether a node that responds reports that it reaches `node`.
+    pub(crate) fn is_reached_by_others(&self, node: NodeId, now: Tick) -> bool {
+        self.reports(now).any(|(other, report)| other != node && !report.unreachable.contains(&node))
     }
 
     /// Whether most of `voters` suspect `node`. A leader that only this node cannot reach keeps its groups.

@@ -1,6 +1,6 @@
 //! The cluster as one of its nodes sees it, for operators.
 
-use crate::failure_detector;
+use crate::failure_detector::{self, is_held_by_disks};
 use crate::member::{Member, RunningCluster};
 use crate::raft::Members;
 use nightjar_base::{IncarnationId, NodeId, ShardId, Wall};
@@ -9,7 +9,7 @@ use nightjar_broker::inspect::Time;
 use nightjar_broker::{ClusterCounts, ClusterHandle as _};
 use nightjar_control::{Control, Node, Stage};
 use serde::Serialize;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The cluster as one of its nodes sees it.
@@ -176,13 +176,38 @@ fn state(control: &Control, own: NodeId, incarnation: IncarnationId, has_cluster
 const HELD_BACK: &str = "this node holds publishers back, since its store or another node does not keep up with them: \
                          look at how long a sync takes (nightjar ctl status --figures)";
 
-/// What an operator can do: one sentence for each thing, the most urgent first.
-fn advice(nodes: &[NodeStatus], cannot_acknowledge: Option<&str>, shards_missing_replicas: usize) -> Vec<String> {
+/// How a node is impaired whose process runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Impairment {
+    /// This node does not reach it, and others do.
+    Unreached,
+    /// It reports that it does not reach a node which this one reaches.
+    MissesOthers,
+    DiskHangs,
+}
+
+/// What an operator can do: one sentence for each thing, the most urgent first. `impaired` is by the ids of nodes.
+fn advice(
+    nodes: &[NodeStatus],
+    impaired: &BTreeMap<String, Impairment>,
+    cannot_acknowledge: Option<&str>,
+    shards_missing_replicas: usize,
+) -> Vec<String> {
     let mut advice = Vec::new();
-    let down: Vec<&NodeStatus> = nodes.iter().filter(|node| !node.up).collect();
-    let is_copying = cannot_acknowledge.is_none() && shards_missing_replicas > 0 && down.is_empty();
+    let down: Vec<&NodeStatus> = nodes.iter().filter(|node| !node.up && !impaired.contains_key(&node.id)).collect();
+    let is_copying =
+        cannot_acknowledge.is_none() && shards_missing_replicas > 0 && down.is_empty() && impaired.is_empty();
     if let Some(why) = cannot_acknowledge {
         advice.push(format!("this node acknowledges nothing, and sends its clients to others: {why}"));
+    }
+    for (name, impairment) in nodes.iter().filter_map(|node| Some((&node.name, impaired.get(&node.id)?))) {
+        advice.push(match impairment {
+            Impairment::Unreached => {
+                format!("{name} runs, but this node does not reach it: look at the network between them")
+            }
+            Impairment::MissesOthers => format!("{name} misses a node that this one reaches: look at its network"),
+            Impairment::DiskHangs => format!("the disk of {name} hangs or is full: look at that machine"),
+        });
     }
     for NodeStatus { name, id, .. } in down {
         advice.push(format!(
@@ -274,7 +299,12 @@ impl Member {
         let shards_missing_replicas: Vec<u16> = shards.iter().filter(lacks_replica).map(|of| of.id.0).collect();
         let cannot_acknowledge = self.obstacle(in_touch);
         let lack_of_room = self.lack_of_room(&control);
-        let mut advice = advice(&nodes, cannot_acknowledge.as_deref(), shards_missing_replicas.len());
+        let mut advice = advice(
+            &nodes,
+            &self.impaired_nodes(&control),
+            cannot_acknowledge.as_deref(),
+            shards_missing_replicas.len(),
+        );
         advice.extend(single_voter_advice(&control));
         advice.extend(lack_of_room.map(|why| format!("this node sends clients to others: {why}")));
         advice.extend(is_held_back.then(|| HELD_BACK.to_owned()));
@@ -315,6 +345,17 @@ impl Member {
         (if with_quorum.is_empty() { up } else { &with_quorum }) - &failure_detector::hanging_nodes(self)
     }
 
+    fn impaired_nodes(&self, control: &Control) -> BTreeMap<String, Impairment> {
+        let (detector, hanging, now) =
+            (&self.failure_detector, failure_detector::hanging_nodes(self), self.clock.tick());
+        let impairment = |node: NodeId| match detector.is_reached(node, now) {
+            true if hanging.contains(&node) => Some(Impairment::DiskHangs),
+            true => detector.reaches_less(node, now).then_some(Impairment::MissesOthers),
+            false => detector.is_reached_by_others(node, now).then_some(Impairment::Unreached),
+        };
+        control.members().filter_map(|node| Some((node.id().to_string(), impairment(node.id())?))).collect()
+    }
+
     /// Why this node cannot acknowledge, given whether it has its lease.
     fn obstacle(&self, has_quorum: bool) -> Option<String> {
         const NO_MAJORITY: &str = "it reaches no majority of the nodes, or none of them leads yet";
@@ -327,6 +368,8 @@ impl Member {
             NO_MAJORITY
         } else if self.failure_detector.has_unled_shard(now) {
             "the leader of a shard is down, and no other node has taken over yet"
+        } else if running.is_some_and(|running| running.groups.shards().any(|of| is_held_by_disks(self, of))) {
+            "the disks of too many nodes hang, or are full"
         } else if has_quorum {
             return None;
         } else if running.is_some_and(|running| running.barriers.is_stalled()) {
@@ -438,6 +481,7 @@ pub(crate) mod tests {
     #[test]
     fn advice_names_the_node_and_the_command() {
         let mut nodes = node_statuses(3);
+        let advice = |nodes: &[NodeStatus], why, missing| advice(nodes, &BTreeMap::new(), why, missing);
         assert!(advice(&nodes, None, 0).is_empty());
         assert!(advice(&nodes, None, 2)[0].contains("being copied"));
         nodes[1].up = false;

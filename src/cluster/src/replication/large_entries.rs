@@ -1,7 +1,7 @@
 //! Slow is not dead: an entry with a very large message takes seconds to reach a follower and its disk. While one is on its way,
 //! nodes have that much more time to follow, and to get their lease back.
 //!
-//! The leader of the shard knows of the entry first, and tells the others in its health reports.
+//! The node that proposes it and the leader of the shard know of it first, and tell the others in their health reports.
 
 use crate::safeguard::Safeguard;
 use nightjar_base::Tick;
@@ -36,13 +36,13 @@ impl Allowance {
 /// The large entries of late.
 #[derive(Debug, Default)]
 pub(crate) struct LargeEntries {
-    /// Of the shards that this node leads.
+    /// Those that this node proposes, or appends as the leader.
     own: Mutex<Allowance>,
     reported: Mutex<Allowance>,
 }
 
 impl LargeEntries {
-    /// Records that this node proposes an entry of so many bytes as the leader.
+    /// Records that this node proposes an entry of so many bytes.
     pub(super) fn record_proposed(&self, bytes: usize, now: Tick) {
         if bytes >= LARGE_BYTES && Safeguard::AllowForLargeEntries.is_on() {
             self.own.lock().raise(u16::try_from(bytes / BYTES_PER_MS).unwrap_or(u16::MAX), now);

@@ -383,6 +383,7 @@ impl Replicator {
         let taken = if leader == self.node {
             self.propose_here(&group, batch).await.is_ok()
         } else {
+            self.state.large_entries.record_proposed(batch.len(), self.state.clock.tick());
             let request = ClusterRequest::Propose.to_group(group.id(), batch);
             match self.rpc_client.call(leader, ConnectionClass::Bulk, request, PROPOSE_TIMEOUT).await {
                 Ok(notice) => {

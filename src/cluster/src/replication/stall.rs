@@ -6,15 +6,17 @@
 //!
 //! ```text
 //! a batch waits for three seconds ─┬─► its shard has no leader ──────────────────────────┬─► stalled
+//!                                  ├─► the disks of most of its voters hang ─────────────┤
 //!                                  └─► another node leads it, and no other node is late ─┘
 //! ```
 //! If other nodes are late too, the leader or all disks are slow, and clients would gain nothing elsewhere.
 
-use crate::failure_detector::REPORTED_SINCE_PROTOCOL;
+use crate::failure_detector::{REPORTED_SINCE_PROTOCOL, is_held_by_disks};
 use crate::member::{Member, RunningCluster};
+use crate::raft::Group;
 use crate::rpc::transfer_time;
 use crate::safeguard::Safeguard;
-use nightjar_base::{ShardId, millis};
+use nightjar_base::millis;
 use nightjar_broker::ClusterHandle as _;
 
 /// The time for a batch where disks are fast, in milliseconds: an election, and some more.
@@ -36,8 +38,8 @@ pub(crate) fn is_late(member: &Member, running: &RunningCluster) -> bool {
 pub(crate) fn check(member: &Member) {
     let Some(running) = member.running.get().filter(|_| Safeguard::GiveUpWhenStalled.is_on()) else { return };
     let (detector, now) = (&member.failure_detector, member.clock.tick());
-    let is_stuck = |shard: ShardId| match running.groups.get(shard).and_then(|group| group.leader()) {
-        Some(leader) if detector.is_reached(leader, now) => {
+    let is_stuck = |group: &Group| match group.leader() {
+        Some(leader) if detector.is_reached(leader, now) && !is_held_by_disks(member, group) => {
             leader != member.node && member.protocol() >= REPORTED_SINCE_PROTOCOL && !detector.is_other_late(now)
         }
         _ => true,
@@ -45,5 +47,6 @@ pub(crate) fn check(member: &Member) {
     let (patience_ms, mut awaited) = (patience_ms(member, running), running.replicator_state.awaited_shards());
     // Large batches have the time to reach the leader.
     awaited.retain(|(_, waited_ms, bytes)| *waited_ms >= patience_ms + millis(transfer_time(*bytes)));
-    running.barriers.set_stalled(awaited.into_iter().any(|(shard, ..)| is_stuck(shard)));
+    let mut groups = awaited.into_iter().filter_map(|(shard, ..)| running.groups.get(shard));
+    running.barriers.set_stalled(groups.any(|group| is_stuck(group)));
 }

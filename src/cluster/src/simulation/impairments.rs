@@ -3,6 +3,7 @@
 
 use super::client::SESSION_EXPIRY_SECONDS;
 use super::injected_faults::InjectedFault;
+use super::mqtt_client::{MqttConnection, Received};
 use super::node::SimulatedNode;
 use super::scenarios::{TIMEOUT, check, check_in, client_in, node, profile, run, session, transfer, until};
 use super::scripted_client::{Client, with_session, with_session_for_hours, without_session};
@@ -13,7 +14,7 @@ use crate::rpc::{ConnectionClass, LinkConditions};
 use crate::safeguard::{SWITCHED_OFF, Safeguard};
 use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_broker::ClusterHandle as _;
-use nightjar_mqtt::{Message, QoS, ReasonCode};
+use nightjar_mqtt::{Connect, Message, Packet, QoS, ReasonCode, Version};
 use nightjar_platform::task;
 use nightjar_shard::{Op, Session};
 use nightjar_store::simulated_disk::Random;
@@ -23,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const SECOND: Duration = Duration::from_secs(1);
+const DAY_MS: u64 = 86_400_000;
 const SENT_AWAY: Option<ReasonCode> = Some(ReasonCode::UseAnotherServer);
 /// Marks for memory and disk.
 const ROOM: (u64, u64) = (u64::MAX, 0);
@@ -368,6 +370,48 @@ fn the_vote_of_a_node_whose_disk_hangs_moves() {
     }
 }
 
+/// The disks of both followers hang. Nothing can be committed: no node is ready, each names the disks, and publishers are told.
+#[test]
+fn nobody_is_ready_while_most_disks_hang() {
+    check(InjectedFault::Without(Safeguard::NoticeHangingMajority), async |world| {
+        let mut publisher = Client::connect(&node(world, 0), "publisher", without_session).await.unwrap();
+        [1, 2].into_iter().for_each(|number| world.set_disk_latency(number, 1_000_000));
+        publisher.send_retained("topic", "value");
+        if publisher.next_reason(12 * SECOND).await != SENT_AWAY {
+            return false;
+        }
+        for node in world.nodes() {
+            let advice = node.member.status().advice;
+            assert!(!is_ready(&node) && advice.iter().any(|of| of.contains("the disk of n2 hangs")), "{advice:?}");
+        }
+        [1, 2].into_iter().for_each(|number| world.set_disk_latency(number, 0));
+        is_served(world, 0, TIMEOUT).await
+    });
+}
+
+/// 1. Two followers miss each other. A client of the one connects to the other, which has fewer clients.
+/// 2. It is sent on as soon as that node sends its own clients away. No node advises to start or replace another.
+#[test]
+fn a_connect_across_a_cut_link_is_sent_on() {
+    assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
+        let (old, new) = (node(world, 1), node(world, 2));
+        let _clients = [
+            Client::connect(&old, "client", with_session).await.unwrap(),
+            Client::connect(&old, "other", without_session).await.unwrap(),
+        ];
+        world.network.cut(old.id, new.id);
+        world.network.cut(new.id, old.id);
+        let mut connection = MqttConnection::new(new.connect().unwrap()).await;
+        connection.send(&Packet::Connect(Box::new(Connect::new(Version::V5, "client"))));
+        let answer = connection.receive_within(7 * SECOND).await;
+        for (number, expected) in [(0, "misses a node"), (1, "n3 runs, but"), (2, "n2 runs, but")] {
+            let advice = node(world, number).member.status().advice.join("; ");
+            assert!(advice.contains(expected) && !advice.contains("down") && !advice.contains("copied"), "{advice}");
+        }
+        matches!(answer, Received::Packet(Packet::ConnAck(connack)) if Some(connack.reason) == SENT_AWAY)
+    }));
+}
+
 /// A voter has started and gets no entries of the shards, as while it waits for a snapshot. All nodes say that the shards lack a
 /// replica, though it is up.
 #[test]
@@ -395,7 +439,6 @@ fn a_voter_that_lacks_the_data_is_no_replica() {
 /// a day early.
 #[test]
 fn a_clock_that_is_behind_does_not_decide_after_a_start_of_all() {
-    const DAY_MS: u64 = 86_400_000;
     check(InjectedFault::Without(Safeguard::RecordedTime), async |world| {
         let before = world.clock(0);
         for number in 0..world.count() {
@@ -413,6 +456,34 @@ fn a_clock_that_is_behind_does_not_decide_after_a_start_of_all() {
         }
         is_kept
     });
+}
+
+/// A drain has left one voter. The power fails everywhere, and the voter starts first, with tomorrow's clock.
+#[test]
+fn nothing_expires_by_the_clock_of_the_only_voter() {
+    check_in(
+        FaultProfile { shards: 1, ..profile() },
+        InjectedFault::Without(Safeguard::DistrustLoneClock),
+        async |world| {
+            drop(Client::connect(&node(world, 0), "client", with_session_for_hours).await.unwrap());
+            node(world, 0).member.command(ClusterCommand::Drain("n3".to_owned())).await.unwrap();
+            task::sleep(10 * SECOND).await;
+            let left = [0, 1].map(|group| voters(&node(world, 0), group));
+            assert!(left[0].len() == 1 && left[0] == left[1], "{left:?}");
+            let voter = world.ids().iter().position(|id| left[0].contains(&id.0)).unwrap();
+            for number in 0..world.count() {
+                world.crash(number, &mut Random(1)).await;
+            }
+            world.set_clock(voter, Wall(world.clock(voter).0 + DAY_MS));
+            world.start(voter);
+            assert!(is_served(world, voter, TIMEOUT).await);
+            task::sleep(10 * SECOND).await;
+            (0..world.count()).filter(|number| *number != voter).for_each(|number| world.start(number));
+            task::sleep(10 * SECOND).await;
+            assert_eq!(node(world, voter).broker.untrusted_time(), 0, "most clocks agree");
+            Client::connect_within(&node(world, voter), "client", with_session_for_hours, TIMEOUT).await.session_present
+        },
+    );
 }
 
 /// Large entries stay in memory: a thread that reads one from the disk takes real time, while the simulated one runs on.
