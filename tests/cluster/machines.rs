@@ -32,11 +32,11 @@ enum Fault {
     Full,
     /// Writes hang for a while.
     Hangs,
-    /// Every write takes half a second.
+    /// Writes pass only for a moment, twice a second.
     Slow,
     /// The clock is wrong by this many hours.
     Clock(i32),
-    /// Every write takes a second and a half, at all nodes.
+    /// The same every second and a half, at all nodes.
     AllSlow,
 }
 
@@ -141,7 +141,7 @@ fn inject_fault(
     }
 }
 
-/// Lets `probe` measure while each write to these disks takes `latency`. They stay slow for eight seconds at least.
+/// Lets `probe` measure while writes to these disks pass only once in `latency`. They stay slow for eight seconds at least.
 fn while_slow(disks: &[Disk], latency: Duration, probe: impl FnOnce() -> Duration) -> Duration {
     let (begin, (probing, probed)) = (Instant::now(), mpsc::sync_channel::<()>(0));
     std::thread::scope(|scope| {

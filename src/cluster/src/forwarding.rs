@@ -14,7 +14,6 @@ use nightjar_platform::task;
 use nightjar_proposals::{ForwardDedup, ForwardQueue};
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
@@ -26,10 +25,23 @@ pub(super) struct ForwardPeer {
     node: NodeId,
     pub(super) queue: Mutex<ForwardQueue>,
     pub(super) wake: Notify,
+    progress: watch::Sender<Progress>,
+}
+
+/// How far the messages for a process have got.
+#[derive(Clone, Copy, Default)]
+struct Progress {
     /// The number of messages that the process has confirmed.
-    received: watch::Sender<u64>,
+    received: u64,
     /// Whether a batch has not got through for [`FORWARD_TIMEOUT`]. One of the two nodes has lost its lease by then.
-    is_stuck: AtomicBool,
+    is_stuck: bool,
+}
+
+impl Progress {
+    /// Whether to wait for the messages up to this number.
+    fn awaits(self, pushed: u64) -> bool {
+        self.received < pushed && !self.is_stuck
+    }
 }
 
 impl Member {
@@ -48,8 +60,7 @@ impl Member {
                     node,
                     queue: Mutex::default(),
                     wake: Notify::new(),
-                    received: watch::Sender::new(0),
-                    is_stuck: AtomicBool::new(false),
+                    progress: watch::Sender::default(),
                 });
                 let sender_task = task::spawn_owned(run_forward_peer(Arc::clone(self), Arc::clone(&peer), incarnation));
                 (peer, sender_task)
@@ -83,22 +94,22 @@ impl Member {
         Ok(Bytes::new())
     }
 
-    /// Returns when the other processes have all that waits for them now, or are over. `None` if nothing waits, but
-    /// for those that are cut off.
+    /// Returns when the other processes have all that waits for them now, are over, or are cut off. `None` if that is so
+    /// already.
     pub(super) fn wait_until_forwarded(&self) -> Option<BoxFuture<()>> {
         let waiting = |(peer, _): &(Arc<ForwardPeer>, _)| {
             let pushed = peer.queue.lock().pushed();
-            let waits = *peer.received.borrow() < pushed && !peer.is_stuck.load(Ordering::Relaxed);
-            waits.then(|| (peer.received.subscribe(), pushed))
+            let waits = peer.progress.borrow().awaits(pushed);
+            waits.then(|| (peer.progress.subscribe(), pushed))
         };
         let waiting: Vec<_> = self.forward_peers.lock().values().filter_map(waiting).collect();
         if waiting.is_empty() {
             return None;
         }
         Some(Box::pin(async move {
-            for (mut received, pushed) in waiting {
+            for (mut progress, pushed) in waiting {
                 // It fails when the queue is dropped.
-                let _ = received.wait_for(|received| *received >= pushed).await;
+                let _ = progress.wait_for(|progress| !progress.awaits(pushed)).await;
             }
         }))
     }
@@ -129,15 +140,15 @@ async fn run_forward_peer(member: Arc<Member>, peer: Arc<ForwardPeer>, incarnati
             Ok(_) => {
                 let mut queue = peer.queue.lock();
                 queue.acknowledge();
-                peer.received.send_replace(queue.sent());
+                peer.progress.send_replace(Progress { received: queue.sent(), is_stuck: false });
                 failing_since = None;
             }
             Err(_) => {
-                failing_since.get_or_insert(sent);
+                if member.clock.tick().since(*failing_since.get_or_insert(sent)) >= millis(FORWARD_TIMEOUT) {
+                    peer.progress.send_modify(|progress| progress.is_stuck = true);
+                }
                 task::sleep(RETRY_INTERVAL).await;
             }
         }
-        let is_stuck = failing_since.is_some_and(|since| member.clock.tick().since(since) >= millis(FORWARD_TIMEOUT));
-        peer.is_stuck.store(is_stuck, Ordering::Relaxed);
     }
 }

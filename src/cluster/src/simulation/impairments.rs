@@ -412,6 +412,25 @@ fn a_connect_across_a_cut_link_is_sent_on() {
     }));
 }
 
+/// 1. Two followers miss each other, and live messages wait at the one for the other.
+/// 2. Their publisher connects again four seconds later. It waits until the link counts as cut, and no longer.
+#[test]
+fn a_publisher_waits_for_a_cut_link_only_until_that_counts_as_cut() {
+    assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
+        let (stays, set_aside) = (node(world, 1), node(world, 2));
+        let mut subscriber = Client::connect(&set_aside, "subscriber", without_session).await.unwrap();
+        assert!(subscriber.subscribe("topic", TIMEOUT).await);
+        let mut publisher = Client::connect(&stays, "publisher", without_session).await.unwrap();
+        let _other = Client::connect(&stays, "other", without_session).await.unwrap();
+        world.network.cut(stays.id, set_aside.id);
+        assert!(publisher.publish("topic", "waits", QoS::AtLeastOnce).await);
+        // Without clients the node is not fenced, so the queue for it stays.
+        drop(subscriber);
+        task::sleep(4 * SECOND).await;
+        Client::connect_soon(&stays, "publisher", without_session, 2 * SECOND).await.is_some()
+    }));
+}
+
 /// A voter has started and gets no entries of the shards, as while it waits for a snapshot. All nodes say that the shards lack a
 /// replica, though it is up.
 #[test]

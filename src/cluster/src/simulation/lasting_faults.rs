@@ -219,15 +219,19 @@ async fn lose_minority(world: &Arc<World>, random: &mut Random) -> Result<(), St
 fn votes_missing(world: &World, without: &BTreeSet<u64>) -> Option<String> {
     let nodes = world.nodes();
     (0..=world.profile.shards).map(ShardId).find_map(|id| {
-        let leader = nodes.iter().filter_map(|node| node.groups()?.get(id)).find(|group| group.leads());
-        let Some(members) = leader.map(|leader| leader.members()) else {
+        let mut groups = nodes.iter().filter_map(|node| node.groups()?.get(id));
+        if !groups.clone().any(|group| group.leads()) {
             return Some(format!("group {id} has no leader"));
-        };
-        if members.is_joint {
-            return Some(format!("group {id} is between two sets of voters: {members:?}"));
         }
-        let has_vote = id.0 < world.profile.shards && members.voters.iter().any(|voter| without.contains(voter));
-        has_vote.then(|| format!("one of {without:?} has a vote in group {id}: {members:?}"))
+        // What the leader alone has appended is lost with it.
+        groups.find_map(|group| {
+            let members = group.members();
+            if members.is_joint {
+                return Some(format!("group {id} is between two sets of voters: {members:?}"));
+            }
+            let has_vote = id.0 < world.profile.shards && members.voters.iter().any(|voter| without.contains(voter));
+            has_vote.then(|| format!("one of {without:?} has a vote in group {id}: {members:?}"))
+        })
     })
 }
 
