@@ -12,6 +12,31 @@ pub(crate) fn set_clock(cluster: &Cluster, node: usize, hours: i32) {
     std::fs::write(cluster[node].scratch().join("clock"), format!("{hours:+}h\n")).expect("set the clock");
 }
 
+/// Starts these nodes with clocks that the test can set.
+pub(crate) fn start_with_clocks(mut cluster: Cluster) -> Cluster {
+    need_faketime();
+    let program = with_clock(cluster[0].scratch());
+    cluster.set_program(Some(&program));
+    (0..cluster.count()).for_each(|node| set_clock(&cluster, node, 0));
+    cluster.all()
+}
+
+/// A drain has left one voter. All nodes are killed, and the voter starts first, with tomorrow's clock.
+#[test]
+fn nothing_expires_by_the_clock_of_the_only_voter() {
+    let mut cluster = start_with_clocks(Cluster::prepare(3));
+    let keep = Connect::v5("keep").clean(false).expiry(SIX_HOURS);
+    leave_session(&cluster, 0, &keep, "queued");
+    cluster.ctl(0, &["cluster", "drain", "n3", "--wait"]);
+    let voter = cluster.leader(0).expect("a leader");
+    (0..3).for_each(|node| cluster.kill(node));
+    set_clock(&cluster, voter, 24);
+    cluster.start_again(voter);
+    cluster.others(voter).into_iter().for_each(|node| cluster.launch(node));
+    cluster.wait_serves(1 - voter);
+    assert!(cluster.connect_client(voter, &keep).resumed());
+}
+
 /// 1. One of three nodes is down.
 /// 2. Another one is restarted, and its clock is a day ahead or behind.
 /// 3. The third one, whose clock is right, is restarted as well.
@@ -19,16 +44,8 @@ pub(crate) fn set_clock(cluster: &Cluster, node: usize, hours: i32) {
 /// Whatever may last for six hours is there: a session, its queue, a retained message. No will is published that has as much time.
 #[test]
 fn no_clock_of_a_single_node_makes_anything_expire() {
-    need_faketime();
     for hours in [24, -24] {
-        let mut cluster = Cluster::prepare(3);
-        let program = with_clock(cluster[0].scratch());
-        cluster.set_program(Some(&program));
-        (0..3).for_each(|node| set_clock(&cluster, node, 0));
-        cluster.launch_all();
-        cluster.wait_all();
-        cluster.wait_for_voters();
-
+        let mut cluster = start_with_clocks(Cluster::prepare(3));
         let [right, wrong, down] = [0, 1, 2];
         let keep = Connect::v5("keep").clean(false).expiry(SIX_HOURS);
         leave_session(&cluster, right, &keep, "queued");

@@ -6,10 +6,9 @@
 //! is the same with a network namespace for each node, where the kernel loses packets. `of_five` has five nodes,
 //! and the faults that need so many.
 
-use crate::clocks::{SIX_HOURS, set_clock};
+use crate::clocks::{SIX_HOURS, set_clock, start_with_clocks};
 use crate::links::LinkMode;
 use crate::load::{Load, finish};
-use crate::machines::{need_faketime, with_clock};
 use crate::support::{Connect, Publish, Random, Will, ms, secs, wait_until};
 use crate::{Cluster, RetryingPublisher, leave_session, payloads};
 use serde_json::Value;
@@ -186,7 +185,7 @@ fn run(rounds: u64, network: Network) {
     let mut cluster = match network {
         Network::Short => Cluster::start(3),
         Network::Links => Cluster::with_links_and(3, SMALL_JOURNAL),
-        Network::FiveNodes => five_with_clocks(),
+        Network::FiveNodes => start_with_clocks(Cluster::prepare_linked_with(5, SMALL_JOURNAL)),
         Network::Namespaces => Cluster::in_namespaces(3),
     };
     let nodes = cluster.count();
@@ -241,15 +240,6 @@ fn run(rounds: u64, network: Network) {
     let mut wills = payloads(&mut cluster.connect_client(0, &heir), times.0.len());
     wills.sort_by_key(|round| round.parse::<u64>().unwrap());
     assert!(wills.iter().enumerate().all(|(round, will)| *will == round.to_string()), "each once: {wills:?}");
-}
-
-fn five_with_clocks() -> Cluster {
-    need_faketime();
-    let mut cluster = Cluster::prepare_linked_with(5, SMALL_JOURNAL);
-    let program = with_clock(cluster[0].scratch());
-    cluster.set_program(Some(&program));
-    (0..5).for_each(|node| set_clock(&cluster, node, 0));
-    cluster.all()
 }
 
 /// Chooses a node, preferably the leader of the control group or of the shard.

@@ -183,7 +183,9 @@ impl Member {
         self.clock.set_start_time(start_time);
         if let Some(broker) = self.broker() {
             if !has_served {
-                let is_alone = peers.is_empty() && nodes > 1 && Safeguard::DistrustLoneClock.is_on();
+                // The control state is empty until the log is applied, and the only voter has its lease at once.
+                let noted = self.identity.lock().as_ref().map_or(0, |identity| identity.nodes.len());
+                let is_alone = peers.is_empty() && nodes.max(noted) > 1 && Safeguard::DistrustLoneClock.is_on();
                 self.time.is_unconfirmed.store(is_alone, Ordering::Relaxed);
                 let untrusted = peers.iter().filter_map(|peer| peer.shared).map(|time| time.untrusted_ms).max();
                 broker.adopt_time(if is_alone { start_time.0 } else { untrusted.unwrap_or(0) });
