@@ -24,16 +24,18 @@ pub(crate) fn start_with_clocks(mut cluster: Cluster) -> Cluster {
 /// A drain has left one voter. All nodes are killed, and the voter starts first, with tomorrow's clock.
 #[test]
 fn nothing_expires_by_the_clock_of_the_only_voter() {
-    let mut cluster = start_with_clocks(Cluster::prepare(3));
+    let mut cluster = start_with_clocks(Cluster::prepare_with(3, &["store.shards=1"]));
     let keep = Connect::v5("keep").clean(false).expiry(SIX_HOURS);
     leave_session(&cluster, 0, &keep, "queued");
-    cluster.ctl(0, &["cluster", "drain", "n3", "--wait"]);
+    // The founder keeps its votes.
     let voter = cluster.leader(0).expect("a leader");
+    let others = cluster.others(voter);
+    cluster.ctl(voter, &["cluster", "drain", &format!("n{}", others[0] + 1), "--wait"]);
     (0..3).for_each(|node| cluster.kill(node));
     set_clock(&cluster, voter, 24);
     cluster.start_again(voter);
-    cluster.others(voter).into_iter().for_each(|node| cluster.launch(node));
-    cluster.wait_serves(1 - voter);
+    others.iter().for_each(|node| cluster.launch(*node));
+    cluster.wait_serves(others[1]);
     assert!(cluster.connect_client(voter, &keep).resumed());
 }
 
