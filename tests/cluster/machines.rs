@@ -4,16 +4,14 @@
 //! `cargo test --test cluster` has each fault of one machine once. `NIGHTJAR_MACHINE_ROUNDS=100 cargo test --test cluster machines --
 //! --nocapture` is the long one. It needs root, loop devices and `libfaketime`.
 
-use crate::cluster::started_by;
+use crate::clocks::{set_clock, start_with_clocks};
 use crate::load::{Load, finish};
-use crate::support::{Connect, Disk, Random, missing, ms, need, secs};
+use crate::support::{Connect, Disk, Random, missing, ms, secs};
 use crate::{Cluster, RetryingPublisher, leave_session};
-use std::path::Path;
 use std::sync::mpsc::{self, TryRecvError};
 use std::time::{Duration, Instant};
 
 const ROUNDS: &str = "NIGHTJAR_MACHINE_ROUNDS";
-const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 
 const SETTINGS: &[&str] = &[
     "store.checkpoint_interval=50ms",
@@ -47,19 +45,14 @@ const FAULTS: [Fault; 7] =
 #[test]
 fn nothing_acknowledged_is_lost_by_machine_faults() {
     let rounds = std::env::var(ROUNDS).map_or(FAULTS.len() - 1, |rounds| rounds.parse().expect("a number"));
-    let mut cluster = Cluster::prepare_with(3, SETTINGS);
+    let cluster = Cluster::prepare_with(3, SETTINGS);
     let disk =
         |node: usize| Disk::ext4(&cluster[node].data(), cluster[node].scratch().join("image"), 256, "data=ordered");
     let disks: Vec<Disk> = match (0..3).map(disk).collect() {
         Ok(disks) => disks,
         Err(reason) => missing(&format!("a disk for each node: {reason}")),
     };
-    need_faketime();
-    let program = with_clock(cluster[0].scratch());
-    cluster.set_program(Some(&program));
-    cluster.launch_all();
-    cluster.wait_all();
-    cluster.wait_for_voters();
+    let mut cluster = start_with_clocks(cluster);
     let reads = Connect::v5("reads").persistent();
     leave_session(&cluster, 0, &reads, "probe");
     let mut random = Random(rounds as u64);
@@ -79,18 +72,6 @@ fn nothing_acknowledged_is_lost_by_machine_faults() {
     finish(load, &cluster.ports());
     let mut reads = cluster.connect_client(0, &reads);
     crate::payloads(&mut reads, 1);
-}
-
-/// Fails if clocks cannot be set for single processes.
-pub(crate) fn need_faketime() {
-    need("libfaketime", Path::new(FAKETIME).exists());
-}
-
-/// A program that starts the nodes with a wrong clock. The file `clock` next to their data has the difference.
-pub(crate) fn with_clock(folder: &Path) -> String {
-    let clock = "FAKETIME_TIMESTAMP_FILE=\"$3/../clock\" FAKETIME_CACHE_DURATION=1";
-    let monotonic = "FAKETIME_DONT_FAKE_MONOTONIC=1 DONT_FAKE_MONOTONIC=1";
-    started_by(folder, &format!("env LD_PRELOAD={FAKETIME} {clock} {monotonic}"))
 }
 
 /// Injects the fault at `node`, lets `probe` measure when the others serve again, and repairs it.
@@ -129,13 +110,12 @@ fn inject_fault(
         Fault::Slow => while_slow(&disks[node..=node], ms(500), probe),
         Fault::AllSlow => while_slow(disks, ms(1_500), probe),
         Fault::Clock(hours) => {
-            let clock = cluster[node].scratch().join("clock");
-            std::fs::write(&clock, format!("{hours:+}h\n")).expect("set the clock");
+            set_clock(cluster, node, hours);
             // libfaketime reads its file every second.
             std::thread::sleep(secs(2));
             let time = probe();
             std::thread::sleep(secs(2));
-            std::fs::write(&clock, "+0\n").expect("set the clock");
+            set_clock(cluster, node, 0);
             time
         }
     }

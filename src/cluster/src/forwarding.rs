@@ -2,13 +2,16 @@
 //!
 //! Nothing goes to or from a process that was fenced. Its clients have published again at another node, and newer messages after
 //! that.
+//!
+//! For the same reason a client keeps its session here until its messages have arrived. If they cannot, because the link is cut,
+//! they are dropped: they must not come behind what it publishes elsewhere.
 
 use crate::member::{Member, RETRY_INTERVAL};
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{ConnectionClass, RemoteError};
 use crate::safeguard::Safeguard;
 use bytes::Bytes;
-use nightjar_base::{IncarnationId, NodeId, millis};
+use nightjar_base::{IncarnationId, NodeId};
 use nightjar_broker::{BoxFuture, ClusterHandle as _};
 use nightjar_platform::task;
 use nightjar_proposals::{ForwardDedup, ForwardQueue};
@@ -17,31 +20,22 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// The time after which a batch of forwarded messages is sent again.
-const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
+/// The shortest and the longest time after which a batch is sent again, in milliseconds.
+const RESEND_AFTER_MS: u64 = 1_000;
+const MAX_RESEND_AFTER_MS: u64 = 5_000;
+/// The bytes that add a millisecond to it, so that no copies pile up on a slow link.
+const BYTES_PER_MS: u64 = 16;
+/// The time after which the messages for a node that is not reached are dropped, in milliseconds. One of the two nodes has sent its
+/// clients away by then.
+const CUT_AFTER_MS: u64 = 5_000;
 
 /// The forward queue for one process of another node.
 pub(super) struct ForwardPeer {
     node: NodeId,
     pub(super) queue: Mutex<ForwardQueue>,
     pub(super) wake: Notify,
-    progress: watch::Sender<Progress>,
-}
-
-/// How far the messages for a process have got.
-#[derive(Clone, Copy, Default)]
-struct Progress {
-    /// The number of messages that the process has confirmed.
-    received: u64,
-    /// Whether a batch has not got through for [`FORWARD_TIMEOUT`]. One of the two nodes has lost its lease by then.
-    is_stuck: bool,
-}
-
-impl Progress {
-    /// Whether to wait for the messages up to this number.
-    fn awaits(self, pushed: u64) -> bool {
-        self.received < pushed && !self.is_stuck
-    }
+    /// The number of messages that the process has confirmed, or that were dropped.
+    settled: watch::Sender<u64>,
 }
 
 impl Member {
@@ -60,7 +54,7 @@ impl Member {
                     node,
                     queue: Mutex::default(),
                     wake: Notify::new(),
-                    progress: watch::Sender::default(),
+                    settled: watch::Sender::default(),
                 });
                 let sender_task = task::spawn_owned(run_forward_peer(Arc::clone(self), Arc::clone(&peer), incarnation));
                 (peer, sender_task)
@@ -94,22 +88,21 @@ impl Member {
         Ok(Bytes::new())
     }
 
-    /// Returns when the other processes have all that waits for them now, are over, or are cut off. `None` if that is so
-    /// already.
+    /// Returns when all that waits for other processes now has arrived or is dropped. `None` if nothing waits.
     pub(super) fn wait_until_forwarded(&self) -> Option<BoxFuture<()>> {
         let waiting = |(peer, _): &(Arc<ForwardPeer>, _)| {
             let pushed = peer.queue.lock().pushed();
-            let waits = peer.progress.borrow().awaits(pushed);
-            waits.then(|| (peer.progress.subscribe(), pushed))
+            let waits = *peer.settled.borrow() < pushed;
+            waits.then(|| (peer.settled.subscribe(), pushed))
         };
         let waiting: Vec<_> = self.forward_peers.lock().values().filter_map(waiting).collect();
-        if waiting.is_empty() {
+        if waiting.is_empty() || !Safeguard::WaitForForwarded.is_on() {
             return None;
         }
         Some(Box::pin(async move {
-            for (mut progress, pushed) in waiting {
+            for (mut settled, pushed) in waiting {
                 // It fails when the queue is dropped.
-                let _ = progress.wait_for(|progress| !progress.awaits(pushed)).await;
+                let _ = settled.wait_for(|settled| *settled >= pushed).await;
             }
         }))
     }
@@ -127,6 +120,9 @@ async fn run_forward_peer(member: Arc<Member>, peer: Arc<ForwardPeer>, incarnati
         let batch = peer.queue.lock().next_batch(member.incarnation(), incarnation);
         let (Some(batch), Some(running)) = (batch, member.running.get()) else {
             peer.wake.notified().await;
+            // The link may have been mended while there was nothing to send.
+            failing_since =
+                failing_since.filter(|_| !member.failure_detector.is_reached(peer.node, member.clock.tick()));
             continue;
         };
         if member.is_resuming() {
@@ -134,21 +130,24 @@ async fn run_forward_peer(member: Arc<Member>, peer: Arc<ForwardPeer>, incarnati
             task::sleep(RETRY_INTERVAL).await;
             continue;
         }
-        let request = ClusterRequest::Forward.to_node(batch);
+        let timeout_ms = MAX_RESEND_AFTER_MS.min(RESEND_AFTER_MS + batch.len() as u64 / BYTES_PER_MS);
+        let (request, timeout) = (ClusterRequest::Forward.to_node(batch), Duration::from_millis(timeout_ms));
         let sent = member.clock.tick();
-        match running.network.call(peer.node, ConnectionClass::Bulk, request, FORWARD_TIMEOUT).await {
-            Ok(_) => {
-                let mut queue = peer.queue.lock();
-                queue.acknowledge();
-                peer.progress.send_replace(Progress { received: queue.sent(), is_stuck: false });
-                failing_since = None;
-            }
-            Err(_) => {
-                if member.clock.tick().since(*failing_since.get_or_insert(sent)) >= millis(FORWARD_TIMEOUT) {
-                    peer.progress.send_modify(|progress| progress.is_stuck = true);
-                }
-                task::sleep(RETRY_INTERVAL).await;
-            }
+        if running.network.call(peer.node, ConnectionClass::Bulk, request, timeout).await.is_ok() {
+            let mut queue = peer.queue.lock();
+            queue.acknowledge();
+            peer.settled.send_replace(queue.sent());
+            failing_since = None;
+            continue;
         }
+        let now = member.clock.tick();
+        let failed_ms = now.since(*failing_since.get_or_insert(sent));
+        if failed_ms >= CUT_AFTER_MS && !member.failure_detector.is_reached(peer.node, now) {
+            let mut queue = peer.queue.lock();
+            queue.clear();
+            let settled = peer.settled.send_replace(queue.sent());
+            (settled..queue.sent()).for_each(|_| nightjar_broker::count_dropped());
+        }
+        task::sleep(RETRY_INTERVAL).await;
     }
 }

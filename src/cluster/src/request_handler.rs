@@ -14,8 +14,10 @@ use nightjar_platform::task;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The longest time for an answer to a request that is not Raft's own. The caller has given up by then.
-const MAX_REQUEST_TIME: Duration = Duration::from_secs(5);
+/// The time after which a request that waits for something is answered with "not yet".
+const MAX_WAIT: Duration = Duration::from_secs(1);
+/// The same for a commit, which takes seconds on slow disks, and for what an operator asks. There are few of these at a time.
+const MAX_WORK_TIME: Duration = Duration::from_secs(5);
 
 /// The node as the RPC layer sees it.
 pub(super) struct RequestHandler(pub(super) Arc<Member>);
@@ -55,7 +57,12 @@ impl Member {
         // Boxed: it takes some kilobytes, which each of Raft's requests would have to allocate.
         let answer = Box::pin(self.answer_request(running, &from, request, (group, payload)));
         let not_yet = |_| RemoteError::new(error_code::NOT_YET, "this takes longer: ask again");
-        task::timeout(MAX_REQUEST_TIME, answer).await.map_err(not_yet)?
+        let limit = match request {
+            ClusterRequest::Propose | ClusterRequest::ProposeControl => MAX_WORK_TIME,
+            ClusterRequest::Reload | ClusterRequest::Query => MAX_WORK_TIME,
+            _ => MAX_WAIT,
+        };
+        task::timeout(limit, answer).await.map_err(not_yet)?
     }
 
     async fn answer_request(

@@ -136,8 +136,6 @@ pub(crate) mod error_code {
     pub(crate) const LEASE_MALFORMED: u32 = 80;
     pub(crate) const LEASE_NOT_LEADER: u32 = 81;
     pub(crate) const LEASE_FENCED: u32 = 82;
-    /// The called node has not applied what it is asked for.
-    pub(crate) const LEASE_NOT_YET: u32 = 83;
     /// The caller lacks what was committed a second ago, or misses another node.
     pub(crate) const LEASE_DENIED: u32 = 84;
     pub(crate) const STARTING: u32 = 96;

@@ -9,6 +9,8 @@ pub(crate) enum Safeguard {
     SetAside,
     /// Nothing is forwarded from a process that was fenced.
     FenceForwarded,
+    /// A client keeps its session until its live messages have reached the other nodes.
+    WaitForForwarded,
     /// The log behind a snapshot stays until the follower has caught up.
     KeepLog,
     /// A leader takes the second step of a change of voters that another one began.
@@ -23,6 +25,8 @@ pub(crate) enum Safeguard {
     LeaveToRoomier,
     /// A node whose submissions are stuck does without its lease.
     GiveUpWhenStalled,
+    /// So does one whose store holds publishers back, while that of another node does not.
+    GiveUpWhenCongested,
     /// The other voters replace a leader whose entries do not get through.
     ReplaceSlowLeader,
     /// Some heartbeats are as large as a packet can be.

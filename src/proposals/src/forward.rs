@@ -136,6 +136,11 @@ impl ForwardQueue {
         self.in_flight = None;
         !self.waiting.is_empty()
     }
+
+    /// Drops all messages, which count as [sent](Self::sent). The other process may have those of the batch in flight.
+    pub fn clear(&mut self) {
+        *self = Self { last_number: self.last_number, packed: self.pushed(), ..Self::default() };
+    }
 }
 
 const HEADER_LEN: usize = 24;
@@ -302,6 +307,19 @@ mod tests {
         assert_eq!(dedup.0.len(), 1);
         dedup.forget(A);
         assert_eq!(dedup.0.len(), 0);
+    }
+
+    #[test]
+    fn a_dropped_batch_does_not_come_behind_a_later_one() {
+        let (mut queue, mut dedup) = (ForwardQueue::default(), ForwardDedup::default());
+        queue.push(&message(1, 10));
+        let dropped = queue.next_batch(A, B).unwrap();
+        queue.push(&message(2, 10));
+        queue.clear();
+        assert_eq!((queue.sent(), queue.waiting_bytes(), queue.next_batch(A, B)), (2, 0, None));
+        queue.push(&message(3, 10));
+        assert_eq!(dedup.accept(B, queue.next_batch(A, B).unwrap()), Some(vec![message(3, 10)]));
+        assert_eq!(dedup.accept(B, dropped), Some(Vec::new()));
     }
 
     #[test]

@@ -66,17 +66,13 @@ impl ProposalQueue {
 
     /// Has all batches in flight of `shard` sent again, because the leader that had them may be another one now.
     pub fn resend_all(&mut self, shard: ShardId) {
-        let shard_proposals = &mut self.shards[usize::from(shard.0)];
-        (shard_proposals.sent, shard_proposals.times_overdue) = (0, 0);
-        shard_proposals.round += 1;
+        self.shards[usize::from(shard.0)].resend(0);
     }
 
-    /// Has the batches in flight of all shards sent again that are [overdue](Self::overdue).
+    /// Has the batches in flight of all shards sent again that have made no progress for too long.
     pub fn resend_overdue(&mut self, now: Tick) {
         for shard_proposals in self.shards.iter_mut().filter(|shard_proposals| shard_proposals.is_overdue(now)) {
-            shard_proposals.sent = 0;
-            shard_proposals.round += 1;
-            shard_proposals.times_overdue += 1;
+            shard_proposals.resend(shard_proposals.times_overdue + 1);
         }
     }
 

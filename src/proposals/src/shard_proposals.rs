@@ -134,6 +134,12 @@ impl ShardProposals {
         }
     }
 
+    /// Has all batches in flight sent again.
+    pub(crate) fn resend(&mut self, times_overdue: usize) {
+        (self.sent, self.times_overdue) = (0, times_overdue);
+        self.round += 1;
+    }
+
     pub(crate) fn restart_as(&mut self, incarnation: u64, now: Wall) {
         // Batches of the old incarnation may still be committed. Without the fence, a session could be attached
         // elsewhere and its client have published again before such a batch arrives, and the duplicate would not be

@@ -15,7 +15,7 @@ use super::files::{File, Files};
 use super::{RecoveredStore, Store, StoreConfig, StoreError};
 use crate::table_engine::{EngineError, MemoryEngine, TableEngine};
 use nightjar_shard::{Change, Tables, TablesError};
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::ControlFlow;
@@ -410,16 +410,23 @@ pub struct SimTables {
     disk: SimDisk,
     /// One of so many writes fails; 0 for none.
     pub failure_rate: u64,
+    is_paused: (Mutex<bool>, Condvar),
 }
 
 impl SimTables {
     pub fn new(disk: &SimDisk, moods: u64) -> Self {
-        Self { rows: Arc::default(), disk: disk.clone(), failure_rate: moods }
+        Self { rows: Arc::default(), disk: disk.clone(), failure_rate: moods, is_paused: Default::default() }
+    }
+
+    /// Lets writes wait, or go on. The journal is written all the same.
+    pub fn set_paused(&self, is_paused: bool) {
+        *self.is_paused.0.lock() = is_paused;
+        self.is_paused.1.notify_all();
     }
 
     /// The same tables for the next process, which uses `disk`.
     pub fn next_process(&self, disk: &SimDisk) -> Self {
-        Self { rows: Arc::clone(&self.rows), disk: disk.clone(), failure_rate: self.failure_rate }
+        Self { rows: Arc::clone(&self.rows), ..Self::new(disk, self.failure_rate) }
     }
 
     /// A copy of the rows on another disk.
@@ -453,6 +460,7 @@ impl Tables for SimTables {
 
 impl TableEngine for SimTables {
     fn write(&self, chunk: &[Change]) -> Result<(), EngineError> {
+        self.is_paused.1.wait_while(&mut self.is_paused.0.lock(), |is_paused| *is_paused);
         self.disk.latency.wait();
         let (cut, done, mood) = {
             let mut state = self.disk.state.lock();

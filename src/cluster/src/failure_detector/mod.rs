@@ -205,7 +205,8 @@ fn check_own_commits(member: &Member) {
     let patience_ms = millis(COMMITTED_WITHIN.max(detector.timeout + 2 * member.settings.timing.heartbeat))
         + 2 * millis(running.groups.write_time())
         + running.replicator_state.large_entries.allowance_ms(now);
-    let is_replaceable = |group: &Group| detector.peer_health.lock().could_replace(member.node, &group.members(), now);
+    let is_replaceable =
+        |group: &Group| detector.peer_health.lock().has_majority(&group.members(), Some(member.node), now);
     let led = running.groups.all().filter(|group| group.leads() && is_replaceable(group));
     let logs: Vec<LedLog> = led
         .map(|group| {
@@ -290,6 +291,7 @@ fn health_report(member: &Member) -> HealthReport {
     let condition = running.map(|running| Condition {
         lacks_quorum: !member.has_quorum(),
         is_late: stall::is_late(member, running),
+        is_congested: member.store.congested(),
         shortage: member.shortage(),
     });
     HealthReport {
@@ -322,9 +324,9 @@ pub(crate) fn hanging_nodes(member: &Member) -> BTreeSet<NodeId> {
 /// Whether disks that hang keep `group` from committing: the other voters that respond are no majority.
 pub(crate) fn is_held_by_disks(member: &Member, group: &Group) -> bool {
     let (hanging, members, now) = (hanging_nodes(member), group.members(), member.clock.tick());
-    let can_vote = |voter: NodeId| !hanging.contains(&voter) && member.failure_detector.is_reached(voter, now);
+    let without = Some(member.node).filter(|own| hanging.contains(own));
     hanging.iter().any(|node| members.voters.contains(&node.0))
-        && !members.is_majority(|voter| can_vote(NodeId(voter)))
+        && !member.failure_detector.peer_health.lock().has_majority(&members, without, now)
         && Safeguard::NoticeHangingMajority.is_on()
 }
 
@@ -365,7 +367,8 @@ fn may_campaign(member: &Member, running: &RunningCluster, group: &Group) -> Opt
         // A node that has stood still misses all others for a moment.
         Some(leader) if peer_health.lacks_majority(leader, &voters, now) => Some(timeout),
         Some(leader) if is_fit && peer_health.is_slow_leader(leader) => {
-            (peer_health.could_replace(leader, &members, now) && !peer_health.reaches_more(leader, now)).then_some(0)
+            (peer_health.has_majority(&members, Some(leader), now) && !peer_health.reaches_more(leader, now))
+                .then_some(0)
         }
         Some(_) => None,
         // The schedule decides how long to wait for a running election.

@@ -36,13 +36,15 @@ pub(crate) struct HealthReport {
     pub(crate) condition: Condition,
 }
 
-/// What keeps a node from serving clients. Unlike the lease, none of it changes from one moment to the next.
+/// What keeps a node from serving clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Condition {
     /// Whether it has had no lease for a while, or is refused one.
     pub(crate) lacks_quorum: bool,
     /// Whether its clients wait long for what it has submitted.
     pub(crate) is_late: bool,
+    /// Whether its store holds publishers back.
+    pub(crate) is_congested: bool,
     /// What it refuses for want of memory or disk.
     pub(crate) shortage: Shortage,
 }
@@ -208,10 +210,10 @@ impl PeerHealth {
         self.peers.get(&node).is_some_and(|peer| peer.report.is_slow_leader)
     }
 
-    /// Whether the voters besides `leader` that respond and whose disks work are a majority.
-    pub(crate) fn could_replace(&self, leader: NodeId, members: &Members, now: Tick) -> bool {
+    /// Whether the voters that respond and whose disks work are a majority, leaving out `without`. This node counts as one of them.
+    pub(crate) fn has_majority(&self, members: &Members, without: Option<NodeId>, now: Tick) -> bool {
         let hangs = |node| self.peers.get(&node).is_some_and(|peer| peer.report.sync_ms >= HANGS_MS);
-        let can_vote = |node| node != leader && self.is_reached(node, now) && !hangs(node);
+        let can_vote = |node| Some(node) != without && self.is_reached(node, now) && !hangs(node);
         members.is_majority(|voter| can_vote(NodeId(voter)))
     }
 

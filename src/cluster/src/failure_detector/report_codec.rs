@@ -26,6 +26,8 @@ const LARGE_ENTRY: u16 = u16::MAX - 7;
 const PADDING: u16 = u16::MAX - 8;
 /// Stands among them if the node has been a slow leader of late.
 const SLOW_LEADER: u16 = u16::MAX - 9;
+/// Stands among them if its store holds publishers back.
+const IS_CONGESTED: u16 = u16::MAX - 10;
 
 const SHORTAGES: [Shortage; 4] =
     [Shortage::RetainedTopics, Shortage::Subscriptions, Shortage::Messages, Shortage::Connections];
@@ -70,6 +72,9 @@ pub(super) fn encode(report: &HealthReport) -> Bytes {
     if report.condition.is_late {
         out.put_u16_le(IS_LATE);
     }
+    if report.condition.is_congested {
+        out.put_u16_le(IS_CONGESTED);
+    }
     if let Some((place, _)) = (0..).zip(SHORTAGES).find(|(_, shortage)| *shortage == report.condition.shortage) {
         out.put_u16_le(SHORTAGE);
         out.put_u8(place);
@@ -98,6 +103,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<HealthReport> {
             SYNC => report.sync_ms = bytes.try_get_u32_le().ok()?,
             LACKS_QUORUM => report.condition.lacks_quorum = true,
             IS_LATE => report.condition.is_late = true,
+            IS_CONGESTED => report.condition.is_congested = true,
             SHORTAGE => report.condition.shortage = *SHORTAGES.get(usize::from(bytes.try_get_u8().ok()?))?,
             LARGE_ENTRY => report.large_entry_ms = bytes.try_get_u16_le().ok()?,
             PADDING => break,
@@ -126,7 +132,7 @@ mod tests {
         let emptied = HealthReport { is_emptied: true, ..some.clone() };
         let large = HealthReport { large_entry_ms: 700, ..slow.clone() };
         let troubled = SHORTAGES.map(|shortage| HealthReport {
-            condition: Condition { lacks_quorum: true, is_late: true, shortage },
+            condition: Condition { lacks_quorum: true, is_late: true, is_congested: true, shortage },
             ..some.clone()
         });
         for report in [HealthReport::default(), emptied, some, with_time, slow, large].into_iter().chain(troubled) {

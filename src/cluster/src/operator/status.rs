@@ -4,13 +4,11 @@ use crate::failure_detector::{self, is_held_by_disks};
 use crate::member::{Member, RunningCluster};
 use crate::raft::Members;
 use nightjar_base::{IncarnationId, NodeId, ShardId, Wall};
-use nightjar_broker::Handle;
 use nightjar_broker::inspect::Time;
 use nightjar_broker::{ClusterCounts, ClusterHandle as _};
 use nightjar_control::{Control, Node, Stage};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 /// The cluster as one of its nodes sees it.
 #[derive(Clone, Debug, Serialize)]
@@ -184,6 +182,8 @@ enum Impairment {
     /// It reports that it does not reach a node which this one reaches.
     MissesOthers,
     DiskHangs,
+    /// It has no quorum, and this node has one.
+    Lags,
 }
 
 /// What an operator can do: one sentence for each thing, the most urgent first. `impaired` is by the ids of nodes.
@@ -195,8 +195,8 @@ fn advice(
 ) -> Vec<String> {
     let mut advice = Vec::new();
     let down: Vec<&NodeStatus> = nodes.iter().filter(|node| !node.up && !impaired.contains_key(&node.id)).collect();
-    let is_copying =
-        cannot_acknowledge.is_none() && shards_missing_replicas > 0 && down.is_empty() && impaired.is_empty();
+    let are_all_well = down.is_empty() && impaired.values().all(|impairment| *impairment == Impairment::Lags);
+    let is_copying = cannot_acknowledge.is_none() && shards_missing_replicas > 0 && are_all_well;
     if let Some(why) = cannot_acknowledge {
         advice.push(format!("this node acknowledges nothing, and sends its clients to others: {why}"));
     }
@@ -207,6 +207,10 @@ fn advice(
             }
             Impairment::MissesOthers => format!("{name} misses a node that this one reaches: look at its network"),
             Impairment::DiskHangs => format!("the disk of {name} hangs or is full: look at that machine"),
+            Impairment::Lags => format!(
+                "{name} is behind: it serves nobody and gets no vote, not that of a drained node either, until it has \
+                 caught up; if that lasts, look at its disk and its network"
+            ),
         });
     }
     for NodeStatus { name, id, .. } in down {
@@ -270,7 +274,7 @@ impl Member {
         let groups = self.running.get().map(GroupView::all).unwrap_or_default();
         let cluster = self.identity.lock().as_ref().map(crate::bootstrap::identity::ClusterIdentity::name);
         let (in_touch, forward_waiting_bytes) = (self.has_quorum(), self.forward_waiting_bytes());
-        let is_held_back = self.broker().is_some_and(|broker| Handle::new(Arc::clone(broker)).holds_publishers_back());
+        let is_held_back = self.holds_publishers_back();
         let control = self.control.lock();
         let shards = groups.split_last().map_or(&[][..], |(_, shards)| shards);
         let state = state(&control, self.node, self.incarnation(), cluster.is_some());
@@ -301,7 +305,7 @@ impl Member {
         let lack_of_room = self.lack_of_room(&control);
         let mut advice = advice(
             &nodes,
-            &self.impaired_nodes(&control),
+            &self.impaired_nodes(&control, in_touch),
             cannot_acknowledge.as_deref(),
             shards_missing_replicas.len(),
         );
@@ -345,12 +349,14 @@ impl Member {
         (if with_quorum.is_empty() { up } else { &with_quorum }) - &failure_detector::hanging_nodes(self)
     }
 
-    fn impaired_nodes(&self, control: &Control) -> BTreeMap<String, Impairment> {
+    fn impaired_nodes(&self, control: &Control, has_quorum: bool) -> BTreeMap<String, Impairment> {
         let (detector, hanging, now) =
             (&self.failure_detector, failure_detector::hanging_nodes(self), self.clock.tick());
+        let lags = |node| has_quorum && detector.condition(node, now).is_some_and(|other| other.lacks_quorum);
         let impairment = |node: NodeId| match detector.is_reached(node, now) {
             true if hanging.contains(&node) => Some(Impairment::DiskHangs),
-            true => detector.reaches_less(node, now).then_some(Impairment::MissesOthers),
+            true if detector.reaches_less(node, now) => Some(Impairment::MissesOthers),
+            true => lags(node).then_some(Impairment::Lags),
             false => detector.is_reached_by_others(node, now).then_some(Impairment::Unreached),
         };
         control.members().filter_map(|node| Some((node.id().to_string(), impairment(node.id())?))).collect()
@@ -373,7 +379,11 @@ impl Member {
         } else if has_quorum {
             return None;
         } else if running.is_some_and(|running| running.barriers.is_stalled()) {
-            "what it has to store does not get through to the leader of its shard"
+            if self.store.congested() {
+                "its store does not keep up"
+            } else {
+                "what it has to store does not get through to the leader of its shard"
+            }
         } else {
             NO_MAJORITY
         };

@@ -57,7 +57,10 @@ pub(super) async fn mark_silent_nodes(member: &Member, running: &RunningCluster)
 /// off hears no node, so it must not pass this on to the next leader when it is back.
 async fn mark_down(member: &Member, running: &RunningCluster, node: &Node, silence_ms: u64) {
     let (id, Some(incarnation)) = (node.id(), node.incarnation()) else { return };
-    if !running.barriers.revoke(node, incarnation, silence_ms) {
+    // To receive a large entry may keep a busy machine from everything else.
+    let is_connected = !member.failure_detector.is_disconnected(id);
+    let allowance_ms = running.replicator_state.large_entries.allowance_ms(member.clock.tick());
+    if !running.barriers.revoke(node, incarnation, silence_ms + if is_connected { allowance_ms } else { 0 }) {
         return;
     }
     tracing::warn!(node = %id, "node is not responding: marked down");

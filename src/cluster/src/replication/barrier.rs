@@ -34,8 +34,6 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// connection. A busy node needs longer, so each further one is twice as long.
 const FIRST_APPLY_TIMEOUT: Duration = Duration::from_millis(150);
 const MAX_APPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time after which a node says that it has not applied a subscription yet, so that no request waits for long.
-const MAX_WAIT: Duration = Duration::from_secs(1);
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(25);
 /// The longest wait for a leader, in milliseconds.
 const BARRIER_TIMEOUT_MS: u64 = 2_000;
@@ -287,30 +285,26 @@ impl Barriers {
         }
     }
 
-    /// Answers when this node has applied the entries that another one names, or "not yet" after a second.
+    /// Answers when this node has applied the entries that another one names.
     pub(crate) async fn handle_wait_applied(&self, from: NodeId, payload: Bytes) -> Result<Bytes, RemoteError> {
         let indexes = decode(payload).ok_or_else(malformed)?;
         if indexes.keys().any(|group| self.groups.get(*group).is_none()) {
             return Err(malformed());
         }
-        let applied = async {
-            self.wait_applied(&indexes).await;
-            // Messages that this node routed before it knew those entries are stored as well then. If that takes longer, the
-            // same request comes again, and must not wait for newer messages.
-            let routed_before = {
-                let mut waiting = self.routed_before.lock();
-                let known = waiting.get(&from).filter(|(of, _)| *of == indexes).map(|(_, position)| *position);
-                let position = known.unwrap_or_else(|| self.store.submitted());
-                waiting.insert(from, (indexes, position));
-                position
-            };
-            self.store.wait(routed_before).await;
-            // The next request may name the same entries, and is about later messages.
-            self.routed_before.lock().remove(&from);
-            Bytes::new()
+        self.wait_applied(&indexes).await;
+        // Messages that this node routed before it knew those entries are stored as well then. If that takes longer, the
+        // same request comes again, and must not wait for newer messages.
+        let routed_before = {
+            let mut waiting = self.routed_before.lock();
+            let known = waiting.get(&from).filter(|(of, _)| *of == indexes).map(|(_, position)| *position);
+            let position = known.unwrap_or_else(|| self.store.submitted());
+            waiting.insert(from, (indexes, position));
+            position
         };
-        let not_yet = |_| RemoteError::new(error_code::LEASE_NOT_YET, "this node has not applied that yet");
-        task::timeout(MAX_WAIT, applied).await.map_err(not_yet)
+        self.store.wait(routed_before).await;
+        // The next request may name the same entries, and is about later messages.
+        self.routed_before.lock().remove(&from);
+        Ok(Bytes::new())
     }
 
     /// The read index of a group that this node leads.

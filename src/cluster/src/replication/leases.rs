@@ -55,7 +55,7 @@ impl Barriers {
     pub(super) fn set_stalled(&self, is_stalled: bool) {
         let was_stalled = self.is_stalled.swap(is_stalled, Ordering::Relaxed);
         if is_stalled && !was_stalled {
-            tracing::warn!("what this node has to store is not committed: it acknowledges nothing until it is");
+            tracing::warn!("what this node has to store does not get through: it acknowledges nothing until it does");
         }
     }
 

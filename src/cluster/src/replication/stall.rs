@@ -7,17 +7,19 @@
 //! ```text
 //! a batch waits for three seconds ─┬─► its shard has no leader ──────────────────────────┬─► stalled
 //!                                  ├─► the disks of most of its voters hang ─────────────┤
-//!                                  └─► another node leads it, and no other node is late ─┘
+//!                                  └─► another node leads it, and no other node is late ─┤
+//! the store has held publishers back for two seconds, and that of another node does not ─┘
 //! ```
 //! If other nodes are late too, the leader or all disks are slow, and clients would gain nothing elsewhere.
 
-use crate::failure_detector::{REPORTED_SINCE_PROTOCOL, is_held_by_disks};
+use crate::failure_detector::{Condition, REPORTED_SINCE_PROTOCOL, is_held_by_disks};
 use crate::member::{Member, RunningCluster};
 use crate::raft::Group;
 use crate::rpc::transfer_time;
 use crate::safeguard::Safeguard;
 use nightjar_base::millis;
-use nightjar_broker::ClusterHandle as _;
+use nightjar_broker::{ClusterHandle as _, Shortage};
+use nightjar_control::Node;
 
 /// The time for a batch where disks are fast, in milliseconds: an election, and some more.
 const STALLED_AFTER_MS: u64 = 3_000;
@@ -48,5 +50,19 @@ pub(crate) fn check(member: &Member) {
     // Large batches have the time to reach the leader.
     awaited.retain(|(_, waited_ms, bytes)| *waited_ms >= patience_ms + millis(transfer_time(*bytes)));
     let mut groups = awaited.into_iter().filter_map(|(shard, ..)| running.groups.get(shard));
-    running.barriers.set_stalled(groups.any(|group| is_stuck(group)));
+    running.barriers.set_stalled(groups.any(|group| is_stuck(group)) || is_outpaced(member));
+}
+
+/// Whether publishers have waited for the store of this node for seconds, and would not at another one.
+fn is_outpaced(member: &Member) -> bool {
+    let keeps_up = |node: &Node| {
+        let condition = member.failure_detector.condition(node.id(), member.clock.tick());
+        let takes_messages = |of: Condition| !of.lacks_quorum && !of.is_congested && of.shortage < Shortage::Messages;
+        node.is_serving() && condition.is_some_and(takes_messages)
+    };
+    member.store.congested()
+        && member.holds_publishers_back()
+        && member.protocol() >= REPORTED_SINCE_PROTOCOL
+        && member.control.lock().members().any(keeps_up)
+        && Safeguard::GiveUpWhenCongested.is_on()
 }

@@ -1,5 +1,5 @@
 //! Scripted scenarios in which a node is neither well nor down: it is short of room, its link or its disk works in part, or its
-//! clock is wrong. As in `scenarios`, each promise is broken when its safeguard is switched off.
+//! clock is wrong. One that names a safeguard also runs without it, and its promise is broken then.
 
 use super::client::SESSION_EXPIRY_SECONDS;
 use super::injected_faults::InjectedFault;
@@ -8,8 +8,9 @@ use super::node::SimulatedNode;
 use super::scenarios::{TIMEOUT, check, check_in, client_in, node, profile, run, session, transfer, until};
 use super::scripted_client::{Client, with_session, with_session_for_hours, without_session};
 use super::service::is_served;
-use super::world::{FaultProfile, World};
+use super::world::{DAY_MS, FaultProfile, World};
 use crate::operator::commands::ClusterCommand;
+use crate::requests::ClusterRequest;
 use crate::rpc::{ConnectionClass, LinkConditions};
 use crate::safeguard::{SWITCHED_OFF, Safeguard};
 use nightjar_base::{NodeId, ShardId, Wall};
@@ -24,7 +25,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const SECOND: Duration = Duration::from_secs(1);
-const DAY_MS: u64 = 86_400_000;
+/// Bytes a second.
+const SLOW_UPLINK: u64 = 8_000;
 const SENT_AWAY: Option<ReasonCode> = Some(ReasonCode::UseAnotherServer);
 /// Marks for memory and disk.
 const ROOM: (u64, u64) = (u64::MAX, 0);
@@ -149,12 +151,6 @@ fn nobody_waits_for_ever_behind_a_shard_without_a_leader() {
     });
 }
 
-fn slow_down_uplink(world: &World, of: NodeId) {
-    for to in world.ids().into_iter().filter(|to| *to != of) {
-        world.set_conditions(of, to, LinkConditions { bytes_per_second: 8_000, ..LinkConditions::default() });
-    }
-}
-
 /// Submits a retained message of so many bytes, for which no client waits.
 fn submit_retained(node: &SimulatedNode, bytes: usize) {
     let message = Arc::new(Message::new("large", &[], &vec![0; bytes]));
@@ -170,7 +166,7 @@ fn a_node_with_a_very_slow_uplink_holds_nobody_up() {
         let (leader, slow) = (node(world, 0), node(world, 1));
         let mut publisher = Client::connect(&slow, "publisher", with_session).await.unwrap();
         let mut subscriber = Client::connect(&leader, "subscriber", with_session).await.unwrap();
-        slow_down_uplink(world, slow.id);
+        world.slow_down_uplink(slow.id, SLOW_UPLINK);
         publisher.send_retained("large", &"x".repeat(150_000));
         task::sleep(SECOND).await;
         if !subscriber.subscribe("topic", 4 * SECOND).await {
@@ -194,7 +190,7 @@ fn a_leader_with_a_very_slow_uplink_is_replaced() {
             let (leader, followers, _) = roles(world).await;
             let (slow, other) = (node(world, leader), node(world, followers[0]));
             let mut publisher = Client::connect(&other, "publisher", with_session).await.unwrap();
-            slow_down_uplink(world, slow.id);
+            world.slow_down_uplink(slow.id, SLOW_UPLINK);
             for timeout in [4 * SECOND, SECOND] {
                 publisher.send_retained("large", &"x".repeat(150_000));
                 if publisher.next_reason(timeout).await.is_none_or(ReasonCode::is_error) {
@@ -231,7 +227,7 @@ fn the_last_slow_leader_stays() {
 fn a_slow_leader_is_the_last_choice_of_one_that_stops() {
     assert!(run(FaultProfile { shards: 1, ..roomy() }, InjectedFault::None, &async |world: &Arc<World>| {
         let (slow, followers, _) = roles(world).await;
-        slow_down_uplink(world, world.ids()[slow]);
+        world.slow_down_uplink(world.ids()[slow], SLOW_UPLINK);
         submit_retained(&node(world, followers[0]), 150_000);
         task::sleep(2 * TIMEOUT).await;
         let leads = |number: &usize| node(world, *number).member.leads(ShardId(0));
@@ -281,6 +277,8 @@ fn no_vote_moves_to_a_node_that_lags() {
         leader.member.command(ClusterCommand::Drain(drained.to_string())).await.unwrap();
         task::sleep(10 * SECOND).await;
         let is_kept = !voters(&leader, 0).contains(&lagging.0);
+        let (advice, name) = (leader.member.status().advice.join("; "), format!("n{}", learners[0] + 1));
+        assert!(!is_kept || advice.contains(&format!("{name} is behind")), "{advice}");
         world.lost_requests.clear();
         until("the vote moves", || !voters(&leader, 0).contains(&drained.0)).await;
         is_kept
@@ -414,6 +412,7 @@ fn a_connect_across_a_cut_link_is_sent_on() {
 
 /// 1. Two followers miss each other, and live messages wait at the one for the other.
 /// 2. Their publisher connects again four seconds later. It waits until the link counts as cut, and no longer.
+///    The messages are dropped then, so they cannot come behind its next ones.
 #[test]
 fn a_publisher_waits_for_a_cut_link_only_until_that_counts_as_cut() {
     assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
@@ -428,7 +427,60 @@ fn a_publisher_waits_for_a_cut_link_only_until_that_counts_as_cut() {
         drop(subscriber);
         task::sleep(4 * SECOND).await;
         Client::connect_soon(&stays, "publisher", without_session, 2 * SECOND).await.is_some()
+            && stays.member.forward_waiting_bytes() == 0
     }));
+}
+
+/// 1. The live messages of a node do not get through for seven seconds. Its heartbeats do, so all nodes keep their clients.
+/// 2. A publisher moves to the node of the subscriber. It is let in when its message is there, so the next one comes second.
+#[test]
+fn a_publisher_waits_for_its_live_messages_while_the_link_is_not_cut() {
+    check(InjectedFault::Without(Safeguard::WaitForForwarded), async |world| {
+        let (old, new) = (node(world, 1), node(world, 2));
+        let mut subscriber = Client::connect(&new, "subscriber", without_session).await.unwrap();
+        assert!(subscriber.subscribe("topic", TIMEOUT).await);
+        let mut publisher = Client::connect(&old, "publisher", with_session).await.unwrap();
+        world.lost_requests.set(|_, _, _, request| request.kind == ClusterRequest::Forward.number());
+        assert!(publisher.publish("topic", "first", QoS::AtLeastOnce).await);
+        let moves = async {
+            let mut publisher = Client::connect_within(&new, "publisher", with_session, TIMEOUT).await;
+            assert!(publisher.publish("topic", "second", QoS::AtLeastOnce).await);
+        };
+        let is_mended = async {
+            task::sleep(7 * SECOND).await;
+            world.lost_requests.clear();
+        };
+        tokio::join!(moves, is_mended);
+        subscriber.receive_all().await;
+        subscriber.received == ["first", "second"]
+    });
+}
+
+/// 1. The checkpoints of a node wait while its journal is written, until it holds a publisher back. That one is sent to the others.
+/// 2. Those of all nodes wait. Each holds publishers back, and keeps them.
+#[test]
+fn a_node_whose_checkpoints_lag_leaves_publishers_to_others_that_keep_up() {
+    // Only the memory for changes counts, which one message fills.
+    let small = FaultProfile { checkpoint_overlay_bytes: 20_000, ..roomy() };
+    check_in(small, InjectedFault::Without(Safeguard::GiveUpWhenCongested), async |world| {
+        let lagging = node(world, 1);
+        let answer = async |paused: &[usize]| {
+            let mut publisher = Client::connect_within(&lagging, "publisher", with_session, TIMEOUT).await;
+            paused.iter().for_each(|number| world.pause_checkpoints(*number, true));
+            // The first checkpoint takes what is there, and waits with it.
+            while !paused.iter().all(|number| node(world, *number).store.congested()) {
+                submit_retained(&lagging, 100_000);
+                task::sleep(SECOND / 10).await;
+            }
+            publisher.send_retained("topic", "waits");
+            let reason = publisher.next_reason(8 * SECOND).await;
+            let advice = lagging.member.status().advice.join("; ");
+            assert!(advice.contains("holds publishers back"), "{advice}");
+            paused.iter().for_each(|number| world.pause_checkpoints(*number, false));
+            reason
+        };
+        answer(&[1]).await == SENT_AWAY && answer(&[0, 1, 2]).await.is_none()
+    });
 }
 
 /// A voter has started and gets no entries of the shards, as while it waits for a snapshot. All nodes say that the shards lack a
@@ -527,6 +579,21 @@ async fn stays_beside_large_message(world: &World, from: usize, to: usize) -> bo
 fn a_node_keeps_its_clients_while_a_large_message_comes() {
     let fault = InjectedFault::Without(Safeguard::AllowForLargeEntries);
     check_in(roomy(), fault, async |world| stays_beside_large_message(world, 0, 1).await);
+}
+
+/// A follower is so busy with a large entry that it says nothing for four seconds. It is not taken for dead.
+#[test]
+fn a_node_that_is_silent_while_a_large_message_comes_is_not_fenced() {
+    check_in(roomy(), InjectedFault::Without(Safeguard::AllowForLargeEntries), async |world| {
+        let busy = node(world, 1);
+        let (id, incarnation) = (busy.id, busy.incarnation());
+        submit_retained(&node(world, 0), 12 << 20);
+        world.lost_requests.set(move |from, to, _, _| from == id || to == id);
+        task::sleep(4 * SECOND).await;
+        world.lost_requests.clear();
+        assert!(is_served(world, 1, TIMEOUT).await);
+        busy.incarnation() == incarnation
+    });
 }
 
 #[test]

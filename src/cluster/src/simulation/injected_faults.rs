@@ -68,6 +68,7 @@ impl InjectedFault {
             Self::Without(Safeguard::ReplaceSlowLeader) => LastingFault::SlowUplink,
             Self::Without(Safeguard::SetAside) => LastingFault::MissEachOther,
             Self::Without(Safeguard::FenceForwarded) => LastingFault::LateProcess,
+            Self::Without(Safeguard::WaitForForwarded) => LastingFault::StuckForwarding,
             Self::Without(Safeguard::KeepLog) => LastingFault::Comeback,
             Self::Without(Safeguard::FinishJoint) => LastingFault::MovingVotes,
             Self::Without(Safeguard::MoveVotes) => LastingFault::LostMinority,
@@ -94,7 +95,7 @@ impl InjectedFault {
 }
 
 /// Found within a few seeds.
-pub(super) const FOUND: [InjectedFault; 13] = [
+pub(super) const FOUND: [InjectedFault; 14] = [
     InjectedFault::LyingDisk,
     InjectedFault::LostLog,
     InjectedFault::NoPublicationDedup,
@@ -103,6 +104,7 @@ pub(super) const FOUND: [InjectedFault; 13] = [
     InjectedFault::Without(Safeguard::LeaseForFollowers),
     InjectedFault::Without(Safeguard::SetAside),
     InjectedFault::Without(Safeguard::FenceForwarded),
+    InjectedFault::Without(Safeguard::WaitForForwarded),
     InjectedFault::Without(Safeguard::KeepLog),
     InjectedFault::Without(Safeguard::FinishJoint),
     InjectedFault::Without(Safeguard::MoveVotes),

@@ -7,7 +7,7 @@ use super::load;
 use super::quiescence::{self, until};
 use super::service::{Service, is_served};
 use super::steady_publisher::SteadyPublisher;
-use super::world::{FaultProfile, World};
+use super::world::{DAY_MS, FaultProfile, World};
 use crate::operator::commands::ClusterCommand;
 use crate::raft::RaftTiming;
 use crate::requests::ClusterRequest;
@@ -42,9 +42,11 @@ pub(super) enum LastingFault {
     SlowDisks,
     /// A node is cut off with messages for other nodes in hand, until it is fenced. It is heard again before it hears of that.
     LateProcess,
+    /// The live messages of a node do not get through for some seconds, while everything else does.
+    StuckForwarding,
 }
 
-const ALL: [LastingFault; 10] = [
+const ALL: [LastingFault; 11] = [
     LastingFault::MissEachOther,
     LastingFault::OneWay,
     LastingFault::LostMinority,
@@ -55,10 +57,9 @@ const ALL: [LastingFault; 10] = [
     LastingFault::Comeback,
     LastingFault::SlowDisks,
     LastingFault::LateProcess,
+    LastingFault::StuckForwarding,
 ];
 
-/// A day in milliseconds.
-const DAY_MS: u64 = 86_400_000;
 /// The time after which a node counts as down.
 const DOWN_AFTER: Duration = Duration::from_millis(2_500);
 /// The time for a node to serve again that gets a snapshot.
@@ -145,6 +146,12 @@ impl LastingFault {
                 (0..count).for_each(|number| world.set_disk_latency(number, 0));
             }
             Self::LateProcess => late_process(world, random, &mut service).await,
+            Self::StuckForwarding => {
+                lose_forwarded(world, random);
+                task::sleep(Duration::from_millis(3_000 + random.below(5_000))).await;
+                world.lost_requests.clear();
+                service.check(count).await;
+            }
         }
         world.history.record(|| format!("{self:?} ends"));
         quiescence::wait_until_serving(world).await?;
@@ -179,13 +186,18 @@ fn one_way(world: &World, random: &mut Random) {
     }
 }
 
-async fn late_process(world: &World, random: &mut Random, service: &mut Service) {
-    let ids = world.ids();
-    let late = ids[random.below(ids.len() as u64) as usize];
-    let others = || ids.iter().copied().filter(|other| *other != late);
-    world.history.record(|| format!("what {late} forwards is lost"));
+/// Loses all that one of the nodes forwards, and returns that node.
+fn lose_forwarded(world: &World, random: &mut Random) -> NodeId {
+    let of = world.ids()[random.below(world.count() as u64) as usize];
+    world.history.record(|| format!("what {of} forwards is lost"));
     let forward = ClusterRequest::Forward.number();
-    world.lost_requests.set(move |from, _, _, request| from == late && request.kind == forward);
+    world.lost_requests.set(move |from, _, _, request| from == of && request.kind == forward);
+    of
+}
+
+async fn late_process(world: &World, random: &mut Random, service: &mut Service) {
+    let (ids, late) = (world.ids(), lose_forwarded(world, random));
+    let others = || ids.iter().copied().filter(|other| *other != late);
     task::sleep(Duration::from_millis(200 + random.below(1_000))).await;
     world.history.record(|| format!("{late} is cut off"));
     for other in others() {
@@ -322,9 +334,9 @@ async fn slow_link(world: &Arc<World>, random: &mut Random, service: &mut Servic
 async fn slow_uplink(world: &Arc<World>, random: &mut Random, service: &mut Service) {
     let slow = random.below(world.count() as u64) as usize;
     let others: Vec<usize> = (0..world.count()).filter(|number| *number != slow).collect();
-    let (ids, conditions) = (world.ids(), LinkConditions { bytes_per_second: 3_000, ..LinkConditions::default() });
-    world.history.record(|| format!("{} is behind a very slow uplink", ids[slow]));
-    others.iter().for_each(|to| world.set_conditions(ids[slow], ids[*to], conditions));
+    let id = world.ids()[slow];
+    world.history.record(|| format!("{id} is behind a very slow uplink"));
+    world.slow_down_uplink(id, 3_000);
     let _load = load::start(world, &others);
     service.check(others.len()).await;
 }

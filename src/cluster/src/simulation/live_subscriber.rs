@@ -18,7 +18,9 @@ pub(super) async fn run(world: Arc<World>, mut random: Random) {
         let Some(node) = world.any_node(&mut random) else { continue };
         let Some(mut client) = Client::connect(&node, "live", without_session).await else { continue };
         if client.subscribe("common/+", SUBACK_TIMEOUT).await {
-            client.receive_for(Duration::from_millis(random.below(15_000))).await;
+            for _ in (0..random.below(15)).take_while(|_| !world.clients_must_stop()) {
+                client.receive_for(Duration::from_secs(1)).await;
+            }
         }
         world.history.heard_live(node.id, client.received.iter().map(|text| parse(text.as_bytes())).collect());
     }

@@ -46,6 +46,7 @@ mod transfer;
 mod world;
 
 use client::SimulatedClient;
+use futures_util::future::join_all;
 use injected_faults::InjectedFault;
 use nightjar_platform::task;
 use nightjar_store::simulated_disk::Random;
@@ -146,9 +147,7 @@ async fn run_world(world: &Arc<World>, random: &mut Random) -> Result<(), String
     quiescence::wait_until_serving(world).await?;
     // Twice, because the wills of some clients reach others that have finished.
     for _ in 0..2 {
-        for client in &mut clients {
-            client.finish(world).await;
-        }
+        join_all(clients.iter_mut().map(|client| client.finish(world))).await;
         quiescence::wait_until_quiescent(world).await?;
     }
     Ok(())

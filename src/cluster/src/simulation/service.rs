@@ -121,7 +121,7 @@ impl Service {
     /// When all nodes serve again: checks that the clients that were away have their sessions.
     pub(super) async fn end(self) {
         let Some(node) = self.world.nodes().into_iter().next() else { return };
-        for number in 0..AWAY {
+        let come_back = async |number: usize| {
             let id = format!("{AWAY_TOPIC} {number}");
             let client = Client::connect_soon(&node, &id, with_session_for_hours, PATIENT_LIMIT).await;
             let Some(mut client) = client else {
@@ -134,7 +134,8 @@ impl Service {
                     "{id} comes back: session present {session_present}, with {received:?} instead of its message"
                 ));
             }
-        }
+        };
+        join_all((0..AWAY).map(come_back)).await;
     }
 
     /// The first `least` nodes that serve a client in time, or all that do.

@@ -29,7 +29,11 @@ fn failure(seed: u64, outcome: &Outcome) -> String {
 }
 
 /// Runs seeds in parallel. Returns the report of each failure, and the numbers of all events.
-fn run(seeds: Range<u64>, stop_at: usize, mut progress: impl FnMut(u64) + Send) -> (Vec<(u64, String)>, [u64; 4]) {
+fn run(
+    seeds: Range<u64>,
+    stop_at: usize,
+    mut progress: impl FnMut(Option<&str>) + Send,
+) -> (Vec<(u64, String)>, [u64; 4]) {
     let next = AtomicU64::new(seeds.start);
     let (failures, sums) = (parking_lot::Mutex::new(Vec::new()), parking_lot::Mutex::new([0; 4]));
     let progress = parking_lot::Mutex::new(&mut progress);
@@ -48,10 +52,9 @@ fn run(seeds: Range<u64>, stop_at: usize, mut progress: impl FnMut(u64) + Send) 
                     if std::env::var_os("NIGHTJAR_SIM_STORY").is_some() {
                         println!("seed {seed}: {}\n  {}", outcome.summary, outcome.story.join("\n  "));
                     }
-                    if !outcome.violations.is_empty() {
-                        failures.lock().push((seed, failure(seed, &outcome)));
-                    }
-                    (progress.lock())(seed);
+                    let failure = (!outcome.violations.is_empty()).then(|| failure(seed, &outcome));
+                    (progress.lock())(failure.as_deref());
+                    failures.lock().extend(failure.map(|failure| (seed, failure)));
                 }
             });
         }
@@ -106,17 +109,16 @@ fn seeds_from_env(default: &str) -> Range<u64> {
 fn many() {
     let seeds = seeds_from_env("0..1000");
     let (begin, all, mut count) = (Instant::now(), seeds.end - seeds.start, 0_u64);
-    let (failures, sums) = run(seeds, 10, |_| {
+    let (failures, sums) = run(seeds, 10, |failure| {
+        failure.inspect(|failure| println!("{failure}"));
         count += 1;
         if count.is_multiple_of(100) || count == all {
             println!("{count} of {all} seeds, {:.3} s each", begin.elapsed().as_secs_f64() / count as f64);
         }
     });
     println!("{sums:?} let in, published, acknowledged, delivered");
-    for (_, failure) in &failures {
-        println!("{failure}");
-    }
-    assert!(failures.is_empty(), "{} seeds failed", failures.len());
+    let failed: Vec<u64> = failures.into_iter().map(|(seed, _)| seed).collect();
+    assert!(failed.is_empty(), "these seeds failed: {failed:?}");
 }
 
 /// Shows which seeds find which fault, for changes of the checks.

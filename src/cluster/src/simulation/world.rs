@@ -29,6 +29,8 @@ const TIME_STEP: Duration = Duration::from_millis(1);
 /// The time for the journals to complete a step, by the real clock.
 const JOURNAL_TIMEOUT_MS: u64 = 20_000;
 
+/// A day in milliseconds.
+pub(super) const DAY_MS: u64 = 86_400_000;
 /// The size of a journal whose segments are used again soon.
 pub(super) const JOURNAL_BUDGET: u64 = 256 << 10;
 
@@ -307,6 +309,7 @@ impl World {
     /// Stops everything.
     pub(super) async fn end(&self) {
         for number in 0..self.count() {
+            self.pause_checkpoints(number, false);
             if let Some(node) = self.take_running(number) {
                 node.kill(&self.network);
                 node.shut_down().await;
@@ -355,6 +358,11 @@ impl World {
         self.slots.lock()[number].disk.set_latency(millis);
     }
 
+    /// Lets the checkpoints of a node wait, or go on.
+    pub(super) fn pause_checkpoints(&self, number: usize, is_paused: bool) {
+        self.slots.lock()[number].tables.set_paused(is_paused);
+    }
+
     /// Sets the clock of a node.
     pub(super) fn set_clock(&self, number: usize, to: Wall) {
         self.slots.lock()[number].clock.jump(to);
@@ -367,6 +375,13 @@ impl World {
     /// Sets the faults of one direction between two nodes.
     pub(super) fn set_conditions(&self, from: NodeId, to: NodeId, conditions: LinkConditions) {
         self.network.set_conditions(from, to, conditions);
+    }
+
+    /// Limits all that a node sends.
+    pub(super) fn slow_down_uplink(&self, of: NodeId, bytes_per_second: u64) {
+        for to in self.ids().into_iter().filter(|to| *to != of) {
+            self.set_conditions(of, to, LinkConditions { bytes_per_second, ..LinkConditions::default() });
+        }
     }
 
     /// Ends all faults of the network.
