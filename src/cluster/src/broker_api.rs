@@ -3,6 +3,7 @@
 use crate::bootstrap::identity::ClusterIdentity;
 use crate::member::{Member, RETRY_INTERVAL, RunningCluster, SLOW_COMMIT_TIMEOUT};
 use crate::replication::barrier::BarrierScope;
+use crate::replication::stall::Stall;
 use nightjar_base::{ClientId, IncarnationId, NodeId, ShardId, millis};
 use nightjar_broker::{BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, Forwarded, SubscriptionScope};
 use nightjar_control::{Node, NodeSet};
@@ -202,5 +203,10 @@ impl Member {
     /// Why the leader of the control group refuses this node a lease, if it does. Others have theirs then.
     pub(crate) fn denial(&self) -> Option<String> {
         self.running.get().and_then(|running| running.barriers.denial())
+    }
+
+    /// Why this node asks for no lease, if it does not.
+    pub(crate) fn stall(&self) -> Option<Stall> {
+        self.running.get().and_then(|running| running.barriers.stall())
     }
 }

@@ -3,14 +3,15 @@
 //! Nothing goes to or from a process that was fenced. Its clients have published again at another node, and newer messages after
 //! that.
 //!
-//! For the same reason a client keeps its session here until its messages have arrived. If they cannot, because the link is cut,
-//! they are dropped: they must not come behind what it publishes elsewhere.
+//! For the same reason a client keeps its session here until its messages have arrived. If the link is cut, one of the two
+//! nodes loses its lease. It is fenced if it has clients. Otherwise nobody is left there to get the messages, and they are dropped.
 
-use crate::member::{Member, RETRY_INTERVAL};
+use crate::member::{Member, RETRY_INTERVAL, RunningCluster};
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{ConnectionClass, RemoteError};
 use crate::safeguard::Safeguard;
 use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use nightjar_base::{IncarnationId, NodeId};
 use nightjar_broker::{BoxFuture, ClusterHandle as _};
 use nightjar_platform::task;
@@ -20,14 +21,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// The shortest and the longest time after which a batch is sent again, in milliseconds.
+/// The time without an answer after which a copy of a batch is sent, in milliseconds.
 const RESEND_AFTER_MS: u64 = 1_000;
-const MAX_RESEND_AFTER_MS: u64 = 5_000;
-/// The bytes that add a millisecond to it, so that no copies pile up on a slow link.
+/// The bytes of its copies so far that add a millisecond to it, so that they do not pile up on a slow link.
 const BYTES_PER_MS: u64 = 16;
-/// The time after which the messages for a node that is not reached are dropped, in milliseconds. One of the two nodes has sent its
-/// clients away by then.
-const CUT_AFTER_MS: u64 = 5_000;
+/// The number of these times for which an answer counts. A link that is slow must not be taken for one that loses all.
+const ANSWER_WITHIN_RESENDS: u32 = 60;
+/// The time in which a node that another one misses has lost its lease and sent its clients away, in milliseconds.
+const SENT_AWAY_AFTER_MS: u64 = 5_000;
 
 /// The forward queue for one process of another node.
 pub(super) struct ForwardPeer {
@@ -115,39 +116,62 @@ impl Member {
 
 /// Sends the queue of one process, one batch at a time, until the task is dropped.
 async fn run_forward_peer(member: Arc<Member>, peer: Arc<ForwardPeer>, incarnation: IncarnationId) {
-    let mut failing_since = None;
     loop {
         let batch = peer.queue.lock().next_batch(member.incarnation(), incarnation);
         let (Some(batch), Some(running)) = (batch, member.running.get()) else {
             peer.wake.notified().await;
-            // The link may have been mended while there was nothing to send.
-            failing_since =
-                failing_since.filter(|_| !member.failure_detector.is_reached(peer.node, member.clock.tick()));
             continue;
         };
-        if member.is_resuming() {
+        let has_arrived = tokio::select! {
+            biased;
+            () = send_until_answered(&member, running, peer.node, batch) => true,
+            () = wait_until_set_aside(&member, running, peer.node) => false,
+        };
+        let mut queue = peer.queue.lock();
+        if has_arrived {
+            queue.acknowledge();
+        } else {
+            queue.clear();
+            (*peer.settled.borrow()..queue.sent()).for_each(|_| nightjar_broker::count_dropped());
+        }
+        peer.settled.send_replace(queue.sent());
+    }
+}
+
+/// Sends a batch, and copies of it while none is answered.
+async fn send_until_answered(member: &Member, running: &RunningCluster, node: NodeId, batch: Bytes) {
+    let (mut calls, mut sent_bytes) = (FuturesUnordered::new(), 0);
+    loop {
+        while member.is_resuming() {
             // If this process was fenced, its clients have published newer messages elsewhere.
             task::sleep(RETRY_INTERVAL).await;
-            continue;
         }
-        let timeout_ms = MAX_RESEND_AFTER_MS.min(RESEND_AFTER_MS + batch.len() as u64 / BYTES_PER_MS);
-        let (request, timeout) = (ClusterRequest::Forward.to_node(batch), Duration::from_millis(timeout_ms));
-        let sent = member.clock.tick();
-        if running.network.call(peer.node, ConnectionClass::Bulk, request, timeout).await.is_ok() {
-            let mut queue = peer.queue.lock();
-            queue.acknowledge();
-            peer.settled.send_replace(queue.sent());
-            failing_since = None;
-            continue;
+        sent_bytes += batch.len() as u64;
+        let resend_after = Duration::from_millis(RESEND_AFTER_MS + sent_bytes / BYTES_PER_MS);
+        let request = ClusterRequest::Forward.to_node(batch.clone());
+        calls.push(running.network.call(node, ConnectionClass::Bulk, request, resend_after * ANSWER_WITHIN_RESENDS));
+        match task::timeout(resend_after, calls.next()).await {
+            Ok(Some(Ok(_))) => return,
+            Ok(_) => {
+                sent_bytes -= batch.len() as u64;
+                task::sleep(RETRY_INTERVAL).await;
+            }
+            Err(_) => {}
         }
-        let now = member.clock.tick();
-        let failed_ms = now.since(*failing_since.get_or_insert(sent));
-        if failed_ms >= CUT_AFTER_MS && !member.failure_detector.is_reached(peer.node, now) {
-            let mut queue = peer.queue.lock();
-            queue.clear();
-            let settled = peer.settled.send_replace(queue.sent());
-            (settled..queue.sent()).for_each(|_| nightjar_broker::count_dropped());
-        }
+    }
+}
+
+/// Returns when this node has missed `node` for so long that one of them serves nobody, and has its own lease.
+async fn wait_until_set_aside(member: &Member, running: &RunningCluster, node: NodeId) {
+    loop {
         task::sleep(RETRY_INTERVAL).await;
+        let now = member.clock.tick();
+        let patience_ms = SENT_AWAY_AFTER_MS + running.replicator_state.large_entries.allowance_ms(now);
+        if member.failure_detector.missed_ms(node, now) >= patience_ms
+            && member.may_acknowledge()
+            && !member.is_resuming()
+        {
+            return;
+        }
     }
 }

@@ -60,6 +60,8 @@ impl Member {
         let limit = match request {
             ClusterRequest::Propose | ClusterRequest::ProposeControl => MAX_WORK_TIME,
             ClusterRequest::Reload | ClusterRequest::Query => MAX_WORK_TIME,
+            // An older program does not notice by itself that the connection has ended.
+            ClusterRequest::Evict if self.protocol() < failure_detector::REPORTED_SINCE_PROTOCOL => MAX_WORK_TIME,
             _ => MAX_WAIT,
         };
         task::timeout(limit, answer).await.map_err(not_yet)?

@@ -25,7 +25,7 @@ pub(crate) enum Safeguard {
     LeaveToRoomier,
     /// A node whose submissions are stuck does without its lease.
     GiveUpWhenStalled,
-    /// So does one whose store holds publishers back, while that of another node does not.
+    /// So does one whose checkpoints hold publishers back, while those of another node do not.
     GiveUpWhenCongested,
     /// The other voters replace a leader whose entries do not get through.
     ReplaceSlowLeader,

@@ -4,19 +4,13 @@
 use crate::member::Member;
 use crate::safeguard::Safeguard;
 use nightjar_base::NodeId;
-use nightjar_broker::{Handle, Shortage};
+use nightjar_broker::Shortage;
 use nightjar_control::Control;
-use std::sync::Arc;
 
 impl Member {
     /// What this node refuses for want of memory or disk.
     pub(crate) fn shortage(&self) -> Shortage {
         self.broker().map_or(Shortage::None, |broker| broker.shortage())
-    }
-
-    /// Whether publishers have been held back for seconds, because the store or another node does not keep up.
-    pub(crate) fn holds_publishers_back(&self) -> bool {
-        self.broker().is_some_and(|broker| Handle::new(Arc::clone(broker)).holds_publishers_back())
     }
 
     /// The nodes that serve, and have more room than this one.

@@ -319,6 +319,12 @@ impl Store {
             || !self.core.health.is_writable()
     }
 
+    /// Whether it is congested because its checkpoints lag. Unlike what is pending, that is so whichever node publishes.
+    #[must_use]
+    pub fn is_behind_with_checkpoints(&self) -> bool {
+        self.core.is_overlay_too_large() || self.core.is_journal_too_large() || self.core.is_ahead_of_checkpoint()
+    }
+
     /// Whether it is congested so that not even one more message of each publisher fits, into memory or onto the disk.
     #[must_use]
     pub fn is_full(&self) -> bool {

@@ -20,6 +20,7 @@ use crate::reconcile;
 use crate::reconcile::drain;
 use crate::replication::barrier::Barriers;
 use crate::replication::replicator::{Replicator, ReplicatorState};
+use crate::replication::stall::Stall;
 use crate::request_handler::RequestHandler;
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{
@@ -269,7 +270,7 @@ async fn serve(member: &Arc<Member>) -> io::Result<()> {
             && member.has_lost_quorum()
             && let Some(broker) = member.broker()
         {
-            broker.send_elsewhere(member.denial().is_some());
+            broker.send_elsewhere(member.denial().is_some() || member.stall() == Some(Stall::Checkpoints));
         }
         if member.control.lock().node(member.node).is_some_and(|node| node.stage() == Stage::Gone) {
             return Err(io::Error::other(LEFT));

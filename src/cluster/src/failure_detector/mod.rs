@@ -121,6 +121,11 @@ impl FailureDetector {
         self.peer_health.lock().silence(node, now)
     }
 
+    /// See [`PeerHealth::missed_ms`].
+    pub(crate) fn missed_ms(&self, node: NodeId, now: Tick) -> u64 {
+        self.peer_health.lock().missed_ms(node, now)
+    }
+
     /// Whether `node` may not acknowledge for now, by its last report.
     pub(crate) fn lacks_lease(&self, node: NodeId) -> bool {
         self.peer_health.lock().lacks_lease(node)
@@ -139,6 +144,11 @@ impl FailureDetector {
     /// Whether the clients of another node wait long for what it has submitted.
     pub(crate) fn is_other_late(&self, now: Tick) -> bool {
         self.peer_health.lock().reports(now).any(|(_, report)| report.condition.is_late)
+    }
+
+    /// Whether another node that responds has its lease. Older programs report neither that nor a time.
+    pub(crate) fn has_other_lease(&self, now: Tick) -> bool {
+        self.peer_health.lock().reports(now).any(|(_, report)| report.time.is_some() && !report.lacks_lease)
     }
 
     /// Whether `node` is being drained and has no client left, by its last report.
@@ -291,7 +301,7 @@ fn health_report(member: &Member) -> HealthReport {
     let condition = running.map(|running| Condition {
         lacks_quorum: !member.has_quorum(),
         is_late: stall::is_late(member, running),
-        is_congested: member.store.congested(),
+        is_congested: running.barriers.checkpoint_lag.lock().is_recent(member.clock.tick()),
         shortage: member.shortage(),
     });
     HealthReport {

@@ -36,17 +36,24 @@ pub(crate) struct HealthReport {
     pub(crate) condition: Condition,
 }
 
-/// What keeps a node from serving clients.
+/// What keeps a node from serving clients. Unlike the lease, none of it changes from one moment to the next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Condition {
     /// Whether it has had no lease for a while, or is refused one.
     pub(crate) lacks_quorum: bool,
     /// Whether its clients wait long for what it has submitted.
     pub(crate) is_late: bool,
-    /// Whether its store holds publishers back.
+    /// Whether its checkpoints have held publishers back of late.
     pub(crate) is_congested: bool,
     /// What it refuses for want of memory or disk.
     pub(crate) shortage: Shortage,
+}
+
+impl Condition {
+    /// Whether the node acknowledges without delay what it has room for.
+    pub(crate) fn is_well(self) -> bool {
+        !self.lacks_quorum && !self.is_late && !self.is_congested
+    }
 }
 
 /// The state of another node.
@@ -68,6 +75,13 @@ struct PeerState {
     is_marked_down: bool,
     report: HealthReport,
     clock: Option<PeerClock>,
+}
+
+impl PeerState {
+    fn missed_ms(&self, now: Tick) -> u64 {
+        let contacts = [self.last_reply, self.last_request].into_iter().filter_map(|last| last.or(self.first_contact));
+        contacts.map(|last| now.since(last)).max().unwrap_or(0)
+    }
 }
 
 /// The health of all other nodes.
@@ -159,9 +173,12 @@ impl PeerHealth {
     }
 
     fn is_suspected(&self, peer: &PeerState, now: Tick) -> bool {
-        let mut last_contacts =
-            [peer.last_reply, peer.last_request].into_iter().filter_map(|last| last.or(peer.first_contact));
-        peer.is_disconnected || last_contacts.any(|last| now.since(last) >= self.timeout_ms)
+        peer.is_disconnected || peer.missed_ms(now) >= self.timeout_ms
+    }
+
+    /// The milliseconds for which either direction between this node and `node` has been silent.
+    pub(crate) fn missed_ms(&self, node: NodeId, now: Tick) -> u64 {
+        self.peers.get(&node).map_or(0, |peer| peer.missed_ms(now))
     }
 
     /// Those of `nodes` that are not marked as down. Nobody reaches the others for long.

@@ -26,7 +26,7 @@ const LARGE_ENTRY: u16 = u16::MAX - 7;
 const PADDING: u16 = u16::MAX - 8;
 /// Stands among them if the node has been a slow leader of late.
 const SLOW_LEADER: u16 = u16::MAX - 9;
-/// Stands among them if its store holds publishers back.
+/// Stands among them if its checkpoints have held publishers back of late.
 const IS_CONGESTED: u16 = u16::MAX - 10;
 
 const SHORTAGES: [Shortage; 4] =

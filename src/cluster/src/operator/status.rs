@@ -3,12 +3,15 @@
 use crate::failure_detector::{self, is_held_by_disks};
 use crate::member::{Member, RunningCluster};
 use crate::raft::Members;
+use crate::replication::stall::Stall;
 use nightjar_base::{IncarnationId, NodeId, ShardId, Wall};
+use nightjar_broker::Handle;
 use nightjar_broker::inspect::Time;
 use nightjar_broker::{ClusterCounts, ClusterHandle as _};
 use nightjar_control::{Control, Node, Stage};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// The cluster as one of its nodes sees it.
 #[derive(Clone, Debug, Serialize)]
@@ -184,6 +187,8 @@ enum Impairment {
     DiskHangs,
     /// It has no quorum, and this node has one.
     Lags,
+    /// The same, and it reports that its submissions or its checkpoints are late.
+    IsStalled,
 }
 
 /// What an operator can do: one sentence for each thing, the most urgent first. `impaired` is by the ids of nodes.
@@ -198,7 +203,7 @@ fn advice(
     let are_all_well = down.is_empty() && impaired.values().all(|impairment| *impairment == Impairment::Lags);
     let is_copying = cannot_acknowledge.is_none() && shards_missing_replicas > 0 && are_all_well;
     if let Some(why) = cannot_acknowledge {
-        advice.push(format!("this node acknowledges nothing, and sends its clients to others: {why}"));
+        advice.push(format!("this node is not ready to acknowledge: {why}"));
     }
     for (name, impairment) in nodes.iter().filter_map(|node| Some((&node.name, impaired.get(&node.id)?))) {
         advice.push(match impairment {
@@ -207,9 +212,12 @@ fn advice(
             }
             Impairment::MissesOthers => format!("{name} misses a node that this one reaches: look at its network"),
             Impairment::DiskHangs => format!("the disk of {name} hangs or is full: look at that machine"),
+            Impairment::IsStalled => {
+                format!("{name} acknowledges nothing, since what it has to store is late: ask it for its status")
+            }
             Impairment::Lags => format!(
-                "{name} is behind: it serves nobody and gets no vote, not that of a drained node either, until it has \
-                 caught up; if that lasts, look at its disk and its network"
+                "{name} is behind: it serves nobody, and no vote moves to it until it has the data; if that lasts, \
+                 look at its disk and its network"
             ),
         });
     }
@@ -274,7 +282,7 @@ impl Member {
         let groups = self.running.get().map(GroupView::all).unwrap_or_default();
         let cluster = self.identity.lock().as_ref().map(crate::bootstrap::identity::ClusterIdentity::name);
         let (in_touch, forward_waiting_bytes) = (self.has_quorum(), self.forward_waiting_bytes());
-        let is_held_back = self.holds_publishers_back();
+        let is_held_back = self.broker().is_some_and(|broker| Handle::new(Arc::clone(broker)).holds_publishers_back());
         let control = self.control.lock();
         let shards = groups.split_last().map_or(&[][..], |(_, shards)| shards);
         let state = state(&control, self.node, self.incarnation(), cluster.is_some());
@@ -352,11 +360,14 @@ impl Member {
     fn impaired_nodes(&self, control: &Control, has_quorum: bool) -> BTreeMap<String, Impairment> {
         let (detector, hanging, now) =
             (&self.failure_detector, failure_detector::hanging_nodes(self), self.clock.tick());
-        let lags = |node| has_quorum && detector.condition(node, now).is_some_and(|other| other.lacks_quorum);
+        let without_quorum = |node| {
+            let other = detector.condition(node, now).filter(|other| has_quorum && other.lacks_quorum)?;
+            Some(if other.is_late || other.is_congested { Impairment::IsStalled } else { Impairment::Lags })
+        };
         let impairment = |node: NodeId| match detector.is_reached(node, now) {
             true if hanging.contains(&node) => Some(Impairment::DiskHangs),
             true if detector.reaches_less(node, now) => Some(Impairment::MissesOthers),
-            true => lags(node).then_some(Impairment::Lags),
+            true => without_quorum(node),
             false => detector.is_reached_by_others(node, now).then_some(Impairment::Unreached),
         };
         control.members().filter_map(|node| Some((node.id().to_string(), impairment(node.id())?))).collect()
@@ -378,14 +389,13 @@ impl Member {
             "the disks of too many nodes hang, or are full"
         } else if has_quorum {
             return None;
-        } else if running.is_some_and(|running| running.barriers.is_stalled()) {
-            if self.store.congested() {
-                "its store does not keep up"
-            } else {
-                "what it has to store does not get through to the leader of its shard"
-            }
         } else {
-            NO_MAJORITY
+            match self.stall() {
+                Some(Stall::Submissions) => "what it has to store does not get through to the leader of its shard",
+                Some(Stall::Checkpoints) => "its checkpoints lag, and those of other nodes do not",
+                None if self.failure_detector.has_other_lease(now) => "it is behind the others",
+                None => NO_MAJORITY,
+            }
         };
         Some(why.to_owned())
     }

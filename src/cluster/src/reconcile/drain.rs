@@ -2,6 +2,7 @@
 //!
 //! Its votes move by themselves: the placement gives no votes to a draining node, and `reconcile_voters` follows it.
 
+use crate::failure_detector::Condition;
 use crate::member::Member;
 use crate::reconcile::leader_balancer;
 use nightjar_base::NodeId;
@@ -47,7 +48,7 @@ pub(crate) fn follow_stage(member: &Member) -> bool {
         (is_draining, others)
     };
     if let Some(broker) = member.broker() {
-        let others = member.prefer_reached(others);
+        let others = member.prefer_well(others);
         if is_draining {
             broker.start_drain(others);
         } else {
@@ -65,12 +66,13 @@ fn other_client_addresses(control: &Control, node: NodeId) -> Vec<(NodeId, Arc<s
 }
 
 impl Member {
-    /// The addresses of the nodes that this one reaches, or of all if it reaches none.
-    fn prefer_reached(&self, nodes: Vec<(NodeId, Arc<str>)>) -> Vec<Arc<str>> {
+    /// The addresses of the nodes that are well. If none is, of those that this one reaches, or else of all.
+    fn prefer_well(&self, nodes: Vec<(NodeId, Arc<str>)>) -> Vec<Arc<str>> {
         let now = self.clock.tick();
-        let is_reached = |(node, _): &&(NodeId, Arc<str>)| self.failure_detector.is_reached(*node, now);
-        let reached: Vec<_> = nodes.iter().filter(is_reached).map(|(_, address)| Arc::clone(address)).collect();
-        if reached.is_empty() { nodes.into_iter().map(|(_, address)| address).collect() } else { reached }
+        let rank = |node: NodeId| self.failure_detector.condition(node, now).map(Condition::is_well);
+        let ranked: Vec<_> = nodes.into_iter().map(|(node, address)| (rank(node), address)).collect();
+        let best = ranked.iter().map(|(rank, _)| *rank).max();
+        ranked.into_iter().filter(|(rank, _)| Some(*rank) == best).map(|(_, address)| address).collect()
     }
 }
 

@@ -48,8 +48,10 @@ pub(super) async fn mark_silent_nodes(member: &Member, running: &RunningCluster)
         };
         control.members().filter(is_silent).cloned().collect()
     };
+    // To receive a large entry may keep a busy machine from everything else, so that it even loses its connections.
+    let allowance_ms = running.replicator_state.large_entries.allowance_ms(member.clock.tick());
     for node in nodes {
-        mark_down(member, running, &node, NODE_DOWN_AFTER_MS).await;
+        mark_down(member, running, &node, NODE_DOWN_AFTER_MS + allowance_ms).await;
     }
 }
 
@@ -57,17 +59,15 @@ pub(super) async fn mark_silent_nodes(member: &Member, running: &RunningCluster)
 /// off hears no node, so it must not pass this on to the next leader when it is back.
 async fn mark_down(member: &Member, running: &RunningCluster, node: &Node, silence_ms: u64) {
     let (id, Some(incarnation)) = (node.id(), node.incarnation()) else { return };
-    // To receive a large entry may keep a busy machine from everything else.
-    let is_connected = !member.failure_detector.is_disconnected(id);
-    let allowance_ms = running.replicator_state.large_entries.allowance_ms(member.clock.tick());
-    if !running.barriers.revoke(node, incarnation, silence_ms + if is_connected { allowance_ms } else { 0 }) {
+    if !running.barriers.revoke(node, incarnation, silence_ms) {
         return;
     }
     tracing::warn!(node = %id, "node is not responding: marked down");
     let op = ControlOp::NodeDown { id, incarnation, now: member.clock.now() };
     if let Ok(bytes) = op.encode() {
         // If this fails, the next leader finds the node silent as well.
-        let _ = task::timeout(COMMIT_TIMEOUT, running.groups.control().propose(bytes.into())).await;
+        let timeout = COMMIT_TIMEOUT + 2 * running.groups.write_time();
+        let _ = task::timeout(timeout, running.groups.control().propose(bytes.into())).await;
     }
 }
 

@@ -11,6 +11,7 @@
 
 use crate::raft::{Groups, Leadership};
 use crate::replication::replicator::ReplicatorState;
+use crate::replication::stall::{CheckpointLag, Stall};
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{ConnectionClass, RemoteError, RpcClient};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -24,7 +25,6 @@ use nightjar_store::Store;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 
@@ -89,8 +89,9 @@ pub struct Barriers {
     pub(super) confirmed: Mutex<(Leadership, Tick)>,
     /// Why the leader of the control group has refused the last request for a lease.
     pub(super) denial: Mutex<Option<RemoteError>>,
-    /// Whether this node asks for no lease, because [its submissions are stuck](super::stall).
-    pub(super) is_stalled: AtomicBool,
+    /// Why this node [asks for no lease](super::stall), if it does not.
+    pub(super) stall: Mutex<Option<Stall>>,
+    pub(crate) checkpoint_lag: Mutex<CheckpointLag>,
     /// The leadership of the control group, and since when this node knows of it.
     pub(super) leadership: Mutex<(Leadership, Tick)>,
     /// When this node last heard from each leader of the control group, or was one.
@@ -123,7 +124,8 @@ impl Barriers {
             separation: Mutex::default(),
             routed_before: Mutex::default(),
             denial: Mutex::default(),
-            is_stalled: AtomicBool::new(false),
+            stall: Mutex::default(),
+            checkpoint_lag: Mutex::default(),
             confirmed: Mutex::new((Leadership { term: 0, leader: None }, Tick(0))),
             leadership: Mutex::new(leadership),
             leader_contacts: Mutex::default(),

@@ -3,6 +3,7 @@
 use crate::raft::Leadership;
 use crate::replication::barrier::{Barriers, RETRY_INTERVAL, malformed, not_leader};
 use crate::replication::read_index::MEMBERS_ASKED_SINCE_PROTOCOL;
+use crate::replication::stall::Stall;
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{CallError, ConnectionClass, RemoteError};
 use crate::safeguard::Safeguard;
@@ -14,7 +15,6 @@ use nightjar_control::Node;
 use nightjar_platform::task;
 use nightjar_proposals::{Denial, LEASE_MS, LeaseGrantor, RENEWAL_INTERVAL_MS, Renewal};
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(RENEWAL_INTERVAL_MS);
@@ -47,15 +47,25 @@ impl Barriers {
         self.replicator_state.lease.lock().give_up();
     }
 
-    /// Whether this node asks for no lease, because [its submissions are stuck](super::stall).
-    pub(crate) fn is_stalled(&self) -> bool {
-        self.is_stalled.load(Ordering::Relaxed)
+    /// Why this node [asks for no lease](super::stall), if it does not.
+    pub(crate) fn stall(&self) -> Option<Stall> {
+        *self.stall.lock()
     }
 
-    pub(super) fn set_stalled(&self, is_stalled: bool) {
-        let was_stalled = self.is_stalled.swap(is_stalled, Ordering::Relaxed);
-        if is_stalled && !was_stalled {
-            tracing::warn!("what this node has to store does not get through: it acknowledges nothing until it does");
+    fn is_stalled(&self) -> bool {
+        self.stall().is_some()
+    }
+
+    pub(super) fn set_stall(&self, stall: Option<Stall>) {
+        let before = std::mem::replace(&mut *self.stall.lock(), stall);
+        match stall.filter(|_| before != stall) {
+            Some(Stall::Submissions) => {
+                tracing::warn!("what this node has to store is not committed: it acknowledges nothing until it is");
+            }
+            Some(Stall::Checkpoints) => {
+                tracing::warn!("the checkpoints of this node lag: it leaves its clients to others until they catch up");
+            }
+            None => {}
         }
     }
 

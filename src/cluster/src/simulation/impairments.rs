@@ -456,6 +456,49 @@ fn a_publisher_waits_for_its_live_messages_while_the_link_is_not_cut() {
     });
 }
 
+/// The link from a node that leads nothing carries 30 kB a second, so a full batch of live messages takes nine. All of them arrive.
+#[test]
+fn live_messages_get_through_a_slow_link() {
+    assert!(run(FaultProfile { shards: 1, ..profile() }, InjectedFault::None, &async |world: &Arc<World>| {
+        let (leader, followers, _) = roles(world).await;
+        let leads_nothing = |from: &Arc<SimulatedNode>| !from.groups().unwrap().control().leads();
+        let from = followers.into_iter().map(|number| node(world, number)).find(leads_nothing).unwrap();
+        let to = node(world, leader);
+        let mut subscriber = Client::connect(&to, "subscriber", without_session).await.unwrap();
+        assert!(subscriber.subscribe("topic", TIMEOUT).await);
+        let mut publisher = Client::connect(&from, "publisher", without_session).await.unwrap();
+        world.set_conditions(from.id, to.id, LinkConditions { bytes_per_second: 30_000, ..LinkConditions::default() });
+        for _ in 0..12 {
+            assert!(publisher.publish("topic", &"x".repeat(50_000), QoS::AtLeastOnce).await);
+        }
+        subscriber.receive_for(22 * SECOND).await;
+        subscriber.received.len() == 12
+    }));
+}
+
+/// Live messages do not get through for seven seconds, and twice in that time the link is cut for a moment. The subscriber stays
+/// connected, so it gets them.
+#[test]
+fn live_messages_are_kept_while_their_link_flaps() {
+    assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
+        let (from, to) = (node(world, 1), node(world, 2));
+        let mut subscriber = Client::connect(&to, "subscriber", without_session).await.unwrap();
+        assert!(subscriber.subscribe("topic", TIMEOUT).await);
+        let mut publisher = Client::connect(&from, "publisher", without_session).await.unwrap();
+        world.lost_requests.set(|_, _, _, request| request.kind == ClusterRequest::Forward.number());
+        assert!(publisher.publish("topic", "kept", QoS::AtLeastOnce).await);
+        for _ in 0..2 {
+            task::sleep(3 * SECOND).await;
+            world.network.cut(from.id, to.id);
+            task::sleep(SECOND / 2).await;
+            world.heal();
+        }
+        world.lost_requests.clear();
+        subscriber.receive_all().await;
+        subscriber.received == ["kept"]
+    }));
+}
+
 /// 1. The checkpoints of a node wait while its journal is written, until it holds a publisher back. That one is sent to the others.
 /// 2. Those of all nodes wait. Each holds publishers back, and keeps them.
 #[test]
@@ -465,7 +508,7 @@ fn a_node_whose_checkpoints_lag_leaves_publishers_to_others_that_keep_up() {
     check_in(small, InjectedFault::Without(Safeguard::GiveUpWhenCongested), async |world| {
         let lagging = node(world, 1);
         let answer = async |paused: &[usize]| {
-            let mut publisher = Client::connect_within(&lagging, "publisher", with_session, TIMEOUT).await;
+            let mut publisher = Client::connect_within(&lagging, "publisher", without_session, TIMEOUT).await;
             paused.iter().for_each(|number| world.pause_checkpoints(*number, true));
             // The first checkpoint takes what is there, and waits with it.
             while !paused.iter().all(|number| node(world, *number).store.congested()) {
@@ -581,16 +624,19 @@ fn a_node_keeps_its_clients_while_a_large_message_comes() {
     check_in(roomy(), fault, async |world| stays_beside_large_message(world, 0, 1).await);
 }
 
-/// A follower is so busy with a large entry that it says nothing for four seconds. It is not taken for dead.
+/// A follower is so busy with a large entry that it has no connections for four seconds. It is not taken for dead.
 #[test]
 fn a_node_that_is_silent_while_a_large_message_comes_is_not_fenced() {
     check_in(roomy(), InjectedFault::Without(Safeguard::AllowForLargeEntries), async |world| {
         let busy = node(world, 1);
         let (id, incarnation) = (busy.id, busy.incarnation());
         submit_retained(&node(world, 0), 12 << 20);
-        world.lost_requests.set(move |from, to, _, _| from == id || to == id);
+        for other in world.ids() {
+            world.network.cut(id, other);
+            world.network.cut(other, id);
+        }
         task::sleep(4 * SECOND).await;
-        world.lost_requests.clear();
+        world.heal();
         assert!(is_served(world, 1, TIMEOUT).await);
         busy.incarnation() == incarnation
     });
