@@ -29,6 +29,8 @@ pub(crate) enum Safeguard {
     GiveUpWhenCongested,
     /// The other voters replace a leader whose entries do not get through.
     ReplaceSlowLeader,
+    /// A health report that a newer one has overtaken does not count.
+    IgnoreOldReports,
     /// Some heartbeats are as large as a packet can be.
     PadHeartbeats,
     /// The votes of a node whose disk hangs move to others.

@@ -2,6 +2,7 @@
 
 use crate::cluster_time::{PeerClock, SharedTime};
 use crate::raft::Members;
+use crate::safeguard::Safeguard;
 use nightjar_base::{NodeId, ShardId, Tick, Wall};
 use nightjar_broker::Shortage;
 use std::collections::{BTreeMap, BTreeSet};
@@ -141,11 +142,17 @@ impl PeerHealth {
     }
 
     /// Records a request of `node`. It does not show whether this node can reach the other.
+    ///
+    /// On a slow link requests queue up, and answers overtake them. Their reports are out of date then.
     pub(crate) fn on_request(&mut self, node: NodeId, report: HealthReport, now: Tick) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.first_contact.get_or_insert(now);
-            (peer.last_request, peer.clock, peer.report) =
-                (Some(now), Some(PeerClock::new(node, &report, now)), report);
+            peer.last_request = Some(now);
+            // Without answers, nothing would correct this after the node's clock was set back.
+            let answers = peer.last_reply.is_some_and(|last| now.since(last) < self.timeout_ms);
+            if !(answers && report.clock < peer.report.clock && Safeguard::IgnoreOldReports.is_on()) {
+                (peer.clock, peer.report) = (Some(PeerClock::new(node, &report, now)), report);
+            }
         }
     }
 
@@ -337,6 +344,16 @@ mod tests {
         assert!(health.is_reached(A, Tick(0)) && !health.is_reached(other, Tick(0)));
         health.on_reply(other, HealthReport::default(), Tick(10));
         assert!(health.is_reached(other, Tick(10)) && !health.is_reached(other, Tick(10 + PATIENCE)));
+    }
+
+    #[test]
+    fn a_request_that_an_answer_has_overtaken_changes_nothing() {
+        let (mut watch, at) = (watch(), |clock, report| HealthReport { clock: Wall(clock), ..report });
+        watch.on_reply(B, at(900, lost(&[C])), Tick(0));
+        watch.on_request(B, at(100, lost(&[])), Tick(1));
+        assert!(watch.reaches_less(B, Tick(1)));
+        watch.on_request(B, at(200, lost(&[])), Tick(PATIENCE));
+        assert!(!watch.reaches_less(B, Tick(PATIENCE)), "its clock may have been set back");
     }
 
     #[test]

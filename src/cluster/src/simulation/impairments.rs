@@ -203,6 +203,20 @@ fn a_leader_with_a_very_slow_uplink_is_replaced() {
     );
 }
 
+/// The leader of the control group sends so slowly that its heartbeats queue up, and it misses all others. They hear that in its
+/// answers, and replace it before it takes them for dead.
+#[test]
+fn a_leader_whose_heartbeats_queue_up_is_replaced() {
+    check(InjectedFault::Without(Safeguard::IgnoreOldReports), async |world| {
+        let incarnations = || [1, 2].map(|number| node(world, number).incarnation());
+        let before = incarnations();
+        // Its padded heartbeats still come so often that the others do not miss it.
+        world.slow_down_uplink(node(world, 0).id, 1_800);
+        task::sleep(5 * SECOND).await;
+        is_served(world, 1, SECOND).await && incarnations() == before
+    });
+}
+
 /// All links are so slow that each leader is. They do not replace each other for ever.
 #[test]
 fn the_last_slow_leader_stays() {
@@ -499,31 +513,45 @@ fn live_messages_are_kept_while_their_link_flaps() {
     }));
 }
 
-/// 1. The checkpoints of a node wait while its journal is written, until it holds a publisher back. That one is sent to the others.
-/// 2. Those of all nodes wait. Each holds publishers back, and keeps them.
+/// Only the memory for changes counts, which one message fills.
+fn small_overlay() -> FaultProfile {
+    FaultProfile { checkpoint_overlay_bytes: 20_000, ..roomy() }
+}
+
+/// Lets the checkpoints of these nodes wait while their journals are written. Returns what a publisher at node 1 is told then.
+async fn answer_while_checkpoints_wait(world: &World, paused: &[usize]) -> Option<ReasonCode> {
+    let lagging = node(world, 1);
+    let mut publisher = Client::connect(&lagging, "publisher", without_session).await.unwrap();
+    paused.iter().for_each(|number| world.pause_checkpoints(*number, true));
+    // A checkpoint takes the first message, and waits with it. Its thread goes by the real clock, so there is no time limit.
+    for is_first in [true, false] {
+        submit_retained(&lagging, 100_000);
+        task::sleep(SECOND).await;
+        let stays = |number: usize| !is_first && paused.contains(&number);
+        while (0..world.count()).any(|number| node(world, number).store.congested() != stays(number)) {
+            task::sleep(SECOND / 100).await;
+        }
+    }
+    publisher.send_retained("topic", "waits");
+    // The others may have lagged for a moment, which counts for half a minute.
+    let reason = publisher.next_reason(TIMEOUT + 8 * SECOND).await;
+    let advice = lagging.member.status().advice.join("; ");
+    assert!(advice.contains("holds publishers back"), "{advice}");
+    reason
+}
+
 #[test]
 fn a_node_whose_checkpoints_lag_leaves_publishers_to_others_that_keep_up() {
-    // Only the memory for changes counts, which one message fills.
-    let small = FaultProfile { checkpoint_overlay_bytes: 20_000, ..roomy() };
-    check_in(small, InjectedFault::Without(Safeguard::GiveUpWhenCongested), async |world| {
-        let lagging = node(world, 1);
-        let answer = async |paused: &[usize]| {
-            let mut publisher = Client::connect_within(&lagging, "publisher", without_session, TIMEOUT).await;
-            paused.iter().for_each(|number| world.pause_checkpoints(*number, true));
-            // The first checkpoint takes what is there, and waits with it.
-            while !paused.iter().all(|number| node(world, *number).store.congested()) {
-                submit_retained(&lagging, 100_000);
-                task::sleep(SECOND / 10).await;
-            }
-            publisher.send_retained("topic", "waits");
-            let reason = publisher.next_reason(8 * SECOND).await;
-            let advice = lagging.member.status().advice.join("; ");
-            assert!(advice.contains("holds publishers back"), "{advice}");
-            paused.iter().for_each(|number| world.pause_checkpoints(*number, false));
-            reason
-        };
-        answer(&[1]).await == SENT_AWAY && answer(&[0, 1, 2]).await.is_none()
+    check_in(small_overlay(), InjectedFault::Without(Safeguard::GiveUpWhenCongested), async |world| {
+        answer_while_checkpoints_wait(world, &[1]).await == SENT_AWAY
     });
+}
+
+#[test]
+fn nodes_whose_checkpoints_all_lag_keep_their_publishers() {
+    assert!(run(small_overlay(), InjectedFault::None, &async |world: &Arc<World>| {
+        answer_while_checkpoints_wait(world, &[0, 1, 2]).await.is_none()
+    }));
 }
 
 /// A voter has started and gets no entries of the shards, as while it waits for a snapshot. All nodes say that the shards lack a
