@@ -7,7 +7,7 @@ use nightjar::bridge::BridgeHost;
 use nightjar::broker::{AdoptedSocket, BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, Forwarded, Listener};
 use nightjar::cluster::{ClusterCommand, CommandError, Status};
 use nightjar::store::StateMachine;
-use nightjar_base::{ClientId, IncarnationId, ShardId, Tables};
+use nightjar_base::{Change, ClientId, IncarnationId, ShardId, Tables, TablesError};
 use nightjar_policy::Rights;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -64,4 +64,26 @@ has_only! {
     }
 }
 
-const _: fn(&mut dyn StateMachine, &dyn Tables) -> bool = |state, tables| state.freeze(tables).is_ok();
+impl StateMachine for Theirs {
+    fn applied(&self) -> u64 {
+        match *self {}
+    }
+
+    fn note_index(&mut self, _: u64) {}
+
+    fn freeze(&mut self, _: &dyn Tables) -> Result<Arc<Vec<Change>>, TablesError> {
+        match *self {}
+    }
+
+    fn thaw(&mut self) {}
+
+    fn overlay_bytes(&self) -> usize {
+        match *self {}
+    }
+
+    fn clear(&mut self) {}
+
+    fn reload(&mut self, _: &dyn Tables) -> Result<(), TablesError> {
+        match *self {}
+    }
+}

@@ -11,6 +11,7 @@ use super::core::{Core, PartJob};
 use super::record::encode_parts;
 use super::segment;
 use super::stats::Counters;
+use crate::state_machine::StateMachine;
 use crate::table_engine::{AppliedState, EngineError, chunks, frozen_batches};
 use crate::unlocked_reads::FetchedRows;
 use nightjar_base::{FrozenRows, ShardId};
@@ -214,18 +215,19 @@ impl Checkpointer {
     fn freeze_group(&self, number: usize) -> Result<(AppliedState, ShardTotals, FrozenRows), CheckpointAborted> {
         let replicated = self.core.replicated.get().is_some();
         while !self.core.with_state(number, |state, _| state.prepare_freeze(FREEZE_WORK)) {}
-        let (applied_state, totals) = self.core.with_state(number, |state, applied_state| {
-            state.begin_freeze();
+        let position = |state: &dyn StateMachine, applied_state: &AppliedState| {
             let applied = if replicated { applied_state.clone() } else { AppliedState::standalone(state.applied()) };
             (applied, state.totals())
-        });
+        };
+        let begun =
+            self.core.with_state(number, |state, applied| state.begin_freeze().then(|| position(state, applied)));
         let (mut pause, mut rows) = (MIN_RETRY_DELAY, FetchedRows::default());
         loop {
             self.go_on()?;
-            let frozen = self.core.with_state(number, |state, _| {
+            let (frozen, (applied_state, totals)) = self.core.with_state(number, |state, applied| {
                 let frozen = state.continue_freeze(&rows, FREEZE_WORK);
                 self.core.note_state(number, state);
-                frozen
+                (frozen, begun.clone().unwrap_or_else(|| position(state, applied)))
             });
             if rows.are_spent() {
                 // All pages of a long queue may be read.

@@ -313,10 +313,7 @@ impl Store {
     /// written.
     #[must_use]
     pub fn congested(&self) -> bool {
-        self.holds_too_much()
-            || self.core.is_journal_too_large()
-            || self.core.is_ahead_of_checkpoint()
-            || !self.core.health.is_writable()
+        self.holds_too_much() || self.is_behind_with_checkpoints() || !self.core.health.is_writable()
     }
 
     /// Whether it is congested because its checkpoints lag. Unlike what is pending, that is so whichever node publishes.

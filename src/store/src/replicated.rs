@@ -13,12 +13,12 @@ use crate::group_log::{EntryId, FoundEntry, LogEntry, LogState, read_payloads};
 use crate::snapshot;
 use crate::snapshot::SnapshotFile;
 use crate::snapshot_copy::{SnapshotCopy, SnapshotReader};
-use crate::state_machine::{Loader, StateMachine};
+use crate::state_machine::StateMachine;
 use crate::stats::Counters;
 use crate::table_engine::{AppliedState, MemoryEngine};
 use crate::{EffectHandler, Store, Waiter};
 use bytes::Bytes;
-use nightjar_base::{Position, ShardId};
+use nightjar_base::{Position, ShardId, Tables};
 use nightjar_proposals::{Batch, decode_batches};
 use nightjar_shard::{Effect, Op};
 use parking_lot::Mutex;
@@ -286,16 +286,14 @@ impl SnapshotWriter {
             std::thread::sleep(CHECKPOINT_POLL_INTERVAL);
         }
         core.checkpoint_feeds[at].begin_replacing();
-        let load = core.with_state(at, |state, _| state.loader());
         if is_shard {
             applier.lock().handler.replacing(group);
             // Prevents reads of the tables through a state that does not match them. The control group's reads none, and its
             // routes are needed until the new ones are there.
-            let mut state = load(&MemoryEngine::default()).map_err(io::Error::other)?;
-            core.with_state(at, |current, _| current.swap(&mut state));
+            replace_state(&core, at, &MemoryEngine::default(), |_, _| {})?;
         }
         let finished = snapshot::install_rows(&*core.files, &*core.engine, group, &install).map_err(io::Error::other);
-        let applied_state = finished.and_then(|()| load_state(&core, group, &load)).inspect_err(|error| {
+        let applied_state = finished.and_then(|()| load_state(&core, group)).inspect_err(|error| {
             // The journal contains the installation, so the next start completes it or reports the error.
             core.fail(&format!("a snapshot of group {group} cannot be put in place: {error}"));
         })?;
@@ -330,17 +328,34 @@ fn write_install(core: &Arc<Core>, group: ShardId, install: snapshot::SnapshotIn
     receiver.recv().map_err(|_| io::Error::other("the store has stopped"))
 }
 
-/// Puts the state that the tables contain in place of the one before. Others wait for the lock, so it is held only to
-/// exchange them.
-fn load_state(core: &Core, group: ShardId, load: &Loader) -> io::Result<AppliedState> {
+/// Puts the state that `tables` contain in place of the one before, and calls `then` while it is still locked. Others wait for the
+/// lock, so it is held only to exchange them.
+fn replace_state(
+    core: &Core,
+    at: usize,
+    tables: &dyn Tables,
+    then: impl FnOnce(&dyn StateMachine, &mut AppliedState),
+) -> io::Result<()> {
+    let load = core.with_state(at, |state, _| state.loader());
+    let mut loaded = load.map(|load| load(tables)).transpose().map_err(io::Error::other)?;
+    core.with_state(at, |state, applied_state| {
+        match &mut loaded {
+            Some(loaded) => state.swap(loaded),
+            None => state.reload(tables).map_err(io::Error::other)?,
+        }
+        then(state, applied_state);
+        Ok(())
+    })
+}
+
+/// Goes on with the state that the tables contain.
+fn load_state(core: &Core, group: ShardId) -> io::Result<AppliedState> {
     let (at, engine) = (usize::from(group.0), &*core.engine);
     let applied_state = AppliedState::read(engine, group).map_err(io::Error::other)?;
-    let mut loaded = load(engine).map_err(io::Error::other)?;
-    core.with_state(at, |state, current| {
-        state.swap(&mut loaded);
+    replace_state(core, at, engine, |state, current| {
         *current = applied_state.clone();
         core.note_state(at, state);
-    });
+    })?;
     core.checkpoint_feeds[at].replaced(&applied_state);
     core.checkpointed[at].store(applied_state.point.index, Ordering::Release);
     Ok(applied_state)

@@ -1,7 +1,6 @@
 //! What checkpoints and snapshots need of the state of a group, be it a shard or the control group.
 
 use crate::backup::ShardTotals;
-use crate::table_engine::MemoryEngine;
 use nightjar_base::{Change, FrozenRows};
 use nightjar_control::Control;
 use nightjar_shard::{Shard, Stored, Tables, TablesError};
@@ -14,28 +13,26 @@ pub trait StateMachine: Send {
     fn applied(&self) -> u64;
     /// Counts the entry at `index` as applied although it changes nothing.
     fn note_index(&mut self, index: u64);
+    /// The net absolute changes since the last freeze.
+    ///
+    /// # Errors
+    /// When the tables cannot be read; then nothing has changed.
+    fn freeze(&mut self, tables: &dyn Tables) -> Result<Arc<Vec<Change>>, TablesError>;
     /// Makes a later freeze cheaper, by about `work` rows. Returns whether it may begin.
     fn prepare_freeze(&mut self, _work: usize) -> bool {
         true
     }
-    /// Begins a freeze: the net changes up to now, whatever is applied later.
-    fn begin_freeze(&mut self);
-    /// Goes on with it by about `work` rows. Returns the changes when all are there.
+    /// Begins a freeze in steps: the net changes up to now, whatever is applied later. False if the state is frozen in one step,
+    /// with the changes up to then.
+    fn begin_freeze(&mut self) -> bool {
+        false
+    }
+    /// A step of about `work` rows. Returns the changes when all are there.
     ///
     /// # Errors
     /// When the tables cannot be read. It goes on with the next call.
-    fn continue_freeze(&mut self, tables: &dyn Tables, work: usize) -> Result<Option<FrozenRows>, TablesError>;
-    /// A whole freeze at once.
-    ///
-    /// # Errors
-    /// When the tables cannot be read.
-    fn freeze(&mut self, tables: &dyn Tables) -> Result<Arc<Vec<Change>>, TablesError> {
-        self.begin_freeze();
-        loop {
-            if let Some(rows) = self.continue_freeze(tables, usize::MAX)? {
-                return Ok(Arc::new(rows.to_changes()));
-            }
-        }
+    fn continue_freeze(&mut self, tables: &dyn Tables, _work: usize) -> Result<Option<FrozenRows>, TablesError> {
+        Ok(Some(self.freeze(tables)?.iter().cloned().collect()))
     }
     /// Called when the frozen changes are in the tables.
     fn thaw(&mut self);
@@ -49,24 +46,20 @@ pub trait StateMachine: Send {
     fn totals(&self) -> ShardTotals {
         ShardTotals::default()
     }
-    /// What reads another state of this group from the tables, which may take long: without this one being locked.
-    fn loader(&self) -> Loader;
-    /// Exchanges the state with one that the loader has read.
-    fn swap(&mut self, loaded: &mut LoadedState);
     /// Resets to the initial state.
-    fn clear(&mut self) {
-        // Tables without rows can be read.
-        let _ = self.reload(&MemoryEngine::default());
-    }
+    fn clear(&mut self);
     /// Replaces the state with what the tables contain.
     ///
     /// # Errors
     /// When they cannot be read or are damaged; then nothing has changed.
-    fn reload(&mut self, tables: &dyn Tables) -> Result<(), TablesError> {
-        let mut loaded = self.loader()(tables)?;
-        self.swap(&mut loaded);
-        Ok(())
+    fn reload(&mut self, tables: &dyn Tables) -> Result<(), TablesError>;
+    /// What reads another state of this group from the tables, which may take long: without this one being locked. Without a
+    /// loader the state is reloaded, and others wait meanwhile.
+    fn loader(&self) -> Option<Loader> {
+        None
     }
+    /// Exchanges the state with one that the loader has read.
+    fn swap(&mut self, _loaded: &mut LoadedState) {}
 }
 
 /// Reads the state that the tables contain.
@@ -83,12 +76,17 @@ impl StateMachine for Shard {
         Self::note_index(self, index);
     }
 
+    fn freeze(&mut self, tables: &dyn Tables) -> Result<Arc<Vec<Change>>, TablesError> {
+        Self::freeze(self, tables)
+    }
+
     fn prepare_freeze(&mut self, work: usize) -> bool {
         Self::prepare_freeze(self, work)
     }
 
-    fn begin_freeze(&mut self) {
+    fn begin_freeze(&mut self) -> bool {
         Self::begin_freeze(self);
+        true
     }
 
     fn continue_freeze(&mut self, tables: &dyn Tables, work: usize) -> Result<Option<FrozenRows>, TablesError> {
@@ -111,9 +109,17 @@ impl StateMachine for Shard {
         ShardTotals::of(self)
     }
 
-    fn loader(&self) -> Loader {
+    fn clear(&mut self) {
+        Self::clear(self);
+    }
+
+    fn reload(&mut self, tables: &dyn Tables) -> Result<(), TablesError> {
+        Self::reload(self, tables)
+    }
+
+    fn loader(&self) -> Option<Loader> {
         let group = self.id();
-        Box::new(move |tables| Ok(Box::new(Self::load(group, tables)?)))
+        Some(Box::new(move |tables| Ok(Box::new(Self::load(group, tables)?))))
     }
 
     fn swap(&mut self, loaded: &mut LoadedState) {
@@ -130,12 +136,8 @@ impl StateMachine for Control {
         Self::note_index(self, index);
     }
 
-    fn begin_freeze(&mut self) {
-        Self::freeze(self);
-    }
-
-    fn continue_freeze(&mut self, _: &dyn Tables, _: usize) -> Result<Option<FrozenRows>, TablesError> {
-        Ok(Some(self.frozen().iter().cloned().collect()))
+    fn freeze(&mut self, _: &dyn Tables) -> Result<Arc<Vec<Change>>, TablesError> {
+        Ok(Self::freeze(self))
     }
 
     fn thaw(&mut self) {
@@ -146,9 +148,18 @@ impl StateMachine for Control {
         Self::overlay_bytes(self)
     }
 
-    fn loader(&self) -> Loader {
+    fn clear(&mut self) {
+        *self = Self::new(self.group());
+    }
+
+    fn reload(&mut self, tables: &dyn Tables) -> Result<(), TablesError> {
+        *self = Self::load(self.group(), tables)?;
+        Ok(())
+    }
+
+    fn loader(&self) -> Option<Loader> {
         let group = self.group();
-        Box::new(move |tables| Ok(Box::new(Self::load(group, tables)?)))
+        Some(Box::new(move |tables| Ok(Box::new(Self::load(group, tables)?))))
     }
 
     fn swap(&mut self, loaded: &mut LoadedState) {
