@@ -9,7 +9,7 @@ use bytes::{Buf as _, Bytes};
 use nightjar_base::IncarnationId;
 use nightjar_control::{ControlEffect, ControlOp};
 use nightjar_platform::task;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
 /// The longest time to commit a control operation, in milliseconds.
 const COMMIT_TIMEOUT_MS: u64 = 10_000;
@@ -52,7 +52,7 @@ impl Member {
         }
     }
 
-    fn on_control_effect(&self, effect: ControlEffect) {
+    fn on_control_effect(self: &Arc<Self>, effect: ControlEffect) {
         match effect {
             ControlEffect::RoutesChanged => {
                 if let Some(broker) = self.broker() {
@@ -69,6 +69,9 @@ impl Member {
                 self.nodes_changed.notify_one();
             }
             ControlEffect::NodesChanged => {
+                if !*self.stopping.borrow() {
+                    self.update_forward_peers();
+                }
                 self.note_recorded_time();
                 reconcile::drain::follow_stage(self);
                 self.nodes_changed.notify_one();

@@ -1,7 +1,7 @@
 //! Messages that other nodes pass on to their clients: a queue for each process there, and what comes from them.
 //!
 //! Nothing goes to or from a process that was fenced. Its clients have published again at another node, and newer messages after
-//! that.
+//! that. The receiver may learn of the fence late, so it is told ahead of those.
 //!
 //! For the same reason a client keeps its session here until its messages have arrived. If the link is cut, one of the two
 //! nodes loses its lease. It is fenced if it has clients. Otherwise nobody is left there to get the messages, and they are dropped.
@@ -40,10 +40,21 @@ pub(super) struct ForwardPeer {
 }
 
 impl Member {
-    /// Creates a forward queue for each new process of another node, and drops those of dead ones.
-    pub(super) fn update_forward_peers(self: &Arc<Self>, nodes: &[(NodeId, IncarnationId)]) {
+    /// Creates a forward queue for each new process of another node, and drops those of dead ones. Call it before the next entry of
+    /// the control group is applied: that may be a route to a new process.
+    pub(super) fn update_forward_peers(self: &Arc<Self>) {
+        let nodes: Vec<(NodeId, IncarnationId)> =
+            self.control.lock().members().filter_map(|node| Some((node.id(), node.incarnation()?))).collect();
         let mut peers = self.forward_peers.lock();
-        peers.retain(|incarnation, _| nodes.iter().any(|(_, of)| of == incarnation));
+        let is_over = |incarnation: &IncarnationId| nodes.iter().all(|(_, of)| of != incarnation);
+        let ended: Vec<IncarnationId> = peers.keys().copied().filter(is_over).collect();
+        peers.retain(|incarnation, _| !is_over(incarnation));
+        for incarnation in ended.into_iter().filter(|_| Safeguard::AnnounceFences.is_on()) {
+            for (peer, _) in peers.values() {
+                peer.queue.lock().announce_end(incarnation);
+                peer.wake.notify_one();
+            }
+        }
         if !nodes.contains(&(self.node, self.incarnation())) {
             // Other nodes take nothing of a process that the cluster does not know. After a fence this keeps back what
             // connections of the old incarnation still publish while they end.
@@ -71,6 +82,9 @@ impl Member {
         }
         let sender = ForwardDedup::sender(&payload);
         let is_over = sender.is_none_or(|sender| self.control.lock().node_of(sender).is_none());
+        if is_over && ForwardDedup::is_end(&payload) {
+            return Ok(Bytes::new());
+        }
         if is_over && Safeguard::FenceForwarded.is_on() {
             // Its clients have published again elsewhere, and newer messages after that.
             return Err(RemoteError::new(
@@ -163,14 +177,15 @@ async fn send_until_answered(member: &Member, running: &RunningCluster, node: No
 
 /// Returns when this node has missed `node` for so long that one of them serves nobody, and has its own lease.
 async fn wait_until_set_aside(member: &Member, running: &RunningCluster, node: NodeId) {
-    loop {
-        task::sleep(RETRY_INTERVAL).await;
+    let left = || {
         let now = member.clock.tick();
         let patience_ms = SENT_AWAY_AFTER_MS + running.replicator_state.large_entries.allowance_ms(now);
-        if member.failure_detector.missed_ms(node, now) >= patience_ms
-            && member.may_acknowledge()
-            && !member.is_resuming()
-        {
+        Duration::from_millis(patience_ms.saturating_sub(member.failure_detector.missed_ms(node, now)))
+    };
+    loop {
+        // A timer that is due before all others costs a system call, which each batch would pay.
+        task::sleep(left().max(RETRY_INTERVAL)).await;
+        if left().is_zero() && member.may_acknowledge() && !member.is_resuming() {
             return;
         }
     }

@@ -9,6 +9,8 @@ pub(crate) enum Safeguard {
     SetAside,
     /// Nothing is forwarded from a process that was fenced.
     FenceForwarded,
+    /// A node that lags is told of a fence ahead of newer messages.
+    AnnounceFences,
     /// A client keeps its session until its live messages have reached the other nodes.
     WaitForForwarded,
     /// The log behind a snapshot stays until the follower has caught up.
@@ -26,9 +28,11 @@ pub(crate) enum Safeguard {
     /// A node whose submissions are stuck does without its lease.
     GiveUpWhenStalled,
     /// So does one whose checkpoints hold publishers back, while those of another node do not.
-    GiveUpWhenCongested,
+    GiveUpWhenCheckpointsLag,
     /// The other voters replace a leader whose entries do not get through.
     ReplaceSlowLeader,
+    /// They also replace one that their proposals do not reach.
+    ReplaceAwaitedLeader,
     /// A health report that a newer one has overtaken does not count.
     IgnoreOldReports,
     /// Some heartbeats are as large as a packet can be.

@@ -65,6 +65,8 @@ fn digest(message: &Message) -> u64 {
 #[derive(Debug, Default)]
 pub struct ForwardQueue {
     waiting: VecDeque<Bytes>,
+    /// The processes of whose end the other one is told before it gets more messages.
+    ended: Vec<IncarnationId>,
     queued_bytes: usize,
     /// The batch that was sent and not answered.
     in_flight: Option<Bytes>,
@@ -84,6 +86,12 @@ impl ForwardQueue {
         self.queued_bytes += bytes.len();
         self.waiting.push_back(bytes);
         true
+    }
+
+    /// Has the other process take nothing more of `incarnation`, which is over, before it gets the next messages. These may be of
+    /// clients that were there, and the other process may not know yet.
+    pub fn announce_end(&mut self, incarnation: IncarnationId) {
+        self.ended.push(incarnation);
     }
 
     /// Whether so much waits that publishers are not to be read.
@@ -111,12 +119,12 @@ impl ForwardQueue {
 
     /// The batch to send from `from` to `to`: again the one in flight, or a new one.
     pub fn next_batch(&mut self, from: IncarnationId, to: IncarnationId) -> Option<Bytes> {
+        if self.in_flight.is_none() {
+            self.in_flight = self.ended.pop().map(|ended| header(ended, to, LAST_NUMBER).freeze());
+        }
         if self.in_flight.is_none() && !self.waiting.is_empty() {
             self.last_number += 1;
-            let mut out = BytesMut::new();
-            out.put_u64_le(from.0);
-            out.put_u64_le(to.0);
-            out.put_u64_le(self.last_number);
+            let mut out = header(from, to, self.last_number);
             while let Some(next) = self.waiting.front() {
                 if out.len() > HEADER_LEN && out.len() + next.len() > BATCH_BYTES {
                     break;
@@ -144,6 +152,14 @@ impl ForwardQueue {
 }
 
 const HEADER_LEN: usize = 24;
+/// The number of the empty batch that others send in the name of a process that is over. All of its own count as received then.
+const LAST_NUMBER: u64 = u64::MAX;
+
+fn header(from: IncarnationId, to: IncarnationId, number: u64) -> BytesMut {
+    let mut out = BytesMut::new();
+    [from.0, to.0, number].into_iter().for_each(|field| out.put_u64_le(field));
+    out
+}
 
 /// The number of the last batch from each process, for each incarnation of this one.
 #[derive(Debug, Default)]
@@ -155,6 +171,12 @@ impl ForwardDedup {
     #[must_use]
     pub fn sender(mut payload: &[u8]) -> Option<IncarnationId> {
         payload.try_get_u64_le().ok().map(IncarnationId)
+    }
+
+    /// Whether a batch only [says that its sender is over](ForwardQueue::announce_end).
+    #[must_use]
+    pub fn is_end(payload: &[u8]) -> bool {
+        payload.len() == HEADER_LEN && payload.ends_with(&LAST_NUMBER.to_le_bytes())
     }
 
     /// The messages of a batch for the process `own`. Empty if the batch was received before; `None` if it is for
@@ -320,6 +342,24 @@ mod tests {
         queue.push(&message(3, 10));
         assert_eq!(dedup.accept(B, queue.next_batch(A, B).unwrap()), Some(vec![message(3, 10)]));
         assert_eq!(dedup.accept(B, dropped), Some(Vec::new()));
+    }
+
+    #[test]
+    fn the_end_of_a_process_is_announced_before_the_next_messages() {
+        const OVER: IncarnationId = IncarnationId(3);
+        let (mut late, mut queue, mut dedup) =
+            (ForwardQueue::default(), ForwardQueue::default(), ForwardDedup::default());
+        late.push(&message(1, 10));
+        queue.push(&message(2, 10));
+        queue.announce_end(OVER);
+        for expected in [vec![], vec![message(2, 10)]] {
+            let batch = queue.next_batch(A, B).unwrap();
+            assert_eq!(ForwardDedup::is_end(&batch), expected.is_empty());
+            assert_eq!(dedup.accept(B, batch), Some(expected));
+            assert_eq!(dedup.accept(B, late.next_batch(OVER, B).unwrap()), Some(Vec::new()));
+            queue.acknowledge();
+        }
+        assert_eq!((queue.sent(), queue.next_batch(A, B)), (1, None));
     }
 
     #[test]

@@ -9,7 +9,7 @@
 //! Once a second a heartbeat is padded, and so are all that follow until one is answered. So a link that loses full packets, as
 //! by a wrong MTU, counts as cut.
 //!
-//! A leader that responds and whose entries do not get through is replaced in the same way: see [`slow_leader`].
+//! A leader that responds and whose entries do not get through, or who does not get those of others, is replaced in the same way: see [`slow_leader`].
 //!
 //! Being wrong is harmless: a leader that was given up too early is replaced by an ordinary election.
 
@@ -62,7 +62,7 @@ pub(crate) struct FailureDetector {
     timeout: Duration,
     /// Starts the next round of heartbeats at once.
     check: Notify,
-    /// Since when the leader of some shard is unknown or does not respond.
+    /// Since when some shard is not [led](Self::is_led).
     unled_since: Mutex<Option<Tick>>,
 }
 
@@ -101,7 +101,13 @@ impl FailureDetector {
         self.peer_health.lock().is_reached_by_others(node, now)
     }
 
-    /// Whether some shard has had no leader for a while that this node reaches. Its messages cannot be acknowledged.
+    /// Whether `group` has a leader that responds, and that reaches most of its voters.
+    pub(crate) fn is_led(&self, group: &Group, now: Tick) -> bool {
+        let members = group.members();
+        group.leader().is_some_and(|leader| self.peer_health.lock().can_lead(leader, &members, now))
+    }
+
+    /// Whether some shard has not been [led](Self::is_led) for a while. Its messages cannot be acknowledged.
     pub(crate) fn has_unled_shard(&self, now: Tick) -> bool {
         self.unled_since.lock().is_some_and(|since| now.since(since) >= UNLED_PATIENCE_MS)
     }
@@ -146,9 +152,9 @@ impl FailureDetector {
         self.peer_health.lock().reports(now).any(|(_, report)| report.condition.is_late)
     }
 
-    /// Whether another node that responds has its lease. Older programs report neither that nor a time.
+    /// Whether another node that responds has its lease.
     pub(crate) fn has_other_lease(&self, now: Tick) -> bool {
-        self.peer_health.lock().reports(now).any(|(_, report)| report.time.is_some() && !report.lacks_lease)
+        self.peer_health.lock().reports(now).any(|(_, report)| !report.lacks_lease)
     }
 
     /// Whether `node` is being drained and has no client left, by its last report.
@@ -191,8 +197,8 @@ pub(crate) async fn run(member: Arc<Member>) {
             let (peer_health, now) = (member.failure_detector.peer_health.lock(), member.clock.tick());
             running.barriers.record_separated(&peer_health.separated_pairs(now));
             running.groups.set_sync_ms(peer_health.slowest_sync_ms(own_sync_ms(&member), now));
-            let is_led = |group: &Arc<Group>| group.leader().is_some_and(|leader| peer_health.is_reached(leader, now));
-            let are_led = running.groups.shards().all(is_led);
+            drop(peer_health);
+            let are_led = running.groups.shards().all(|group| member.failure_detector.is_led(group, now));
             let mut unled_since = member.failure_detector.unled_since.lock();
             *unled_since = if are_led { None } else { unled_since.or(Some(now)) };
         }
@@ -221,14 +227,15 @@ fn check_own_commits(member: &Member) {
     let logs: Vec<LedLog> = led
         .map(|group| {
             let (_, last, applied) = group.progress();
-            LedLog { group: group.id(), last, applied }
+            let late_nodes = detector.peer_health.lock().count_late(group.id(), now);
+            LedLog { group: group.id(), last, applied, late_nodes }
         })
         .collect();
     let mut slow_leader = detector.slow_leader.lock();
     let was_slow = slow_leader.is_slow(now);
-    slow_leader.observe(logs.into_iter(), patience_ms, now);
+    slow_leader.observe(&logs, patience_ms, now);
     if slow_leader.is_slow(now) && !was_slow {
-        tracing::warn!("entries of this node take seconds to reach the others: it leaves it to them to lead");
+        tracing::warn!("entries take seconds between this node and the others: it leaves it to them to lead");
         detector.check_now();
     }
 }
@@ -298,10 +305,11 @@ fn health_report(member: &Member) -> HealthReport {
     // An older program does not expect these.
     let is_understood = member.protocol() >= REPORTED_SINCE_PROTOCOL;
     let running = member.running.get().filter(|_| is_understood);
+    let late_shards = running.map(|running| stall::late_shards(member, running)).unwrap_or_default();
     let condition = running.map(|running| Condition {
         lacks_quorum: !member.has_quorum(),
-        is_late: stall::is_late(member, running),
-        is_congested: running.barriers.checkpoint_lag.lock().is_recent(member.clock.tick()),
+        is_late: !late_shards.is_empty(),
+        checkpoints_lag: running.barriers.checkpoint_lag.lock().is_recent(member.clock.tick()),
         shortage: member.shortage(),
     });
     HealthReport {
@@ -314,6 +322,7 @@ fn health_report(member: &Member) -> HealthReport {
         is_slow_leader: is_understood && is_own_leadership_slow(member),
         sync_ms: if is_understood { own_sync_ms(member) } else { 0 },
         large_entry_ms: running.map_or(0, |running| running.replicator_state.large_entries.own_ms(member.clock.tick())),
+        late_shards,
         condition: condition.unwrap_or_default(),
     }
 }

@@ -33,6 +33,8 @@ pub(crate) struct HealthReport {
     pub(crate) sync_ms: u32,
     /// The time that others are given for a large entry that it proposes, in milliseconds.
     pub(crate) large_entry_ms: u16,
+    /// The shards for which its clients wait long.
+    pub(crate) late_shards: BTreeSet<ShardId>,
     /// What keeps it from serving clients.
     pub(crate) condition: Condition,
 }
@@ -45,7 +47,7 @@ pub(crate) struct Condition {
     /// Whether its clients wait long for what it has submitted.
     pub(crate) is_late: bool,
     /// Whether its checkpoints have held publishers back of late.
-    pub(crate) is_congested: bool,
+    pub(crate) checkpoints_lag: bool,
     /// What it refuses for want of memory or disk.
     pub(crate) shortage: Shortage,
 }
@@ -53,7 +55,7 @@ pub(crate) struct Condition {
 impl Condition {
     /// Whether the node acknowledges without delay what it has room for.
     pub(crate) fn is_well(self) -> bool {
-        !self.lacks_quorum && !self.is_late && !self.is_congested
+        !self.lacks_quorum && !self.is_late && !self.checkpoints_lag
     }
 }
 
@@ -224,6 +226,12 @@ impl PeerHealth {
         responding.map(|(node, peer)| (*node, &peer.report))
     }
 
+    /// The number of nodes that follow the cluster, and whose clients wait long for `shard`.
+    pub(crate) fn count_late(&self, shard: ShardId, now: Tick) -> usize {
+        let is_late = |report: &HealthReport| !report.condition.lacks_quorum && report.late_shards.contains(&shard);
+        self.reports(now).filter(|(_, report)| is_late(report)).count()
+    }
+
     /// Whether `node` may not acknowledge for now, by its last report.
     pub(crate) fn lacks_lease(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.report.lacks_lease)
@@ -239,6 +247,15 @@ impl PeerHealth {
         let hangs = |node| self.peers.get(&node).is_some_and(|peer| peer.report.sync_ms >= HANGS_MS);
         let can_vote = |node| Some(node) != without && self.is_reached(node, now) && !hangs(node);
         members.is_majority(|voter| can_vote(NodeId(voter)))
+    }
+
+    /// Whether `leader` responds and reaches most of the voters. One that has lost them goes on leading, and commits nothing.
+    pub(crate) fn can_lead(&self, leader: NodeId, members: &Members, now: Tick) -> bool {
+        let misses = |voter| match self.peers.get(&leader) {
+            Some(peer) => peer.report.unreachable.contains(&voter),
+            None => self.peers.get(&voter).is_some_and(|peer| self.is_suspected(peer, now)),
+        };
+        self.is_reached(leader, now) && members.is_majority(|voter| !misses(NodeId(voter)))
     }
 
     /// Whether `node` is being drained and has no client left, by its last report.

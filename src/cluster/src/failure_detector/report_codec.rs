@@ -27,7 +27,9 @@ const PADDING: u16 = u16::MAX - 8;
 /// Stands among them if the node has been a slow leader of late.
 const SLOW_LEADER: u16 = u16::MAX - 9;
 /// Stands among them if its checkpoints have held publishers back of late.
-const IS_CONGESTED: u16 = u16::MAX - 10;
+const CHECKPOINTS_LAG: u16 = u16::MAX - 10;
+/// Stands among them before each shard for which its clients wait long.
+const LATE_SHARD: u16 = u16::MAX - 11;
 
 const SHORTAGES: [Shortage; 4] =
     [Shortage::RetainedTopics, Shortage::Subscriptions, Shortage::Messages, Shortage::Connections];
@@ -72,8 +74,12 @@ pub(super) fn encode(report: &HealthReport) -> Bytes {
     if report.condition.is_late {
         out.put_u16_le(IS_LATE);
     }
-    if report.condition.is_congested {
-        out.put_u16_le(IS_CONGESTED);
+    for shard in &report.late_shards {
+        out.put_u16_le(LATE_SHARD);
+        out.put_u16_le(shard.0);
+    }
+    if report.condition.checkpoints_lag {
+        out.put_u16_le(CHECKPOINTS_LAG);
     }
     if let Some((place, _)) = (0..).zip(SHORTAGES).find(|(_, shortage)| *shortage == report.condition.shortage) {
         out.put_u16_le(SHORTAGE);
@@ -103,7 +109,8 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<HealthReport> {
             SYNC => report.sync_ms = bytes.try_get_u32_le().ok()?,
             LACKS_QUORUM => report.condition.lacks_quorum = true,
             IS_LATE => report.condition.is_late = true,
-            IS_CONGESTED => report.condition.is_congested = true,
+            LATE_SHARD => drop(report.late_shards.insert(ShardId(bytes.try_get_u16_le().ok()?))),
+            CHECKPOINTS_LAG => report.condition.checkpoints_lag = true,
             SHORTAGE => report.condition.shortage = *SHORTAGES.get(usize::from(bytes.try_get_u8().ok()?))?,
             LARGE_ENTRY => report.large_entry_ms = bytes.try_get_u16_le().ok()?,
             PADDING => break,
@@ -132,7 +139,8 @@ mod tests {
         let emptied = HealthReport { is_emptied: true, ..some.clone() };
         let large = HealthReport { large_entry_ms: 700, ..slow.clone() };
         let troubled = SHORTAGES.map(|shortage| HealthReport {
-            condition: Condition { lacks_quorum: true, is_late: true, is_congested: true, shortage },
+            condition: Condition { lacks_quorum: true, is_late: true, checkpoints_lag: true, shortage },
+            late_shards: [ShardId(1), ShardId(2)].into(),
             ..some.clone()
         });
         for report in [HealthReport::default(), emptied, some, with_time, slow, large].into_iter().chain(troubled) {

@@ -1,16 +1,19 @@
-//! Finds out that this node is a slow leader: its heartbeats pass while its entries hardly do, as behind a very slow uplink. All
-//! nodes would wait for it. It says so in its reports, and the other voters elect one of themselves.
+//! Finds out that this node is a slow leader: its heartbeats pass while its entries hardly do, as behind a very slow uplink, or
+//! the proposals of others hardly reach it. All nodes would wait for it. It says so in its reports, and the other voters elect one of themselves.
 //!
 //! It keeps that mark for long. So it does not get its groups back at once, and where all links are slow, each voter is tried
 //! once and the last one stays.
 //!
 //! Pure: callers pass the time.
 
+use crate::safeguard::Safeguard;
 use nightjar_base::{ShardId, Tick};
 use std::collections::BTreeMap;
 
 /// The time for which a node counts as a slow leader, in milliseconds.
 const REMEMBERED_MS: u64 = 600_000;
+/// The number of nodes that wait for a leader, from which on it is the cause. One alone may have a slow uplink.
+const MIN_LATE_NODES: usize = 2;
 
 /// The log of a group that this node leads.
 #[derive(Clone, Copy, Debug)]
@@ -18,6 +21,8 @@ pub(super) struct LedLog {
     pub(super) group: ShardId,
     pub(super) last: u64,
     pub(super) applied: u64,
+    /// The number of other nodes whose proposals have waited for half of their time.
+    pub(super) late_nodes: usize,
 }
 
 /// An entry that is not committed yet.
@@ -32,20 +37,28 @@ struct AwaitedEntry {
 #[derive(Debug, Default)]
 pub(super) struct SlowLeader {
     awaited: BTreeMap<ShardId, AwaitedEntry>,
+    /// Since when other nodes are late in each group.
+    late_since: BTreeMap<ShardId, Tick>,
     found_at: Option<Tick>,
 }
 
 impl SlowLeader {
-    /// Looks at the logs of the groups that this node leads and others could. An entry has `patience_ms` milliseconds.
-    /// Call it several times a second.
-    pub(super) fn observe(&mut self, logs: impl Iterator<Item = LedLog>, patience_ms: u64, now: Tick) {
-        let awaited = |log: LedLog| {
+    /// Looks at the logs of the groups that this node leads and others could. An entry has `patience_ms` milliseconds, and other
+    /// nodes may be late for half of that: they may have waited for an election. Call it several times a second.
+    pub(super) fn observe(&mut self, logs: &[LedLog], patience_ms: u64, now: Tick) {
+        let late =
+            logs.iter().filter(|log| log.late_nodes >= MIN_LATE_NODES && Safeguard::ReplaceAwaitedLeader.is_on());
+        self.late_since =
+            late.map(|log| (log.group, self.late_since.get(&log.group).copied().unwrap_or(now))).collect();
+        let awaited = |log: &LedLog| {
             let known = self.awaited.get(&log.group).filter(|entry| log.applied < entry.index);
             let entry = known.copied().unwrap_or(AwaitedEntry { index: log.last, since: now, patience_ms });
             (log.group, AwaitedEntry { patience_ms: entry.patience_ms.max(patience_ms), ..entry })
         };
-        self.awaited = logs.filter(|log| log.applied < log.last).map(awaited).collect();
-        if self.awaited.values().any(|entry| now.since(entry.since) >= entry.patience_ms) {
+        self.awaited = logs.iter().filter(|log| log.applied < log.last).map(awaited).collect();
+        if self.awaited.values().any(|entry| now.since(entry.since) >= entry.patience_ms)
+            || self.late_since.values().any(|since| now.since(*since) >= patience_ms / 2)
+        {
             self.found_at = Some(now);
         }
     }
@@ -61,7 +74,7 @@ mod tests {
     use super::*;
 
     fn is_slow(leader: &mut SlowLeader, (applied, last): (u64, u64), added_ms: u64, now: u64) -> bool {
-        leader.observe([LedLog { group: ShardId(0), last, applied }].into_iter(), 2_000 + added_ms, Tick(now));
+        leader.observe(&[LedLog { group: ShardId(0), last, applied, late_nodes: 0 }], 2_000 + added_ms, Tick(now));
         leader.is_slow(Tick(now))
     }
 
@@ -89,10 +102,21 @@ mod tests {
     }
 
     #[test]
+    fn a_leader_is_slow_when_two_nodes_stay_late() {
+        let mut leader = SlowLeader::default();
+        let seen = [(1, 0), (1, 5_000), (2, 5_400), (1, 6_000), (2, 6_400), (2, 7_399), (2, 7_400)];
+        let is_slow = seen.map(|(late_nodes, now)| {
+            leader.observe(&[LedLog { group: ShardId(0), last: 1, applied: 1, late_nodes }], 2_000, Tick(now));
+            leader.is_slow(Tick(now))
+        });
+        assert_eq!(is_slow, [false, false, false, false, false, false, true]);
+    }
+
+    #[test]
     fn the_wait_begins_anew_after_no_other_node_could_lead() {
         let mut leader = SlowLeader::default();
         assert!(!is_slow(&mut leader, (0, 1), 0, 0));
-        leader.observe(std::iter::empty(), 2_000, Tick(1_000));
+        leader.observe(&[], 2_000, Tick(1_000));
         assert!(!is_slow(&mut leader, (0, 1), 0, 9_000));
     }
 }

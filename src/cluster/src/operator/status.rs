@@ -1,6 +1,6 @@
 //! The cluster as one of its nodes sees it, for operators.
 
-use crate::failure_detector::{self, is_held_by_disks};
+use crate::failure_detector::{self, REPORTED_SINCE_PROTOCOL, is_held_by_disks};
 use crate::member::{Member, RunningCluster};
 use crate::raft::Members;
 use crate::replication::stall::Stall;
@@ -309,7 +309,7 @@ impl Member {
         let lacks_replica =
             |of: &&GroupView| of.members.voters.iter().filter(|id| following.contains(&NodeId(**id))).count() < voters;
         let shards_missing_replicas: Vec<u16> = shards.iter().filter(lacks_replica).map(|of| of.id.0).collect();
-        let cannot_acknowledge = self.obstacle(in_touch);
+        let cannot_acknowledge = self.obstacle(&control, in_touch);
         let lack_of_room = self.lack_of_room(&control);
         let mut advice = advice(
             &nodes,
@@ -362,7 +362,7 @@ impl Member {
             (&self.failure_detector, failure_detector::hanging_nodes(self), self.clock.tick());
         let without_quorum = |node| {
             let other = detector.condition(node, now).filter(|other| has_quorum && other.lacks_quorum)?;
-            Some(if other.is_late || other.is_congested { Impairment::IsStalled } else { Impairment::Lags })
+            Some(if other.is_late || other.checkpoints_lag { Impairment::IsStalled } else { Impairment::Lags })
         };
         let impairment = |node: NodeId| match detector.is_reached(node, now) {
             true if hanging.contains(&node) => Some(Impairment::DiskHangs),
@@ -374,7 +374,7 @@ impl Member {
     }
 
     /// Why this node cannot acknowledge, given whether it has its lease.
-    fn obstacle(&self, has_quorum: bool) -> Option<String> {
+    fn obstacle(&self, control: &Control, has_quorum: bool) -> Option<String> {
         const NO_MAJORITY: &str = "it reaches no majority of the nodes, or none of them leads yet";
         let (running, now) = (self.running.get(), self.clock.tick());
         let control_leader = running.and_then(|running| running.groups.control().leader());
@@ -384,7 +384,7 @@ impl Member {
         let why = if !has_quorum && control_leader.is_none_or(|leader| !self.failure_detector.is_reached(leader, now)) {
             NO_MAJORITY
         } else if self.failure_detector.has_unled_shard(now) {
-            "the leader of a shard is down, and no other node has taken over yet"
+            "the leader of a shard is down and no other node has taken over yet, or most of its voters are down"
         } else if running.is_some_and(|running| running.groups.shards().any(|of| is_held_by_disks(self, of))) {
             "the disks of too many nodes hang, or are full"
         } else if has_quorum {
@@ -393,7 +393,9 @@ impl Member {
             match self.stall() {
                 Some(Stall::Submissions) => "what it has to store does not get through to the leader of its shard",
                 Some(Stall::Checkpoints) => "its checkpoints lag, and those of other nodes do not",
-                None if self.failure_detector.has_other_lease(now) => "it is behind the others",
+                None if control.protocol() >= REPORTED_SINCE_PROTOCOL && self.failure_detector.has_other_lease(now) => {
+                    "it is behind the others"
+                }
                 None => NO_MAJORITY,
             }
         };

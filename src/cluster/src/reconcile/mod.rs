@@ -92,18 +92,15 @@ pub(crate) async fn run(member: Arc<Member>) {
 
 /// Connects to all nodes of the cluster, and saves their addresses in the data folder.
 pub(crate) fn update_peers(member: &Arc<Member>) {
-    let (addresses, incarnations) = {
+    let addresses = {
         let (control, now) = (member.control.lock(), member.clock.now());
         let reachable = control.nodes().filter(|node| node.stage() != Stage::Gone || is_shutting_down(node, now));
         let mut addresses: BTreeMap<NodeId, String> =
             reachable.map(|node| (node.id(), node.address().to_string())).collect();
         member.moved_nodes.lock().correct(&mut addresses);
-        let incarnations: Vec<_> =
-            control.members().filter_map(|node| Some((node.id(), node.incarnation()?))).collect();
-        (addresses, incarnations)
+        addresses
     };
     let Some(running) = member.running.get().filter(|_| addresses.contains_key(&member.node)) else { return };
-    member.update_forward_peers(&incarnations);
     let mut identity = member.identity.lock();
     let own = Some((member.node, member.store.shard_count()));
     let is_known = |identity: &&mut ClusterIdentity| identity.nodes == addresses && identity.own == own;

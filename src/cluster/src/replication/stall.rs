@@ -5,21 +5,23 @@
 //! to use another one.
 //!
 //! ```text
-//! a batch waits for three seconds ─┬─► its shard has no leader ──────────────────────────┬─► stalled
+//! a batch waits for three seconds ─┬─► its shard has no leader, or none with a majority ─┬─► stalled
 //!                                  ├─► the disks of most of its voters hang ─────────────┤
 //!                                  └─► another node leads it, and no other node is late ─┤
 //! checkpoints lag for two seconds, and those of another node have not for a while ───────┘
 //! ```
-//! If other nodes are late too, the leader or all disks are slow, and clients would gain nothing elsewhere.
+//! If other nodes are late too, the leader or all disks are slow, and clients would gain nothing elsewhere. A
+//! leader that they wait for is replaced.
 
 use crate::failure_detector::{REPORTED_SINCE_PROTOCOL, is_held_by_disks};
 use crate::member::{Member, RunningCluster};
 use crate::raft::Group;
 use crate::rpc::transfer_time;
 use crate::safeguard::Safeguard;
-use nightjar_base::{Tick, millis};
+use nightjar_base::{ShardId, Tick, millis};
 use nightjar_broker::{ClusterHandle as _, Shortage};
 use nightjar_control::Node;
+use std::collections::BTreeSet;
 
 /// The time for a batch where disks are fast, in milliseconds: an election, and some more.
 const STALLED_AFTER_MS: u64 = 3_000;
@@ -62,21 +64,19 @@ fn patience_ms(member: &Member, running: &RunningCluster) -> u64 {
     STALLED_AFTER_MS + 2 * millis(running.groups.write_time()) + allowance_ms
 }
 
-/// Whether a batch has waited for half of its time. So nodes that wait for the same cause know of each other in time.
-pub(crate) fn is_late(member: &Member, running: &RunningCluster) -> bool {
-    let late_after_ms = patience_ms(member, running) / 2;
-    running.replicator_state.awaited_shards().into_iter().any(|(_, waited_ms, _)| waited_ms >= late_after_ms)
+/// The shards for which a batch has waited for half of its time. So nodes that wait for the same cause know of each other in time.
+pub(crate) fn late_shards(member: &Member, running: &RunningCluster) -> BTreeSet<ShardId> {
+    let (late_after_ms, awaited) = (patience_ms(member, running) / 2, running.replicator_state.awaited_shards());
+    awaited.into_iter().filter(|(_, waited_ms, _)| *waited_ms >= late_after_ms).map(|(shard, ..)| shard).collect()
 }
 
 /// Finds out whether this node is stalled. Call it several times a second.
 pub(crate) fn check(member: &Member) {
     let Some(running) = member.running.get().filter(|_| Safeguard::GiveUpWhenStalled.is_on()) else { return };
     let (detector, now) = (&member.failure_detector, member.clock.tick());
-    let is_stuck = |group: &Group| match group.leader() {
-        Some(leader) if detector.is_reached(leader, now) && !is_held_by_disks(member, group) => {
-            leader != member.node && member.protocol() >= REPORTED_SINCE_PROTOCOL && !detector.is_other_late(now)
-        }
-        _ => true,
+    let is_stuck = |group: &Group| {
+        let is_alone = || member.protocol() >= REPORTED_SINCE_PROTOCOL && !detector.is_other_late(now);
+        !detector.is_led(group, now) || is_held_by_disks(member, group) || !group.leads() && is_alone()
     };
     let (patience_ms, mut awaited) = (patience_ms(member, running), running.replicator_state.awaited_shards());
     // Large batches have the time to reach the leader.
@@ -99,7 +99,7 @@ fn does_other_keep_up(member: &Member) -> bool {
     };
     member.protocol() >= REPORTED_SINCE_PROTOCOL
         && member.control.lock().members().any(keeps_up)
-        && Safeguard::GiveUpWhenCongested.is_on()
+        && Safeguard::GiveUpWhenCheckpointsLag.is_on()
 }
 
 #[cfg(test)]

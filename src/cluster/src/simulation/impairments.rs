@@ -5,17 +5,20 @@ use super::client::SESSION_EXPIRY_SECONDS;
 use super::injected_faults::InjectedFault;
 use super::mqtt_client::{MqttConnection, Received};
 use super::node::SimulatedNode;
-use super::scenarios::{TIMEOUT, check, check_in, client_in, node, profile, run, session, transfer, until};
+use super::scenarios::{
+    TIMEOUT, check, check_in, client_in, is_replication, isolate, node, profile, run, session, transfer, until,
+};
 use super::scripted_client::{Client, with_session, with_session_for_hours, without_session};
 use super::service::is_served;
 use super::world::{DAY_MS, FaultProfile, World};
 use crate::operator::commands::ClusterCommand;
 use crate::requests::ClusterRequest;
-use crate::rpc::{ConnectionClass, LinkConditions};
+use crate::rpc::{ConnectionClass, LinkConditions, Request};
 use crate::safeguard::{SWITCHED_OFF, Safeguard};
-use nightjar_base::{NodeId, ShardId, Wall};
+use nightjar_base::{NodeId, ShardId, Wall, millis};
 use nightjar_broker::ClusterHandle as _;
 use nightjar_mqtt::{Connect, Message, Packet, QoS, ReasonCode, Version};
+use nightjar_platform::clock::Clock;
 use nightjar_platform::task;
 use nightjar_shard::{Op, Session};
 use nightjar_store::simulated_disk::Random;
@@ -121,34 +124,40 @@ fn a_node_without_memory_leaves_to_others_what_would_take_more() {
     });
 }
 
-/// 1. Two of the three voters of a shard die, of five nodes. The control group goes on.
+/// 1. Two of the three voters of a shard die, of five nodes. Its leader is one of them, or is left. The control group goes on.
 /// 2. A node takes a message for that shard, and then that of another client.
-/// 3. Both publishers are told to use another node. The node serves again when most voters are back.
+/// 3. Both publishers are told to use another node, and no node is ready. The node serves again when most voters are back.
 #[test]
-fn nobody_waits_for_ever_behind_a_shard_without_a_leader() {
+fn nobody_waits_for_ever_behind_a_shard_without_a_majority() {
     let five = FaultProfile { nodes: 5, shards: 1, ..profile() };
-    check_in(five, InjectedFault::Without(Safeguard::GiveUpWhenStalled), async |world| {
-        let (leader, followers, learners) = roles(world).await;
-        let (stalled, other) = (node(world, learners[0]), node(world, learners[1]));
-        // A new leader would grant no leases, since no node could catch up with the shard.
-        transfer(world, ShardId(1), learners[1]).await;
-        let mut first = Client::connect_within(&stalled, "first", without_session, TIMEOUT).await;
-        let mut second = Client::connect_within(&stalled, "second", without_session, TIMEOUT).await;
-        task::sleep(SECOND).await;
-        for number in [leader, followers[0]] {
-            world.crash(number, &mut Random(1)).await;
-        }
-        first.send_retained("first", "value");
-        task::sleep(SECOND).await;
-        second.send_retained("second", "value");
-        if [first.next_reason(10 * SECOND).await, second.next_reason(SECOND).await] != [SENT_AWAY; 2] {
-            return false;
-        }
-        assert!(stalled.member.status().unready().is_some_and(|why| why.contains("leader of a shard")));
-        assert!(other.member.may_acknowledge(), "it has nothing for that shard");
-        world.start(leader);
-        is_served(world, learners[0], TIMEOUT).await
-    });
+    for does_leader_die in [true, false] {
+        check_in(five, InjectedFault::Without(Safeguard::GiveUpWhenStalled), async |world| {
+            let (leader, followers, learners) = roles(world).await;
+            let dead = [followers[0], if does_leader_die { leader } else { followers[1] }];
+            let stalled = node(world, if does_leader_die { learners[0] } else { leader });
+            let other = node(world, learners[1]);
+            // A new leader would grant no leases, since no node could catch up with the shard.
+            transfer(world, ShardId(1), learners[1]).await;
+            let mut first = Client::connect_within(&stalled, "first", without_session, TIMEOUT).await;
+            let mut second = Client::connect_within(&stalled, "second", without_session, TIMEOUT).await;
+            task::sleep(SECOND).await;
+            for number in dead {
+                world.crash(number, &mut Random(1)).await;
+            }
+            first.send_retained("first", "value");
+            task::sleep(SECOND).await;
+            second.send_retained("second", "value");
+            if [first.next_reason(10 * SECOND).await, second.next_reason(SECOND).await] != [SENT_AWAY; 2] {
+                return false;
+            }
+            for why in world.nodes().iter().map(|node| node.member.status().unready()) {
+                assert!(why.as_ref().is_some_and(|why| why.contains("leader of a shard")), "{why:?}");
+            }
+            assert!(other.member.may_acknowledge(), "it has nothing for that shard");
+            world.start(dead[1]);
+            is_served(world, learners[0], TIMEOUT).await
+        });
+    }
 }
 
 /// Submits a retained message of so many bytes, for which no client waits.
@@ -299,25 +308,26 @@ fn no_vote_moves_to_a_node_that_lags() {
     });
 }
 
-/// What all nodes send to the leader is very slow. Their clients stay: they would wait just as long elsewhere.
+/// What all nodes send to the leader is very slow. Their clients stay, since they would wait just as long elsewhere, and another
+/// node takes over.
 #[test]
-fn nodes_that_are_late_together_keep_their_clients() {
-    assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
+fn a_leader_that_is_slow_to_receive_is_replaced() {
+    let fault = InjectedFault::Without(Safeguard::ReplaceAwaitedLeader);
+    check_in(FaultProfile { shards: 1, ..roomy() }, fault, async |world| {
+        let (leader, followers, _) = roles(world).await;
         let mut publishers = Vec::new();
-        for slow in [node(world, 1), node(world, 2)] {
-            let mut publisher = Client::connect(&slow, &slow.id.to_string(), with_session).await.unwrap();
+        for late in followers.into_iter().map(|number| node(world, number)) {
+            publishers.push(Client::connect(&late, &late.id.to_string(), with_session).await.unwrap());
             let conditions = LinkConditions { bytes_per_second: 20_000, ..LinkConditions::default() };
-            world.set_conditions(slow.id, node(world, 0).id, conditions);
-            publisher.send_retained(&slow.id.to_string(), &"x".repeat(150_000));
-            publishers.push(publisher);
+            world.set_conditions(late.id, world.ids()[leader], conditions);
         }
+        let begin = world.elapsed();
+        publishers.iter_mut().for_each(|publisher| publisher.send_retained("large", &"x".repeat(150_000)));
         for publisher in &mut publishers {
-            if publisher.next_reason(TIMEOUT).await.is_none_or(ReasonCode::is_error) {
-                return false;
-            }
+            assert!(publisher.next_reason(TIMEOUT).await.is_some_and(|reason| !reason.is_error()));
         }
-        true
-    }));
+        world.elapsed() - begin < 5_000
+    });
 }
 
 /// Loses the full packets of node `of`. As with TCP, all behind such a packet waits until the connection is made anew.
@@ -424,6 +434,51 @@ fn a_connect_across_a_cut_link_is_sent_on() {
     }));
 }
 
+/// A client without a session that has subscribed to "topic".
+async fn live_subscriber(node: &SimulatedNode) -> Client {
+    let mut subscriber = Client::connect(node, "subscriber", without_session).await.unwrap();
+    assert!(subscriber.subscribe("topic", TIMEOUT).await);
+    subscriber
+}
+
+fn is_forward(request: &Request) -> bool {
+    request.kind == ClusterRequest::Forward.number()
+}
+
+/// 1. Of five nodes, one gets no entries of the control group. A live message for it waits at another one.
+/// 2. That one is cut off and fenced. Its publisher goes on at a third node.
+/// 3. The first message gets through at last, to a node that has not applied the fence. It does not come behind the second.
+#[test]
+fn a_node_that_lags_takes_nothing_of_a_fenced_process_behind_newer_messages() {
+    let five = FaultProfile { nodes: 5, shards: 1, ..profile() };
+    check_in(five, InjectedFault::Without(Safeguard::AnnounceFences), async |world| {
+        roles(world).await;
+        let leads = |node: &Arc<SimulatedNode>| node.groups().unwrap().all().any(|group| group.leads());
+        let followers: Vec<_> = world.nodes().into_iter().filter(|node| !leads(node)).collect();
+        let (old, new, lagging) = (&followers[0], &followers[1], &followers[2]);
+        let mut subscriber = live_subscriber(lagging).await;
+        let mut publisher = Client::connect(old, "publisher", with_session).await.unwrap();
+        let (from_node, to_node) = (old.id, lagging.id);
+        let lose = |forwarded: bool| {
+            world.lost_requests.set(move |from, to, class, request| {
+                to == to_node
+                    && (is_replication(request, class, ShardId(1))
+                        || forwarded && from == from_node && is_forward(request))
+            });
+        };
+        lose(true);
+        assert!(publisher.publish("topic", "first", QoS::AtLeastOnce).await);
+        isolate(world, from_node);
+        let mut publisher = Client::connect_within(new, "publisher", with_session, TIMEOUT).await;
+        assert!(publisher.publish("topic", "second", QoS::AtLeastOnce).await);
+        subscriber.receive_one(SECOND).await;
+        lose(false);
+        world.network.restore(from_node, to_node);
+        subscriber.receive_all().await;
+        subscriber.received == ["second"]
+    });
+}
+
 /// 1. Two followers miss each other, and live messages wait at the one for the other.
 /// 2. Their publisher connects again four seconds later. It waits until the link counts as cut, and no longer.
 ///    The messages are dropped then, so they cannot come behind its next ones.
@@ -431,8 +486,7 @@ fn a_connect_across_a_cut_link_is_sent_on() {
 fn a_publisher_waits_for_a_cut_link_only_until_that_counts_as_cut() {
     assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
         let (stays, set_aside) = (node(world, 1), node(world, 2));
-        let mut subscriber = Client::connect(&set_aside, "subscriber", without_session).await.unwrap();
-        assert!(subscriber.subscribe("topic", TIMEOUT).await);
+        let subscriber = live_subscriber(&set_aside).await;
         let mut publisher = Client::connect(&stays, "publisher", without_session).await.unwrap();
         let _other = Client::connect(&stays, "other", without_session).await.unwrap();
         world.network.cut(stays.id, set_aside.id);
@@ -451,10 +505,9 @@ fn a_publisher_waits_for_a_cut_link_only_until_that_counts_as_cut() {
 fn a_publisher_waits_for_its_live_messages_while_the_link_is_not_cut() {
     check(InjectedFault::Without(Safeguard::WaitForForwarded), async |world| {
         let (old, new) = (node(world, 1), node(world, 2));
-        let mut subscriber = Client::connect(&new, "subscriber", without_session).await.unwrap();
-        assert!(subscriber.subscribe("topic", TIMEOUT).await);
+        let mut subscriber = live_subscriber(&new).await;
         let mut publisher = Client::connect(&old, "publisher", with_session).await.unwrap();
-        world.lost_requests.set(|_, _, _, request| request.kind == ClusterRequest::Forward.number());
+        world.lost_requests.set(|_, _, _, request| is_forward(request));
         assert!(publisher.publish("topic", "first", QoS::AtLeastOnce).await);
         let moves = async {
             let mut publisher = Client::connect_within(&new, "publisher", with_session, TIMEOUT).await;
@@ -478,8 +531,7 @@ fn live_messages_get_through_a_slow_link() {
         let leads_nothing = |from: &Arc<SimulatedNode>| !from.groups().unwrap().control().leads();
         let from = followers.into_iter().map(|number| node(world, number)).find(leads_nothing).unwrap();
         let to = node(world, leader);
-        let mut subscriber = Client::connect(&to, "subscriber", without_session).await.unwrap();
-        assert!(subscriber.subscribe("topic", TIMEOUT).await);
+        let mut subscriber = live_subscriber(&to).await;
         let mut publisher = Client::connect(&from, "publisher", without_session).await.unwrap();
         world.set_conditions(from.id, to.id, LinkConditions { bytes_per_second: 30_000, ..LinkConditions::default() });
         for _ in 0..12 {
@@ -496,10 +548,9 @@ fn live_messages_get_through_a_slow_link() {
 fn live_messages_are_kept_while_their_link_flaps() {
     assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
         let (from, to) = (node(world, 1), node(world, 2));
-        let mut subscriber = Client::connect(&to, "subscriber", without_session).await.unwrap();
-        assert!(subscriber.subscribe("topic", TIMEOUT).await);
+        let mut subscriber = live_subscriber(&to).await;
         let mut publisher = Client::connect(&from, "publisher", without_session).await.unwrap();
-        world.lost_requests.set(|_, _, _, request| request.kind == ClusterRequest::Forward.number());
+        world.lost_requests.set(|_, _, _, request| is_forward(request));
         assert!(publisher.publish("topic", "kept", QoS::AtLeastOnce).await);
         for _ in 0..2 {
             task::sleep(3 * SECOND).await;
@@ -513,28 +564,31 @@ fn live_messages_are_kept_while_their_link_flaps() {
     }));
 }
 
-/// Only the memory for changes counts, which one message fills.
-fn small_overlay() -> FaultProfile {
-    FaultProfile { checkpoint_overlay_bytes: 20_000, ..roomy() }
-}
-
-/// Lets the checkpoints of these nodes wait while their journals are written. Returns what a publisher at node 1 is told then.
+/// Lets the checkpoints of these nodes wait while their journals are written. Returns what a publisher at node 1 is told within
+/// six seconds: the manual's four, a heartbeat, and the second in which connections are looked at.
 async fn answer_while_checkpoints_wait(world: &World, paused: &[usize]) -> Option<ReasonCode> {
-    let lagging = node(world, 1);
-    let mut publisher = Client::connect(&lagging, "publisher", without_session).await.unwrap();
-    paused.iter().for_each(|number| world.pause_checkpoints(*number, true));
-    // A checkpoint takes the first message, and waits with it. Its thread goes by the real clock, so there is no time limit.
-    for is_first in [true, false] {
-        submit_retained(&lagging, 100_000);
-        task::sleep(SECOND).await;
-        let stays = |number: usize| !is_first && paused.contains(&number);
-        while (0..world.count()).any(|number| node(world, number).store.congested() != stays(number)) {
-            task::sleep(SECOND / 100).await;
-        }
+    for number in paused.iter().copied() {
+        world.stop(number).await;
+        // One message fills it.
+        world.set_checkpoint_overlay_bytes(number, 20_000);
+        world.start(number);
+        assert!(is_served(world, number, TIMEOUT).await);
     }
+    paused.iter().for_each(|number| world.pause_checkpoints(*number, true));
+    let lagging = node(world, 1);
+    // A checkpoint takes the first message, and waits with it. Its thread goes by the real clock.
+    submit_retained(&lagging, 100_000);
+    task::sleep(SECOND).await;
+    let machine = Clock::machine();
+    while world.nodes().iter().any(|node| node.store.congested()) {
+        assert!(machine.tick().0 < millis(TIMEOUT), "no checkpoint begins");
+        task::sleep(SECOND / 100).await;
+    }
+    let mut publisher = Client::connect_within(&lagging, "publisher", without_session, TIMEOUT).await;
+    submit_retained(&lagging, 100_000);
+    until("they lag", || paused.iter().all(|number| node(world, *number).store.congested())).await;
     publisher.send_retained("topic", "waits");
-    // The others may have lagged for a moment, which counts for half a minute.
-    let reason = publisher.next_reason(TIMEOUT + 8 * SECOND).await;
+    let reason = publisher.next_reason(6 * SECOND).await;
     let advice = lagging.member.status().advice.join("; ");
     assert!(advice.contains("holds publishers back"), "{advice}");
     reason
@@ -542,14 +596,14 @@ async fn answer_while_checkpoints_wait(world: &World, paused: &[usize]) -> Optio
 
 #[test]
 fn a_node_whose_checkpoints_lag_leaves_publishers_to_others_that_keep_up() {
-    check_in(small_overlay(), InjectedFault::Without(Safeguard::GiveUpWhenCongested), async |world| {
+    check_in(roomy(), InjectedFault::Without(Safeguard::GiveUpWhenCheckpointsLag), async |world| {
         answer_while_checkpoints_wait(world, &[1]).await == SENT_AWAY
     });
 }
 
 #[test]
 fn nodes_whose_checkpoints_all_lag_keep_their_publishers() {
-    assert!(run(small_overlay(), InjectedFault::None, &async |world: &Arc<World>| {
+    assert!(run(roomy(), InjectedFault::None, &async |world: &Arc<World>| {
         answer_while_checkpoints_wait(world, &[0, 1, 2]).await.is_none()
     }));
 }

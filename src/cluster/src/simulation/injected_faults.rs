@@ -80,6 +80,7 @@ impl InjectedFault {
     /// Switches off what this fault is without, for the nodes on this thread.
     pub(super) fn switch_safeguards(self) {
         SWITCHED_OFF.set(match self {
+            Self::Without(Safeguard::FenceForwarded) => vec![Safeguard::FenceForwarded, Safeguard::AnnounceFences],
             Self::Without(safeguard) => vec![safeguard],
             Self::NoRoutesDuringSnapshot => {
                 vec![Safeguard::LeaseForFollowers, Safeguard::KeepLog, Safeguard::GiveUpWhenStalled]

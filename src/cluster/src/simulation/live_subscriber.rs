@@ -21,6 +21,10 @@ pub(super) async fn run(world: Arc<World>, mut random: Random) {
             for _ in (0..random.below(15)).take_while(|_| !world.clients_must_stop()) {
                 client.receive_for(Duration::from_secs(1)).await;
             }
+            if world.clients_must_stop() {
+                // A repetition may come late.
+                client.receive_all().await;
+            }
         }
         world.history.heard_live(node.id, client.received.iter().map(|text| parse(text.as_bytes())).collect());
     }

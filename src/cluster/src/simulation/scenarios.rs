@@ -109,7 +109,7 @@ pub(super) fn node(world: &World, number: usize) -> Arc<SimulatedNode> {
 }
 
 /// Cuts all connections of a node, in both directions.
-fn isolate(world: &World, node: NodeId) {
+pub(super) fn isolate(world: &World, node: NodeId) {
     for other in world.ids().into_iter().filter(|other| *other != node) {
         world.network.cut(node, other);
         world.network.cut(other, node);
@@ -133,7 +133,7 @@ fn is_proposal(request: &Request, shard: u16) -> bool {
 }
 
 /// Whether a request replicates entries of `group`; heartbeats are on another connection.
-fn is_replication(request: &Request, class: ConnectionClass, group: ShardId) -> bool {
+pub(super) fn is_replication(request: &Request, class: ConnectionClass, group: ShardId) -> bool {
     let append = ClusterRequest::Raft(RaftRpc::Append).number();
     class == ConnectionClass::Bulk && request.kind == append && request.group == group.0
 }

@@ -114,6 +114,7 @@ struct NodeSlotState {
     clock: Clock,
     /// The speed of the clock, in thousandths.
     rate: u64,
+    checkpoint_overlay_bytes: usize,
     /// The data folder for the cluster identity; everything else is on the simulated disk.
     folder: TempDir,
     id: NodeId,
@@ -149,6 +150,7 @@ impl World {
                 disk,
                 clock: Clock::manual(Wall(1_700_000_000_000 + ahead)),
                 rate,
+                checkpoint_overlay_bytes: profile.checkpoint_overlay_bytes,
                 folder: tempfile::tempdir().unwrap(),
                 id: NodeId(0),
                 running: None,
@@ -218,7 +220,7 @@ impl World {
             shards: self.profile.shards,
             segment_bytes: (self.profile.journal_budget / 8).max(64 << 10),
             journal_budget: self.profile.journal_budget,
-            checkpoint_overlay_bytes: self.profile.checkpoint_overlay_bytes,
+            checkpoint_overlay_bytes: slot.checkpoint_overlay_bytes,
             // This interval is measured by the real clock, so checkpoints are started explicitly.
             checkpoint_interval: Duration::from_secs(3_600),
             free_space_floor: 0,
@@ -356,6 +358,11 @@ impl World {
     /// Sets how long a sync takes, in milliseconds, until the process ends.
     pub(super) fn set_disk_latency(&self, number: usize, millis: u64) {
         self.slots.lock()[number].disk.set_latency(millis);
+    }
+
+    /// Sets the memory for changes from which on a node writes a checkpoint, for its next start.
+    pub(super) fn set_checkpoint_overlay_bytes(&self, number: usize, bytes: usize) {
+        self.slots.lock()[number].checkpoint_overlay_bytes = bytes;
     }
 
     /// Lets the checkpoints of a node wait, or go on.
