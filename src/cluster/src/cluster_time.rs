@@ -18,6 +18,7 @@ use crate::safeguard::Safeguard;
 use nightjar_base::{NodeId, Tick, Wall, millis};
 use nightjar_control::Node;
 use nightjar_platform::task;
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -85,6 +86,13 @@ impl Clocks<'_> {
         (agree * 2 > self.nodes).then_some(middle)
     }
 
+    /// The time up to which things may expire if `chosen` counts. The later of two clocks may have made the record itself.
+    fn earliest(&self, chosen: Wall) -> Wall {
+        let is_told = self.peers.iter().any(|peer| peer.shared.is_some());
+        let earlier = earlier_middle(self.machines()).filter(|earlier| !is_told && !are_close(*earlier, chosen));
+        earlier.map_or(chosen, |earlier| earlier.min(chosen))
+    }
+
     /// The time of the cluster. `None` if only other nodes could tell it, and `others_know` that they do not.
     fn choose(&self, may_decide: bool) -> Option<Wall> {
         let shared = self.peers.iter().filter_map(|peer| Some(peer.shared?.now)).chain(self.shared);
@@ -126,8 +134,8 @@ pub(crate) struct ClusterTime {
     is_known: AtomicBool,
     /// Whether this process has served by the cluster's time, so that it can tell it to others.
     has_served: AtomicBool,
-    /// Whether it began to serve by nothing but the clock of this machine, and most clocks have not agreed since.
-    is_unconfirmed: AtomicBool,
+    /// The time of its start, if it began to serve by a clock that may be ahead, and most clocks have not agreed since.
+    unconfirmed: Mutex<Option<Wall>>,
     /// Whether the clock of this machine differs from the cluster's time.
     differs: AtomicBool,
     /// The latest time at which a node has started, ended or changed its stage.
@@ -186,11 +194,17 @@ impl Member {
                 // The control state is empty until the log is applied, and the only voter has its lease at once.
                 let noted = self.identity.lock().as_ref().map_or(0, |identity| identity.nodes.len());
                 let is_alone = peers.is_empty() && nodes.max(noted) > 1 && Safeguard::DistrustLoneClock.is_on();
-                self.time.is_unconfirmed.store(is_alone, Ordering::Relaxed);
+                let earliest = if is_alone { Wall(0) } else { clocks.earliest(start_time) };
+                *self.time.unconfirmed.lock() = (earliest < start_time).then_some(start_time);
                 let untrusted = peers.iter().filter_map(|peer| peer.shared).map(|time| time.untrusted_ms).max();
-                broker.adopt_time(if is_alone { start_time.0 } else { untrusted.unwrap_or(0) });
-            } else if clocks.agreed().is_some() && self.time.is_unconfirmed.swap(false, Ordering::Relaxed) {
-                broker.adopt_time(0);
+                broker.adopt_time(untrusted.unwrap_or(start_time.0 - earliest.0));
+            } else if let Some(before) = clocks.agreed().and_then(|_| self.time.unconfirmed.lock().take()) {
+                // Deadlines that were set by a clock that was behind get the usual hour.
+                broker.adopt_time(if are_close(start_time, before) {
+                    0
+                } else {
+                    start_time.0.saturating_sub(before.0)
+                });
             }
         }
         self.time.is_known.store(true, Ordering::Relaxed);

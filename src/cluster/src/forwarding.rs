@@ -6,13 +6,14 @@
 //! For the same reason a client keeps its session here until its messages have arrived. If the link is cut, one of the two
 //! nodes loses its lease. It is fenced if it has clients. Otherwise nobody is left there to get the messages, and they are dropped.
 
+use crate::failure_detector::REPORTED_SINCE_PROTOCOL;
 use crate::member::{Member, RETRY_INTERVAL, RunningCluster};
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{ConnectionClass, RemoteError};
 use crate::safeguard::Safeguard;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use nightjar_base::{IncarnationId, NodeId};
+use nightjar_base::{IncarnationId, NodeId, millis};
 use nightjar_broker::{BoxFuture, ClusterHandle as _};
 use nightjar_platform::task;
 use nightjar_proposals::{ForwardDedup, ForwardQueue};
@@ -27,8 +28,8 @@ const RESEND_AFTER_MS: u64 = 1_000;
 const BYTES_PER_MS: u64 = 16;
 /// The number of these times for which an answer counts. A link that is slow must not be taken for one that loses all.
 const ANSWER_WITHIN_RESENDS: u32 = 60;
-/// The time in which a node that another one misses has lost its lease and sent its clients away, in milliseconds.
-const SENT_AWAY_AFTER_MS: u64 = 5_000;
+/// The time in which a node that another one suspects has lost its lease and sent its clients away, in milliseconds.
+const SENT_AWAY_AFTER_MS: u64 = 3_800;
 
 /// The forward queue for one process of another node.
 pub(super) struct ForwardPeer {
@@ -80,17 +81,12 @@ impl Member {
             // The clients of this process may be connected elsewhere. If it was fenced, the messages are not for it.
             return Err(RemoteError::new(error_code::STARTING, "this process was paused: ask again"));
         }
-        let sender = ForwardDedup::sender(&payload);
-        let is_over = sender.is_none_or(|sender| self.control.lock().node_of(sender).is_none());
-        if is_over && ForwardDedup::is_end(&payload) {
-            return Ok(Bytes::new());
-        }
-        if is_over && Safeguard::FenceForwarded.is_on() {
-            // Its clients have published again elsewhere, and newer messages after that.
-            return Err(RemoteError::new(
-                error_code::OTHER_INCARNATION,
-                "from a process that is over, or not known yet",
-            ));
+        let unknown = ForwardDedup::sender(&payload).filter(|sender| self.control.lock().node_of(*sender).is_none());
+        if let Some(sender) = unknown.filter(|_| Safeguard::FenceForwarded.is_on()) {
+            // A refusal would have an older program repeat the batch for ever, ahead of those of its next incarnation.
+            let is_over = ForwardDedup::is_end(&payload) || self.former_node_name(sender).is_some();
+            let not_known = || RemoteError::new(error_code::OTHER_INCARNATION, "from a process that is not known yet");
+            return is_over.then(Bytes::new).ok_or_else(not_known);
         }
         let accepted = self.forward_dedup.lock().accept(self.incarnation(), payload);
         let messages =
@@ -179,13 +175,20 @@ async fn send_until_answered(member: &Member, running: &RunningCluster, node: No
 async fn wait_until_set_aside(member: &Member, running: &RunningCluster, node: NodeId) {
     let left = || {
         let now = member.clock.tick();
-        let patience_ms = SENT_AWAY_AFTER_MS + running.replicator_state.large_entries.allowance_ms(now);
+        let patience_ms = millis(member.failure_detector.timeout())
+            + SENT_AWAY_AFTER_MS
+            + running.replicator_state.large_entries.allowance_ms(now);
         Duration::from_millis(patience_ms.saturating_sub(member.failure_detector.missed_ms(node, now)))
     };
     loop {
         // A timer that is due before all others costs a system call, which each batch would pay.
         task::sleep(left().max(RETRY_INTERVAL)).await;
-        if left().is_zero() && member.may_acknowledge() && !member.is_resuming() {
+        // An older program keeps its clients all the same.
+        if left().is_zero()
+            && member.protocol() >= REPORTED_SINCE_PROTOCOL
+            && member.may_acknowledge()
+            && !member.is_resuming()
+        {
             return;
         }
     }

@@ -1,6 +1,7 @@
 //! Tells the other nodes which filters the transient subscribers of this one have.
 
 use crate::member::{Member, RETRY_INTERVAL};
+use crate::safeguard::Safeguard;
 use nightjar_broker::ClusterHandle as _;
 use nightjar_platform::task;
 use std::sync::Arc;
@@ -25,8 +26,14 @@ impl Member {
                 task::sleep(RETRY_INTERVAL).await;
                 continue;
             }
-            let was_taken = self.commit_control_op(&op).await && self.control.lock().node_of(incarnation).is_some();
-            if was_taken && self.incarnation() == incarnation {
+            let is_current = || self.incarnation() == incarnation && self.control.lock().node_of(incarnation).is_some();
+            let mut is_committed = self.commit_control_op(&op).await;
+            // It may still be committed, and the next one would not undo it.
+            while !is_committed && is_current() && Safeguard::RepeatRoutes.is_on() {
+                task::sleep(RETRY_INTERVAL).await;
+                is_committed = self.commit_control_op(&op).await;
+            }
+            if is_committed && is_current() {
                 self.local_routes.lock().committed(&op);
                 if let Some(version) = version {
                     self.published_version.send_replace(version);

@@ -13,6 +13,8 @@ pub(crate) enum Safeguard {
     AnnounceFences,
     /// A client keeps its session until its live messages have reached the other nodes.
     WaitForForwarded,
+    /// A change of routes that has timed out is proposed again before the next one.
+    RepeatRoutes,
     /// The log behind a snapshot stays until the follower has caught up.
     KeepLog,
     /// A leader takes the second step of a change of voters that another one began.

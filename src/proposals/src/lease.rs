@@ -22,7 +22,7 @@ use crate::commit_history::CommitHistory;
 use crate::renewal::{Denial, Renewal};
 use crate::separation::Separation;
 use nightjar_base::{IncarnationId, NodeId, Tick};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// The duration of a lease, in milliseconds.
 pub const LEASE_MS: u64 = 300;
@@ -132,8 +132,8 @@ pub struct LeaseGrantor {
     commit_history: CommitHistory,
     /// The number of clients of each node that has asked for a lease.
     clients: BTreeMap<NodeId, u32>,
-    /// The nodes that have clients and were refused their last request.
-    stranded: BTreeSet<NodeId>,
+    /// The processes that have clients and were refused their last request.
+    stranded: BTreeMap<NodeId, IncarnationId>,
 }
 
 impl LeaseGrantor {
@@ -147,7 +147,7 @@ impl LeaseGrantor {
             revoked: BTreeMap::new(),
             commit_history: CommitHistory::default(),
             clients: BTreeMap::new(),
-            stranded: BTreeSet::new(),
+            stranded: BTreeMap::new(),
         }
     }
 
@@ -173,18 +173,18 @@ impl LeaseGrantor {
             self.grant(node, renewal.incarnation, proved).then_some(()).ok_or(Denial::Fenced)
         };
         if renewed.is_err() && renewal.clients > 0 {
-            self.stranded.insert(node);
+            self.stranded.insert(node, renewal.incarnation);
         } else {
             self.stranded.remove(&node);
         }
         renewed
     }
 
-    /// Whether `node` was refused a lease and has clients all the same. If that lasts, its process is better declared dead: then
+    /// Whether this incarnation was refused a lease and has clients all the same. If that lasts, its process is better declared dead: then
     /// nobody keeps messages for it, and its clients find their sessions elsewhere at once.
     #[must_use]
-    pub fn is_stranded(&self, node: NodeId) -> bool {
-        self.stranded.contains(&node)
+    pub fn is_stranded(&self, node: NodeId, incarnation: IncarnationId) -> bool {
+        self.stranded.get(&node) == Some(&incarnation)
     }
 
     /// Grants a lease to `incarnation` of `node`, unless it was revoked. The leadership was last proved at `proved`, which
@@ -362,7 +362,9 @@ mod tests {
         }
         assert_eq!(renew(NODE, 5, &apart, 2_500), (Err(Denial::SetAside), false));
         assert_eq!(renew(OTHER, 5, &apart, 2_500), (Ok(()), false));
-        assert!(lease_grantor.is_stranded(NODE) && !lease_grantor.is_stranded(OTHER));
+        let is_stranded = |node, incarnation| lease_grantor.is_stranded(node, IncarnationId(incarnation));
+        assert!(is_stranded(NODE, 1) && !is_stranded(OTHER, 1));
+        assert!(!is_stranded(NODE, 2), "the next process asks for none while it catches up");
     }
 
     /// For all delays: no grantor says that a lease has ended while its holder considers it valid.

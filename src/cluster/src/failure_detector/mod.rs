@@ -24,7 +24,7 @@ use crate::cluster_time::PeerClock;
 use crate::failure_detector::candidate_order::{ElectionSchedule, candidates};
 use crate::failure_detector::peer_health::{HANGS_MS, PeerHealth};
 use crate::failure_detector::report_codec::{decode, encode, pad};
-use crate::failure_detector::slow_leader::{LedLog, SlowLeader};
+use crate::failure_detector::slow_leader::{LedLog, SlowLeader, Slowness};
 use crate::member::{Member, RunningCluster};
 use crate::raft::{Group, Leadership};
 use crate::replication::stall;
@@ -44,6 +44,8 @@ use tokio::sync::Notify;
 
 /// The number of missed heartbeats after which a node is suspected.
 const MISSED_HEARTBEATS: u32 = 3;
+/// The longest pause between two looks at what is known, however rare heartbeats are: what lasts for seconds is told by them.
+const CHECK_INTERVAL: Duration = Duration::from_millis(400);
 /// The time for which a shard may lack a leader before this node counts as unable to acknowledge, in milliseconds. An election
 /// takes less.
 const UNLED_PATIENCE_MS: u64 = 1_500;
@@ -127,6 +129,11 @@ impl FailureDetector {
         self.peer_health.lock().silence(node, now)
     }
 
+    /// The silence after which a node is suspected.
+    pub(crate) fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
     /// See [`PeerHealth::missed_ms`].
     pub(crate) fn missed_ms(&self, node: NodeId, now: Tick) -> u64 {
         self.peer_health.lock().missed_ms(node, now)
@@ -137,9 +144,9 @@ impl FailureDetector {
         self.peer_health.lock().lacks_lease(node)
     }
 
-    /// Whether `node` has been a [slow leader](slow_leader) of late, by its last report.
-    pub(crate) fn is_slow_leader(&self, node: NodeId) -> bool {
-        self.peer_health.lock().is_slow_leader(node)
+    /// How `node` has been a [slow leader](slow_leader) of late, by its last report.
+    pub(crate) fn slowness(&self, node: NodeId) -> Option<Slowness> {
+        self.peer_health.lock().slowness(node)
     }
 
     /// What keeps `node` from serving clients, by its last report; `None` if it does not respond.
@@ -179,17 +186,18 @@ pub(crate) async fn run(member: Arc<Member>) {
     member.failure_detector.check_now();
     let mut suspected = BTreeSet::new();
     loop {
-        tokio::select! {
-            _ = heartbeat.tick() => {}
-            () = member.failure_detector.check.notified() => {}
-        }
+        let sends = tokio::select! {
+            _ = heartbeat.tick() => true,
+            () = member.failure_detector.check.notified() => true,
+            () = task::sleep(CHECK_INTERVAL), if member.settings.timing.heartbeat > CHECK_INTERVAL => false,
+        };
         let (nodes, marked_down) = watched_nodes(&member);
         let others: Vec<NodeId> = {
             let mut peer_health = member.failure_detector.peer_health.lock();
             peer_health.set_nodes(&nodes, &marked_down);
             peer_health.nodes().collect()
         };
-        for node in others {
+        for node in others.into_iter().filter(|_| sends) {
             drop(task::spawn(send_heartbeat(Arc::clone(&member), node)));
         }
         member.synchronize_clock();
@@ -232,16 +240,16 @@ fn check_own_commits(member: &Member) {
         })
         .collect();
     let mut slow_leader = detector.slow_leader.lock();
-    let was_slow = slow_leader.is_slow(now);
+    let before = slow_leader.slowness(now);
     slow_leader.observe(&logs, patience_ms, now);
-    if slow_leader.is_slow(now) && !was_slow {
+    if slow_leader.slowness(now) > before {
         tracing::warn!("entries take seconds between this node and the others: it leaves it to them to lead");
         detector.check_now();
     }
 }
 
-fn is_own_leadership_slow(member: &Member) -> bool {
-    member.failure_detector.slow_leader.lock().is_slow(member.clock.tick())
+fn own_slowness(member: &Member) -> Option<Slowness> {
+    member.failure_detector.slow_leader.lock().slowness(member.clock.tick())
 }
 
 /// The nodes of the cluster, and those of them that are marked as down.
@@ -319,7 +327,7 @@ fn health_report(member: &Member) -> HealthReport {
         is_emptied: member.broker().is_some_and(|broker| broker.is_emptied()),
         time: member.shared_time().filter(|_| is_understood),
         lacks_lease: is_understood && !member.may_acknowledge(),
-        is_slow_leader: is_understood && is_own_leadership_slow(member),
+        slowness: own_slowness(member).filter(|_| is_understood),
         sync_ms: if is_understood { own_sync_ms(member) } else { 0 },
         large_entry_ms: running.map_or(0, |running| running.replicator_state.large_entries.own_ms(member.clock.tick())),
         late_shards,
@@ -370,9 +378,9 @@ fn may_campaign(member: &Member, running: &RunningCluster, group: &Group) -> Opt
         let control = member.control.lock();
         (control.placement().of(id).to_vec(), control.node(own).is_some_and(Node::is_serving))
     };
-    let is_slow = is_own_leadership_slow(member);
+    let slowness = own_slowness(member);
     // Another node would lose the election by its log, or give the group back at once.
-    let is_fit = is_serving && !is_slow && running.barriers.may_acknowledge();
+    let is_fit = is_serving && running.barriers.may_acknowledge();
     let (peer_health, mut elections) =
         (member.failure_detector.peer_health.lock(), member.failure_detector.elections.lock());
     let (leadership, members) = (group.leadership(), group.members());
@@ -385,7 +393,7 @@ fn may_campaign(member: &Member, running: &RunningCluster, group: &Group) -> Opt
         Some(leader) if leader == own || peer_health.disclaims_leadership(leader, id, now) => Some(timeout),
         // A node that has stood still misses all others for a moment.
         Some(leader) if peer_health.lacks_majority(leader, &voters, now) => Some(timeout),
-        Some(leader) if is_fit && peer_health.is_slow_leader(leader) => {
+        Some(leader) if is_fit && slowness < peer_health.slowness(leader) => {
             (peer_health.has_majority(&members, Some(leader), now) && !peer_health.reaches_more(leader, now))
                 .then_some(0)
         }
@@ -399,7 +407,7 @@ fn may_campaign(member: &Member, running: &RunningCluster, group: &Group) -> Opt
     };
     let mut next =
         candidates(&preferred, &voters, leadership.leader.filter(|leader| *leader != own), &peer_health.suspected(now));
-    next.sort_by_key(|node| if *node == own { is_slow } else { peer_health.is_slow_leader(*node) });
+    next.sort_by_key(|node| if *node == own { slowness } else { peer_health.slowness(*node) });
     let time_ms = millis(running.groups.election_time());
     elections.is_due(id, leadership, (grace_ms, time_ms), &next, own, now).then_some(leadership)
 }

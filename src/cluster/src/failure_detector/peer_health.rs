@@ -1,6 +1,7 @@
 //! The state of the other nodes as this one sees it. Pure: callers pass the time.
 
 use crate::cluster_time::{PeerClock, SharedTime};
+use crate::failure_detector::slow_leader::Slowness;
 use crate::raft::Members;
 use crate::safeguard::Safeguard;
 use nightjar_base::{NodeId, ShardId, Tick, Wall};
@@ -27,8 +28,8 @@ pub(crate) struct HealthReport {
     pub(crate) time: Option<SharedTime>,
     /// Whether it may not acknowledge for now.
     pub(crate) lacks_lease: bool,
-    /// Whether its entries took seconds to be committed while it led, of late.
-    pub(crate) is_slow_leader: bool,
+    /// How it has been a slow leader of late.
+    pub(crate) slowness: Option<Slowness>,
     /// The time that its disk took for the last sync, in milliseconds.
     pub(crate) sync_ms: u32,
     /// The time that others are given for a large entry that it proposes, in milliseconds.
@@ -237,9 +238,9 @@ impl PeerHealth {
         self.peers.get(&node).is_some_and(|peer| peer.report.lacks_lease)
     }
 
-    /// Whether `node` has been a slow leader of late, by its last report.
-    pub(crate) fn is_slow_leader(&self, node: NodeId) -> bool {
-        self.peers.get(&node).is_some_and(|peer| peer.report.is_slow_leader)
+    /// How `node` has been a slow leader of late, by its last report.
+    pub(crate) fn slowness(&self, node: NodeId) -> Option<Slowness> {
+        self.peers.get(&node)?.report.slowness
     }
 
     /// Whether the voters that respond and whose disks work are a majority, leaving out `without`. This node counts as one of them.

@@ -2,6 +2,7 @@
 
 use crate::cluster_time::SharedTime;
 use crate::failure_detector::peer_health::HealthReport;
+use crate::failure_detector::slow_leader::Slowness;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_broker::Shortage;
@@ -24,12 +25,14 @@ const SHORTAGE: u16 = u16::MAX - 6;
 const LARGE_ENTRY: u16 = u16::MAX - 7;
 /// Stands behind all of them. The rest means nothing.
 const PADDING: u16 = u16::MAX - 8;
-/// Stands among them if the node has been a slow leader of late.
+/// Stands among them if the node has committed late as a leader, of late.
 const SLOW_LEADER: u16 = u16::MAX - 9;
 /// Stands among them if its checkpoints have held publishers back of late.
 const CHECKPOINTS_LAG: u16 = u16::MAX - 10;
 /// Stands among them before each shard for which its clients wait long.
 const LATE_SHARD: u16 = u16::MAX - 11;
+/// Stands among them if others have only waited for it as a leader, of late.
+const AWAITED_LEADER: u16 = u16::MAX - 12;
 
 const SHORTAGES: [Shortage; 4] =
     [Shortage::RetainedTopics, Shortage::Subscriptions, Shortage::Messages, Shortage::Connections];
@@ -61,8 +64,10 @@ pub(super) fn encode(report: &HealthReport) -> Bytes {
     if report.lacks_lease {
         out.put_u16_le(LACKS_LEASE);
     }
-    if report.is_slow_leader {
-        out.put_u16_le(SLOW_LEADER);
+    match report.slowness {
+        Some(Slowness::Commits) => out.put_u16_le(SLOW_LEADER),
+        Some(Slowness::Awaited) => out.put_u16_le(AWAITED_LEADER),
+        None => {}
     }
     if report.sync_ms > 0 {
         out.put_u16_le(SYNC);
@@ -105,7 +110,8 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<HealthReport> {
                 report.time = Some(SharedTime { now, untrusted_ms: bytes.try_get_u64_le().ok()? });
             }
             LACKS_LEASE => report.lacks_lease = true,
-            SLOW_LEADER => report.is_slow_leader = true,
+            SLOW_LEADER => report.slowness = Some(Slowness::Commits),
+            AWAITED_LEADER => report.slowness = Some(Slowness::Awaited),
             SYNC => report.sync_ms = bytes.try_get_u32_le().ok()?,
             LACKS_QUORUM => report.condition.lacks_quorum = true,
             IS_LATE => report.condition.is_late = true,
@@ -135,9 +141,10 @@ mod tests {
         };
         let time = Some(SharedTime { now: Wall(4), untrusted_ms: 5 });
         let with_time = HealthReport { time, ..some.clone() };
-        let slow = HealthReport { sync_ms: 1_500, lacks_lease: true, is_slow_leader: true, ..with_time.clone() };
+        let slow =
+            HealthReport { sync_ms: 1_500, lacks_lease: true, slowness: Some(Slowness::Commits), ..with_time.clone() };
         let emptied = HealthReport { is_emptied: true, ..some.clone() };
-        let large = HealthReport { large_entry_ms: 700, ..slow.clone() };
+        let large = HealthReport { large_entry_ms: 700, slowness: Some(Slowness::Awaited), ..slow.clone() };
         let troubled = SHORTAGES.map(|shortage| HealthReport {
             condition: Condition { lacks_quorum: true, is_late: true, checkpoints_lag: true, shortage },
             late_shards: [ShardId(1), ShardId(2)].into(),

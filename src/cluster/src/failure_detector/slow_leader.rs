@@ -2,7 +2,7 @@
 //! the proposals of others hardly reach it. All nodes would wait for it. It says so in its reports, and the other voters elect one of themselves.
 //!
 //! It keeps that mark for long. So it does not get its groups back at once, and where all links are slow, each voter is tried
-//! once and the last one stays.
+//! and the last one stays. Only one that is less slow takes over.
 //!
 //! Pure: callers pass the time.
 
@@ -14,6 +14,15 @@ use std::collections::BTreeMap;
 const REMEMBERED_MS: u64 = 600_000;
 /// The number of nodes that wait for a leader, from which on it is the cause. One alone may have a slow uplink.
 const MIN_LATE_NODES: usize = 2;
+
+/// How a leader is slow; the worse comes last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Slowness {
+    /// Other nodes wait for it. Their own links may be the cause, which shows when they lead.
+    Awaited,
+    /// Its entries are committed late.
+    Commits,
+}
 
 /// The log of a group that this node leads.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +48,7 @@ pub(super) struct SlowLeader {
     awaited: BTreeMap<ShardId, AwaitedEntry>,
     /// Since when other nodes are late in each group.
     late_since: BTreeMap<ShardId, Tick>,
-    found_at: Option<Tick>,
+    found_at: BTreeMap<Slowness, Tick>,
 }
 
 impl SlowLeader {
@@ -56,16 +65,17 @@ impl SlowLeader {
             (log.group, AwaitedEntry { patience_ms: entry.patience_ms.max(patience_ms), ..entry })
         };
         self.awaited = logs.iter().filter(|log| log.applied < log.last).map(awaited).collect();
-        if self.awaited.values().any(|entry| now.since(entry.since) >= entry.patience_ms)
-            || self.late_since.values().any(|since| now.since(*since) >= patience_ms / 2)
-        {
-            self.found_at = Some(now);
+        if self.awaited.values().any(|entry| now.since(entry.since) >= entry.patience_ms) {
+            self.found_at.insert(Slowness::Commits, now);
+        }
+        if self.late_since.values().any(|since| now.since(*since) >= patience_ms / 2) {
+            self.found_at.insert(Slowness::Awaited, now);
         }
     }
 
-    /// Whether this node has been a slow leader of late.
-    pub(super) fn is_slow(&self, now: Tick) -> bool {
-        self.found_at.is_some_and(|at| now.since(at) < REMEMBERED_MS)
+    /// How this node has been a slow leader of late, at worst.
+    pub(super) fn slowness(&self, now: Tick) -> Option<Slowness> {
+        self.found_at.iter().filter(|(_, at)| now.since(**at) < REMEMBERED_MS).map(|(slowness, _)| *slowness).max()
     }
 }
 
@@ -75,7 +85,7 @@ mod tests {
 
     fn is_slow(leader: &mut SlowLeader, (applied, last): (u64, u64), added_ms: u64, now: u64) -> bool {
         leader.observe(&[LedLog { group: ShardId(0), last, applied, late_nodes: 0 }], 2_000 + added_ms, Tick(now));
-        leader.is_slow(Tick(now))
+        leader.slowness(Tick(now)) == Some(Slowness::Commits)
     }
 
     #[test]
@@ -107,7 +117,7 @@ mod tests {
         let seen = [(1, 0), (1, 5_000), (2, 5_400), (1, 6_000), (2, 6_400), (2, 7_399), (2, 7_400)];
         let is_slow = seen.map(|(late_nodes, now)| {
             leader.observe(&[LedLog { group: ShardId(0), last: 1, applied: 1, late_nodes }], 2_000, Tick(now));
-            leader.is_slow(Tick(now))
+            leader.slowness(Tick(now)) == Some(Slowness::Awaited)
         });
         assert_eq!(is_slow, [false, false, false, false, false, false, true]);
     }

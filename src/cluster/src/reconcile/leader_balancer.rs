@@ -52,7 +52,7 @@ fn successor(member: &Member, group: &Group) -> Option<NodeId> {
         control.node(*node).is_some_and(Node::is_serving) && !member.failure_detector.lacks_lease(*node)
     };
     let able = all.filter(|node| !members.is_joint && is_fit(node) && serves(node));
-    able.min_by_key(|node| member.failure_detector.is_slow_leader(*node))
+    able.min_by_key(|node| member.failure_detector.slowness(*node))
 }
 
 /// Transfers groups to their preferred leaders, one at a time and not soon after an election. If another voter reaches
@@ -130,7 +130,9 @@ fn hand_over_without_lease(member: &Member, running: &RunningCluster) -> bool {
 /// A follower that the leader cannot reach gets no entries. Transfers every group that this node leads to a voter that
 /// reaches more nodes, if there is one. Returns whether there was.
 fn transfer_to_better_connected(member: &Member, running: &RunningCluster, now: Tick) -> bool {
-    let is_better = |next: &NodeId| member.failure_detector.reaches_more(*next, now);
+    // One without a lease lags, and would lose the election or give the group back.
+    let is_better =
+        |next: &NodeId| member.failure_detector.reaches_more(*next, now) && !member.failure_detector.lacks_lease(*next);
     let led = running.groups.all().filter(|group| group.leads());
     let successors = led.filter_map(|group| {
         let voters = group.members().voters;
@@ -153,6 +155,6 @@ fn preferred_leader(member: &Member, group: &Group) -> Option<NodeId> {
     let is_behind =
         group.lagging_followers().iter().any(|(node, index)| *node == first && index + MAX_LAG_ENTRIES < last);
     let is_worse = member.failure_detector.reaches_less(first, member.clock.tick())
-        || member.failure_detector.is_slow_leader(first);
+        || member.failure_detector.slowness(first).is_some();
     (!is_behind && !is_worse).then_some(first)
 }

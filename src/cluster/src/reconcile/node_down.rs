@@ -43,7 +43,7 @@ pub(super) async fn mark_silent_nodes(member: &Member, running: &RunningCluster)
         let (control, now) = (member.control.lock(), member.clock.tick());
         let is_silent = |node: &&Node| {
             let is_reached = member.failure_detector.is_reached(node.id(), now);
-            let is_stranded = running.barriers.is_stranded(node.id());
+            let is_stranded = running.barriers.is_stranded(node);
             node.id() != member.node && (!is_reached || is_stranded || running.barriers.is_revoked(node))
         };
         control.members().filter(is_silent).cloned().collect()

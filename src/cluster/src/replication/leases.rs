@@ -393,10 +393,13 @@ impl Barriers {
         })
     }
 
-    /// As the leader of the control group: whether `node` is refused a lease, and has clients all the same.
+    /// As the leader of the control group: whether the process of `node` is refused a lease, and has clients all the same.
     #[must_use]
-    pub fn is_stranded(&self, node: NodeId) -> bool {
-        self.lease_grantor.lock().as_ref().is_some_and(|(_, lease_grantor)| lease_grantor.is_stranded(node))
+    pub fn is_stranded(&self, node: &Node) -> bool {
+        let lease_grantor = self.lease_grantor.lock();
+        let strands =
+            |incarnation| lease_grantor.as_ref().is_some_and(|(_, of)| of.is_stranded(node.id(), incarnation));
+        node.incarnation().is_some_and(strands)
     }
 
     /// As the leader of the control group: whether the process of `node` gets no more leases, though it is not marked as down.

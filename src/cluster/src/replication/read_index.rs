@@ -20,6 +20,7 @@ use nightjar_base::{NodeId, ShardId};
 use nightjar_platform::task;
 use nightjar_store::EntryId;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// The version of the protocol since which members answer for their leaders.
 pub(super) const MEMBERS_ASKED_SINCE_PROTOCOL: u16 = 3;
@@ -54,8 +55,10 @@ impl Barriers {
 
     /// The read indexes of the groups of which the answers of their members prove one.
     async fn ask_members(&self, groups: &BTreeSet<ShardId>) -> LogIndexes {
-        let voters = groups.iter().filter_map(|id| self.groups.get(*id)).flat_map(|group| group.members().voters);
-        let others: BTreeSet<NodeId> = voters.map(NodeId).filter(|voter| *voter != self.node).collect();
+        // A leader whose vote has moved goes on leading.
+        let needed = |group: &Arc<Group>| group.members().voters.into_iter().map(NodeId).chain(group.leader());
+        let nodes = groups.iter().filter_map(|id| self.groups.get(*id)).flat_map(needed);
+        let others: BTreeSet<NodeId> = nodes.filter(|node| *node != self.node).collect();
         let mut question = BytesMut::with_capacity(2 * groups.len());
         groups.iter().for_each(|group| question.put_u16_le(group.0));
         let question = question.freeze();
@@ -159,6 +162,7 @@ mod tests {
         assert_eq!(index(&[(1, leader(4, 70)), (2, follower(5)), (3, follower(4))]), Some(70), "a candidate has lost");
         assert_eq!(index(&[(1, leader(4, 70)), (2, leader(6, 90)), (3, follower(6))]), Some(90));
         assert_eq!(index(&[(1, leader(4, 70)), (4, follower(4)), (5, follower(4))]), None, "these do not vote");
+        assert_eq!(index(&[(4, leader(4, 70)), (1, follower(4)), (2, follower(4))]), Some(70), "a leader need not");
         assert_eq!(index(&[(1, follower(4)), (2, follower(4)), (3, follower(4))]), None);
     }
 

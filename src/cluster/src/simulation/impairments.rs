@@ -12,6 +12,7 @@ use super::scripted_client::{Client, with_session, with_session_for_hours, witho
 use super::service::is_served;
 use super::world::{DAY_MS, FaultProfile, World};
 use crate::operator::commands::ClusterCommand;
+use crate::raft::RaftTiming;
 use crate::requests::ClusterRequest;
 use crate::rpc::{ConnectionClass, LinkConditions, Request};
 use crate::safeguard::{SWITCHED_OFF, Safeguard};
@@ -330,6 +331,21 @@ fn a_leader_that_is_slow_to_receive_is_replaced() {
     });
 }
 
+/// Both followers have very slow uplinks, so they take their leader for slow. Each tries to lead, and the shard goes back.
+#[test]
+fn a_leader_that_was_blamed_for_the_links_of_others_comes_back() {
+    assert!(run(FaultProfile { shards: 1, ..roomy() }, InjectedFault::None, &async |world: &Arc<World>| {
+        let (leader, followers, _) = roles(world).await;
+        followers.iter().for_each(|number| world.slow_down_uplink(world.ids()[*number], 20_000));
+        for _ in 0..3 {
+            followers.iter().for_each(|number| submit_retained(&node(world, *number), 150_000));
+            task::sleep(2 * TIMEOUT).await;
+        }
+        let group = Arc::clone(node(world, leader).groups().unwrap().get(ShardId(0)).unwrap());
+        group.leads() && group.leadership().term > 2
+    }));
+}
+
 /// Loses the full packets of node `of`. As with TCP, all behind such a packet waits until the connection is made anew.
 fn lose_full_packets(world: &Arc<World>, of: NodeId) {
     const MTU: usize = 1_400;
@@ -523,6 +539,55 @@ fn a_publisher_waits_for_its_live_messages_while_the_link_is_not_cut() {
     });
 }
 
+/// 1. The last subscriber of a filter leaves, while the control group commits nothing for twelve seconds.
+/// 2. Another one subscribes meanwhile. The removal of the route is committed late, and it gets messages all the same.
+#[test]
+fn a_route_that_is_removed_late_is_published_again() {
+    check(InjectedFault::Without(Safeguard::RepeatRoutes), async |world| {
+        SWITCHED_OFF.with_borrow_mut(|off| off.push(Safeguard::ReplaceSlowLeader));
+        let first = live_subscriber(&node(world, 1)).await;
+        let mut second = Client::connect(&node(world, 1), "second", without_session).await.unwrap();
+        let control = ShardId(world.profile.shards);
+        world.lost_requests.set(move |_, _, class, request| is_replication(request, class, control));
+        drop(first);
+        task::sleep(5 * SECOND).await;
+        second.send_subscribe("topic");
+        task::sleep(9 * SECOND).await;
+        world.lost_requests.clear();
+        assert!(second.suback(TIMEOUT).await);
+        task::sleep(TIMEOUT).await;
+        let mut publisher = Client::connect(&node(world, 2), "publisher", without_session).await.unwrap();
+        assert!(publisher.publish("topic", "routed", QoS::AtLeastOnce).await);
+        second.receive_all().await;
+        second.received == ["routed"]
+    });
+}
+
+/// With a heartbeat every six seconds, live messages over a link with some delay arrive. Of two nodes that miss each other, one
+/// stops to serve.
+#[test]
+fn rare_heartbeats_lose_no_live_message_and_find_a_cut_link() {
+    let timing = RaftTiming { heartbeat: 6 * SECOND, election_timeout: 20 * SECOND, ..RaftTiming::default() };
+    assert!(run(FaultProfile { timing, ..profile() }, InjectedFault::None, &async |world: &Arc<World>| {
+        let (from, to) = (node(world, 1), node(world, 2));
+        let mut subscriber = live_subscriber(&to).await;
+        let mut publisher = Client::connect(&from, "publisher", without_session).await.unwrap();
+        world.set_conditions(
+            from.id,
+            to.id,
+            LinkConditions { delay: (SECOND / 5, SECOND / 5), ..LinkConditions::default() },
+        );
+        for _ in 0..200 {
+            assert!(publisher.publish("topic", "live", QoS::AtLeastOnce).await);
+            task::sleep(SECOND / 25).await;
+        }
+        subscriber.receive_all().await;
+        world.network.cut(from.id, to.id);
+        until("one is set aside", || is_ready(&from) != is_ready(&to)).await;
+        subscriber.received.len() == 200
+    }));
+}
+
 /// The link from a node that leads nothing carries 30 kB a second, so a full batch of live messages takes nine. All of them arrive.
 #[test]
 fn live_messages_get_through_a_slow_link() {
@@ -650,36 +715,58 @@ fn a_clock_that_is_behind_does_not_decide_after_a_start_of_all() {
             let expires = session(node, &id, Session::expires).flatten().unwrap();
             is_kept &= expires.0 >= before.0 + u64::from(SESSION_EXPIRY_SECONDS) * 1_000;
         }
+        assert!(!is_kept || node(world, 1).broker.untrusted_time() >= DAY_MS / 2, "the later clock may be wrong too");
         is_kept
     });
 }
 
-/// A drain has left one voter. The power fails everywhere, and the voter starts first, with tomorrow's clock.
+/// A drain has left one voter. The power fails everywhere, and the voter starts alone, with a clock that is off by so many
+/// milliseconds. Returns its number.
+async fn start_only_voter(world: &World, off_ms: i64) -> usize {
+    node(world, 0).member.command(ClusterCommand::Drain("n3".to_owned())).await.unwrap();
+    task::sleep(10 * SECOND).await;
+    let left = [0, 1].map(|group| voters(&node(world, 0), group));
+    assert!(left[0].len() == 1 && left[0] == left[1], "{left:?}");
+    let voter = world.ids().iter().position(|id| left[0].contains(&id.0)).unwrap();
+    for number in 0..world.count() {
+        world.crash(number, &mut Random(1)).await;
+    }
+    world.set_clock(voter, Wall(world.clock(voter).0.saturating_add_signed(off_ms)));
+    world.start(voter);
+    assert!(is_served(world, voter, TIMEOUT).await);
+    voter
+}
+
+/// Starts the other nodes, whose clocks are right. Whether the session of "client" is there after a while.
+async fn is_kept_when_others_start(world: &World, voter: usize) -> bool {
+    task::sleep(10 * SECOND).await;
+    (0..world.count()).filter(|number| *number != voter).for_each(|number| world.start(number));
+    task::sleep(10 * SECOND).await;
+    Client::connect_within(&node(world, voter), "client", with_session_for_hours, TIMEOUT).await.session_present
+}
+
 #[test]
-fn nothing_expires_by_the_clock_of_the_only_voter() {
+fn nothing_expires_by_tomorrows_clock_of_the_only_voter() {
     check_in(
         FaultProfile { shards: 1, ..profile() },
         InjectedFault::Without(Safeguard::DistrustLoneClock),
         async |world| {
             drop(Client::connect(&node(world, 0), "client", with_session_for_hours).await.unwrap());
-            node(world, 0).member.command(ClusterCommand::Drain("n3".to_owned())).await.unwrap();
-            task::sleep(10 * SECOND).await;
-            let left = [0, 1].map(|group| voters(&node(world, 0), group));
-            assert!(left[0].len() == 1 && left[0] == left[1], "{left:?}");
-            let voter = world.ids().iter().position(|id| left[0].contains(&id.0)).unwrap();
-            for number in 0..world.count() {
-                world.crash(number, &mut Random(1)).await;
-            }
-            world.set_clock(voter, Wall(world.clock(voter).0 + DAY_MS));
-            world.start(voter);
-            assert!(is_served(world, voter, TIMEOUT).await);
-            task::sleep(10 * SECOND).await;
-            (0..world.count()).filter(|number| *number != voter).for_each(|number| world.start(number));
-            task::sleep(10 * SECOND).await;
+            let voter = start_only_voter(world, DAY_MS.cast_signed()).await;
+            let is_kept = is_kept_when_others_start(world, voter).await;
             assert_eq!(node(world, voter).broker.untrusted_time(), 0, "most clocks agree");
-            Client::connect_within(&node(world, voter), "client", with_session_for_hours, TIMEOUT).await.session_present
+            is_kept
         },
     );
+}
+
+#[test]
+fn a_session_that_was_left_by_yesterdays_clock_stays_when_the_time_is_put_right() {
+    assert!(run(FaultProfile { shards: 1, ..profile() }, InjectedFault::None, &async |world: &Arc<World>| {
+        let voter = start_only_voter(world, -DAY_MS.cast_signed()).await;
+        drop(Client::connect(&node(world, voter), "client", with_session_for_hours).await.unwrap());
+        is_kept_when_others_start(world, voter).await
+    }));
 }
 
 /// Large entries stay in memory: a thread that reads one from the disk takes real time, while the simulated one runs on.
