@@ -4,7 +4,8 @@
 //! that. The receiver may learn of the fence late, so it is told ahead of those.
 //!
 //! For the same reason a client keeps its session here until its messages have arrived. If the link is cut, one of the two
-//! nodes loses its lease. It is fenced if it has clients. Otherwise nobody is left there to get the messages, and they are dropped.
+//! nodes loses its lease. It is fenced if it has clients. Otherwise what waits at either of them is dropped: nobody is left
+//! there to get it, or it would come behind newer messages.
 
 use crate::failure_detector::REPORTED_SINCE_PROTOCOL;
 use crate::member::{Member, RETRY_INTERVAL, RunningCluster};
@@ -171,7 +172,7 @@ async fn send_until_answered(member: &Member, running: &RunningCluster, node: No
     }
 }
 
-/// Returns when this node has missed `node` for so long that one of them serves nobody, and has its own lease.
+/// Returns when this node has missed `node` for so long that one of them serves nobody.
 async fn wait_until_set_aside(member: &Member, running: &RunningCluster, node: NodeId) {
     let left = || {
         let now = member.clock.tick();
@@ -183,12 +184,9 @@ async fn wait_until_set_aside(member: &Member, running: &RunningCluster, node: N
     loop {
         // A timer that is due before all others costs a system call, which each batch would pay.
         task::sleep(left().max(RETRY_INTERVAL)).await;
-        // An older program keeps its clients all the same.
-        if left().is_zero()
-            && member.protocol() >= REPORTED_SINCE_PROTOCOL
-            && member.may_acknowledge()
-            && !member.is_resuming()
-        {
+        // An older program keeps its clients all the same. A node that nobody answers is fenced.
+        let is_decided = || member.may_acknowledge() || member.denial().is_some();
+        if left().is_zero() && member.protocol() >= REPORTED_SINCE_PROTOCOL && is_decided() && !member.is_resuming() {
             return;
         }
     }

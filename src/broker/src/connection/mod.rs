@@ -48,8 +48,6 @@ use std::time::Duration;
 
 /// How long the last bytes to a client may take once its connection ends.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the end of a connection waits for its messages to reach other nodes. A dead node is given up after two seconds.
-const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The task of one client, from CONNACK to the end of its session's attachment.
 ///
@@ -159,8 +157,7 @@ impl Connection {
         self.send_disconnect(&end).await;
         self.note_end(&end);
         if let Some(forwarded) = self.forwarded() {
-            // After a timeout the link is so slow that the order cannot be kept: the client has to be let in again.
-            let _ = task::timeout(FORWARD_TIMEOUT, forwarded).await;
+            forwarded.await;
         }
         self.finish(&end);
         self.finished = true;

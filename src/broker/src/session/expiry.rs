@@ -12,7 +12,7 @@ use nightjar_shard::{Due, Op, Session};
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The time between two ticks.
 const PERIOD: Duration = Duration::from_millis(200);
@@ -60,10 +60,7 @@ pub(crate) async fn run(broker: Arc<Broker>) {
                     return;
                 };
                 let broker = Arc::clone(&broker);
-                task::spawn(async move {
-                    run_due(&broker, shard, due).await;
-                    drop(permit);
-                });
+                task::spawn(async move { run_due(&broker, shard, due, Some(permit)).await });
             }
         }
     }
@@ -143,10 +140,10 @@ fn expire_deduplication(broker: &Broker, ended: &mut Ended) {
     }
 }
 
-async fn run_due(broker: &Broker, shard: ShardId, due: Due) {
+async fn run_due(broker: &Broker, shard: ShardId, due: Due, mut permit: Option<OwnedSemaphorePermit>) {
     match due {
         Due::Will { session, client_id, epoch, .. } => {
-            wills::publish_delayed(broker, shard, session, &client_id, epoch).await
+            wills::publish_delayed(broker, shard, session, &client_id, epoch, &mut permit).await
         }
         Due::Expired { session, client_id, expires } => expire(broker, shard, session, &client_id, expires).await,
         Due::Messages { session } if broker.cluster.has_group_queues() => {

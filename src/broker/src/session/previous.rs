@@ -35,7 +35,7 @@ pub(crate) async fn finish(
         })
     };
     if let Some(due) = due {
-        wills::publish_due(broker, &due, ops, now).await;
+        wills::publish_due(broker, &due, ops, now, &mut None).await;
         ops.push((shard, Op::WillDone { session, epoch: due.epoch }));
     }
 }

@@ -16,6 +16,7 @@ use nightjar_mqtt::Message;
 use nightjar_proposals::Publication;
 use nightjar_shard::Op;
 use std::sync::Arc;
+use tokio::sync::OwnedSemaphorePermit;
 
 /// A will that must be published now.
 pub(crate) struct DueWill {
@@ -81,7 +82,16 @@ pub(crate) fn publish(
 
 /// Publishes the will of a connection that has ended. The caller submits `ops` together with the operation that
 /// records it. In a cluster that operation follows when all shards have the will, and a repeated will is ignored.
-pub(super) async fn publish_due(broker: &Broker, due: &DueWill, ops: &mut Vec<(ShardId, Op)>, now: Wall) {
+///
+/// It also follows when the will has reached the other nodes, or what its client publishes next could overtake it. `permit` is
+/// given back before that wait, so that a slow link holds up no other will.
+pub(super) async fn publish_due(
+    broker: &Broker,
+    due: &DueWill,
+    ops: &mut Vec<(ShardId, Op)>,
+    now: Wall,
+    permit: &mut Option<OwnedSemaphorePermit>,
+) {
     let DueWill { shard, session, epoch, due, client_id, user, message } = due;
     if !broker.access.load().allows_will(client_id, user.as_deref(), message) {
         return;
@@ -93,8 +103,12 @@ pub(super) async fn publish_due(broker: &Broker, due: &DueWill, ops: &mut Vec<(S
     let mut published = Vec::new();
     publish(broker, message, Some(publication), &mut published, now);
     flush::flush();
-    let position = broker.store.submit(&mut published, None);
+    let (position, forwarded) = (broker.store.submit(&mut published, None), broker.cluster.forwarded());
     broker.store.wait(position).await;
+    if let Some(forwarded) = forwarded {
+        *permit = None;
+        forwarded.await;
+    }
 }
 
 /// Publishes a delayed will, unless its client has come back. The will and the operation that records it become
@@ -105,6 +119,7 @@ pub(super) async fn publish_delayed(
     session: SessionId,
     client_id: &ClientId,
     epoch: u64,
+    permit: &mut Option<OwnedSemaphorePermit>,
 ) {
     let _client_lock = broker.registry.lock_client(client_id).await;
     let will = {
@@ -116,7 +131,7 @@ pub(super) async fn publish_delayed(
     let Some((message, due, user)) = will else { return };
     let due = DueWill { shard, session, epoch, due, client_id: Arc::clone(client_id), user, message };
     let mut ops = Vec::new();
-    publish_due(broker, &due, &mut ops, broker.clock.now()).await;
+    publish_due(broker, &due, &mut ops, broker.clock.now(), permit).await;
     ops.push((shard, Op::WillDone { session, epoch }));
     let position = broker.store.submit(&mut ops, None);
     broker.store.wait(position).await;

@@ -84,7 +84,7 @@ pub struct Barriers {
     /// Nodes that miss each other. Every node keeps this, since it may lead the control group next.
     pub(super) separation: Mutex<Separation>,
     /// What was submitted when this node had applied the entries that each other node waits for.
-    routed_before: Mutex<BTreeMap<NodeId, (LogIndexes, Position)>>,
+    pub(super) routed_before: Mutex<BTreeMap<NodeId, (LogIndexes, Position)>>,
     /// The leadership of the control group that most voters have confirmed last, and when this node had asked them.
     pub(super) confirmed: Mutex<(Leadership, Tick)>,
     /// Why the leader of the control group has refused the last request for a lease.

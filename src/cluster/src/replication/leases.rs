@@ -151,6 +151,8 @@ impl Barriers {
                 continue;
             };
             if self.replicator_state.lease.lock().granted(asked, age, self.clock.tick()).is_some() {
+                // Others have given up what they asked before, and may name the same entries for later messages.
+                self.routed_before.lock().clear();
                 self.lease_begun.notify_one();
             }
             if age <= MAX_PROOF_AGE_MS {

@@ -8,7 +8,7 @@ use super::node::SimulatedNode;
 use super::scenarios::{
     TIMEOUT, check, check_in, client_in, is_replication, isolate, node, profile, run, session, transfer, until,
 };
-use super::scripted_client::{Client, with_session, with_session_for_hours, without_session};
+use super::scripted_client::{Client, with_session, with_session_for_hours, with_will, without_session};
 use super::service::is_served;
 use super::world::{DAY_MS, FaultProfile, World};
 use crate::operator::commands::ClusterCommand;
@@ -536,6 +536,26 @@ fn a_publisher_waits_for_its_live_messages_while_the_link_is_not_cut() {
         tokio::join!(moves, is_mended);
         subscriber.receive_all().await;
         subscriber.received == ["first", "second"]
+    });
+}
+
+/// 1. The leader of the shard publishes the will of a client. Its live messages do not get through for three seconds.
+/// 2. The client is back at another node meanwhile. What it publishes there does not come before its will.
+#[test]
+fn a_will_is_not_overtaken_by_the_next_message_of_its_client() {
+    check(InjectedFault::Without(Safeguard::WaitForForwarded), async |world| {
+        let (leader, home) = (node(world, 0).id, node(world, 1));
+        let mut subscriber = Client::connect(&node(world, 2), "subscriber", without_session).await.unwrap();
+        assert!(subscriber.subscribe("will", TIMEOUT).await);
+        world.lost_requests.set(move |from, _, _, request| from == leader && is_forward(request));
+        drop(Client::connect(&home, "client", with_will(0)).await.unwrap());
+        task::sleep(SECOND).await;
+        let mut client = Client::connect(&home, "client", with_session).await.unwrap();
+        assert!(client.publish("will", "back", QoS::AtLeastOnce).await);
+        task::sleep(2 * SECOND).await;
+        world.lost_requests.clear();
+        subscriber.receive_all().await;
+        subscriber.received == ["will", "back"]
     });
 }
 
