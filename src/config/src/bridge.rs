@@ -136,13 +136,11 @@ macro_rules! bridge {
 }
 
 bridge! {
-    /// The URL of the remote broker, or several, in the order in which they are tried: `mqtt://` (port 1883),
-    /// `mqtts://` (TLS, 8883), `ws://` (WebSocket, 80) or `wss://` (443). WebSocket URLs may have a path; the default
-    /// is `/mqtt`.
+    /// The URL of the remote broker, as `"mqtts://hub.example"`, or several, in the order in which they are tried.
+    /// docs/bridges.md has the schemes.
     address: Vec<Remote> = Vec::new(), Remotes;
-    /// What is forwarded, one rule a line, in mosquitto's form: `PATTERN [out|in|both [QOS [LOCAL [REMOTE]]]]`. The
-    /// local topic is LOCAL followed by the pattern, the remote one REMOTE followed by it, without a slash between.
-    /// `retain=drop` at the end removes the retain flag.
+    /// What is forwarded, one rule a line, in mosquitto's form: `"sensors/# out 1"` sends those topics with QoS 1.
+    /// docs/bridges.md has the rules.
     topics: Vec<String> = Vec::new(), RULES;
     /// `"running"`, `"paused"` (messages are queued) or `"draining"` (the queue is sent and nothing new is accepted).
     mode: Mode = Mode::Running, MODE;
@@ -171,7 +169,7 @@ bridge! {
     username: Option<String> = None, Or("none", UserName);
     /// The password at the remote.
     password: Option<Secret> = None, Or("none", Hidden(1));
-    /// A file with the password or token. It is read at each connection, so it can be renewed.
+    /// A file with the password or token.
     password_file: Option<PathBuf> = None, Or("none", FilePath);
     /// The keep alive in seconds. A remote that is silent for one and a half of it is disconnected.
     keep_alive: u16 = 60, KeepAlive;
@@ -207,8 +205,7 @@ bridge! {
     bridge_flag: bool = true, Flag;
     /// Tells MQTT 5 remotes that this is a bridge of a Nightjar. Between two Nightjars it prevents loops.
     identify: bool = true, Flag;
-    /// Publishes the bridge's state, `1` or `0`, retained: here on `$SYS/broker/connection/NAME/state`, at the remote
-    /// on `$SYS/broker/connection/CLIENT_ID/state`.
+    /// Publishes whether the bridge is connected, here and at the remote. docs/bridges.md has the topics.
     notifications: bool = true, Flag;
     /// Publishes it here alone.
     notifications_local_only: bool = false, Flag;

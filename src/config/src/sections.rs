@@ -191,11 +191,10 @@ section! {
     /// Durability, and what it may cost. A message that must be stored is first written to the *journal*. A
     /// *checkpoint* later moves what is still needed into a database (sled) and frees the journal.
     Store = "store" {
-        /// When a message is acknowledged. `"sync"`: when it is on disk, so neither a crash nor a power cut loses it.
-        /// `"interval"`: when it is written; a power cut loses up to `sync_interval`. `"memory"`: at once; a restart
-        /// loses everything, and cluster nodes cannot use it.
+        /// When a message is acknowledged, and so what a crash or a power cut may cost. Only `"sync"` loses nothing;
+        /// docs/queues.md compares the values.
         durability: Durability = Durability::Sync, DURABILITY;
-        /// How often the disk is synced with `durability = "interval"`. A power cut loses at most this much.
+        /// How often the disk is synced with `durability = "interval"`.
         sync_interval: Duration = SECOND, Span(MILLISECOND, HOUR);
         /// Parts of the stored state, each with its own leader in a cluster. One is best for most. More spread the
         /// network traffic of the leader over several nodes, and three cost a quarter to a half more CPU than one.
