@@ -117,6 +117,9 @@ impl Lease {
     }
 }
 
+/// The time after which a node that has not followed has no clients any more, in milliseconds. Nobody is set aside for it then.
+const SERVES_FOR_MS: u64 = 6_000;
+
 /// The leases that the leader of the control group has granted.
 #[derive(Debug)]
 pub struct LeaseGrantor {
@@ -130,8 +133,9 @@ pub struct LeaseGrantor {
     /// The incarnation of each node that gets no more leases.
     revoked: BTreeMap<NodeId, IncarnationId>,
     commit_history: CommitHistory,
-    /// The number of clients of each node that has asked for a lease.
+    /// The number of clients of each node that has asked for a lease while it followed, and when it last did.
     clients: BTreeMap<NodeId, u32>,
+    followed_at: BTreeMap<NodeId, Tick>,
     /// The processes that have clients and were refused their last request.
     stranded: BTreeMap<NodeId, IncarnationId>,
 }
@@ -147,6 +151,7 @@ impl LeaseGrantor {
             revoked: BTreeMap::new(),
             commit_history: CommitHistory::default(),
             clients: BTreeMap::new(),
+            followed_at: BTreeMap::new(),
             stranded: BTreeMap::new(),
         }
     }
@@ -164,8 +169,13 @@ impl LeaseGrantor {
         now: Tick,
     ) -> Result<(), Denial> {
         self.commit_history.record(&renewal.applied, renewal.commit_ms, now);
-        self.clients.insert(node, renewal.clients);
-        let renewed = if !self.commit_history.is_followed_by(&renewal.applied, now) {
+        let follows = self.commit_history.is_followed_by(&renewal.applied, now);
+        if follows {
+            self.clients.insert(node, renewal.clients);
+            self.followed_at.insert(node, now);
+        }
+        self.clients.retain(|node, _| self.followed_at.get(node).is_some_and(|at| now.since(*at) < SERVES_FOR_MS));
+        let renewed = if !follows {
             Err(Denial::Behind)
         } else if separation.set_aside(grantor, &self.clients, now).contains(&node) {
             Err(Denial::SetAside)
@@ -338,6 +348,21 @@ mod tests {
         assert!(!lease_grantor.revoke(NODE, new, VERSION, SILENCE_MS, Tick(9_000)));
         assert!(!lease_grantor.revoke(NODE, new, VERSION, SILENCE_MS, Tick(9_000 + SILENCE_MS - 1)));
         assert!(lease_grantor.revoke(NODE, new, VERSION, SILENCE_MS, Tick(9_000 + SILENCE_MS)));
+    }
+
+    #[test]
+    fn nobody_stays_set_aside_for_a_node_that_asks_no_more() {
+        const OTHER: NodeId = NodeId(8);
+        let (mut lease_grantor, mut separation) = (LeaseGrantor::new(Tick(0)), Separation::default());
+        let mut renew = |node, clients, now| {
+            separation.record(&[(NODE, OTHER)].into(), Tick(now));
+            let renewal = Renewal { incarnation: IncarnationId(1), clients, commit_ms: 0, applied: vec![5] };
+            lease_grantor.renew((node, &renewal), (NodeId(9), &mut separation), Tick(now), Tick(now))
+        };
+        assert!((0..=2_000).step_by(100).all(|now| renew(OTHER, 9, now).is_ok()));
+        assert!((2_000..2_000 + SERVES_FOR_MS).step_by(100).all(|now| renew(NODE, 1, now) == Err(Denial::SetAside)));
+        assert_eq!(renew(NODE, 1, 2_000 + SERVES_FOR_MS), Ok(()));
+        assert_eq!(renew(OTHER, 0, 2_100 + SERVES_FOR_MS), Err(Denial::SetAside));
     }
 
     #[test]

@@ -154,9 +154,19 @@ impl FailureDetector {
         self.peer_health.lock().reports(now).find(|(of, _)| *of == node).map(|(_, report)| report.condition)
     }
 
-    /// Whether the clients of another node wait long for what it has submitted.
-    pub(crate) fn is_other_late(&self, now: Tick) -> bool {
-        self.peer_health.lock().reports(now).any(|(_, report)| report.condition.is_late)
+    /// See [`PeerHealth::is_late_with_others`].
+    pub(crate) fn is_late_with_others(&self, leader: NodeId, now: Tick) -> bool {
+        self.peer_health.lock().is_late_with_others(leader, now)
+    }
+
+    /// See [`PeerHealth::is_followed`].
+    pub(crate) fn is_followed(&self, group: &Group, now: Tick) -> bool {
+        self.peer_health.lock().is_followed(&group.members(), now)
+    }
+
+    /// See [`PeerHealth::sync_ms`].
+    pub(crate) fn sync_ms(&self, node: NodeId) -> u32 {
+        self.peer_health.lock().sync_ms(node)
     }
 
     /// Whether another node that responds has its lease.
@@ -235,8 +245,8 @@ fn check_own_commits(member: &Member) {
     let logs: Vec<LedLog> = led
         .map(|group| {
             let (_, last, applied) = group.progress();
-            let late_nodes = detector.peer_health.lock().count_late(group.id(), now);
-            LedLog { group: group.id(), last, applied, late_nodes }
+            let is_awaited = detector.peer_health.lock().is_awaited(group.id(), now);
+            LedLog { group: group.id(), last, applied, is_awaited }
         })
         .collect();
     let mut slow_leader = detector.slow_leader.lock();

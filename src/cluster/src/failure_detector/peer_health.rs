@@ -227,10 +227,33 @@ impl PeerHealth {
         responding.map(|(node, peer)| (*node, &peer.report))
     }
 
-    /// The number of nodes that follow the cluster, and whose clients wait long for `shard`.
-    pub(crate) fn count_late(&self, shard: ShardId, now: Tick) -> usize {
+    /// Whether so many nodes that follow the cluster wait long for `shard` that its leader, this node, is the likely cause.
+    pub(crate) fn is_awaited(&self, shard: ShardId, now: Tick) -> bool {
         let is_late = |report: &HealthReport| !report.condition.lacks_quorum && report.late_shards.contains(&shard);
-        self.reports(now).filter(|(_, report)| is_late(report)).count()
+        self.are_most(self.reports(now).filter(|(_, report)| is_late(report)).count(), now)
+    }
+
+    /// Whether this node, which waits long for `leader`, shares that with the leader or with most of its followers.
+    pub(crate) fn is_late_with_others(&self, leader: NodeId, now: Tick) -> bool {
+        let late: Vec<NodeId> =
+            self.reports(now).filter(|(_, of)| of.condition.is_late).map(|(node, _)| node).collect();
+        late.contains(&leader) || self.are_most(late.len() + 1, now)
+    }
+
+    /// Whether so many nodes are most of those that follow a leader. Fewer, or one alone, may have slow uplinks.
+    fn are_most(&self, nodes: usize, now: Tick) -> bool {
+        nodes > 1 && nodes * 2 > self.reports(now).count()
+    }
+
+    /// Whether this node and those that have a quorum are most of the voters. Others may have much to catch up with.
+    pub(crate) fn is_followed(&self, members: &Members, now: Tick) -> bool {
+        let follows = |voter| self.reports(now).any(|(node, report)| node == voter && !report.condition.lacks_quorum);
+        members.is_majority(|voter| voter == self.own.0 || follows(NodeId(voter)))
+    }
+
+    /// The time that the disk of `node` took for its last sync, in milliseconds.
+    pub(crate) fn sync_ms(&self, node: NodeId) -> u32 {
+        self.peers.get(&node).map_or(0, |peer| peer.report.sync_ms)
     }
 
     /// Whether `node` may not acknowledge for now, by its last report.

@@ -12,8 +12,6 @@ use std::collections::BTreeMap;
 
 /// The time for which a node counts as a slow leader, in milliseconds.
 const REMEMBERED_MS: u64 = 600_000;
-/// The number of nodes that wait for a leader, from which on it is the cause. One alone may have a slow uplink.
-const MIN_LATE_NODES: usize = 2;
 
 /// How a leader is slow; the worse comes last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,8 +28,8 @@ pub(super) struct LedLog {
     pub(super) group: ShardId,
     pub(super) last: u64,
     pub(super) applied: u64,
-    /// The number of other nodes whose proposals have waited for half of their time.
-    pub(super) late_nodes: usize,
+    /// Whether the proposals of most other nodes have waited for half of their time.
+    pub(super) is_awaited: bool,
 }
 
 /// An entry that is not committed yet.
@@ -55,8 +53,7 @@ impl SlowLeader {
     /// Looks at the logs of the groups that this node leads and others could. An entry has `patience_ms` milliseconds, and other
     /// nodes may be late for half of that: they may have waited for an election. Call it several times a second.
     pub(super) fn observe(&mut self, logs: &[LedLog], patience_ms: u64, now: Tick) {
-        let late =
-            logs.iter().filter(|log| log.late_nodes >= MIN_LATE_NODES && Safeguard::ReplaceAwaitedLeader.is_on());
+        let late = logs.iter().filter(|log| log.is_awaited && Safeguard::ReplaceAwaitedLeader.is_on());
         self.late_since =
             late.map(|log| (log.group, self.late_since.get(&log.group).copied().unwrap_or(now))).collect();
         let awaited = |log: &LedLog| {
@@ -84,7 +81,7 @@ mod tests {
     use super::*;
 
     fn is_slow(leader: &mut SlowLeader, (applied, last): (u64, u64), added_ms: u64, now: u64) -> bool {
-        leader.observe(&[LedLog { group: ShardId(0), last, applied, late_nodes: 0 }], 2_000 + added_ms, Tick(now));
+        leader.observe(&[LedLog { group: ShardId(0), last, applied, is_awaited: false }], 2_000 + added_ms, Tick(now));
         leader.slowness(Tick(now)) == Some(Slowness::Commits)
     }
 
@@ -112,14 +109,14 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_is_slow_when_two_nodes_stay_late() {
+    fn a_leader_is_slow_when_others_stay_late() {
         let mut leader = SlowLeader::default();
-        let seen = [(1, 0), (1, 5_000), (2, 5_400), (1, 6_000), (2, 6_400), (2, 7_399), (2, 7_400)];
-        let is_slow = seen.map(|(late_nodes, now)| {
-            leader.observe(&[LedLog { group: ShardId(0), last: 1, applied: 1, late_nodes }], 2_000, Tick(now));
+        let seen = [(false, 0), (true, 5_400), (false, 6_000), (true, 6_400), (true, 7_399), (true, 7_400)];
+        let is_slow = seen.map(|(is_awaited, now)| {
+            leader.observe(&[LedLog { group: ShardId(0), last: 1, applied: 1, is_awaited }], 2_000, Tick(now));
             leader.slowness(Tick(now)) == Some(Slowness::Awaited)
         });
-        assert_eq!(is_slow, [false, false, false, false, false, false, true]);
+        assert_eq!(is_slow, [false, false, false, false, false, true]);
     }
 
     #[test]

@@ -391,7 +391,9 @@ impl Member {
             return None;
         } else {
             match self.stall() {
-                Some(Stall::Submissions) => "what it has to store does not get through to the leader of its shard",
+                Some(Stall::Submissions) => {
+                    "what it has to store does not get through to the leader of its shard, or to its voters"
+                }
                 Some(Stall::Checkpoints) => "its checkpoints lag, and those of other nodes do not",
                 None if control.protocol() >= REPORTED_SINCE_PROTOCOL && self.failure_detector.has_other_lease(now) => {
                     "it is behind the others"

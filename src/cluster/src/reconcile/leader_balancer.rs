@@ -133,12 +133,13 @@ fn transfer_to_better_connected(member: &Member, running: &RunningCluster, now: 
     // One without a lease lags, and would lose the election or give the group back.
     let is_better =
         |next: &NodeId| member.failure_detector.reaches_more(*next, now) && !member.failure_detector.lacks_lease(*next);
+    let pace = |next: &NodeId| (member.failure_detector.slowness(*next), member.failure_detector.sync_ms(*next));
     let led = running.groups.all().filter(|group| group.leads());
     let successors = led.filter_map(|group| {
         let voters = group.members().voters;
         let serving = |node: &&Node| voters.contains(&node.id().0) && node.is_serving();
         let serving: Vec<NodeId> = member.control.lock().members().filter(serving).map(Node::id).collect();
-        Some((Arc::clone(group), serving.into_iter().find(is_better)?))
+        Some((Arc::clone(group), serving.into_iter().filter(is_better).min_by_key(pace)?))
     });
     let successors: Vec<_> = successors.collect();
     if let Some((_, to)) = successors.first() {

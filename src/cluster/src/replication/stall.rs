@@ -7,10 +7,11 @@
 //! ```text
 //! a batch waits for three seconds ─┬─► its shard has no leader, or none with a majority ─┬─► stalled
 //!                                  ├─► the disks of most of its voters hang ─────────────┤
-//!                                  └─► another node leads it, and no other node is late ─┤
+//!                                  ├─► this node leads it, and most voters are behind ───┤
+//!                                  └─► another node leads it, and few others are late ───┤
 //! checkpoints lag for two seconds, and those of another node have not for a while ───────┘
 //! ```
-//! If other nodes are late too, the leader or all disks are slow, and clients would gain nothing elsewhere. A
+//! If the leader or most nodes are late too, the leader or all disks are slow, and clients would gain nothing elsewhere. A
 //! leader that they wait for is replaced.
 
 use crate::failure_detector::{REPORTED_SINCE_PROTOCOL, is_held_by_disks};
@@ -74,9 +75,15 @@ pub(crate) fn late_shards(member: &Member, running: &RunningCluster) -> BTreeSet
 pub(crate) fn check(member: &Member) {
     let Some(running) = member.running.get().filter(|_| Safeguard::GiveUpWhenStalled.is_on()) else { return };
     let (detector, now) = (&member.failure_detector, member.clock.tick());
-    let is_stuck = |group: &Group| {
-        let is_alone = || member.protocol() >= REPORTED_SINCE_PROTOCOL && !detector.is_other_late(now);
-        !detector.is_led(group, now) || is_held_by_disks(member, group) || !group.leads() && is_alone()
+    let is_stuck = |group: &Group| match group.leader() {
+        Some(leader) if detector.is_led(group, now) && !is_held_by_disks(member, group) => {
+            if leader == member.node {
+                !detector.is_followed(group, now)
+            } else {
+                member.protocol() >= REPORTED_SINCE_PROTOCOL && !detector.is_late_with_others(leader, now)
+            }
+        }
+        _ => true,
     };
     let (patience_ms, mut awaited) = (patience_ms(member, running), running.replicator_state.awaited_shards());
     // Large batches have the time to reach the leader.

@@ -10,6 +10,9 @@
 //! ```
 //!
 //! Calls fail at once while a connection is down. Only after it was lost, they wait for one attempt to connect.
+//!
+//! On a slow link the question whether the other node lives waits behind large requests, and the connection is lost over it. The same
+//! requests come again, so the next attempt allows for their size. If the link was cut instead, that attempt fails.
 
 use crate::rpc::api::{CallError, ConnectionClass, Peer, Request};
 use crate::rpc::dial::{DialError, client, dial};
@@ -37,6 +40,11 @@ const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// After a connection that was lost before this age, the next attempt waits as after a failure. Two nodes that replace
 /// each other's connections would otherwise do so without a pause.
 const STABLE_AFTER_MS: u64 = 1000;
+/// The time without an answer after which a connection may have been lost for being slow, in milliseconds.
+const SILENT_AFTER_MS: u64 = 3_000;
+/// The bytes that such a link is taken to carry in a millisecond, and the most time that this adds.
+const SLOW_BYTES_PER_MS: u64 = 16;
+const MAX_GRACE: Duration = Duration::from_secs(300);
 
 /// The connection of one class to one node.
 #[derive(Debug)]
@@ -107,15 +115,23 @@ impl PeerConnection {
     /// Keeps the connection up until the task is aborted.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut retry_delay = FIRST_RETRY_DELAY;
-        let mut log_once = LogOnce::default();
+        let (mut log_once, mut grace) = (LogOnce::default(), Duration::ZERO);
         let mut cluster = self.shared.cluster.subscribe();
         // Without a cluster, the other node would refuse the connection. The wait cannot fail, because `self` holds the
         // sender.
         let _ = cluster.wait_for(Option::is_some).await;
         loop {
-            let attempt = Attempt { connection: &self, calls: self.next_pending_calls(), peer: None };
+            let attempt = Attempt {
+                connection: &self,
+                calls: self.next_pending_calls(),
+                peer: None,
+                grace: std::mem::take(&mut grace),
+            };
             let needs_operator = match attempt.run(&mut log_once, &mut retry_delay).await {
-                Ok(()) => false,
+                Ok(next_grace) => {
+                    grace = next_grace;
+                    false
+                }
                 Err(error) => {
                     let why = escape(&error.to_string()).to_string();
                     if log_once.first_time(&why) {
@@ -147,11 +163,13 @@ struct Attempt<'a> {
     calls: Arc<PendingCalls>,
     /// The node at the other end, once it has identified itself.
     peer: Option<Peer>,
+    /// The time that it has beyond the usual one to say that it lives.
+    grace: Duration,
 }
 
 impl Attempt<'_> {
-    /// Connects, and returns when the connection is lost.
-    async fn run(mut self, log_once: &mut LogOnce, retry_delay: &mut Duration) -> Result<(), DialError> {
+    /// Connects, and returns when the connection is lost, with the grace of the next attempt.
+    async fn run(mut self, log_once: &mut LogOnce, retry_delay: &mut Duration) -> Result<Duration, DialError> {
         let PeerConnection { class, shared, address, .. } = self.connection;
         let limit = shared.settings.connect_timeout_for(*class);
         let connected = task::timeout(limit, self.connect()).await.map_err(|_| DialError::TimedOut)?;
@@ -165,9 +183,13 @@ impl Attempt<'_> {
             tracing::info!(%node, %name, lane = %class, address, "linked to another node");
         }
         self.peer = Some(peer);
+        let mut answered_at = connected_at;
         let why = loop {
             match answers.message().await {
-                Ok(Some(message)) => message.answers.into_iter().for_each(|answer| self.calls.complete(answer)),
+                Ok(Some(message)) => {
+                    answered_at = self.connection.clock.tick();
+                    message.answers.into_iter().for_each(|answer| self.calls.complete(answer));
+                }
                 Ok(None) => break DialError::HungUp,
                 Err(status) => break status.into(),
             }
@@ -180,13 +202,15 @@ impl Attempt<'_> {
         } else if log_once.first_time(&why) {
             tracing::warn!(%node, %name, lane = %class, %why, "the link to another node was lost soon after it was made");
         }
-        Ok(())
+        let was_silent = self.connection.clock.tick().since(answered_at) >= SILENT_AFTER_MS;
+        let stuck_bytes = if was_silent { self.calls.unanswered_bytes() as u64 } else { 0 };
+        Ok(Duration::from_millis(stuck_bytes / SLOW_BYTES_PER_MS).min(MAX_GRACE))
     }
 
     async fn connect(&self) -> Result<(Peer, Channel, Streaming<proto::Answers>), DialError> {
         let PeerConnection { to, class, shared, address, .. } = self.connection;
         let security = shared.security.load_full();
-        let channel = dial(address, *class, &security).await?;
+        let channel = dial(address, *class, self.grace, &security).await?;
         let cluster = shared.cluster.borrow().clone().unwrap_or_default();
         let handshake = Handshake { me: &shared.me, cluster: &cluster };
         let hello = proto::Requests { hello: Some(handshake.hello(*to, *class)), requests: Vec::new() };

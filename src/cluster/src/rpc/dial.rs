@@ -86,8 +86,13 @@ fn keep_alive(class: ConnectionClass) -> (Duration, Duration) {
     }
 }
 
-/// Connects to the node at `address`. The caller sets the timeout.
-pub(crate) async fn dial(address: &str, class: ConnectionClass, security: &Security) -> Result<Channel, DialError> {
+/// Connects to the node at `address`. The caller sets the timeout. The node has `grace` more to say that it lives.
+pub(crate) async fn dial(
+    address: &str,
+    class: ConnectionClass,
+    grace: Duration,
+    security: &Security,
+) -> Result<Channel, DialError> {
     let stream = net::connect(address).await?;
     stream.set_nodelay(true)?;
     let mut socket = Some(Socket::connect(stream, security, host(address)).await?);
@@ -97,7 +102,7 @@ pub(crate) async fn dial(address: &str, class: ConnectionClass, security: &Secur
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(MAX_FRAME_BYTES)
         .http2_keep_alive_interval(interval)
-        .keep_alive_timeout(timeout)
+        .keep_alive_timeout(timeout + grace)
         .keep_alive_while_idle(true)
         // The closure connects once: a lost connection is made again from the beginning.
         .connect_with_connector(tower::service_fn(move |_| {

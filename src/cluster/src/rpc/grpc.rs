@@ -216,7 +216,8 @@ async fn probe(address: &str, security: &Security, request: proto::ProbeQuestion
         tracing::debug!(address, %error, "a probe had no answer");
         CallError::Unreachable
     };
-    let channel = dial(address, ConnectionClass::Bulk, security).await.map_err(|error| unreachable(&error))?;
+    let channel =
+        dial(address, ConnectionClass::Bulk, Duration::ZERO, security).await.map_err(|error| unreachable(&error))?;
     let answer = client(channel).probe(request).await;
     let answer = answer.map_err(|status| unreachable(&DialError::from(status)))?;
     match answer.into_inner().outcome {

@@ -23,13 +23,15 @@ pub(crate) struct PendingCalls {
 #[derive(Debug)]
 struct Calls {
     next_id: u64,
+    /// The bytes of the requests since the last answer.
+    unanswered_bytes: usize,
     /// `None` once the connection is closed.
     waiting: Option<HashMap<u64, oneshot::Sender<Outcome>, foldhash::fast::RandomState>>,
 }
 
 impl PendingCalls {
     pub(crate) fn new() -> Arc<Self> {
-        let calls = Calls { next_id: 1, waiting: Some(HashMap::default()) };
+        let calls = Calls { next_id: 1, unanswered_bytes: 0, waiting: Some(HashMap::default()) };
         Arc::new(Self { send_queue: SendQueue::new(), calls: Mutex::new(calls) })
     }
 
@@ -49,6 +51,7 @@ impl PendingCalls {
             }
             waiting.insert(id, sender);
             calls.next_id += 1;
+            calls.unanswered_bytes += request.payload.len();
             id
         };
         // From here on, dropping the call removes it.
@@ -71,10 +74,19 @@ impl PendingCalls {
 
     /// Hands an answer to its call. It is dropped if the call was.
     pub(crate) fn complete(&self, answer: proto::Answer) {
-        let waiting = self.calls.lock().waiting.as_mut().and_then(|waiting| waiting.remove(&answer.id));
+        let waiting = {
+            let mut calls = self.calls.lock();
+            calls.unanswered_bytes = 0;
+            calls.waiting.as_mut().and_then(|waiting| waiting.remove(&answer.id))
+        };
         if let Some(waiting) = waiting {
             let _ = waiting.send(outcome(answer.outcome));
         }
+    }
+
+    /// The bytes of the requests since the last answer.
+    pub(crate) fn unanswered_bytes(&self) -> usize {
+        self.calls.lock().unanswered_bytes
     }
 
     /// Fails all calls in flight, and all later ones.

@@ -331,6 +331,48 @@ fn a_leader_that_is_slow_to_receive_is_replaced() {
     });
 }
 
+/// Two of five nodes have very slow uplinks. They send their clients away, and the leader stays.
+#[test]
+fn a_slow_minority_does_not_replace_the_leader() {
+    let five = FaultProfile { nodes: 5, shards: 1, ..roomy() };
+    assert!(run(five, InjectedFault::None, &async |world: &Arc<World>| {
+        let (leader, followers, _) = roles(world).await;
+        transfer(world, ShardId(1), leader).await;
+        let mut publishers = Vec::new();
+        for slow in followers.into_iter().map(|number| node(world, number)) {
+            publishers.push(Client::connect(&slow, &slow.id.to_string(), with_session).await.unwrap());
+            world.slow_down_uplink(slow.id, SLOW_UPLINK);
+        }
+        publishers.iter_mut().for_each(|publisher| publisher.send_retained("large", &"x".repeat(150_000)));
+        for publisher in &mut publishers {
+            assert_eq!(publisher.next_reason(8 * SECOND).await, SENT_AWAY);
+        }
+        node(world, leader).member.leads(ShardId(0)) && is_served(world, leader, SECOND).await
+    }));
+}
+
+/// One follower gets no entries of the shard, and the other one dies. The leader is not ready, and sends its publisher away.
+#[test]
+fn a_leader_whose_last_voter_is_behind_is_not_ready() {
+    check_in(
+        FaultProfile { shards: 1, ..profile() },
+        InjectedFault::Without(Safeguard::GiveUpWhenStalled),
+        async |world| {
+            let (number, followers, _) = roles(world).await;
+            transfer(world, ShardId(1), number).await;
+            let (leader, lagging) = (node(world, number), world.ids()[followers[0]]);
+            world
+                .lost_requests
+                .set(move |_, to, class, request| to == lagging && is_replication(request, class, ShardId(0)));
+            let mut publisher = Client::connect(&leader, "publisher", with_session).await.unwrap();
+            task::sleep(2 * SECOND).await;
+            world.crash(followers[1], &mut Random(1)).await;
+            publisher.send_retained("topic", "waits");
+            publisher.next_reason(8 * SECOND).await == SENT_AWAY && !is_ready(&leader)
+        },
+    );
+}
+
 /// Both followers have very slow uplinks, so they take their leader for slow. Each tries to lead, and the shard goes back.
 #[test]
 fn a_leader_that_was_blamed_for_the_links_of_others_comes_back() {

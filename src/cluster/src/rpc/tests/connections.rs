@@ -4,6 +4,7 @@ use crate::rpc::dial;
 use crate::rpc::handshake::Handshake;
 use crate::rpc::proto;
 use crate::rpc::tests::*;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_stream::StreamExt as _;
@@ -106,7 +107,8 @@ async fn a_new_connection_of_a_node_replaces_the_old_one() {
     let hello = handshake.hello(b.id, ConnectionClass::Bulk);
     let mut connections = Vec::new();
     for _ in 0..2 {
-        let channel = dial::dial(&b.address.to_string(), ConnectionClass::Bulk, &Security::Plain).await.unwrap();
+        let channel =
+            dial::dial(&b.address.to_string(), ConnectionClass::Bulk, Duration::ZERO, &Security::Plain).await.unwrap();
         let first = proto::Requests { hello: Some(hello.clone()), requests: Vec::new() };
         // Keeps the stream open.
         let requests = tokio_stream::once(first).chain(tokio_stream::pending());
@@ -184,6 +186,38 @@ async fn keep_alive_detects_a_silent_node() {
     assert_eq!(call.await, Err(CallError::Unreachable));
     // About a second on an idle machine.
     assert!(started.elapsed() < Duration::from_secs(4), "{:?}", started.elapsed());
+}
+
+/// Passes connections on to `to`, with 100 kB a second in that direction.
+async fn slow_proxy(to: SocketAddr) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            let (mut from_client, mut to_client) = client.into_split();
+            let (mut from_server, mut to_server) = TcpStream::connect(to).await.unwrap().into_split();
+            tokio::spawn(async move { tokio::io::copy(&mut from_server, &mut to_client).await });
+            tokio::spawn(async move {
+                let mut chunk = vec![0; 10_000];
+                while let Ok(bytes @ 1..) = from_client.read(&mut chunk).await
+                    && to_server.write_all(&chunk[..bytes]).await.is_ok()
+                {
+                    tokio::time::sleep(Duration::from_micros(10 * bytes as u64)).await;
+                }
+            });
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn a_request_that_takes_longer_than_the_keep_alive_gets_through_at_the_second_time() {
+    let (a, b) = (NodeConfig::node(1).start().await, NodeConfig::node(2).start().await);
+    a.set_peers(&[(b.id, slow_proxy(b.address).await)]);
+    a.connected(b.id, ConnectionClass::Bulk).await;
+    let large = Bytes::from(vec![7; 750_000]);
+    assert_eq!(a.call_bulk(b.id, ECHO, large.clone()).await.err(), Some(CallError::Unreachable));
+    assert_eq!(a.call_bulk(b.id, ECHO, large).await.map(|echo| echo.len()), Ok(750_000));
 }
 
 #[tokio::test]
