@@ -91,8 +91,7 @@ section! {
         jwt_subscribe_claim: String = "subscribe".to_owned(), Plain;
         /// The field of CONNECT that has the token: `"password"` or `"username"`.
         jwt_from: TokenIn = TokenIn::Password, TOKEN_IN;
-        /// An HTTP service that decides. It gets `{"client_id","user","password","address","listener"}` by POST, and
-        /// answers `{"allow":true}`, perhaps with more.
+        /// An HTTP service that decides. docs/authentication.md has its requests and answers.
         http_url: Option<String> = None, Or("none", WebAddress);
         /// The authorities (PEM) for an `https` address. `"system"` uses those of the system.
         http_ca: Option<PathBuf> = None, Or("system", FilePath);
@@ -159,8 +158,7 @@ section! {
     Admin = "admin" {
         /// The address for HTTP. `"off"` leaves the Unix socket alone.
         address: Option<SocketAddr> = Some(SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9883)), Or("off", IpAddress);
-        /// The Unix socket. Processes of the broker's own user, and root, need no token there. `"auto"` is `admin.sock`
-        /// in the data folder.
+        /// The Unix socket. `"auto"` is `admin.sock` in the data folder. docs/api.md says who needs no token there.
         socket: Option<String> = None, Or("auto", Plain);
         /// The token for everything. `"auto"` makes one at the first start, and keeps it in `admin.token` in the data
         /// folder, which only the broker's user can read.

@@ -36,9 +36,8 @@ section! {
         dns: Option<String> = None, Or("none", HostPort);
         /// With `dns`, the number of nodes that form the cluster.
         members: u64 = 3, Count(1..=MAX_NODES as u64);
-        /// Nodes that vote on each shard. With 3 the cluster survives the loss of one of them, with 5 of two, with 7 of
-        /// three. With fewer nodes fewer vote, and an even number counts as the odd one below it. It counts when the
-        /// cluster forms; later, `nightjar ctl cluster replicas` changes it.
+        /// Nodes that vote on each shard, which decides how many may be lost (docs/cluster.md). With fewer nodes fewer
+        /// vote, and an even number counts as the odd one below it. It counts when the cluster forms.
         replicas: u8 = 5, Count(1..=7);
         /// The authority (PEM) of node certificates. Whoever has a certificate of it is accepted as a node. It turns
         /// TLS on, together with `certificate` and `key`.

@@ -134,10 +134,8 @@ macro_rules! listener {
 listener! {
     /// The IP address and port, or `unix:` and the path of a socket. Port 0 lets the system choose.
     address: ListenAddress = ListenAddress::Ip(SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 1883)), Address;
-    /// Accepts clients without credentials: `true` from everywhere, `"local"` if they are programs on this machine,
-    /// which excludes clients behind a proxy and pages of other sites in a browser. The default is `"local"` if only
-    /// this machine reaches the listener and no authentication is configured, else `false`; while users that
-    /// change at run time are on, that is authentication.
+    /// Accepts clients without credentials: `true` from everywhere, `"local"` if they are programs on this machine. The
+    /// default is `"local"` or `false`: docs/authentication.md says when, and who counts as local.
     anonymous_clients as anonymous: Anonymous = Anonymous::Local, AnonymousValue;
     /// `"mqtt"`, `"websocket"`, or both on one port.
     protocols: Vec<String> = vec!["mqtt".to_owned(), "websocket".to_owned()], PROTOCOLS;

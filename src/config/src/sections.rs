@@ -303,9 +303,8 @@ section! {
     Sys = "sys" {
         /// How often they are published. `"off"` publishes none.
         interval: Option<Duration> = Some(10 * SECOND), Or("off", Span(100 * MILLISECOND, HOUR));
-        /// Whether each client has a retained topic `$SYS/broker/connection/client/ID/state` that is `1` while it is connected
-        /// and `0` while it is not. Off, since each connect and disconnect writes to the disk then, and whoever may
-        /// subscribe to `$SYS` learns who is there. The same at all nodes of a cluster.
+        /// Whether each client has a retained topic that says if it is connected (docs/sys-topics.md). Off, since each
+        /// connect and disconnect writes to the disk then. The same at all nodes of a cluster.
         presence: bool = false, Flag;
     }
 }
