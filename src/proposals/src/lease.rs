@@ -117,7 +117,7 @@ impl Lease {
     }
 }
 
-/// The time after which a node that has not followed has no clients any more, in milliseconds. Nobody is set aside for it then.
+/// The time after which a node that has not followed has sent its publishers away, in milliseconds. Nobody is set aside for it then.
 const SERVES_FOR_MS: u64 = 6_000;
 
 /// The leases that the leader of the control group has granted.

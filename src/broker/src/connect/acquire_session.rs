@@ -13,7 +13,7 @@ use crate::refusal::ConnectError;
 use crate::session::takeover::{AttachRequest, IN_USE, MAX_TAKEOVER_TRIES, NO_QUORUM};
 use crate::session::{SessionBinding, previous, takeover};
 use crate::{Broker, routes, stats};
-use nightjar_base::{ClientId, IncarnationId, SessionId, ShardId};
+use nightjar_base::{ClientId, IncarnationId, SessionId, ShardId, Tick};
 use nightjar_mqtt::{Connect, ReasonCode};
 use nightjar_platform::task;
 use nightjar_policy::Rights;
@@ -24,10 +24,12 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The client has closed its connection while it waited for the disk.
+/// The client has closed its connection while it waited.
 const LEFT: ConnectError = ConnectError::new(ReasonCode::ServerUnavailable, "it left while it waited for the disk");
 /// The time for a sync, in milliseconds, from which on clients may give up and try again sooner than they are let in.
 const SLOW_SYNC_MS: u64 = 200;
+/// The same for the time that a client has waited.
+const LONG_WAIT_MS: u64 = 1_000;
 /// How often the connection of a client that waits for the disk is checked.
 const FULL_DISK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -83,12 +85,18 @@ pub(crate) struct AuthenticatedClient {
     pub(crate) limits: Arc<Limits>,
     pub(crate) access: Arc<Access>,
     pub(crate) authenticated: Authenticated,
+    /// When it was authenticated.
+    pub(crate) since: Tick,
 }
 
 impl AuthenticatedClient {
-    /// Whether it has closed its connection, and nothing came with its CONNECT.
-    fn has_given_up(&self) -> bool {
-        self.rest.is_empty() && self.socket.has_ended()
+    /// Whether it has closed its connection to a cluster that is slow, and nothing came with its CONNECT. Its next attempts wait
+    /// behind this one, which would cost them several commits, and a will.
+    fn has_given_up(&self, broker: &Broker) -> bool {
+        let is_slow = || {
+            broker.store.recent_sync_millis() >= SLOW_SYNC_MS || broker.clock.tick().since(self.since) >= LONG_WAIT_MS
+        };
+        !broker.cluster.is_standalone() && is_slow() && self.rest.is_empty() && self.socket.has_ended()
     }
 
     pub(crate) fn owner(&self) -> Option<&Arc<str>> {
@@ -128,8 +136,7 @@ async fn try_session(
         unless_it_leaves(broker, &client.socket, disk_has_room(broker)).await?;
     }
     let may_take = |owner: Option<&str>, holder: Option<IncarnationId>| {
-        if broker.store.recent_sync_millis() >= SLOW_SYNC_MS && client.has_given_up() {
-            // Its next attempts wait behind this one, which would cost them several commits.
+        if client.has_given_up(broker) {
             return Err(LEFT);
         }
         check_login(broker, client)?;
@@ -156,6 +163,10 @@ async fn try_session(
             return Err(NO_QUORUM);
         }
         previous::finish(broker, shard, session, resumes, &mut ops).await;
+        if !ops.is_empty() && client.has_given_up(broker) {
+            broker.store.submit(&mut ops, None);
+            return Err(LEFT);
+        }
     }
     // In a cluster every connection is attached, so that there is one of each client.
     if broker.cluster.is_standalone() && !is_kept && !resumes {

@@ -35,7 +35,7 @@ pub(super) fn connect(
     mut start: SessionStart,
     user_quota: UserQuota,
 ) -> Connection {
-    let AuthenticatedClient { socket, ingress, tls, inbox, connect, rest, limits, access, authenticated } = client;
+    let AuthenticatedClient { socket, ingress, tls, inbox, connect, rest, limits, access, authenticated, .. } = client;
     let Authenticated { identity, method, data } = authenticated;
     let state = send_state(&connect, &limits, &start, &rights);
     start.subscriber.set_owner(&identity, rights);

@@ -59,6 +59,7 @@ pub(super) async fn attach(
     let ConnectRequest { connect, rest } = request;
     socket.allow_frames(limits.max_packet);
     let client = AuthenticatedClient {
+        since: broker.clock.tick(),
         socket,
         ingress,
         tls,

@@ -207,7 +207,8 @@ pub(crate) async fn run(member: Arc<Member>) {
             peer_health.set_nodes(&nodes, &marked_down);
             peer_health.nodes().collect()
         };
-        for node in others.into_iter().filter(|_| sends) {
+        // A link that is back must not count as cut until the next heartbeat.
+        for node in others.into_iter().filter(|node| sends || suspected.contains(node)) {
             drop(task::spawn(send_heartbeat(Arc::clone(&member), node)));
         }
         member.synchronize_clock();

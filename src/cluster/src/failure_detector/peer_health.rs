@@ -229,20 +229,15 @@ impl PeerHealth {
 
     /// Whether so many nodes that follow the cluster wait long for `shard` that its leader, this node, is the likely cause.
     pub(crate) fn is_awaited(&self, shard: ShardId, now: Tick) -> bool {
-        let is_late = |report: &HealthReport| !report.condition.lacks_quorum && report.late_shards.contains(&shard);
-        self.are_most(self.reports(now).filter(|(_, report)| is_late(report)).count(), now)
+        let following: Vec<_> = self.reports(now).filter(|(_, report)| !report.condition.lacks_quorum).collect();
+        are_most(following.iter().filter(|(_, report)| report.late_shards.contains(&shard)).count(), following.len())
     }
 
     /// Whether this node, which waits long for `leader`, shares that with the leader or with most of its followers.
     pub(crate) fn is_late_with_others(&self, leader: NodeId, now: Tick) -> bool {
         let late: Vec<NodeId> =
             self.reports(now).filter(|(_, of)| of.condition.is_late).map(|(node, _)| node).collect();
-        late.contains(&leader) || self.are_most(late.len() + 1, now)
-    }
-
-    /// Whether so many nodes are most of those that follow a leader. Fewer, or one alone, may have slow uplinks.
-    fn are_most(&self, nodes: usize, now: Tick) -> bool {
-        nodes > 1 && nodes * 2 > self.reports(now).count()
+        late.contains(&leader) || are_most(late.len() + 1, self.reports(now).count())
     }
 
     /// Whether this node and those that have a quorum are most of the voters. Others may have much to catch up with.
@@ -349,6 +344,11 @@ impl PeerHealth {
     }
 }
 
+/// Whether so many `late` nodes are most of the `followers` of a leader. Fewer, or one alone, may have slow uplinks.
+fn are_most(late: usize, followers: usize) -> bool {
+    late > 1 && late * 2 > followers
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -366,6 +366,29 @@ mod tests {
         let mut watch = PeerHealth::new(A, PATIENCE);
         watch.set_nodes(&three(), &[].into());
         watch
+    }
+
+    #[test]
+    fn a_leader_is_awaited_by_most_of_the_nodes_that_have_a_quorum() {
+        let is_awaited = |others: [(bool, bool); 4]| {
+            let mut watch = PeerHealth::new(A, PATIENCE);
+            watch.set_nodes(&(1..=5).map(NodeId).collect(), &[].into());
+            for (node, (is_late, lacks_quorum)) in (2..).zip(others) {
+                let (late_shards, condition) = (
+                    is_late.then_some(ShardId(0)).into_iter().collect(),
+                    Condition { lacks_quorum, ..Condition::default() },
+                );
+                watch.on_reply(
+                    NodeId(node),
+                    HealthReport { late_shards, condition, ..HealthReport::default() },
+                    Tick(0),
+                );
+            }
+            watch.is_awaited(ShardId(0), Tick(0))
+        };
+        let (well, late, stalled) = ((false, false), (true, false), (true, true));
+        assert!(is_awaited([late, late, late, well]) && is_awaited([stalled, stalled, late, late]));
+        assert!(!is_awaited([late, late, well, well]) && !is_awaited([stalled, stalled, late, well]));
     }
 
     fn lost(nodes: &[NodeId]) -> HealthReport {

@@ -601,6 +601,25 @@ fn a_will_is_not_overtaken_by_the_next_message_of_its_client() {
     });
 }
 
+/// A client gives up while its CONNECT waits for its last will to reach another node. That attempt leaves no will.
+#[test]
+fn a_connect_that_is_given_up_behind_a_will_leaves_no_will() {
+    assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
+        let mut subscriber = Client::connect(&node(world, 2), "subscriber", without_session).await.unwrap();
+        assert!(subscriber.subscribe("will", TIMEOUT).await);
+        // At the leader it waits for the task that publishes the will, elsewhere for its own copy.
+        for home in [node(world, 0), node(world, 1)] {
+            world.lost_requests.set(|_, _, _, request| is_forward(request));
+            drop(Client::connect(&home, "client", with_will(0)).await.unwrap());
+            task::sleep(SECOND).await;
+            assert!(Client::connect_soon(&home, "client", with_will(0), 2 * SECOND).await.is_none());
+            world.lost_requests.clear();
+            subscriber.receive_all().await;
+        }
+        subscriber.received == ["will", "will"]
+    }));
+}
+
 /// 1. The last subscriber of a filter leaves, while the control group commits nothing for twelve seconds.
 /// 2. Another one subscribes meanwhile. The removal of the route is committed late, and it gets messages all the same.
 #[test]
