@@ -190,8 +190,8 @@ impl LeaseGrantor {
         renewed
     }
 
-    /// Whether this incarnation was refused a lease and has clients all the same. If that lasts, its process is better declared dead: then
-    /// nobody keeps messages for it, and its clients find their sessions elsewhere at once.
+    /// Whether this incarnation was refused a lease and has clients all the same. If that lasts, it is better declared dead:
+    /// then nobody keeps messages for it, and its clients find their sessions elsewhere at once.
     #[must_use]
     pub fn is_stranded(&self, node: NodeId, incarnation: IncarnationId) -> bool {
         self.stranded.get(&node) == Some(&incarnation)

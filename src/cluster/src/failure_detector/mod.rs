@@ -9,7 +9,8 @@
 //! Once a second a heartbeat is padded, and so are all that follow until one is answered. So a link that loses full packets, as
 //! by a wrong MTU, counts as cut.
 //!
-//! A leader that responds and whose entries do not get through, or who does not get those of others, is replaced in the same way: see [`slow_leader`].
+//! A leader that responds and whose entries do not get through, or that does not get those of others, is replaced in the
+//! same way: see [`slow_leader`].
 //!
 //! Being wrong is harmless: a leader that was given up too early is replaced by an ordinary election.
 
@@ -44,7 +45,7 @@ use tokio::sync::Notify;
 
 /// The number of missed heartbeats after which a node is suspected.
 const MISSED_HEARTBEATS: u32 = 3;
-/// The longest pause between two looks at what is known, however rare heartbeats are: what lasts for seconds is told by them.
+/// The longest pause between two checks, however rare heartbeats are. They measure states that last a second or two.
 const CHECK_INTERVAL: Duration = Duration::from_millis(400);
 /// The time for which a shard may lack a leader before this node counts as unable to acknowledge, in milliseconds. An election
 /// takes less.

@@ -1,5 +1,6 @@
 //! Finds out that this node is a slow leader: its heartbeats pass while its entries hardly do, as behind a very slow uplink, or
-//! the proposals of others hardly reach it. All nodes would wait for it. It says so in its reports, and the other voters elect one of themselves.
+//! the proposals of others hardly reach it. All nodes would wait for it. It says so in its reports, and the other voters
+//! elect one of themselves.
 //!
 //! It keeps that mark for long. So it does not get its groups back at once, and where all links are slow, each voter is tried
 //! and the last one stays. Only one that is less slow takes over.
