@@ -158,11 +158,10 @@ impl RaftPeer {
             return Err(NetworkError::<Types>::new(&what).into());
         };
         let call = |rpc, payload, timeout| self.call(ConnectionClass::Snapshot, rpc, payload, timeout);
-        let answer = offer.send(self.to, &vote, call).await.map_err(|error| match error {
+        offer.send(self.to, &vote, call).await.map_err(|error| match error {
             SendError::Call(error) => StreamingError::<Types>::from(PeerError::from(error)),
             error => NetworkError::new(&error).into(),
-        })?;
-        Ok(codec::decode_snapshot_response(answer).map_err(PeerError::from)?)
+        })
     }
 }
 

@@ -18,6 +18,7 @@ use nightjar_platform::task;
 use nightjar_platform::task::on_disk_thread;
 use nightjar_store::{AppliedState, SnapshotCopy, Store};
 use openraft::Instant as _;
+use openraft::raft::SnapshotResponse;
 use openraft::type_config::{TypeConfigExt as _, alias::InstantOf};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -65,6 +66,8 @@ pub(super) enum SendError {
     Read(Arc<io::Error>),
     #[error("the log behind the snapshot is gone")]
     Over,
+    #[error("the answer is that to an earlier term")]
+    Outdated,
 }
 
 impl From<io::Error> for SendError {
@@ -156,7 +159,7 @@ impl SnapshotOffer {
         to: NodeId,
         vote: &RaftVote,
         call: impl Fn(RaftRpc, Bytes, Duration) -> F,
-    ) -> Result<Bytes, SendError>
+    ) -> Result<SnapshotResponse<Types>, SendError>
     where
         F: Future<Output = Result<Bytes, CallError>>,
     {
@@ -212,7 +215,14 @@ impl SnapshotOffer {
         let timeout = INSTALL_TIMEOUT + INSTALL_TIMEOUT_PER_CHUNK * next.number;
         let answer = task::timeout(timeout, installed).await.unwrap_or(Err(CallError::TimedOut));
         *self.last_used.lock() = Types::now();
-        answer.map_err(|error| self.failed(to, error))
+        let answer = answer.map_err(|error| self.failed(to, error))?;
+        let answer = codec::decode_snapshot_response(answer).map_err(io::Error::other)?;
+        if answer.vote != *vote {
+            // The member has refused the snapshot, or may have. It repeats that answer for this transfer, and when this node leads
+            // again, openraft takes every vote but a later one for success.
+            self.transfers.lock().remove(&to);
+        }
+        if answer.vote >= *vote { Ok(answer) } else { Err(SendError::Outdated) }
     }
 
     fn begin(&self, to: NodeId, answer: Bytes) -> Result<ChunkId, SendError> {

@@ -1,6 +1,7 @@
 //! openraft's own test suite on the real journal.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
+mod snapshot_sender;
 mod three_nodes;
 
 use super::log_store::LogStore;

@@ -1,0 +1,32 @@
+//! What a leader concludes from the answers to a snapshot.
+
+use super::Folders;
+use crate::raft::codec::{ChunkId, encode_snapshot_response};
+use crate::raft::snapshot_sender::{SendError, SnapshotOffer};
+use crate::raft::types::vote;
+use crate::requests::RaftRpc;
+use nightjar_base::NodeId;
+use openraft::raft::SnapshotResponse;
+use openraft::testing::log::StoreBuilder as _;
+use std::cell::Cell;
+
+#[tokio::test]
+async fn a_refusal_that_is_repeated_in_a_later_term_is_no_success() {
+    let (_guard, _, machine) = Folders.build().await.unwrap();
+    let (offer, transfers) = (SnapshotOffer::new(&machine.store, machine.group), Cell::new(0));
+    let send = async |term, answer| {
+        let call = |rpc, _, _| {
+            transfers.set(transfers.get() + u64::from(rpc == RaftRpc::SnapshotBegin));
+            std::future::ready(Ok(match rpc {
+                RaftRpc::SnapshotEnd => encode_snapshot_response(&SnapshotResponse::new(answer)),
+                _ => ChunkId { transfer: transfers.get(), number: 0 }.prefix(&[]),
+            }))
+        };
+        offer.send(NodeId(2), &vote(term, 1, true), call).await.map(|response| response.vote)
+    };
+    let (candidate, leader) = (vote(7, 2, false), vote(8, 1, true));
+    assert_eq!(send(6, candidate).await.unwrap(), candidate, "the leader has to step down");
+    assert!(matches!(send(8, candidate).await, Err(SendError::Outdated)));
+    assert_eq!(send(8, leader).await.unwrap(), leader);
+    assert_eq!(transfers.get(), 3, "what was refused is sent again from its beginning");
+}
