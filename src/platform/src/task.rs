@@ -135,7 +135,7 @@ where
 pub async fn on_disk_thread<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     // Simulated time would go on while the thread waits for the processor, and the node would seem to lag.
     #[cfg(any(test, feature = "simulation"))]
-    if process::Process::current().is_some() {
+    if process::is_simulating() {
         return Ok(work());
     }
     blocking(name, work).await

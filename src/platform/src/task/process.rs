@@ -1,12 +1,22 @@
 //! Processes within a test's own: tasks that end together, with all that they have begun.
 
 use parking_lot::Mutex;
+use std::cell::Cell;
 use std::future::Future;
 use std::sync::Arc;
 use tokio::task::{AbortHandle, JoinHandle};
 
 tokio::task_local! {
     static CURRENT: Arc<Process>;
+}
+
+thread_local! {
+    static IS_SIMULATING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether this thread runs simulated processes. The tasks that libraries start there belong to none of them.
+pub(super) fn is_simulating() -> bool {
+    IS_SIMULATING.get()
 }
 
 /// A simulated process. Tasks that are started within it belong to it.
@@ -20,6 +30,7 @@ impl Process {
     /// A process without tasks.
     #[must_use]
     pub fn new() -> Arc<Self> {
+        IS_SIMULATING.set(true);
         Arc::new(Self { tasks: Mutex::new(Some(Vec::new())) })
     }
 
