@@ -40,7 +40,8 @@ impl Separation {
     }
 
     /// The nodes that do without a lease. `clients` has the number of clients of each node that has asked `grantor` for one:
-    /// nobody else has to be kept from it. The grantor itself keeps its lease, since whom it misses cannot renew one.
+    /// nobody else has to be kept from it. The grantor keeps its lease against one node, which can hardly renew its own. If it
+    /// misses more, the fault is likely its own, and it must not take all others down.
     pub fn set_aside(&mut self, grantor: NodeId, clients: &BTreeMap<NodeId, u32>, now: Tick) -> &BTreeSet<NodeId> {
         let asks = |node: &NodeId| clients.contains_key(node);
         let is_long = |since: Tick| now.since(since) >= MISSED_AFTER_MS;
@@ -52,7 +53,7 @@ impl Separation {
             let nodes = pairs.iter().flat_map(|(one, other)| [*one, *other]);
             // Whoever was set aside stays so, or its clients would have to move back.
             let next = nodes.min_by_key(|node| {
-                (*node == grantor, Reverse(count(*node)), !before.contains(node), clients.get(node), *node)
+                (Reverse(count(*node)), *node == grantor, !before.contains(node), clients.get(node), *node)
             });
             let Some(next) = next else { break };
             pairs.retain(|(one, other)| *one != next && *other != next);
@@ -122,6 +123,14 @@ mod tests {
         let mut cluster = Cluster::new();
         cluster.miss(&[(A, B), (C, D)], MISSED_AFTER_MS);
         assert_eq!(cluster.set_aside(NodeId(5), &clients), [A, D], "one of each pair");
+    }
+
+    #[test]
+    fn a_grantor_that_misses_several_nodes_sets_itself_aside() {
+        let mut cluster = Cluster::new();
+        cluster.miss(&[(A, B), (A, C), (A, D)], MISSED_AFTER_MS);
+        assert_eq!(cluster.set_aside(A, &[(A, 99), (B, 1), (C, 1), (D, 1)]), [A]);
+        assert_eq!(cluster.set_aside(A, &[(A, 1), (B, 99)]), [B], "the other two are dead");
     }
 
     #[test]
