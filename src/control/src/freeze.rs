@@ -68,12 +68,6 @@ impl Control {
         self.rows.frozen.clone()
     }
 
-    /// The changes of the last freeze, until they are in the tables.
-    #[must_use]
-    pub fn frozen(&self) -> &[Change] {
-        &self.rows.frozen
-    }
-
     /// Called when the frozen changes are in the tables.
     pub fn thaw(&mut self) {
         self.rows.frozen = Arc::default();

@@ -152,7 +152,7 @@ impl FailureDetector {
 
     /// What keeps `node` from serving clients, by its last report; `None` if it does not respond.
     pub(crate) fn condition(&self, node: NodeId, now: Tick) -> Option<Condition> {
-        self.peer_health.lock().reports(now).find(|(of, _)| *of == node).map(|(_, report)| report.condition)
+        self.peer_health.lock().reports(now).find(|(of, _)| *of == node).map(|(_, report)| report.condition.clone())
     }
 
     /// See [`PeerHealth::is_late_with_others`].
@@ -325,10 +325,9 @@ fn health_report(member: &Member) -> HealthReport {
     // An older program does not expect these.
     let is_understood = member.protocol() >= REPORTED_SINCE_PROTOCOL;
     let running = member.running.get().filter(|_| is_understood);
-    let late_shards = running.map(|running| stall::late_shards(member, running)).unwrap_or_default();
     let condition = running.map(|running| Condition {
         lacks_quorum: !member.has_quorum(),
-        is_late: !late_shards.is_empty(),
+        late_shards: stall::late_shards(member, running),
         checkpoints_lag: running.barriers.checkpoint_lag.lock().is_recent(member.clock.tick()),
         shortage: member.shortage(),
     });
@@ -342,7 +341,6 @@ fn health_report(member: &Member) -> HealthReport {
         slowness: own_slowness(member).filter(|_| is_understood),
         sync_ms: if is_understood { own_sync_ms(member) } else { 0 },
         large_entry_ms: running.map_or(0, |running| running.replicator_state.large_entries.own_ms(member.clock.tick())),
-        late_shards,
         condition: condition.unwrap_or_default(),
     }
 }
@@ -404,7 +402,7 @@ fn may_campaign(member: &Member, running: &RunningCluster, group: &Group) -> Opt
         // A node that has only begun to lead does not report it yet.
         Some(leader) if leader == own || peer_health.disclaims_leadership(leader, id, now) => Some(timeout),
         // A node that has stood still misses all others for a moment.
-        Some(leader) if peer_health.lacks_majority(leader, &voters, now) => Some(timeout),
+        Some(leader) if peer_health.lacks_majority(leader, &members, now) => Some(timeout),
         Some(leader) if is_fit && slowness < peer_health.slowness(leader) => {
             (peer_health.has_majority(&members, Some(leader), now) && !peer_health.reaches_more(leader, now))
                 .then_some(0)

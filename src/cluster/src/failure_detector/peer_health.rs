@@ -34,19 +34,17 @@ pub(crate) struct HealthReport {
     pub(crate) sync_ms: u32,
     /// The time that others are given for a large entry that it proposes, in milliseconds.
     pub(crate) large_entry_ms: u16,
-    /// The shards for which its clients wait long.
-    pub(crate) late_shards: BTreeSet<ShardId>,
     /// What keeps it from serving clients.
     pub(crate) condition: Condition,
 }
 
 /// What keeps a node from serving clients. Unlike the lease, none of it changes from one moment to the next.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Condition {
     /// Whether it has had no lease for a while, or is refused one.
     pub(crate) lacks_quorum: bool,
-    /// Whether its clients wait long for what it has submitted.
-    pub(crate) is_late: bool,
+    /// The shards for which its clients wait long.
+    pub(crate) late_shards: BTreeSet<ShardId>,
     /// Whether its checkpoints have held publishers back of late.
     pub(crate) checkpoints_lag: bool,
     /// What it refuses for want of memory or disk.
@@ -54,9 +52,14 @@ pub(crate) struct Condition {
 }
 
 impl Condition {
+    /// Whether the clients of the node wait long for some shard.
+    pub(crate) fn is_late(&self) -> bool {
+        !self.late_shards.is_empty()
+    }
+
     /// Whether the node acknowledges without delay what it has room for.
-    pub(crate) fn is_well(self) -> bool {
-        !self.lacks_quorum && !self.is_late && !self.checkpoints_lag
+    pub(crate) fn is_well(&self) -> bool {
+        !self.lacks_quorum && !self.is_late() && !self.checkpoints_lag
     }
 }
 
@@ -229,14 +232,14 @@ impl PeerHealth {
 
     /// Whether so many nodes that follow the cluster wait long for `shard` that its leader, this node, is the likely cause.
     pub(crate) fn is_awaited(&self, shard: ShardId, now: Tick) -> bool {
-        let following: Vec<_> = self.reports(now).filter(|(_, report)| !report.condition.lacks_quorum).collect();
-        are_most(following.iter().filter(|(_, report)| report.late_shards.contains(&shard)).count(), following.len())
+        let following: Vec<_> = self.reports(now).map(|(_, of)| &of.condition).filter(|of| !of.lacks_quorum).collect();
+        are_most(following.iter().filter(|of| of.late_shards.contains(&shard)).count(), following.len())
     }
 
     /// Whether this node, which waits long for `leader`, shares that with the leader or with most of its followers.
     pub(crate) fn is_late_with_others(&self, leader: NodeId, now: Tick) -> bool {
         let late: Vec<NodeId> =
-            self.reports(now).filter(|(_, of)| of.condition.is_late).map(|(node, _)| node).collect();
+            self.reports(now).filter(|(_, of)| of.condition.is_late()).map(|(node, _)| node).collect();
         late.contains(&leader) || are_most(late.len() + 1, self.reports(now).count())
     }
 
@@ -311,12 +314,10 @@ impl PeerHealth {
         voters.iter().filter(suspects).count() * 2 > voters.len()
     }
 
-    /// Whether `node` responds and reports that it reaches no majority of `voters`, while this node does. As their leader it
+    /// Whether `node` responds and reports that it reaches no majority of the voters, while this node does. As their leader it
     /// commits nothing, and its heartbeats keep those that hear it from electing another.
-    pub(crate) fn lacks_majority(&self, node: NodeId, voters: &BTreeSet<NodeId>, now: Tick) -> bool {
-        let reaches_most = |lost: &BTreeSet<NodeId>| voters.difference(lost).count() * 2 > voters.len();
-        let peer = self.peers.get(&node).filter(|peer| !self.is_suspected(peer, now));
-        peer.is_some_and(|peer| !reaches_most(&peer.report.unreachable)) && reaches_most(&self.suspected(now))
+    pub(crate) fn lacks_majority(&self, node: NodeId, members: &Members, now: Tick) -> bool {
+        self.is_reached(node, now) && !self.can_lead(node, members, now) && self.can_lead(self.own, members, now)
     }
 
     /// Whether `node` responds and reaches every node that this one reaches, and more.
@@ -374,15 +375,9 @@ mod tests {
             let mut watch = PeerHealth::new(A, PATIENCE);
             watch.set_nodes(&(1..=5).map(NodeId).collect(), &[].into());
             for (node, (is_late, lacks_quorum)) in (2..).zip(others) {
-                let (late_shards, condition) = (
-                    is_late.then_some(ShardId(0)).into_iter().collect(),
-                    Condition { lacks_quorum, ..Condition::default() },
-                );
-                watch.on_reply(
-                    NodeId(node),
-                    HealthReport { late_shards, condition, ..HealthReport::default() },
-                    Tick(0),
-                );
+                let late_shards = is_late.then_some(ShardId(0)).into_iter().collect();
+                let condition = Condition { lacks_quorum, late_shards, ..Condition::default() };
+                watch.on_reply(NodeId(node), HealthReport { condition, ..HealthReport::default() }, Tick(0));
             }
             watch.is_awaited(ShardId(0), Tick(0))
         };

@@ -17,8 +17,8 @@ const SYNC: u16 = u16::MAX - 2;
 const LACKS_LEASE: u16 = u16::MAX - 3;
 /// Stands among them if the node has had no lease for a while.
 const LACKS_QUORUM: u16 = u16::MAX - 4;
-/// Stands among them if its clients wait long.
-const IS_LATE: u16 = u16::MAX - 5;
+/// Stands among them before each shard for which its clients wait long.
+const LATE_SHARD: u16 = u16::MAX - 5;
 /// Stands among them before the place of its shortage in [`SHORTAGES`].
 const SHORTAGE: u16 = u16::MAX - 6;
 /// Stands among them before the time for a large entry.
@@ -29,10 +29,8 @@ const PADDING: u16 = u16::MAX - 8;
 const SLOW_LEADER: u16 = u16::MAX - 9;
 /// Stands among them if its checkpoints have held publishers back of late.
 const CHECKPOINTS_LAG: u16 = u16::MAX - 10;
-/// Stands among them before each shard for which its clients wait long.
-const LATE_SHARD: u16 = u16::MAX - 11;
 /// Stands among them if others have only waited for it as a leader, of late.
-const AWAITED_LEADER: u16 = u16::MAX - 12;
+const AWAITED_LEADER: u16 = u16::MAX - 11;
 
 const SHORTAGES: [Shortage; 4] =
     [Shortage::RetainedTopics, Shortage::Subscriptions, Shortage::Messages, Shortage::Connections];
@@ -76,10 +74,7 @@ pub(super) fn encode(report: &HealthReport) -> Bytes {
     if report.condition.lacks_quorum {
         out.put_u16_le(LACKS_QUORUM);
     }
-    if report.condition.is_late {
-        out.put_u16_le(IS_LATE);
-    }
-    for shard in &report.late_shards {
+    for shard in &report.condition.late_shards {
         out.put_u16_le(LATE_SHARD);
         out.put_u16_le(shard.0);
     }
@@ -114,8 +109,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<HealthReport> {
             AWAITED_LEADER => report.slowness = Some(Slowness::Awaited),
             SYNC => report.sync_ms = bytes.try_get_u32_le().ok()?,
             LACKS_QUORUM => report.condition.lacks_quorum = true,
-            IS_LATE => report.condition.is_late = true,
-            LATE_SHARD => drop(report.late_shards.insert(ShardId(bytes.try_get_u16_le().ok()?))),
+            LATE_SHARD => drop(report.condition.late_shards.insert(ShardId(bytes.try_get_u16_le().ok()?))),
             CHECKPOINTS_LAG => report.condition.checkpoints_lag = true,
             SHORTAGE => report.condition.shortage = *SHORTAGES.get(usize::from(bytes.try_get_u8().ok()?))?,
             LARGE_ENTRY => report.large_entry_ms = bytes.try_get_u16_le().ok()?,
@@ -146,8 +140,12 @@ mod tests {
         let emptied = HealthReport { is_emptied: true, ..some.clone() };
         let large = HealthReport { large_entry_ms: 700, slowness: Some(Slowness::Awaited), ..slow.clone() };
         let troubled = SHORTAGES.map(|shortage| HealthReport {
-            condition: Condition { lacks_quorum: true, is_late: true, checkpoints_lag: true, shortage },
-            late_shards: [ShardId(1), ShardId(2)].into(),
+            condition: Condition {
+                lacks_quorum: true,
+                late_shards: [ShardId(1), ShardId(2)].into(),
+                checkpoints_lag: true,
+                shortage,
+            },
             ..some.clone()
         });
         for report in [HealthReport::default(), emptied, some, with_time, slow, large].into_iter().chain(troubled) {

@@ -362,7 +362,7 @@ impl Member {
             (&self.failure_detector, failure_detector::hanging_nodes(self), self.clock.tick());
         let without_quorum = |node| {
             let other = detector.condition(node, now).filter(|other| has_quorum && other.lacks_quorum)?;
-            Some(if other.is_late || other.checkpoints_lag { Impairment::IsStalled } else { Impairment::Lags })
+            Some(if other.is_late() || other.checkpoints_lag { Impairment::IsStalled } else { Impairment::Lags })
         };
         let impairment = |node: NodeId| match detector.is_reached(node, now) {
             true if hanging.contains(&node) => Some(Impairment::DiskHangs),

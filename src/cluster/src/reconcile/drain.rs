@@ -69,7 +69,7 @@ impl Member {
     /// The addresses of the nodes that are well. If none is, of those that this one reaches, or else of all.
     fn prefer_well(&self, nodes: Vec<(NodeId, Arc<str>)>) -> Vec<Arc<str>> {
         let now = self.clock.tick();
-        let rank = |node: NodeId| self.failure_detector.condition(node, now).map(Condition::is_well);
+        let rank = |node: NodeId| self.failure_detector.condition(node, now).as_ref().map(Condition::is_well);
         let ranked: Vec<_> = nodes.into_iter().map(|(node, address)| (rank(node), address)).collect();
         let best = ranked.iter().map(|(rank, _)| *rank).max();
         ranked.into_iter().filter(|(rank, _)| Some(*rank) == best).map(|(_, address)| address).collect()
