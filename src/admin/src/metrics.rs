@@ -262,7 +262,7 @@ metrics! {
     "nightjar_cluster_has_quorum" Gauge "" "" "1 if a majority answers this node, so that it may acknowledge, else 0." |f| cluster_number(f, |cluster| u64::from(cluster.in_touch));
     "nightjar_cluster_in_touch" Gauge "" "" "Older name of `nightjar_cluster_has_quorum`." |f| cluster_number(f, |cluster| u64::from(cluster.in_touch));
     "nightjar_cluster_shards_led" Gauge "" "" "Shards that this node leads." |f| cluster_number(f, |cluster| cluster.shards_led as u64);
-    "nightjar_cluster_shards_without_leader" Gauge "" "" "Shards of which this node knows no leader." |f| cluster_number(f, |cluster| cluster.shards_without_leader.len() as u64);
+    "nightjar_cluster_shards_without_leader" Gauge "" "" "Shards of which this node knows no leader that reaches most of their voters." |f| cluster_number(f, |cluster| cluster.shards_without_leader.len() as u64);
     "nightjar_cluster_apply_lag_entries" Gauge "" "" "Committed entries that this node has not applied yet." |f| cluster_number(f, |cluster| cluster.behind_entries);
     "nightjar_cluster_behind_entries" Gauge "" "" "Older name of `nightjar_cluster_apply_lag_entries`." |f| cluster_number(f, |cluster| cluster.behind_entries);
     "nightjar_cluster_forward_waiting_bytes" Gauge "bytes" "" "Bytes of messages that wait to be sent to other nodes." |f| cluster_number(f, |cluster| cluster.forward_waiting_bytes);

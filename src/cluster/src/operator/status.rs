@@ -45,7 +45,7 @@ pub struct Status {
     pub nodes: Vec<NodeStatus>,
     /// Shards that this node leads.
     pub shards_led: usize,
-    /// Shards of which this node knows no leader.
+    /// Shards of which this node knows no leader that reaches most of their voters.
     pub shards_without_leader: Vec<u16>,
     /// Shards of which fewer nodes that are up have a vote than there should be.
     pub shards_missing_replicas: Vec<u16>,
@@ -283,6 +283,7 @@ impl Member {
         let cluster = self.identity.lock().as_ref().map(crate::bootstrap::identity::ClusterIdentity::name);
         let (in_touch, forward_waiting_bytes) = (self.has_quorum(), self.forward_waiting_bytes());
         let is_held_back = self.broker().is_some_and(|broker| Handle::new(Arc::clone(broker)).holds_publishers_back());
+        let shards_without_leader = self.shards_without_leader();
         let control = self.control.lock();
         let shards = groups.split_last().map_or(&[][..], |(_, shards)| shards);
         let state = state(&control, self.node, self.incarnation(), cluster.is_some());
@@ -335,7 +336,7 @@ impl Member {
             protocol: control.protocol(),
             nodes,
             shards_led: shards.iter().filter(|group| group.leader == Some(self.node)).count(),
-            shards_without_leader: shards.iter().filter(|of| of.leader.is_none()).map(|of| of.id.0).collect(),
+            shards_without_leader,
             shards_missing_replicas,
             advice,
             behind_entries: groups.iter().map(|group| group.behind).sum(),
@@ -343,6 +344,15 @@ impl Member {
             cannot_acknowledge,
             lack_of_room,
         }
+    }
+
+    /// Raft names a leader until another one is elected, though it is dead or has lost its voters.
+    fn shards_without_leader(&self) -> Vec<u16> {
+        let (detector, now) = (&self.failure_detector, self.clock.tick());
+        let shards = self.running.get().into_iter().flat_map(|running| running.groups.shards());
+        let unled =
+            shards.filter(|of| of.leader().is_none() || detector.has_unled_shard(now) && !detector.is_led(of, now));
+        unled.map(|of| of.id().0).collect()
     }
 
     /// Those of the nodes that are `up` which have the data: not one that gets a snapshot, lags, or whose disk hangs. Where no
