@@ -124,7 +124,8 @@ fn check_order(
             // refused at first, without its publisher having heard of it.
             let may_be_late = profile.queue_overflow == Some(Overflow::Refuse) || !is_due(client_record, message);
             let is_late = message.last_sent != message.first_sent && may_be_late;
-            if is_late || !has_order(message.topic) {
+            // One that a lost node has left out is repeated by the next, which cannot know that.
+            if is_late || client_record.overdue.contains(publication) || !has_order(message.topic) {
                 continue;
             }
             let (publisher, number) = *publication;

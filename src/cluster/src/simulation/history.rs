@@ -5,7 +5,7 @@
 use nightjar_base::NodeId;
 use nightjar_mqtt::Message;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The lines that are kept for the report of a failure.
 const MAX_STORY_LINES: usize = 10_000;
@@ -74,6 +74,8 @@ pub(super) struct PublishedMessage {
 pub(super) struct ClientRecord {
     /// All messages in order. At QoS 1, repeated ones are included.
     pub(super) received: Vec<Publication>,
+    /// Those that came for the first time when they had expired.
+    pub(super) overdue: BTreeSet<Publication>,
     /// The topics that it is certainly subscribed to, with the first and last event.
     pub(super) subscribed: Vec<(Topic, u64, Option<u64>)>,
 }
@@ -237,14 +239,20 @@ impl History {
         let mut state = self.0.lock();
         state.event(|| format!("client {client} gets {publication:?} as {packet_id}"));
         state.counts.received += 1;
-        state.clients[client].received.push(publication);
+        let expires_at = state.published.get(&publication).and_then(|published| published.expires_at);
+        let has_expired = expires_at.is_some_and(|at| at <= state.elapsed);
+        let record = &mut state.clients[client];
+        if has_expired && !record.received.contains(&publication) {
+            record.overdue.insert(publication);
+        }
+        record.received.push(publication);
     }
 
     /// Records what a live subscriber has received in one connection.
     pub(super) fn heard_live(&self, at: NodeId, received: Vec<Publication>) {
         let mut state = self.0.lock();
         state.event(|| format!("a live subscriber at {at} is gone, and got {received:?}"));
-        state.clients.push(ClientRecord { received, subscribed: Vec::new() });
+        state.clients.push(ClientRecord { received, ..ClientRecord::default() });
     }
 
     /// Passes all records to a check.
