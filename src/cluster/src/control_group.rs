@@ -4,14 +4,16 @@ use crate::member::{Member, REQUEST_TIMEOUT, RETRY_INTERVAL, RunningCluster};
 use crate::reconcile;
 use crate::replication::replicator::ControlListener;
 use crate::requests::ClusterRequest;
-use crate::rpc::ConnectionClass;
+use crate::rpc::{CallError, ConnectionClass};
+use crate::safeguard::Safeguard;
 use bytes::{Buf as _, Bytes};
 use nightjar_base::IncarnationId;
 use nightjar_control::{ControlEffect, ControlOp};
 use nightjar_platform::task;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-/// The longest time to commit a control operation, in milliseconds.
+/// The time after which a control operation is not proposed again, in milliseconds.
 const COMMIT_TIMEOUT_MS: u64 = 10_000;
 
 impl Member {
@@ -19,10 +21,10 @@ impl Member {
     pub(super) async fn commit_control_op(&self, op: &ControlOp) -> bool {
         let (Some(running), Ok(bytes)) = (self.running.get(), op.encode()) else { return false };
         let (bytes, begin) = (Bytes::from(bytes), self.clock.tick());
-        let control = running.groups.control();
+        let (control, mut timeout) = (running.groups.control(), REQUEST_TIMEOUT + running.groups.write_time());
         while self.clock.tick().since(begin) < COMMIT_TIMEOUT_MS {
             let leadership = control.leadership();
-            if let Some(index) = self.propose(running, &bytes).await {
+            if let Some(index) = self.propose(running, &bytes, &mut timeout).await {
                 self.wait_applied(running, index).await;
                 return true;
             }
@@ -32,15 +34,29 @@ impl Member {
         false
     }
 
-    async fn propose(&self, running: &RunningCluster, bytes: &Bytes) -> Option<u64> {
+    /// One attempt. If the leader does not answer within `timeout`, the next one has twice as long: it waits behind this one, and
+    /// behind all else that a slow link has to carry.
+    async fn propose(&self, running: &RunningCluster, bytes: &Bytes, timeout: &mut Duration) -> Option<u64> {
         let control = running.groups.control();
-        let leader = control.leader()?;
+        let leadership = control.leadership();
+        let leader = leadership.leader?;
         if leader == self.node {
             return control.propose(bytes.clone()).await.ok().map(|point| point.index);
         }
         let request = ClusterRequest::ProposeControl.to_group(control.id(), bytes.clone());
-        let answer = running.network.call(leader, ConnectionClass::Bulk, request, REQUEST_TIMEOUT).await.ok()?;
-        answer.clone().try_get_u64_le().ok()
+        let is_replaced = async {
+            // One that has handed the group over may still answer.
+            task::sleep(REQUEST_TIMEOUT).await;
+            control.leadership_changed(leadership).await
+        };
+        let answer = tokio::select! {
+            answer = running.network.call(leader, ConnectionClass::Bulk, request, *timeout) => answer,
+            _ = is_replaced => return None,
+        };
+        if answer == Err(CallError::TimedOut) && Safeguard::WaitLongerForControl.is_on() {
+            *timeout *= 2;
+        }
+        answer.ok()?.try_get_u64_le().ok()
     }
 
     pub(super) async fn wait_applied(&self, running: &RunningCluster, index: u64) {

@@ -15,6 +15,8 @@ pub(crate) enum Safeguard {
     WaitForForwarded,
     /// A change of routes that has timed out is proposed again before the next one.
     RepeatRoutes,
+    /// An operation for the control group that has timed out has more time when it is repeated.
+    WaitLongerForControl,
     /// The log behind a snapshot stays until the follower has caught up.
     KeepLog,
     /// A leader takes the second step of a change of voters that another one began.
@@ -35,6 +37,8 @@ pub(crate) enum Safeguard {
     ReplaceSlowLeader,
     /// They also replace one that their proposals do not reach.
     ReplaceAwaitedLeader,
+    /// And one whose round trips to most of them are too long for leases.
+    ReplaceDistantLeader,
     /// A health report that a newer one has overtaken does not count.
     IgnoreOldReports,
     /// Some heartbeats are as large as a packet can be.

@@ -261,7 +261,13 @@ fn check_own_commits(member: &Member) {
 }
 
 fn own_slowness(member: &Member) -> Option<Slowness> {
-    member.failure_detector.slow_leader.lock().slowness(member.clock.tick())
+    let (detector, now) = (&member.failure_detector, member.clock.tick());
+    let members = member.running.get().map(|running| running.groups.control().members());
+    let is_distant = members.is_some_and(|members| detector.peer_health.lock().is_distant(&members, now));
+    if is_distant && Safeguard::ReplaceDistantLeader.is_on() {
+        return Some(Slowness::Distant);
+    }
+    detector.slow_leader.lock().slowness(now)
 }
 
 /// The nodes of the cluster, and those of them that are marked as down.
@@ -289,6 +295,7 @@ async fn send_heartbeat(member: Arc<Member>, node: NodeId) {
                 Some(report) => {
                     running.replicator_state.large_entries.record_reported(report.large_entry_ms, member.clock.tick());
                     peer_health.on_reply(node, report, member.clock.tick());
+                    peer_health.on_round_trip(node, asked, member.clock.tick());
                     if is_padded {
                         peer_health.on_padded_reply(node, member.clock.tick());
                     }
@@ -389,8 +396,10 @@ fn may_campaign(member: &Member, running: &RunningCluster, group: &Group) -> Opt
         (control.placement().of(id).to_vec(), control.node(own).is_some_and(Node::is_serving))
     };
     let slowness = own_slowness(member);
-    // Another node would lose the election by its log, or give the group back at once.
-    let is_fit = is_serving && running.barriers.may_acknowledge();
+    // Another node would lose the election by its log, or give the group back at once. But a distant grantor leaves all without a lease.
+    let is_grantor_distant = id == running.groups.control().id()
+        && group.leader().and_then(|leader| member.failure_detector.slowness(leader)) == Some(Slowness::Distant);
+    let is_fit = is_serving && (running.barriers.may_acknowledge() || is_grantor_distant);
     let (peer_health, mut elections) =
         (member.failure_detector.peer_health.lock(), member.failure_detector.elections.lock());
     let (leadership, members) = (group.leadership(), group.members());

@@ -6,12 +6,17 @@ use crate::raft::Members;
 use crate::safeguard::Safeguard;
 use nightjar_base::{NodeId, ShardId, Tick, Wall};
 use nightjar_broker::Shortage;
+use nightjar_proposals::LEASE_MS;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The time for a sync after which a disk counts as one that hangs, in milliseconds.
 pub(super) const HANGS_MS: u32 = 5_000;
 /// The time for which an answer to a padded heartbeat proves that large packets pass, in milliseconds.
 const PADDING_PROVES_MS: u64 = 1_000;
+/// The round trip from which on a leader can hardly keep leases alive, in milliseconds: a renewal takes two.
+const LONG_TRIP_MS: u64 = LEASE_MS / 3;
+/// The time for which all round trips to a node are long until it counts as far away, in milliseconds.
+const FAR_AFTER_MS: u64 = 2_000;
 
 /// The report that nodes exchange with every heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -75,6 +80,8 @@ struct PeerState {
     last_request: Option<Tick>,
     /// The time of its last answer to a padded heartbeat.
     last_padded_reply: Option<Tick>,
+    /// Since when all its answers have come late.
+    long_trips_since: Option<Tick>,
     /// Whether this node's connection to it is down.
     is_disconnected: bool,
     /// Whether the cluster has marked it as down. It may still have led a group, and it still votes: it counts as soon as it
@@ -85,6 +92,10 @@ struct PeerState {
 }
 
 impl PeerState {
+    fn is_far(&self) -> bool {
+        self.long_trips_since.zip(self.last_reply).is_some_and(|(since, last)| last.since(since) >= FAR_AFTER_MS)
+    }
+
     fn missed_ms(&self, now: Tick) -> u64 {
         let contacts = [self.last_reply, self.last_request].into_iter().filter_map(|last| last.or(self.first_contact));
         contacts.map(|last| now.since(last)).max().unwrap_or(0)
@@ -131,6 +142,13 @@ impl PeerHealth {
             (peer.last_reply, peer.is_disconnected, peer.clock) =
                 (Some(now), false, Some(PeerClock::new(node, &report, now)));
             peer.report = report;
+        }
+    }
+
+    /// Records that `node` has now answered what it was `asked`.
+    pub(crate) fn on_round_trip(&mut self, node: NodeId, asked: Tick, now: Tick) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.long_trips_since = peer.long_trips_since.or(Some(now)).filter(|_| now.since(asked) >= LONG_TRIP_MS);
         }
     }
 
@@ -269,6 +287,12 @@ impl PeerHealth {
         let hangs = |node| self.peers.get(&node).is_some_and(|peer| peer.report.sync_ms >= HANGS_MS);
         let can_vote = |node| Some(node) != without && self.is_reached(node, now) && !hangs(node);
         members.is_majority(|voter| can_vote(NodeId(voter)))
+    }
+
+    /// Whether this node reaches most voters, but not without those that are far away.
+    pub(crate) fn is_distant(&self, members: &Members, now: Tick) -> bool {
+        let is_near = |node| self.is_reached(node, now) && !self.peers.get(&node).is_some_and(PeerState::is_far);
+        self.has_majority(members, None, now) && !members.is_majority(|voter| is_near(NodeId(voter)))
     }
 
     /// Whether `leader` responds and reaches most of the voters. One that has lost them goes on leading, and commits nothing.

@@ -31,6 +31,8 @@ const SLOW_LEADER: u16 = u16::MAX - 9;
 const CHECKPOINTS_LAG: u16 = u16::MAX - 10;
 /// Stands among them if others have only waited for it as a leader, of late.
 const AWAITED_LEADER: u16 = u16::MAX - 11;
+/// Stands among them if it is far from most voters.
+const DISTANT: u16 = u16::MAX - 12;
 
 const SHORTAGES: [Shortage; 4] =
     [Shortage::RetainedTopics, Shortage::Subscriptions, Shortage::Messages, Shortage::Connections];
@@ -65,6 +67,7 @@ pub(super) fn encode(report: &HealthReport) -> Bytes {
     match report.slowness {
         Some(Slowness::Commits) => out.put_u16_le(SLOW_LEADER),
         Some(Slowness::Awaited) => out.put_u16_le(AWAITED_LEADER),
+        Some(Slowness::Distant) => out.put_u16_le(DISTANT),
         None => {}
     }
     if report.sync_ms > 0 {
@@ -107,6 +110,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<HealthReport> {
             LACKS_LEASE => report.lacks_lease = true,
             SLOW_LEADER => report.slowness = Some(Slowness::Commits),
             AWAITED_LEADER => report.slowness = Some(Slowness::Awaited),
+            DISTANT => report.slowness = Some(Slowness::Distant),
             SYNC => report.sync_ms = bytes.try_get_u32_le().ok()?,
             LACKS_QUORUM => report.condition.lacks_quorum = true,
             LATE_SHARD => drop(report.condition.late_shards.insert(ShardId(bytes.try_get_u16_le().ok()?))),

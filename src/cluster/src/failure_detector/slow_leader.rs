@@ -21,6 +21,8 @@ pub(crate) enum Slowness {
     Awaited,
     /// Its entries are committed late.
     Commits,
+    /// Round trips to most voters are too long for leases. That shows whether it leads or not, so it is not remembered.
+    Distant,
 }
 
 /// The log of a group that this node leads.

@@ -151,8 +151,9 @@ fn nobody_waits_for_ever_behind_a_shard_without_a_majority() {
             if [first.next_reason(10 * SECOND).await, second.next_reason(SECOND).await] != [SENT_AWAY; 2] {
                 return false;
             }
-            for why in world.nodes().iter().map(|node| node.member.status().unready()) {
-                assert!(why.as_ref().is_some_and(|why| why.contains("leader of a shard")), "{why:?}");
+            for status in world.nodes().iter().map(|node| node.member.status()) {
+                assert!(status.unready().is_some_and(|why| why.contains("leader of a shard")), "{status:?}");
+                assert_eq!(status.shards_without_leader, [0]);
             }
             assert!(other.member.may_acknowledge(), "it has nothing for that shard");
             world.start(dead[1]);
@@ -688,6 +689,31 @@ fn live_messages_get_through_a_slow_link() {
     }));
 }
 
+/// The links of the node that leads all groups have a delay at which heartbeats pass, and leases hardly or not at all. The other
+/// two serve.
+#[test]
+fn a_distant_leader_is_replaced() {
+    for delay in [100, 200].map(Duration::from_millis) {
+        check(InjectedFault::Without(Safeguard::ReplaceDistantLeader), async |world| {
+            world.delay_links(node(world, 0).id, delay);
+            task::sleep(6 * SECOND).await;
+            is_served(world, 1, SECOND).await && is_served(world, 2, SECOND).await
+        });
+    }
+}
+
+/// The route for a long filter takes two and a half seconds to the leader, each time that it is proposed. The SUBACK comes.
+#[test]
+fn a_route_gets_through_a_slow_link() {
+    check(InjectedFault::Without(Safeguard::WaitLongerForControl), async |world| {
+        let (leader, slow) = (node(world, 0), node(world, 1));
+        let mut subscriber = Client::connect(&slow, "subscriber", without_session).await.unwrap();
+        let conditions = LinkConditions { bytes_per_second: 20_000, ..LinkConditions::default() };
+        world.set_conditions(slow.id, leader.id, conditions);
+        subscriber.subscribe(&"x".repeat(50_000), 10 * SECOND).await
+    });
+}
+
 /// Live messages do not get through for seven seconds, and twice in that time the link is cut for a moment. The subscriber stays
 /// connected, so it gets them.
 #[test]
@@ -850,7 +876,7 @@ fn a_session_that_was_left_by_yesterdays_clock_stays_when_the_time_is_put_right(
     }));
 }
 
-/// Large entries stay in memory: a thread that reads one from the disk takes real time, while the simulated one runs on.
+/// Room for large entries, so that no checkpoint holds them back.
 fn roomy() -> FaultProfile {
     let (journal_budget, max_cached_log_bytes, checkpoint_overlay_bytes) = (128 << 20, 64 << 20, 64 << 20);
     FaultProfile { journal_budget, max_cached_log_bytes, checkpoint_overlay_bytes, ..profile() }

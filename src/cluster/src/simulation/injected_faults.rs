@@ -66,6 +66,7 @@ impl InjectedFault {
             Self::OwnClock => LastingFault::WrongClock,
             Self::NoRoutesDuringSnapshot | Self::Without(Safeguard::LeaseForFollowers) => LastingFault::SlowLink,
             Self::Without(Safeguard::ReplaceSlowLeader) => LastingFault::SlowUplink,
+            Self::Without(Safeguard::ReplaceDistantLeader) => LastingFault::LongDelay,
             Self::Without(Safeguard::SetAside) => LastingFault::MissEachOther,
             Self::Without(Safeguard::FenceForwarded) => LastingFault::LateProcess,
             Self::Without(Safeguard::WaitForForwarded) => LastingFault::StuckForwarding,
@@ -96,7 +97,7 @@ impl InjectedFault {
 }
 
 /// Found within a few seeds.
-pub(super) const FOUND: [InjectedFault; 14] = [
+pub(super) const FOUND: [InjectedFault; 15] = [
     InjectedFault::LyingDisk,
     InjectedFault::LostLog,
     InjectedFault::NoPublicationDedup,
@@ -111,6 +112,7 @@ pub(super) const FOUND: [InjectedFault; 14] = [
     InjectedFault::Without(Safeguard::MoveVotes),
     InjectedFault::Without(Safeguard::FollowDisks),
     InjectedFault::Without(Safeguard::ReplaceSlowLeader),
+    InjectedFault::Without(Safeguard::ReplaceDistantLeader),
 ];
 /// Found rarely, because two events must coincide. The scripted scenarios force them.
 pub(super) const RARE: [InjectedFault; 6] = [

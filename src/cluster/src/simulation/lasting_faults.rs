@@ -36,6 +36,8 @@ pub(super) enum LastingFault {
     SlowLink,
     /// All that a node sends is very slow, while others publish. Its heartbeats pass.
     SlowUplink,
+    /// All links of a node have a long delay.
+    LongDelay,
     /// A node comes back over a slow link and needs a snapshot, while others publish.
     Comeback,
     /// The disks take a second for each sync.
@@ -46,7 +48,7 @@ pub(super) enum LastingFault {
     StuckForwarding,
 }
 
-const ALL: [LastingFault; 11] = [
+const ALL: [LastingFault; 12] = [
     LastingFault::MissEachOther,
     LastingFault::OneWay,
     LastingFault::LostMinority,
@@ -58,6 +60,7 @@ const ALL: [LastingFault; 11] = [
     LastingFault::SlowDisks,
     LastingFault::LateProcess,
     LastingFault::StuckForwarding,
+    LastingFault::LongDelay,
 ];
 
 /// The time after which a node counts as down.
@@ -131,6 +134,12 @@ impl LastingFault {
             }
             Self::SlowLink => slow_link(world, random, &mut service).await?,
             Self::SlowUplink => slow_uplink(world, random, &mut service).await,
+            Self::LongDelay => {
+                let (of, delay) = (world.ids()[random.below(count as u64) as usize], 40 + random.below(400));
+                world.history.record(|| format!("the links of {of} have a delay of {delay} ms"));
+                world.delay_links(of, Duration::from_millis(delay));
+                service.check(count - 1).await;
+            }
             Self::Comeback => come_back(world, random).await,
             Self::SlowDisks => {
                 let latency = 500 + random.below(1_000);

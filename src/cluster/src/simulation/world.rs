@@ -391,6 +391,15 @@ impl World {
         }
     }
 
+    /// Delays all that a node sends and receives.
+    pub(super) fn delay_links(&self, of: NodeId, delay: Duration) {
+        let conditions = LinkConditions { delay: (delay, delay), ..LinkConditions::default() };
+        for other in self.ids().into_iter().filter(|other| *other != of) {
+            self.set_conditions(of, other, conditions);
+            self.set_conditions(other, of, conditions);
+        }
+    }
+
     /// Ends all faults of the network.
     pub(super) fn heal(&self) {
         let ids = self.ids();
