@@ -3,7 +3,7 @@
 use crate::BridgeStatus;
 use nightjar_base::Wall;
 use nightjar_broker::Totals;
-use nightjar_broker::inspect::{Streak, Time};
+use nightjar_broker::inspect::{Streak, Time, Trouble};
 use std::collections::BTreeMap;
 
 /// A counter, and its last rise.
@@ -51,8 +51,8 @@ pub(super) struct Lately {
 impl Lately {
     /// Takes the figures of this moment. Called each second.
     pub(super) fn look(&mut self, totals: &Totals, bridges: &[BridgeStatus], now: Wall) {
-        self.queue_full.look(totals.dropped_queue_full, now);
-        self.dropped.look(totals.dropped_slow + totals.dropped_too_large, now);
+        self.queue_full.look(totals.dropped_with(Trouble::QueueFull), now);
+        self.dropped.look(totals.dropped_with(Trouble::Dropped), now);
         self.closed_connections.look(totals.refused_connections, now);
         self.bridges.retain(|name, _| bridges.iter().any(|bridge| bridge.name == *name));
         for bridge in bridges {

@@ -1,31 +1,33 @@
 //! Why a receiver does not get a message: the one table of reasons.
 //!
 //! A row gives the counter in [`Totals`](crate::Totals), the label of the metric, the value in the API, the line in the manual,
-//! and the words of `explain`. [`stats::dropped`](crate::stats::dropped) counts one. A test of the dashboard asks for its text,
-//! and `make config-docs` writes the manual. `admin/lately.rs` says which reasons need attention.
+//! the words of `explain`, and the alert. [`stats::dropped`](crate::stats::dropped) counts one. A test of the dashboard asks for its text,
+//! and `make config-docs` writes the manual.
+
+use crate::trouble::Trouble;
 
 /// Hands the table to the macro `$with`, behind `$before`. The names are values of a label and of the API: they stay.
 macro_rules! drop_reasons {
     ($with:ident $(, $before:tt)*) => {
         $with! {
             $($before)*
-            // variant, counter, name; what it means; why, as it is said of one client
-            Slow, dropped_slow, "slow",
+            // variant, counter, name, the alert unless somebody wants it so; what it means; why, as it is said of one client
+            Slow, dropped_slow, "slow", Some(Trouble::Dropped),
                 "The receiver reads too slowly (QoS 0), or the node that it is connected to does.",
                 "it read too slowly";
-            QueueFull, dropped_queue_full, "queue_full",
+            QueueFull, dropped_queue_full, "queue_full", Some(Trouble::QueueFull),
                 "The receiver's queue is at its limit.",
                 "its queue was full";
-            TooLarge, dropped_too_large, "too_large",
+            TooLarge, dropped_too_large, "too_large", Some(Trouble::Dropped),
                 "The message is larger than the receiver's Maximum Packet Size.",
                 "larger than it takes (its Maximum Packet Size)";
-            Expired, dropped_expired, "expired",
+            Expired, dropped_expired, "expired", None,
                 "The message has expired before it could be sent.",
                 "expired before it could be sent";
-            Denied, dropped_denied, "denied",
+            Denied, dropped_denied, "denied", None,
                 "The receiver has no right to the message.",
                 "it may not receive that";
-            Loop, dropped_loop, "loop",
+            Loop, dropped_loop, "loop", None,
                 "The message has come to this broker by another way already.",
                 "it had come by another way already";
         }
@@ -34,7 +36,7 @@ macro_rules! drop_reasons {
 pub(crate) use drop_reasons;
 
 macro_rules! define {
-    ($($variant:ident, $counter:ident, $name:literal, $meaning:literal, $why:literal;)*) => {
+    ($($variant:ident, $counter:ident, $name:literal, $trouble:expr, $meaning:literal, $why:literal;)*) => {
         /// Why a receiver does not get a message.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum DropReason {
@@ -55,6 +57,11 @@ macro_rules! define {
             #[must_use]
             pub fn meaning(self) -> &'static str {
                 match self { $(Self::$variant => $meaning,)* }
+            }
+
+            /// What needs attention then, if anything.
+            pub(crate) fn trouble(self) -> Option<Trouble> {
+                match self { $(Self::$variant => $trouble,)* }
             }
 
             /// Why one client did not get a message, as an operator reads it.

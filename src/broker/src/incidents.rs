@@ -12,12 +12,12 @@ use crate::outbound::drops::{DropRun, Drops};
 use crate::outbound::send_state::AckReason;
 use crate::refusal::ConnectRefused;
 use crate::time::streak::Streak;
+use crate::trouble::Trouble;
 use nightjar_auth::shown_user;
 use nightjar_base::{IncarnationId, Wall};
 use nightjar_mqtt::ReasonCode;
 use nightjar_transport::{AcceptError, ClientAddress};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -41,26 +41,6 @@ pub(crate) enum Kind {
     Disconnected,
     PublishRefused,
     SubscribeRefused,
-    Dropped,
-}
-
-/// What happens to a client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Trouble {
-    /// What it publishes is refused.
-    Publish,
-    /// What it subscribes to is refused.
-    Subscribe,
-    /// It is not let in.
-    Connect,
-    /// The broker ends its connection for what it does.
-    ThrownOut,
-    /// Another connection takes its identifier.
-    TakenOver,
-    /// Messages for it are dropped or refused, because its queue is full.
-    QueueFull,
-    /// Messages for it are dropped, because it is too slow for them, or they are too large for it.
     Dropped,
 }
 
@@ -162,15 +142,6 @@ fn text(why: &str) -> Cause {
     Cause::Text(short(why).into())
 }
 
-/// What has expired, is denied, or has come before, is dropped because somebody wants it so.
-fn trouble(reason: DropReason) -> Option<Trouble> {
-    match reason {
-        DropReason::QueueFull => Some(Trouble::QueueFull),
-        DropReason::Slow | DropReason::TooLarge => Some(Trouble::Dropped),
-        DropReason::Expired | DropReason::Denied | DropReason::Loop => None,
-    }
-}
-
 impl Incidents {
     /// A PUBLISH or SUBSCRIBE of a client was refused.
     pub(crate) fn refused(&self, client: &ClientHandle, kind: Kind, topic: &str, reason: AckReason, now: Wall) {
@@ -189,7 +160,7 @@ impl Incidents {
     pub(crate) fn dropped_from_store(&self, name: &str, reason: DropReason, count: u64, now: Wall) {
         self.stored_drops.fetch_add(count, Ordering::Relaxed);
         let incident = Incident::new(Kind::Dropped, Cause::DroppedFromStore(reason), "", Streak::new(count, now));
-        self.refusals.lock().note(name, &incident, trouble(reason));
+        self.refusals.lock().note(name, &incident, reason.trouble());
     }
 
     /// A publisher was refused, because the queue of this client or shared subscription was full.
@@ -223,7 +194,7 @@ impl Incidents {
         for run in drops {
             let Some(streak) = run.new else { continue };
             let incident = Incident::new(Kind::Dropped, Cause::Dropped(run.reason), &run.topic, streak).of(client);
-            self.refusals.lock().note(name, &incident, trouble(run.reason));
+            self.refusals.lock().note(name, &incident, run.reason.trouble());
         }
     }
 

@@ -12,7 +12,7 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | `time`, `names`, `message` | deadlines and timestamps; names as they are kept and shown; a message on its way |
-//! | `drop_reason`, `stats` | why a receiver does not get a message; counters |
+//! | `trouble`, `drop_reason`, `stats` | what needs attention; why a receiver does not get a message; counters |
 //! | `topics`, `sys_topics` | who publishes what; the broker's own topics |
 //! | `cluster`, `ids` | the other nodes, if there are any; the numbers of brokers, subscribers and connections |
 //! | `handle` | the broker for code in the same process |
@@ -73,6 +73,7 @@ mod sys_topics;
 mod time;
 mod topics;
 mod trace;
+mod trouble;
 mod users;
 mod worker;
 

@@ -4,6 +4,7 @@
 //! about a nanosecond. `$SYS` and the logs read the sums.
 
 use crate::drop_reason::DropReason;
+use crate::trouble::Trouble;
 use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 macro_rules! counters {
     (
         { $(#[doc = $doc:literal] $name:ident,)* }
-        $($variant:ident, $dropped:ident, $label:literal, $meaning:literal, $why:literal;)*
+        $($variant:ident, $dropped:ident, $label:literal, $trouble:expr, $meaning:literal, $why:literal;)*
     ) => {
         /// One thread's counters; also the shape of their sums (see [`Totals`]).
         #[derive(Debug, Default)]
@@ -48,6 +49,13 @@ macro_rules! counters {
             /// Messages that were dropped, by reason.
             pub fn dropped(&self) -> impl Iterator<Item = (&'static str, u64)> {
                 [$(($label, self.$dropped),)*].into_iter()
+            }
+
+            /// Messages that were dropped for a reason that makes this trouble.
+            #[must_use]
+            pub fn dropped_with(&self, trouble: Trouble) -> u64 {
+                let counts = [$(($trouble, self.$dropped),)*].into_iter();
+                counts.filter(|(of, _)| *of == Some(trouble)).map(|(_, count)| count).sum()
             }
 
             fn add(&mut self, stats: &Stats) {
@@ -201,14 +209,8 @@ mod tests {
     #[test]
     fn reasons_are_those_of_the_counters() {
         let totals = Totals { dropped_slow: 2, dropped_expired: 1, refused_user: 3, ..Totals::default() };
-        assert!(totals.dropped().eq([
-            ("slow", 2),
-            ("queue_full", 0),
-            ("too_large", 0),
-            ("expired", 1),
-            ("denied", 0),
-            ("loop", 0)
-        ]));
+        assert!(totals.dropped().filter(|(_, count)| *count > 0).eq([("slow", 2), ("expired", 1)]));
+        assert_eq!([Trouble::Dropped, Trouble::QueueFull].map(|trouble| totals.dropped_with(trouble)), [2, 0]);
         assert!(totals.refused().any(|reason| reason == ("user", 3)));
     }
 }

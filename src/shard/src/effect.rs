@@ -148,7 +148,7 @@ pub struct TakeResult {
     pub entries: Vec<(u64, u16, bool)>,
 }
 
-/// Why a message was dropped.
+/// Why a queue dropped a message. The broker counts all but `Expired` as a full queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DropReason {
     /// The queue had as many messages as it may have.

@@ -1,4 +1,4 @@
-//! The other nodes, if there are any. [`Cluster`] is the only place that knows.
+//! The other nodes, if there are any. [`Cluster`] alone holds them, and answers for a standalone node too.
 //!
 //! | file | what it has |
 //! | --- | --- |

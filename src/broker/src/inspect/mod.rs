@@ -32,10 +32,10 @@ mod subscriptions;
 mod topics;
 mod troubles;
 
-pub use crate::incidents::Trouble;
 pub use crate::names::{messages, named};
 pub use crate::time::streak::Streak;
 pub use crate::time::timestamp::Time;
+pub use crate::trouble::Trouble;
 pub use clients::{ClientDetail, ClientFilter, ClientLimits, ClientSummary, DroppedRun, SessionOfClient};
 pub use explain::{Explanation, Step};
 pub use order::{Order, SortValue, Sorting};

@@ -1,8 +1,9 @@
 //! Clients that are refused, thrown out, or lose messages. Whether that is often enough follows from what all nodes count.
 
 use crate::Handle;
-use crate::incidents::{Kind, Trouble, host};
+use crate::incidents::{Kind, host};
 use crate::inspect::Streak;
+use crate::trouble::Trouble;
 use serde::{Deserialize, Serialize};
 
 /// How often one kind of trouble has happened to one client at one node.
