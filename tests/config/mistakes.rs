@@ -31,7 +31,7 @@ fn an_invalid_value_is_reported_with_the_expected_one() {
         ("[store]\nshards = [16]", "store.shards: expected a whole number from 1 to 1024, found a list"),
         ("[mqtt]\nallow_v31 = \"yes\"", "mqtt.allow_v31: expected true or false, found \"yes\""),
         ("[mqtt]\nallow_v31 = 1", "mqtt.allow_v31: expected true or false, found 1"),
-        ("[limits]\nwrite_timeout = 20", "with its unit, as \"500ms\", \"30s\" or \"7d\", found 20"),
+        ("[limits]\nwrite_timeout = 20", "with its unit, as \"1h\", found 20"),
         ("[limits]\nwrite_timeout = \"0s\"", "expected a duration from 1ms to 1h"),
         ("[limits]\noutbox_max = \"64 pounds\"", "expected a size from 1KiB to 1TiB"),
         ("[session]\nqueue_messages = 0", "expected a whole number from 1 up, or \"unlimited\", found 0"),

@@ -253,12 +253,12 @@ impl Config {
         let _ = write!(text, "\n{}\n", links.collect::<Vec<_>>().join(" · "));
         for table in &tables {
             let name = name(table);
-            let _ = write!(text, "\n## `[{name}]`\n\n{}\n", join_lines(&table.about));
+            let _ = write!(text, "\n## `[{name}]`\n\n{}\n", paragraph(&table.about));
             for setting in &table.settings {
                 let (key, value, expected) = (manual_name(&setting.key), &setting.value, &setting.expected);
                 let when =
                     effective_when(&setting.key).map_or_else(String::new, |when| format!(". Takes effect {when}"));
-                let about = join_lines(&setting.about);
+                let about = paragraph(&setting.about);
                 let _ = write!(
                     text,
                     "\n### `{name}.{key}`\n\n**`{name}.{key}`** is `{value}` by default. Values: {expected}{when}.\n\n{about}\n"
@@ -274,6 +274,17 @@ fn documented() -> Vec<Table> {
     let mut tables = tables(&Config::default());
     tables.push(bridge_table(&Bridge::default()));
     tables
+}
+
+/// Doc lines as a paragraph of the manual, with links to the pages that they name.
+fn paragraph(text: &str) -> String {
+    let text = join_lines(text);
+    let mut parts = text.split("docs/");
+    let first = parts.next().unwrap_or_default().to_owned();
+    parts.fold(first, |linked, part| match part.split_once(".md") {
+        Some((page, rest)) => format!("{linked}[{page}.md]({page}.md){rest}"),
+        None => format!("{linked}docs/{part}"),
+    })
 }
 
 /// Joins doc lines to one paragraph.

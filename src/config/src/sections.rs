@@ -303,7 +303,7 @@ section! {
     Sys = "sys" {
         /// How often they are published. `"off"` publishes none.
         interval: Option<Duration> = Some(10 * SECOND), Or("off", Span(100 * MILLISECOND, HOUR));
-        /// Whether each client has a retained topic that says if it is connected (docs/sys-topics.md). Off, since each
+        /// Keeps a retained topic for each client, which says if it is connected (docs/sys-topics.md). Off, since each
         /// connect and disconnect writes to the disk then. The same at all nodes of a cluster.
         presence: bool = false, Flag;
     }

@@ -168,9 +168,10 @@ impl ValueType<Duration> for Span {
 
     fn expected(&self) -> String {
         format!(
-            "a duration from {} to {} with its unit, as \"500ms\", \"30s\" or \"7d\"",
+            "a duration from {} to {} with its unit, as {}",
             show_span(self.0),
-            show_span(self.1)
+            show_span(self.1),
+            self.show(&self.1)
         )
     }
 }
