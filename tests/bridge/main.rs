@@ -1,6 +1,7 @@
 //! Bridges: real processes on both sides, and a link between them that can be cut.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
+mod corner_cases;
 mod crash;
 mod field;
 mod loops;
@@ -8,7 +9,6 @@ mod lying;
 mod measure;
 mod memory;
 mod nightjars;
-mod promises;
 mod refusing;
 mod remotes;
 mod retained;

@@ -9,7 +9,7 @@ mod bad_input;
 mod field;
 mod flow_control;
 mod group_queues;
-mod hardening;
+mod guards;
 mod keepalive;
 mod limits;
 mod listeners;

@@ -1,14 +1,16 @@
 //! The first messages of the README and of the page for browsers, as they stand there.
 
 use super::{Stdio, success};
-use crate::support::broker::free_port;
+use crate::support::broker::{free_port, program};
 use crate::support::secrets::{Authority, password_line};
 use crate::support::{Broker, Connect, secs, wait_until};
 use std::process::Command;
 
-/// The README's shell lines that use mosquitto's clients, with our port, and the one that kills the broker.
+const PROGRAM: &str = "target/quick/nightjar";
+
+/// The README's shell lines that are not for cargo or make, with our port.
 fn lines(port: u16) -> Vec<String> {
-    let wanted = |line: &&str| line.starts_with("mosquitto_") || line.starts_with("pkill");
+    let wanted = |line: &&str| ["mosquitto_", "pkill", PROGRAM].iter().any(|word| line.contains(word));
     super::examples("README.md", "sh")
         .lines()
         .filter(wanted)
@@ -28,7 +30,9 @@ fn the_first_messages_arrive_as_the_readme_says() {
     super::need_mosquitto_clients();
     let mut broker = Broker::start();
     let lines = lines(broker.port());
-    let [subscribe, publish, session, away, kill, back] = &lines[..] else { panic!("other lines: {lines:#?}") };
+    let [subscribe, publish, session, away, kill, start, wait, back] = &lines[..] else {
+        panic!("other lines: {lines:#?}")
+    };
 
     let mut listener = Command::new("bash");
     listener.args(["-c", &format!("exec {subscribe} -C 1 -W 10")]).stdin(Stdio::null()).stdout(Stdio::piped());
@@ -43,6 +47,9 @@ fn the_first_messages_arrive_as_the_readme_says() {
     shell(away);
     assert!(kill.starts_with("pkill -9"), "{kill}");
     broker.crash();
+    assert_eq!(start, &format!("{PROGRAM} &"));
+    let (program, data) = (program(), broker.data());
+    shell(&wait.replace(&format!("{PROGRAM} health"), &format!("{program} health --data {}", data.display())));
     // `-W` ends it with code 27 after its timeout, which is not tested here.
     assert_eq!(shell(&format!("{back} -C 1")), "kept for you\n");
 }

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs Nightjar in every way that docs/install.md names, each time sends a message, and looks whether anything is left.
 #
-#   tests/package/run.sh [archive|deb|container|arm64|git|crate]...     all of them if none is named
+#   tests/package/run.sh [source|archive|deb|container|arm64|git|crate]...     all of them if none is named
 #
 # PROFILE=release builds the packages quickly, PROGRAM=FILE not at all. `deb` needs root and a machine that it may install on.
 # `container` needs root for machines of its own with systemd; DEBIAN=FOLDER keeps their files for the next run. `arm64` needs
@@ -58,6 +58,13 @@ try_arm64() {
     unpack arm64
     sends_a_message deploy/emulate.sh aarch64-linux-gnu "$folder/nightjar" serve --data "$work/data-arm64"
     dpkg-deb --info "$packages/nightjar_$version-1_arm64.deb" | grep -q 'Architecture: arm64'
+}
+
+# The first command of the README, with nothing built yet.
+try_source() {
+    read -r -a run < <(grep -m 1 '^cargo run' README.md)
+    CARGO_TARGET_DIR=$work/source "${run[@]}" --quiet -- --version
+    CARGO_TARGET_DIR=$work/source sends_a_message "${run[@]}" -- --data "$work/data-source"
 }
 
 try_git() {
@@ -144,7 +151,7 @@ try_container() {
     python3 -B tests/package/manual.py "$root" "$packages/nightjar_$version-1_amd64.deb"
 }
 
-for way in "${@:-archive deb container arm64 git crate}"; do
+for way in "${@:-source archive deb container arm64 git crate}"; do
     for one in $way; do
         begun=$SECONDS
         "try_$one"

@@ -1,4 +1,4 @@
-//! Promises that are easily broken in the corners: each of these was, once.
+//! Responses, expiry, dead letters and the session of a bridge, where they are easily got wrong.
 
 use super::support::wire::prop;
 use super::support::{ABSENCE_TIME, Broker, Connect, Proxy, Publish, ms, wait_until};
