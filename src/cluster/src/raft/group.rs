@@ -160,8 +160,14 @@ impl Group {
     /// The notice that the entry at `point` is committed, for the member that proposed it: see
     /// [`on_commit_notice`](Self::on_commit_notice). It is the append request that this leader would send next, so the
     /// proposer can apply the entry earlier.
+    ///
+    /// It is empty unless this node leads in the term of `point`. A member that took it for the leader of that term would refuse the
+    /// real one until the next election.
     #[must_use]
     pub fn commit_notice(&self, point: EntryId) -> Bytes {
+        if self.leadership() != (Leadership { term: point.term, leader: Some(self.node) }) {
+            return Bytes::new();
+        }
         let log_id = log_id_of(point);
         codec::encode_append(AppendEntriesRequest {
             vote: vote(point.term, self.node.0, true),

@@ -110,7 +110,8 @@ impl HistoryState {
     fn event(&mut self, line: impl FnOnce() -> String) -> u64 {
         self.now += 1;
         if self.story.len() == MAX_STORY_LINES {
-            self.story.pop_front();
+            // The cause of a failure is often near the beginning.
+            self.story.drain(MAX_STORY_LINES / 2..MAX_STORY_LINES * 3 / 4);
         }
         self.story.push_back(format!("{:6} {:6} ms  {}", self.now, self.elapsed, line()));
         self.now
