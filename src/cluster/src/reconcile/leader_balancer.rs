@@ -117,11 +117,13 @@ fn start_transfers(successors: Vec<(Arc<Group>, NodeId)>) -> bool {
     has_any
 }
 
-/// A node that was refused a lease is too slow, or misses others. What it leads would hold up everybody. Returns whether it led
-/// anything that another node can lead.
+/// A node that was refused a lease, or sends its clients away while others have theirs, is too slow, or misses others. What it leads
+/// would hold up everybody. Returns whether it led anything that another node can lead.
 fn hand_over_without_lease(member: &Member, running: &RunningCluster) -> bool {
     let is_known_who_has_one = member.protocol() >= REPORTED_SINCE_PROTOCOL;
-    if !is_known_who_has_one || running.barriers.denial().is_none() || running.barriers.had_quorum(LEASE_PATIENCE_MS) {
+    let is_refused = running.barriers.denial().is_some() && !running.barriers.had_quorum(LEASE_PATIENCE_MS);
+    let is_left_out = member.has_lost_quorum() && member.failure_detector.has_other_lease(member.clock.tick());
+    if !is_known_who_has_one || !(is_refused || is_left_out) {
         return false;
     }
     start_transfers(successors(member, running))

@@ -176,7 +176,12 @@ impl Barriers {
                 let generation = self.replicator_state.lease.lock().to_catch_up(self.clock.tick());
                 let Some(generation) = generation else { break };
                 if self.is_caught_up_soon().await {
-                    self.replicator_state.lease.lock().caught_up(generation);
+                    let mut lease = self.replicator_state.lease.lock();
+                    // One that has ended meanwhile was never held, and must not make this node look ready.
+                    if lease.is_running(self.clock.tick()) {
+                        lease.caught_up(generation);
+                    }
+                    drop(lease);
                     self.replicator_state.pause_detector.record_contact();
                 } else {
                     task::sleep(RETRY_INTERVAL).await;

@@ -702,6 +702,18 @@ fn a_distant_leader_is_replaced() {
     }
 }
 
+/// The links of a follower have a delay at which its leases end soon after they begin. It serves, or says that it is not ready.
+#[test]
+fn a_distant_follower_is_ready_only_if_it_serves() {
+    for delay in [60, 100, 125].map(Duration::from_millis) {
+        assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
+            world.delay_links(node(world, 1).id, delay);
+            task::sleep(6 * SECOND).await;
+            is_served(world, 2, SECOND).await && (!is_ready(&node(world, 1)) || is_served(world, 1, 5 * SECOND).await)
+        }));
+    }
+}
+
 /// The route for a long filter takes two and a half seconds to the leader, each time that it is proposed. The SUBACK comes.
 #[test]
 fn a_route_gets_through_a_slow_link() {
