@@ -38,8 +38,6 @@ const RESEND_FACTOR: u64 = 4;
 const BYTES_PER_MS: [u64; 3] = [1_024, 128, 16];
 /// The most time that their size adds, in milliseconds.
 const MAX_TRANSFER_MS: u64 = 30_000;
-/// The first publication number of a session that the broker assigns itself.
-const FIRST_BROKER_PUBLICATION: u64 = 1 << 62;
 
 /// A batch that is not applied yet.
 #[derive(Debug)]
@@ -88,11 +86,10 @@ fn is_awaited(op: &Op) -> bool {
     !matches!(op, Op::RemoveEntries { .. })
 }
 
-/// Whether the operation is the broker's own work, which no client repeats, and which may be applied twice.
+/// Whether the operation is the broker's own work, which no client repeats, and which may be applied twice. No message is, not even
+/// a will: a process may come back when the shards have forgotten that another node published it.
 fn is_broker_op(op: &Op) -> bool {
     match op {
-        // Wills, and messages that members of a shared subscription left behind. They are recognized by their origin.
-        Op::EnqueueOnce { id, .. } | Op::RetainOnce { id, .. } => id.number >= FIRST_BROKER_PUBLICATION,
         Op::Detach { .. } | Op::WillDone { .. } | Op::DetachIncarnation { .. } => true,
         // `Received` is not among them: the client may have completed the exchange at another node, which would then
         // wait for PUBREL. Without it, the message is sent again under its packet identifier, which the client knows.

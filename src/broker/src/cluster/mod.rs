@@ -151,6 +151,14 @@ impl Cluster {
         task::timeout(ATTACH_TIMEOUT, lease).await.is_ok()
     }
 
+    /// The incarnation of this process, if it [has its lease soon](Self::has_lease_soon). What it submits next is not dropped
+    /// unless [`incarnation`](Self::incarnation) changes.
+    pub(crate) async fn leased_incarnation(&self) -> Option<u64> {
+        // Before the lease is looked at: a new incarnation has none until the operations of the old one are dropped.
+        let incarnation = self.incarnation();
+        (self.has_lease_soon().await && incarnation == self.incarnation()).then_some(incarnation)
+    }
+
     /// Waits until something is `applied`. False if that takes too long for a client, which it may only in a cluster.
     pub(crate) async fn is_applied_in_time(&self, applied: impl Future<Output = ()>) -> bool {
         let mut applied = pin!(applied);

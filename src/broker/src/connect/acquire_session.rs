@@ -162,7 +162,9 @@ async fn try_session(
         if !unless_it_leaves(broker, &client.socket, takeover::previous_connection_ended(broker, resumes)).await? {
             return Err(NO_QUORUM);
         }
-        previous::finish(broker, shard, session, resumes, &mut ops).await;
+        if !previous::finish(broker, shard, session, resumes, &mut ops).await {
+            return Err(NO_QUORUM);
+        }
         if !ops.is_empty() && client.has_given_up(broker) {
             broker.store.submit(&mut ops, None);
             return Err(LEFT);

@@ -7,7 +7,7 @@ use crate::outbound::subscriber::{Filters, Subscriber};
 use crate::session::{SessionBinding, takeover, wills};
 use crate::{Broker, groups, rights, routes, stats};
 use nightjar_base::{ShardId, Wall};
-use nightjar_shard::{FIRST_UNSENT_IS_EXACT, Op, Will};
+use nightjar_shard::{FIRST_UNSENT_IS_EXACT, Op, Session, Will};
 use std::sync::Arc;
 
 impl Connection {
@@ -132,6 +132,12 @@ fn drop_routes(broker: &Broker, subscriber: &Arc<Subscriber>, filters: &Filters)
     // In a cluster, a subscription that is not applied yet may never be. If it is, its route is added then.
     let stays = |filter| session.is_some_and(|of| of.subscription(filter).is_some());
     filters.keys().filter(|filter| !stays(filter)).for_each(|filter| routes::remove(broker, subscriber, filter));
+    // The same holds for an UNSUBSCRIBE, and for other options.
+    for (filter, stored) in session.into_iter().flat_map(Session::subscriptions) {
+        if filters.get(filter) != Some(&stored.options) {
+            routes::add(broker, subscriber, filter, stored.options);
+        }
+    }
 }
 
 /// Submits `ops`, and then `last`, which says that a connection has ended.

@@ -474,6 +474,7 @@ pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session:
     let stays = |entry: &&Entry| entry.pubrec_received || (entry.qos == QoS::ExactlyOnce && entry.sequence < sent);
     let mut from = 0;
     loop {
+        let Some(incarnation) = broker.cluster.leased_incarnation().await else { continue };
         let read = broker.store.read_in_task(shard, move |store, tables| {
             let mut page = Vec::new();
             let end = store.read_queue(tables, session, from, PAGE_ENTRIES, PAGE_BYTES, &mut page)?;
@@ -504,6 +505,9 @@ pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session:
             // Other shards have them before this one removes them; repeated ones are ignored.
             let position = broker.store.submit(&mut ops, None);
             broker.store.wait(position).await;
+            if incarnation != broker.cluster.incarnation() {
+                continue;
+            }
         }
         if !moved.is_empty() {
             ops.push((shard, Op::RemoveEntries { session, sequences: moved }));

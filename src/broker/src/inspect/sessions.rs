@@ -211,7 +211,7 @@ impl Handle {
         let shard = broker.store.shard_of(&client_id);
         let Some(session) = broker.store.lock(shard).session_id_by_client(&client_id) else { return false };
         let mut ops = Vec::new();
-        previous::finish(broker, shard, session, false, &mut ops).await;
+        while !previous::finish(broker, shard, session, false, &mut ops).await {}
         ops.push((shard, Op::End { session }));
         let position = broker.store.submit(&mut ops, None);
         crate::outbound::flush::flush();

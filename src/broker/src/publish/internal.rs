@@ -5,7 +5,7 @@ use crate::publish::{Outcome, admission};
 use crate::topics::BY_API;
 use crate::{Broker, Handle, loops, publish};
 use nightjar_base::{ShardId, Wall};
-use nightjar_mqtt::{Message, ReasonCode};
+use nightjar_mqtt::{Message, QoS, ReasonCode};
 use nightjar_proposals::Publication;
 use nightjar_shard::Op;
 use std::sync::Arc;
@@ -51,14 +51,21 @@ pub(crate) fn publish(
 }
 
 impl Handle {
-    /// Publishes `message` and waits until that is as durable as a PUBACK would say. The reason code is PUBACK's.
+    /// Publishes `message` and waits until that is as durable as a PUBACK would say. The reason code is PUBACK's, or
+    /// *Server unavailable* where a client would be sent to another node.
     pub async fn publish(&self, message: Message) -> ReasonCode {
         self.publish_with(message, InternalPublish::default()).await
     }
 
     pub(crate) async fn publish_with(&self, message: Message, options: InternalPublish) -> ReasonCode {
-        // If it changes, the cluster has fenced this process meanwhile, and dropped what was not committed.
-        let incarnation = self.broker.cluster.incarnation();
+        let cluster = &self.broker.cluster;
+        // Without its lease this node may not know all subscriptions.
+        let incarnation = if message.qos > QoS::AtMostOnce {
+            cluster.leased_incarnation().await
+        } else {
+            Some(cluster.incarnation())
+        };
+        let Some(incarnation) = incarnation else { return ReasonCode::ServerUnavailable };
         let (message, now) = (Arc::new(message), self.broker.clock.now());
         let mut ops = Vec::new();
         let outcome = publish(&self.broker, &message, options, &mut ops, now);
@@ -71,10 +78,7 @@ impl Handle {
         if message.retain || outcome == Outcome::Matched {
             self.broker.store.wait(position).await;
         }
-        if incarnation == self.broker.cluster.incarnation() {
-            outcome.reason().code
-        } else {
-            ReasonCode::UnspecifiedError
-        }
+        // Otherwise the cluster has fenced this process meanwhile, and dropped what was not committed.
+        if incarnation == cluster.incarnation() { outcome.reason().code } else { ReasonCode::UnspecifiedError }
     }
 }

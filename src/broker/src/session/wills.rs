@@ -14,20 +14,26 @@ use crate::topics::BY_WILL;
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_proposals::Publication;
-use nightjar_shard::Op;
+use nightjar_shard::{Op, Session};
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 
 /// A will that must be published now.
-pub(crate) struct DueWill {
-    pub(crate) shard: ShardId,
-    pub(crate) session: SessionId,
-    pub(crate) epoch: u64,
+struct DueWill {
+    epoch: u64,
     /// When it was due.
-    pub(crate) due: Wall,
-    pub(crate) client_id: ClientId,
-    pub(crate) user: Option<Arc<str>>,
-    pub(crate) message: Arc<Message>,
+    due: Wall,
+    client_id: ClientId,
+    user: Option<Arc<str>>,
+    message: Arc<Message>,
+}
+
+impl DueWill {
+    fn of(session: &Session) -> Option<Self> {
+        let (message, due) = (Arc::clone(&session.will()?.message), session.will_due()?);
+        let (client_id, user) = (Arc::clone(session.client_id()), session.user().cloned());
+        (!session.attached()).then(|| Self { epoch: session.epoch(), due, client_id, user, message })
+    }
 }
 
 /// Among the numbers of a session's publications, wills have this bit.
@@ -80,35 +86,46 @@ pub(crate) fn publish(
     );
 }
 
-/// Publishes the will of a connection that has ended. The caller submits `ops` together with the operation that
-/// records it. In a cluster that operation follows when all shards have the will, and a repeated will is ignored.
+/// Publishes the will of a connection that has ended, if its session `owes` it, and appends the operation that records that. In a
+/// cluster all shards have the will by then, and a repeated will is ignored. False if this node has no lease, or was fenced
+/// meanwhile: the will may still be owed.
 ///
-/// It also follows when the will has reached the other nodes, or what its client publishes next could overtake it. `permit` is
-/// given back before that wait, so that a slow link holds up no other will.
-pub(super) async fn publish_due(
+/// The will has also reached the other nodes, or what its client publishes next could overtake it. `permit` is given back before
+/// that wait, so that a slow link holds up no other will.
+pub(super) async fn publish_owed(
     broker: &Broker,
-    due: &DueWill,
+    (shard, session): (ShardId, SessionId),
+    owes: impl Fn(&Session) -> bool,
     ops: &mut Vec<(ShardId, Op)>,
-    now: Wall,
     permit: &mut Option<OwnedSemaphorePermit>,
-) {
-    let DueWill { shard, session, epoch, due, client_id, user, message } = due;
-    if !broker.access.load().allows_will(client_id, user.as_deref(), message) {
-        return;
+) -> bool {
+    let owed = || broker.store.lock(shard).session(session).filter(|of| owes(of)).and_then(DueWill::of);
+    if owed().is_none() {
+        return true;
     }
-    if broker.cluster.is_standalone() {
-        return publish(broker, message, None, ops, now);
+    let Some(incarnation) = broker.cluster.leased_incarnation().await else { return false };
+    // With its lease this node knows whether another one has published it.
+    let Some(DueWill { epoch, due, client_id, user, message }) = owed() else { return true };
+    let is_allowed = broker.access.load().allows_will(&client_id, user.as_deref(), &message);
+    if is_allowed && broker.cluster.is_standalone() {
+        publish(broker, &message, None, ops, broker.clock.now());
+    } else if is_allowed {
+        let publication = Publication::new((shard, session), will_number(epoch, due), &message, true);
+        let mut published = Vec::new();
+        publish(broker, &message, Some(publication), &mut published, broker.clock.now());
+        flush::flush();
+        let (position, forwarded) = (broker.store.submit(&mut published, None), broker.cluster.forwarded());
+        broker.store.wait(position).await;
+        if incarnation != broker.cluster.incarnation() {
+            return false;
+        }
+        if let Some(forwarded) = forwarded {
+            *permit = None;
+            forwarded.await;
+        }
     }
-    let publication = Publication::new((*shard, *session), will_number(*epoch, *due), message, true);
-    let mut published = Vec::new();
-    publish(broker, message, Some(publication), &mut published, now);
-    flush::flush();
-    let (position, forwarded) = (broker.store.submit(&mut published, None), broker.cluster.forwarded());
-    broker.store.wait(position).await;
-    if let Some(forwarded) = forwarded {
-        *permit = None;
-        forwarded.await;
-    }
+    ops.push((shard, Op::WillDone { session, epoch }));
+    true
 }
 
 /// Publishes a delayed will, unless its client has come back. The will and the operation that records it become
@@ -122,19 +139,13 @@ pub(super) async fn publish_delayed(
     permit: &mut Option<OwnedSemaphorePermit>,
 ) {
     let _client_lock = broker.registry.lock_client(client_id).await;
-    let will = {
-        let store = broker.store.lock(shard);
-        let is_due = |session: &&nightjar_shard::Session| session.epoch() == epoch && !session.attached();
-        let session = store.session(session).filter(is_due);
-        session.and_then(|s| Some((Arc::clone(&s.will()?.message), s.will_due()?, s.user().cloned())))
-    };
-    let Some((message, due, user)) = will else { return };
-    let due = DueWill { shard, session, epoch, due, client_id: Arc::clone(client_id), user, message };
     let mut ops = Vec::new();
-    publish_due(broker, &due, &mut ops, broker.clock.now(), permit).await;
-    ops.push((shard, Op::WillDone { session, epoch }));
-    let position = broker.store.submit(&mut ops, None);
-    broker.store.wait(position).await;
+    // The deadline does not come again at this node, which may stay the leader.
+    while !publish_owed(broker, (shard, session), |of| of.epoch() == epoch, &mut ops, permit).await {}
+    if !ops.is_empty() {
+        let position = broker.store.submit(&mut ops, None);
+        broker.store.wait(position).await;
+    }
 }
 
 #[cfg(test)]

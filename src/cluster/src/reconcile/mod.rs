@@ -221,11 +221,12 @@ async fn reconcile_voters(member: &Arc<Member>, group: &Arc<Group>) -> Result<()
     group.change_voters(&wanted_voters, &removed).await
 }
 
-/// As the leader of a shard: detaches the sessions whose connections were on fenced incarnations.
+/// As the leader of a shard: fences incarnations that have ended, which detaches the sessions whose connections they had.
 fn detach_orphaned_sessions(member: &Arc<Member>, leads: &HashSet<ShardId>, led_before: &HashSet<ShardId>) {
-    let fenced: Vec<IncarnationId> = {
+    let (fenced, latest): (Vec<IncarnationId>, Vec<IncarnationId>) = {
         let control = member.control.lock();
-        control.nodes().flat_map(|node| node.past_incarnations().iter().copied()).collect()
+        let fenced = control.nodes().flat_map(|node| node.past_incarnations().iter().copied()).collect();
+        (fenced, control.members().filter_map(|node| node.past_incarnations().last().copied()).collect())
     };
     for &shard in leads {
         let is_new = !led_before.contains(&shard);
@@ -233,6 +234,8 @@ fn detach_orphaned_sessions(member: &Arc<Member>, leads: &HashSet<ShardId>, led_
             let store = member.store.lock(shard);
             let proposed = fenced.iter().filter(|incarnation| store.proposed(incarnation.0) > 0).copied();
             let mut incarnations: BTreeSet<IncarnationId> = proposed.collect();
+            // These may still run, and bring their first batch for this shard when they are back.
+            incarnations.extend(latest.iter().filter(|incarnation| !store.is_fenced(incarnation.0)));
             if is_new {
                 // The former leader may have gone before it did this.
                 let attached = store

@@ -16,7 +16,8 @@ use crate::rpc::{ConnectionClass, LinkConditions, Request};
 use crate::safeguard::{SWITCHED_OFF, Safeguard};
 use futures_util::FutureExt as _;
 use nightjar_base::{NodeId, ShardId};
-use nightjar_mqtt::QoS;
+use nightjar_broker::Handle;
+use nightjar_mqtt::{Message, QoS};
 use nightjar_platform::task;
 use nightjar_shard::{Op, Session};
 use nightjar_store::simulated_disk::Random;
@@ -155,6 +156,40 @@ fn a_node_without_a_lease_acknowledges_nothing() {
     });
 }
 
+/// The same for the message of an operator.
+#[test]
+fn a_node_without_a_lease_accepts_no_message_of_an_operator() {
+    check(InjectedFault::NoLease, async |world| {
+        let (leader, isolated) = (node(world, 0), node(world, 1));
+        isolate(world, isolated.id);
+        let mut subscriber = Client::connect(&leader, "subscriber", with_session).await.unwrap();
+        assert!(subscriber.subscribe("topic", TIMEOUT).await, "when the lease has ended");
+        let mut message = Message::new("topic", &[], b"lost");
+        message.qos = QoS::AtLeastOnce;
+        Handle::new(Arc::clone(&isolated.broker)).publish(message).await.is_error()
+    });
+}
+
+/// 1. A client unsubscribes at an isolated node, which is fenced: the session keeps the subscription.
+/// 2. The node is back, and routes to it.
+#[test]
+fn an_unsubscribe_that_is_dropped_leaves_the_route() {
+    assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
+        let (leader, isolated) = (node(world, 0), node(world, 1));
+        let mut subscriber = Client::connect(&isolated, "subscriber", with_session).await.unwrap();
+        assert!(subscriber.subscribe("topic", TIMEOUT).await);
+        isolate(world, isolated.id);
+        subscriber.send_unsubscribe("topic");
+        let mut subscriber = Client::connect_within(&leader, "subscriber", with_session, TIMEOUT).await;
+        world.heal();
+        quiescence::wait_until_serving(world).await.unwrap();
+        let mut publisher = Client::connect_within(&isolated, "publisher", without_session, TIMEOUT).await;
+        assert!(publisher.publish("topic", "kept", QoS::AtLeastOnce).await);
+        subscriber.receive_all().await;
+        subscriber.received == ["kept"]
+    }));
+}
+
 /// 1. A node has its lease, but gets no entries of the control group, so it does not learn of a new subscription.
 /// 2. SUBACK waits for the node. Otherwise a message that is published there after the SUBACK would be lost.
 #[test]
@@ -278,6 +313,36 @@ fn a_repeated_will_is_delivered_once() {
     });
 }
 
+/// 1. The leader of a shard publishes the will of a client, and is isolated before that is committed.
+/// 2. The next leader publishes the will, the session ends, and the shards forget the will.
+/// 3. The first leader is back.
+#[test]
+fn a_fenced_leader_does_not_publish_a_will_again() {
+    assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
+        let (isolated, other) = (node(world, 0), node(world, 2));
+        let (client_id, watcher_id) = (client_in(world, 0), client_in(world, 1));
+        let mut watcher = Client::connect(&other, &watcher_id, with_session).await.unwrap();
+        assert!(watcher.subscribe("will", TIMEOUT).await);
+        drop(Client::connect(&other, &client_id, with_will(1)).await.unwrap());
+        until("the will is due soon", || session(&other, &client_id, Session::attached) == Some(false)).await;
+        let (of_node, before) = (isolated.id, isolated.store.submitted());
+        world
+            .lost_requests
+            .set(move |from, _, class, request| from == of_node && is_replication(request, class, ShardId(1)));
+        until("the will is submitted", || isolated.store.submitted() > before).await;
+        isolate(world, of_node);
+        watcher.receive_one(TIMEOUT).await;
+        drop(Client::connect_within(&other, &client_id, without_session, TIMEOUT).await);
+        until("the will is forgotten", || other.store.lock(ShardId(1)).publishers().next().is_none()).await;
+        world.lost_requests.clear();
+        world.heal();
+        quiescence::wait_until_serving(world).await.unwrap();
+        until("all is applied", || isolated.store.applied() == isolated.store.submitted()).await;
+        watcher.receive_all().await;
+        watcher.received == ["will"]
+    }));
+}
+
 /// 1. A node attaches a client, whose will is due as soon as it leaves. The node is isolated before it learns of that.
 /// 2. The client gives up and connects elsewhere. So the node is fenced, and the will is published.
 /// 3. The node is back. It does not attach the abandoned connection again, whose will would be published again.
@@ -378,6 +443,22 @@ fn a_late_batch_of_a_fenced_process_is_ignored() {
         world.lost_requests.clear();
         subscriber.received == ["once"]
     });
+}
+
+/// 1. A node is isolated, and the leader of a shard changes.
+/// 2. The former leader answers a repeated batch of that node with an entry of the new term. The node does not take it for the
+///    leader of that term.
+#[test]
+fn a_former_leader_gives_no_notice_in_the_term_of_the_next() {
+    assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
+        let group = |number| Arc::clone(node(world, number).groups().unwrap().get(ShardId(0)).unwrap());
+        let (term, applied) = (group(0).leadership().term, || node(world, 0).store.applied_state(ShardId(0)).point);
+        isolate(world, node(world, 2).id);
+        group(0).transfer_leadership(node(world, 1).id).await.unwrap();
+        until("the next leader has committed", || applied().term > term).await;
+        group(2).on_commit_notice(group(0).commit_notice(applied())).await;
+        group(2).voted_term() == term
+    }));
 }
 
 /// Drops the logs even for followers that lack them, until the task is dropped.

@@ -3,7 +3,9 @@
 use super::client::SESSION_EXPIRY_SECONDS;
 use super::mqtt_client::{MqttConnection, Received};
 use super::node::SimulatedNode;
-use nightjar_mqtt::{Ack, Connect, Packet, Publish, QoS, ReasonCode, Subscribe, SubscriptionOptions, Version, Will};
+use nightjar_mqtt::{
+    Ack, Connect, Packet, Publish, QoS, ReasonCode, Subscribe, SubscriptionOptions, Unsubscribe, Version, Will,
+};
 use nightjar_platform::task;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -108,6 +110,13 @@ impl Client {
         let filters = vec![(topic.to_owned(), options)];
         let subscribe = Subscribe { packet_id: PACKET_ID, properties: Default::default(), filters };
         self.connection.send(&Packet::Subscribe(subscribe));
+    }
+
+    /// Sends UNSUBSCRIBE only.
+    pub(super) fn send_unsubscribe(&mut self, topic: &str) {
+        let filters = vec![topic.to_owned()];
+        let unsubscribe = Unsubscribe { packet_id: PACKET_ID, user_properties: Default::default(), filters };
+        self.connection.send(&Packet::Unsubscribe(unsubscribe));
     }
 
     /// Whether SUBACK comes in time.
