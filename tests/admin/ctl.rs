@@ -54,6 +54,16 @@ fn exit_codes_show_the_result() {
 }
 
 #[test]
+fn ctl_publish_fails_if_its_message_is_refused() {
+    let admin = AdminClient::open(&["limits.retained_messages=1"]);
+    assert_eq!(ctl_output(&admin, &["ctl", "publish", "a", "hi", "--qos", "1"]), "no matching subscribers\n");
+    ctl_output(&admin, &["ctl", "publish", "a", "hi", "--qos", "1", "--retain"]);
+    let output = run(&admin, &["ctl", "publish", "b", "hi", "--qos", "1", "--retain"]);
+    assert_eq!(output.status.code(), Some(6), "{}", text(&output));
+    assert!(text(&output).contains("quota exceeded"), "{}", text(&output));
+}
+
+#[test]
 fn ctl_shows_and_changes_clients_and_sessions() {
     let admin = AdminClient::open(&[]);
     let mut client = Connect::v5("gateway \u{1b}[31m").clean(false).expiry(300).open(&admin.broker);

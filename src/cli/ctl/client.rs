@@ -18,7 +18,7 @@ use tokio::runtime::{Builder, Runtime};
 
 /// Exit codes for errors of the admin API.
 pub(super) const NOT_FOUND: u8 = 5;
-const REFUSED: u8 = 6;
+pub(super) const REFUSED: u8 = 6;
 pub(super) const UNREACHABLE: u8 = 7;
 
 /// How long a whole answer may take.

@@ -436,7 +436,12 @@ fn ask(ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Result<(), Failure> 
         Command::Publish { topic, message, qos, retain } => {
             let body = json!({"topic": topic, "payload": message, "qos": qos, "retain": retain});
             let answer = session.client.call(Method::POST, "/api/v1/publish", Some(&body))?;
-            session.print(&answer, |answer| format!("{}\n", table::cell(&answer["reason"])))
+            session.print(&answer, |answer| format!("{}\n", table::cell(&answer["reason"])))?;
+            // Reason codes from 0x80 are failures (MQTT 5, 2.4).
+            match answer["code"].as_u64() {
+                Some(0x80..) => Err(Failure::Answered { code: client::REFUSED, text: "the message is refused".into() }),
+                _ => Ok(()),
+            }
         }
         Command::Acl(test) => session.test_acl(test),
         Command::Trace(trace) => watch::trace(&session.client, &trace, session.json),
