@@ -53,6 +53,11 @@ impl Topic {
     pub(super) fn filter(self) -> String {
         if self == Self::Shared { format!("$share/all/{}", self.name()) } else { self.name() }
     }
+
+    /// When a message expires that a node takes at the simulated time `taken_at`.
+    fn expires_at(self, taken_at: u64) -> Option<u64> {
+        (self == Self::Expiring).then_some(taken_at + u64::from(EXPIRY_SECONDS) * 1_000)
+    }
 }
 
 /// A published message.
@@ -65,7 +70,9 @@ pub(super) struct PublishedMessage {
     pub(super) last_sent: u64,
     /// The event of its acknowledgement. Subscribers must get it from then on.
     pub(super) acknowledged: Option<u64>,
-    /// The simulated time of its expiry, in milliseconds.
+    /// The simulated times from which on it may have expired, and has, in milliseconds. They count from its first PUBLISH and
+    /// from its acknowledgement.
+    pub(super) may_expire_at: Option<u64>,
     pub(super) expires_at: Option<u64>,
 }
 
@@ -74,7 +81,7 @@ pub(super) struct PublishedMessage {
 pub(super) struct ClientRecord {
     /// All messages in order. At QoS 1, repeated ones are included.
     pub(super) received: Vec<Publication>,
-    /// Those that came for the first time when they had expired.
+    /// Those that came for the first time when they may have expired.
     pub(super) overdue: BTreeSet<Publication>,
     /// The topics that it is certainly subscribed to, with the first and last event.
     pub(super) subscribed: Vec<(Topic, u64, Option<u64>)>,
@@ -172,6 +179,7 @@ impl History {
             first_sent: now,
             last_sent: now,
             acknowledged: None,
+            may_expire_at: topic.expires_at(state.elapsed),
             expires_at: None,
         };
         state.published.entry(publication).or_insert(fresh).last_sent = now;
@@ -184,8 +192,7 @@ impl History {
         state.counts.acknowledged += 1;
         if let Some(published) = state.published.get_mut(&publication) {
             published.acknowledged.get_or_insert(now);
-            published.expires_at =
-                (published.topic == Topic::Expiring).then_some(at + u64::from(EXPIRY_SECONDS) * 1_000);
+            published.expires_at = published.topic.expires_at(at);
         }
     }
 
@@ -240,7 +247,7 @@ impl History {
         let mut state = self.0.lock();
         state.event(|| format!("client {client} gets {publication:?} as {packet_id}"));
         state.counts.received += 1;
-        let expires_at = state.published.get(&publication).and_then(|published| published.expires_at);
+        let expires_at = state.published.get(&publication).and_then(|published| published.may_expire_at);
         let has_expired = expires_at.is_some_and(|at| at <= state.elapsed);
         let record = &mut state.clients[client];
         if has_expired && !record.received.contains(&publication) {

@@ -328,11 +328,11 @@ async fn slow_link(world: &Arc<World>, random: &mut Random, service: &mut Servic
     set_speed(world, id, 50_000);
     let short_of_room = (random.below(2) == 0).then(|| keep_dropping_logs(world));
     task::sleep(Duration::from_millis(1_000 + random.below(5_000))).await;
-    service.check(world.count() - 1).await;
+    service.allow_for_slow_link(true).check(world.count() - 1).await;
     set_speed(world, id, 0);
     world.history.record(|| format!("the link to {id} is fast again"));
     task::sleep(Duration::from_millis(2_000 + random.below(3_000))).await;
-    service.check(world.count() - 1).await;
+    service.allow_for_slow_link(false).check(world.count() - 1).await;
     world.set_disk_latency(slow, 0);
     drop((load, short_of_room));
     quiescence::wait_until_serving(world).await?;

@@ -19,6 +19,8 @@ use std::time::Duration;
 const NOTICED_AFTER_MS: u64 = 10_000;
 /// The time in which a client is let in, subscribes and publishes.
 const LIMIT: Duration = Duration::from_secs(5);
+/// The same beside a slow link. A leader behind it stays while its commits take less than two seconds, and a client waits for five.
+const SLOW_LINK_LIMIT: Duration = Duration::from_secs(10);
 /// The same for slow disks.
 const PATIENT_LIMIT: Duration = Duration::from_secs(60);
 /// The number of times that enough nodes must serve, one after the other.
@@ -99,18 +101,32 @@ impl Service {
         self
     }
 
+    /// Gives the nodes the time that they may need beside a slow link, or the usual one again.
+    pub(super) fn allow_for_slow_link(&mut self, is_slow: bool) -> &mut Self {
+        self.limit = if is_slow { SLOW_LINK_LIMIT } else { LIMIT };
+        self
+    }
+
     /// Checks that a client which is still connected to its node is served by another one.
     pub(super) async fn check_takeover(&self, random: &mut Random) {
         let (id, _) = &self.clients[random.below(self.clients.len() as u64) as usize];
         if let Some(node) = self.world.nodes().iter().find(|node| node.id != *id) {
-            self.check_move(*id, node).await;
+            self.check_move(*id, std::slice::from_ref(node)).await;
         }
     }
 
-    async fn check_move(&self, from: NodeId, to: &SimulatedNode) {
-        if !serves(&self.world, to, &mover(from), self.limit).await {
-            self.fail(format!("{} does not serve a client that was at {from}", to.id));
+    /// Checks that the first of the nodes `to` serves a client that was at `from`. One that lags may have served a moment ago, and
+    /// be without its lease by now: the client goes on to the next then.
+    async fn check_move(&self, from: NodeId, to: &[Arc<SimulatedNode>]) {
+        for node in to {
+            if serves(&self.world, node, &mover(from), self.limit).await {
+                return;
+            }
+            if node.member.may_acknowledge() {
+                return self.fail(format!("{} does not serve a client that was at {from}", node.id));
+            }
         }
+        self.fail(format!("no node serves a client that was at {from}"));
     }
 
     fn fail(&self, what: String) {
@@ -175,10 +191,8 @@ impl Service {
                 ));
             }
         }
+        serving.sort_by_key(|node| !node.member.may_acknowledge());
         let others = self.clients.iter().filter(|(id, _)| serving.iter().all(|node| node.id != *id));
-        // One that lags may have served a moment ago, and be without its lease by now.
-        if let Some(node) = serving.iter().find(|node| node.member.may_acknowledge()).or(serving.first()) {
-            join_all(others.map(|(id, _)| self.check_move(*id, node))).await;
-        }
+        join_all(others.map(|(id, _)| self.check_move(*id, &serving))).await;
     }
 }
