@@ -269,11 +269,11 @@ impl Group {
         Ok(())
     }
 
-    /// Whether a later term than `term` gets a leader before an election takes too long. The disks may turn out to be slow meanwhile.
+    /// Whether a later term than `term` gets a leader before a transfer takes too long. The disks may turn out to be slow meanwhile.
     async fn has_leader_after(&self, term: u64) -> bool {
         let begin = Types::now();
         loop {
-            let rest = self.disk_pace.election_time().saturating_sub(begin.elapsed());
+            let rest = self.disk_pace.transfer_time().saturating_sub(begin.elapsed());
             if rest.is_zero() {
                 return false;
             }

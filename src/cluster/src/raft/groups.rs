@@ -80,6 +80,11 @@ impl Groups {
         self.disk_pace.election_time()
     }
 
+    /// The same for a transfer of leadership.
+    pub(crate) fn transfer_time(&self) -> Duration {
+        self.disk_pace.transfer_time()
+    }
+
     /// The group of a shard.
     #[must_use]
     pub fn get(&self, id: ShardId) -> Option<&Arc<Group>> {

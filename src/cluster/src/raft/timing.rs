@@ -60,6 +60,11 @@ impl DiskPace {
     pub(super) fn election_time(&self) -> Duration {
         self.write_time().max(MIN_ELECTION_TIME)
     }
+
+    /// The time until a former leader knows of its successor: the log is written, then the votes, then who has won.
+    pub(super) fn transfer_time(&self) -> Duration {
+        (3 * self.write_time()).max(MIN_ELECTION_TIME)
+    }
 }
 
 /// Shard groups send heartbeats this much less often than the control group: the failure detector finds dead leaders

@@ -80,7 +80,7 @@ impl LeaderBalancer {
             }
         }
         // A transfer that goes on must not meet another one.
-        let retry_interval = RETRY_INTERVAL_MS.max(2 * millis(running.groups.election_time()));
+        let retry_interval = RETRY_INTERVAL_MS.max(millis(running.groups.transfer_time()));
         if now.since(self.last_reachability_transfer) >= retry_interval
             && transfer_to_better_connected(member, running, now)
         {
@@ -123,7 +123,10 @@ fn hand_over_without_lease(member: &Member, running: &RunningCluster) -> bool {
     let is_known_who_has_one = member.protocol() >= REPORTED_SINCE_PROTOCOL;
     let is_refused = running.barriers.denial().is_some() && !running.barriers.had_quorum(LEASE_PATIENCE_MS);
     let is_left_out = member.has_lost_quorum() && member.failure_detector.has_other_lease(member.clock.tick());
-    if !is_known_who_has_one || !(is_refused || is_left_out) {
+    // On slow disks a candidate applies nothing for so long that the election itself costs it its lease.
+    let may_be_elected = running.groups.election_time() > MAX_INTERRUPTION
+        && running.barriers.had_quorum(millis(running.groups.transfer_time()));
+    if !is_known_who_has_one || !(is_refused || is_left_out) || may_be_elected {
         return false;
     }
     start_transfers(successors(member, running))

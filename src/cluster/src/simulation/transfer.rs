@@ -5,7 +5,7 @@
 
 use super::injected_faults::InjectedFault;
 use super::quiescence;
-use super::world::{FaultProfile, JOURNAL_BUDGET, World};
+use super::world::{FaultProfile, World};
 use crate::raft::RaftTiming;
 use crate::rpc::LinkConditions;
 use nightjar_base::{NodeId, ShardId, Wall};
@@ -29,8 +29,9 @@ fn profile() -> FaultProfile {
         clients: 0,
         timing: RaftTiming::default(),
         max_cached_log_bytes: 1 << 20,
-        checkpoint_overlay_bytes: 1 << 20,
-        journal_budget: JOURNAL_BUDGET,
+        // No checkpoint holds proposals back.
+        checkpoint_overlay_bytes: 16 << 20,
+        journal_budget: 16 << 20,
         clocks_agree: true,
         max_drift: 0,
         queue_overflow: None,
@@ -44,7 +45,7 @@ fn entry(number: u64) -> (ShardId, Op) {
 }
 
 /// For each transfer, the longest time in milliseconds without progress on some node.
-fn stalls(seed: u64, conditions: LinkConditions, gap: Duration) -> Vec<u64> {
+fn stalls(seed: u64, conditions: LinkConditions, sync_ms: u64, gap: Duration) -> Vec<u64> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     runtime.block_on(async {
         let mut random = Random(seed);
@@ -55,6 +56,7 @@ fn stalls(seed: u64, conditions: LinkConditions, gap: Duration) -> Vec<u64> {
         for from in &ids {
             ids.iter().filter(|to| *to != from).for_each(|to| world.set_conditions(*from, *to, conditions));
         }
+        (0..world.count()).for_each(|number| world.set_disk_latency(number, sync_ms));
         let nodes = world.nodes();
         let load: Vec<task::AbortOnDrop> = nodes
             .iter()
@@ -70,7 +72,7 @@ fn stalls(seed: u64, conditions: LinkConditions, gap: Duration) -> Vec<u64> {
             .collect();
         let mut stalls = Vec::new();
         for _ in 0..TRANSFERS {
-            task::sleep(Duration::from_millis(3_000 + random.below(500))).await;
+            task::sleep(Duration::from_millis(3_000 + 5 * sync_ms + random.below(500))).await;
             let groups = || nodes.iter().filter_map(|node| node.groups()?.get(SHARD));
             let Some(leader) = groups().find(|group| group.leads()) else { continue };
             let to: Vec<NodeId> = ids.iter().copied().filter(|id| Some(*id) != leader.leader()).collect();
@@ -84,34 +86,42 @@ fn stalls(seed: u64, conditions: LinkConditions, gap: Duration) -> Vec<u64> {
             stalls.push(world.elapsed() - begin);
         }
         drop(load);
+        (0..world.count()).for_each(|number| world.set_disk_latency(number, 0));
         world.end().await;
         stalls
     })
 }
 
 /// The longest pause.
-fn worst(loss: f64, gap: u64) -> u64 {
+fn worst(loss: f64, sync_ms: u64, gap: u64) -> u64 {
     let conditions = LinkConditions {
         delay: (Duration::from_millis(1), Duration::from_millis(4)),
         loss,
         ..LinkConditions::default()
     };
-    let mut stalls = stalls(7, conditions, Duration::from_millis(gap));
+    let mut stalls = stalls(7, conditions, sync_ms, Duration::from_millis(gap));
     stalls.sort_unstable();
-    println!("loss {loss}, a proposal every {gap} ms a node: stalls of {stalls:?} ms");
+    println!("loss {loss}, syncs of {sync_ms} ms, a proposal every {gap} ms a node: stalls of {stalls:?} ms");
     stalls.pop().unwrap()
 }
 
 #[test]
 fn a_transfer_under_proposals_holds_a_group_up_for_no_longer_than_an_election() {
     for gap in [2, 10] {
-        assert!(worst(0.0, gap) < HANG_MS);
+        assert!(worst(0.0, 0, gap) < HANG_MS);
     }
+}
+
+/// The former leader starts no election of its own while the next one waits for the disks, and that one does not hand the group on.
+#[test]
+fn a_transfer_on_slow_disks_takes_one_election() {
+    const SYNC_MS: u64 = 1_200;
+    assert!(worst(0.0, SYNC_MS, 100) < 12 * SYNC_MS);
 }
 
 /// Real connections lose no single requests: TCP repeats them, or the connection breaks, which is noticed at once.
 #[test]
 #[ignore = "a figure for the reader"]
 fn how_long_a_transfer_takes_where_a_tenth_of_all_requests_is_lost() {
-    worst(0.1, 10);
+    worst(0.1, 0, 10);
 }
