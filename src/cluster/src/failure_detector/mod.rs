@@ -241,8 +241,7 @@ fn check_own_commits(member: &Member) {
     let patience_ms = millis(COMMITTED_WITHIN.max(detector.timeout + 2 * member.settings.timing.heartbeat))
         + 2 * millis(running.groups.write_time())
         + running.replicator_state.large_entries.allowance_ms(now);
-    let is_replaceable =
-        |group: &Group| detector.peer_health.lock().has_majority(&group.members(), Some(member.node), now);
+    let is_replaceable = |group: &Group| detector.peer_health.lock().hears_majority(&group.members(), now);
     let led = running.groups.all().filter(|group| group.leads() && is_replaceable(group));
     let logs: Vec<LedLog> = led
         .map(|group| {
@@ -396,10 +395,7 @@ fn may_campaign(member: &Member, running: &RunningCluster, group: &Group) -> Opt
         (control.placement().of(id).to_vec(), control.node(own).is_some_and(Node::is_serving))
     };
     let slowness = own_slowness(member);
-    // Another node would lose the election by its log, or give the group back at once. But a distant grantor leaves all without a lease.
-    let is_grantor_distant = id == running.groups.control().id()
-        && group.leader().and_then(|leader| member.failure_detector.slowness(leader)) == Some(Slowness::Distant);
-    let is_fit = is_serving && (running.barriers.may_acknowledge() || is_grantor_distant);
+    let may_acknowledge = running.barriers.may_acknowledge();
     let (peer_health, mut elections) =
         (member.failure_detector.peer_health.lock(), member.failure_detector.elections.lock());
     let (leadership, members) = (group.leadership(), group.members());
@@ -412,9 +408,17 @@ fn may_campaign(member: &Member, running: &RunningCluster, group: &Group) -> Opt
         Some(leader) if leader == own || peer_health.disclaims_leadership(leader, id, now) => Some(timeout),
         // A node that has stood still misses all others for a moment.
         Some(leader) if peer_health.lacks_majority(leader, &members, now) => Some(timeout),
-        Some(leader) if is_fit && slowness < peer_health.slowness(leader) => {
-            (peer_health.has_majority(&members, Some(leader), now) && !peer_health.reaches_more(leader, now))
-                .then_some(0)
+        Some(leader) if is_serving && slowness < peer_health.slowness(leader) => {
+            // Without a lease this node would lose the election by its log, or give the group back at once. But the leader may be
+            // why it has none: a distant one is, and another one if that lasts.
+            let grace_ms = if may_acknowledge || peer_health.slowness(leader) == Some(Slowness::Distant) {
+                Some(0)
+            } else {
+                let is_to_blame = peer_health.leaves_all_without_lease(leader, &members, now);
+                is_to_blame.then(|| timeout + millis(running.groups.transfer_time()))
+            };
+            let is_replaceable = peer_health.has_majority(&members, Some(leader), now);
+            grace_ms.filter(|_| is_replaceable && !peer_health.reaches_more(leader, now))
         }
         Some(_) => None,
         // The schedule decides how long to wait for a running election.

@@ -282,10 +282,25 @@ impl PeerHealth {
         self.peers.get(&node)?.report.slowness
     }
 
+    /// Whether no other voter has a lease, and most voters, with this node, are less slow than `leader`. Otherwise an election
+    /// may only make another slow one the leader, again and again.
+    pub(crate) fn leaves_all_without_lease(&self, leader: NodeId, members: &Members, now: Tick) -> bool {
+        self.reports(now).all(|(node, report)| report.lacks_lease || !members.voters.contains(&node.0))
+            && members.is_majority(|voter| self.slowness(NodeId(voter)) < self.slowness(leader))
+    }
+
     /// Whether the voters that respond and whose disks work are a majority, leaving out `without`. This node counts as one of them.
     pub(crate) fn has_majority(&self, members: &Members, without: Option<NodeId>, now: Tick) -> bool {
         let hangs = |node| self.peers.get(&node).is_some_and(|peer| peer.report.sync_ms >= HANGS_MS);
         let can_vote = |node| Some(node) != without && self.is_reached(node, now) && !hangs(node);
+        members.is_majority(|voter| can_vote(NodeId(voter)))
+    }
+
+    /// Whether the other voters that this node hears, and whose disks work, are a majority. Its own requests may be too slow to
+    /// reach them.
+    pub(crate) fn hears_majority(&self, members: &Members, now: Tick) -> bool {
+        let is_heard = |node| self.silence(node, now).is_some_and(|silence| silence < self.timeout_ms);
+        let can_vote = |node| is_heard(node) && !self.is_disconnected(node) && self.sync_ms(node) < HANGS_MS;
         members.is_majority(|voter| can_vote(NodeId(voter)))
     }
 

@@ -62,12 +62,15 @@ async fn mark_down(member: &Member, running: &RunningCluster, node: &Node, silen
     if !running.barriers.revoke(node, incarnation, silence_ms) {
         return;
     }
-    tracing::warn!(node = %id, "node is not responding: marked down");
     let op = ControlOp::NodeDown { id, incarnation, now: member.clock.now() };
     if let Ok(bytes) = op.encode() {
         // If this fails, the next leader finds the node silent as well.
         let timeout = COMMIT_TIMEOUT + 2 * running.groups.write_time();
-        let _ = task::timeout(timeout, running.groups.control().propose(bytes.into())).await;
+        let proposed = task::timeout(timeout, running.groups.control().propose(bytes.into())).await;
+        // A leader that hands its group over refuses this as often as it is asked.
+        if !matches!(proposed, Ok(Err(_))) {
+            tracing::warn!(node = %id, "node is not responding: marked down");
+        }
     }
 }
 

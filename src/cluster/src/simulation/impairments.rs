@@ -228,6 +228,43 @@ fn a_leader_whose_heartbeats_queue_up_is_replaced() {
     });
 }
 
+/// No entry of the leader gets through, and for a moment now and then it misses one of the voters, as behind a link that is nearly
+/// choked. The voters replace it.
+#[test]
+fn a_slow_leader_that_keeps_missing_a_voter_is_replaced() {
+    assert!(run(FaultProfile { shards: 1, ..roomy() }, InjectedFault::None, &async |world: &Arc<World>| {
+        let (leader, followers, _) = roles(world).await;
+        let (slow, missed, other) = (node(world, leader).id, node(world, followers[0]).id, node(world, followers[1]));
+        let group = other.groups().unwrap().get(ShardId(0)).unwrap();
+        for is_missed in [true, false].into_iter().cycle().take(8) {
+            world.lost_requests.set(move |from, to, class, request| {
+                let is_heartbeat = request.kind == ClusterRequest::Heartbeat.number();
+                from == slow && if is_heartbeat { is_missed && to == missed } else { class == ConnectionClass::Bulk }
+            });
+            submit_retained(&other, 10);
+            task::sleep(if is_missed { 3 * SECOND / 2 } else { SECOND / 2 }).await;
+        }
+        group.leader().is_some_and(|leader| leader != slow)
+    }));
+}
+
+/// A slow leader of all groups renews no lease either. The other voters replace it all the same.
+#[test]
+fn a_slow_leader_that_has_left_all_without_a_lease_is_replaced() {
+    assert!(run(FaultProfile { shards: 1, ..roomy() }, InjectedFault::None, &async |world: &Arc<World>| {
+        let (leader, followers, _) = roles(world).await;
+        let slow = node(world, leader).id;
+        transfer(world, ShardId(1), leader).await;
+        world.lost_requests.set(move |from, to, class, request| {
+            let is_renewal = request.kind == ClusterRequest::RenewLease.number();
+            from == slow && class == ConnectionClass::Bulk || to == slow && is_renewal
+        });
+        submit_retained(&node(world, leader), 10);
+        task::sleep(10 * SECOND).await;
+        is_served(world, followers[0], SECOND).await
+    }));
+}
+
 /// All links are so slow that each leader is. They do not replace each other for ever.
 #[test]
 fn the_last_slow_leader_stays() {
@@ -693,7 +730,7 @@ fn live_messages_get_through_a_slow_link() {
 /// two serve.
 #[test]
 fn a_distant_leader_is_replaced() {
-    for delay in [100, 200].map(Duration::from_millis) {
+    for delay in [100, 200, 300].map(Duration::from_millis) {
         check(InjectedFault::Without(Safeguard::ReplaceDistantLeader), async |world| {
             world.delay_links(node(world, 0).id, delay);
             task::sleep(6 * SECOND).await;
