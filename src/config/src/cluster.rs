@@ -59,7 +59,7 @@ section! {
         /// up to two thirds by chance. For shards it is at least fifty times `heartbeat`. Most leaders are missed
         /// earlier: at once if their process ended, and after three times `heartbeat` if most nodes hear nothing of
         /// them. A vote may take as long, and comes after a sync: it has to be four times what the disks take for
-        /// one. At least two and a half times `heartbeat`, and the same on all nodes.
+        /// one. At least two and a half times `heartbeat`, and the same on all nodes. Less than 375ms counts as that.
         election: Duration = 8 * SECOND, Span(100 * MILLISECOND, 60 * SECOND);
     }
 }

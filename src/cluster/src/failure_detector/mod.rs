@@ -150,6 +150,11 @@ impl FailureDetector {
         self.peer_health.lock().slowness(node)
     }
 
+    /// See [`PeerHealth::was_slow`].
+    pub(crate) fn was_slow(&self, node: NodeId, now: Tick) -> bool {
+        self.peer_health.lock().was_slow(node, now)
+    }
+
     /// What keeps `node` from serving clients, by its last report; `None` if it does not respond.
     pub(crate) fn condition(&self, node: NodeId, now: Tick) -> Option<Condition> {
         self.peer_health.lock().reports(now).find(|(of, _)| *of == node).map(|(_, report)| report.condition.clone())

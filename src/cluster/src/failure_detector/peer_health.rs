@@ -1,7 +1,7 @@
 //! The state of the other nodes as this one sees it. Pure: callers pass the time.
 
 use crate::cluster_time::{PeerClock, SharedTime};
-use crate::failure_detector::slow_leader::Slowness;
+use crate::failure_detector::slow_leader::{REMEMBERED_MS, Slowness};
 use crate::raft::Members;
 use crate::safeguard::Safeguard;
 use nightjar_base::{NodeId, ShardId, Tick, Wall};
@@ -82,6 +82,8 @@ struct PeerState {
     last_padded_reply: Option<Tick>,
     /// Since when all its answers have come late.
     long_trips_since: Option<Tick>,
+    /// When it last answered that it is distant.
+    last_distant: Option<Tick>,
     /// Whether this node's connection to it is down.
     is_disconnected: bool,
     /// Whether the cluster has marked it as down. It may still have led a group, and it still votes: it counts as soon as it
@@ -141,6 +143,9 @@ impl PeerHealth {
             peer.first_contact.get_or_insert(now);
             (peer.last_reply, peer.is_disconnected, peer.clock) =
                 (Some(now), false, Some(PeerClock::new(node, &report, now)));
+            if report.slowness == Some(Slowness::Distant) {
+                peer.last_distant = Some(now);
+            }
             peer.report = report;
         }
     }
@@ -280,6 +285,12 @@ impl PeerHealth {
     /// How `node` has been a slow leader of late, by its last report.
     pub(crate) fn slowness(&self, node: NodeId) -> Option<Slowness> {
         self.peers.get(&node)?.report.slowness
+    }
+
+    /// Whether `node` has been a slow leader of late, or distant. Its round trips may be just at the limit.
+    pub(crate) fn was_slow(&self, node: NodeId, now: Tick) -> bool {
+        let last_distant = self.peers.get(&node).and_then(|peer| peer.last_distant);
+        self.slowness(node).is_some() || last_distant.is_some_and(|last| now.since(last) < REMEMBERED_MS)
     }
 
     /// Whether no other voter has a lease, and most voters, with this node, are less slow than `leader`. Otherwise an election

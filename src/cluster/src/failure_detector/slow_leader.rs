@@ -12,7 +12,7 @@ use nightjar_base::{ShardId, Tick};
 use std::collections::BTreeMap;
 
 /// The time for which a node counts as a slow leader, in milliseconds.
-const REMEMBERED_MS: u64 = 600_000;
+pub(super) const REMEMBERED_MS: u64 = 600_000;
 
 /// How a leader is slow; the worse comes last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,7 +21,7 @@ pub(crate) enum Slowness {
     Awaited,
     /// Its entries are committed late.
     Commits,
-    /// Round trips to most voters are too long for leases. That shows whether it leads or not, so it is not remembered.
+    /// Round trips to most voters are too long for leases. That shows whether it leads or not, so it counts only while it lasts.
     Distant,
 }
 

@@ -6,14 +6,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+/// openraft gives a heartbeat three quarters of its interval for the answer, and a leader that gets none takes no proposals. This
+/// is enough for all round trips at which leases work.
+const MIN_HEARTBEAT: Duration = Duration::from_millis(150);
+
 /// The settings of openraft. `may_lose_entries` if a member may come back without its newest entries.
 pub(super) fn raft_config(timing: RaftTiming, may_lose_entries: bool) -> Arc<Config> {
+    let heartbeat = millis(timing.heartbeat.max(MIN_HEARTBEAT));
+    let election_timeout = millis(timing.election_timeout.max(MIN_HEARTBEAT * 5 / 2));
     let config = Config {
         cluster_name: "nightjar".to_owned(),
-        heartbeat_interval: millis(timing.heartbeat),
-        heartbeat_min_interval: Some(millis(timing.heartbeat)),
-        election_timeout_min: millis(timing.election_timeout),
-        election_timeout_max: millis(timing.election_timeout) * 5 / 3,
+        heartbeat_interval: heartbeat,
+        heartbeat_min_interval: Some(heartbeat),
+        election_timeout_min: election_timeout,
+        election_timeout_max: election_timeout * 5 / 3,
         install_snapshot_timeout: 300_000,
         max_payload_entries: 256,
         replication_lag_threshold: u64::MAX,

@@ -160,7 +160,7 @@ fn preferred_leader(member: &Member, group: &Group) -> Option<NodeId> {
     let (_, last, _) = group.progress();
     let is_behind =
         group.lagging_followers().iter().any(|(node, index)| *node == first && index + MAX_LAG_ENTRIES < last);
-    let is_worse = member.failure_detector.reaches_less(first, member.clock.tick())
-        || member.failure_detector.slowness(first).is_some();
+    let (detector, now) = (&member.failure_detector, member.clock.tick());
+    let is_worse = detector.reaches_less(first, now) || detector.was_slow(first, now);
     (!is_behind && !is_worse).then_some(first)
 }

@@ -739,6 +739,37 @@ fn a_distant_leader_is_replaced() {
     }
 }
 
+/// Round trips to the preferred leader are now too long for leases, now not. It does not get its group back again and again.
+#[test]
+fn a_leader_that_is_distant_now_and_then_stays_replaced() {
+    assert!(run(FaultProfile { shards: 1, ..profile() }, InjectedFault::None, &async |world: &Arc<World>| {
+        let (leader, followers, _) = roles(world).await;
+        let term = || node(world, followers[0]).groups().unwrap().get(ShardId(0)).unwrap().leadership().term;
+        let mut terms = Vec::new();
+        for _ in 0..2 {
+            world.delay_links(node(world, leader).id, Duration::from_millis(60));
+            task::sleep(5 * SECOND).await;
+            terms.push(term());
+            world.heal();
+            task::sleep(15 * SECOND).await;
+        }
+        terms == [term(); 2]
+    }));
+}
+
+/// Round trips take longer than `cluster.heartbeat`, and are short enough for leases. The control group still takes a route after
+/// it has been idle for long.
+#[test]
+fn a_heartbeat_may_be_shorter_than_a_round_trip() {
+    let timing = RaftTiming { heartbeat: Duration::from_millis(50), ..RaftTiming::default() };
+    assert!(run(FaultProfile { timing, ..profile() }, InjectedFault::None, &async |world: &Arc<World>| {
+        world.ids().into_iter().for_each(|id| world.delay_links(id, Duration::from_millis(30)));
+        task::sleep(30 * SECOND).await;
+        let mut subscriber = Client::connect(&node(world, 1), "subscriber", without_session).await.unwrap();
+        subscriber.subscribe("topic", 5 * SECOND).await
+    }));
+}
+
 /// The links of a follower have a delay at which its leases end soon after they begin. It serves, or says that it is not ready.
 #[test]
 fn a_distant_follower_is_ready_only_if_it_serves() {

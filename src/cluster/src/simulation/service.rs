@@ -3,7 +3,7 @@
 
 use super::node::SimulatedNode;
 use super::quiescence::describe_groups;
-use super::scripted_client::{Client, with_session, with_session_for_hours};
+use super::scripted_client::{Client, with_session, with_session_for_hours, without_session};
 use super::world::World;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -115,18 +115,40 @@ impl Service {
         }
     }
 
-    /// Checks that the first of the nodes `to` serves a client that was at `from`. One that lags may have served a moment ago, and
-    /// be without its lease by now: the client goes on to the next then.
     async fn check_move(&self, from: NodeId, to: &[Arc<SimulatedNode>]) {
-        for node in to {
-            if serves(&self.world, node, &mover(from), self.limit).await {
+        let is_served = async |node: &SimulatedNode| serves(&self.world, node, &mover(from), self.limit).await;
+        self.check_first(to, &format!("a client that was at {from}"), is_served).await;
+    }
+
+    /// Only the route of a transient subscriber needs the control group.
+    async fn check_new_route(&self, at: &[Arc<SimulatedNode>]) {
+        let filter = format!("new/{}", self.world.elapsed());
+        let is_served = async |node: &SimulatedNode| {
+            let Some(mut client) = Client::connect_soon(node, &filter, without_session, self.limit).await else {
+                return false;
+            };
+            client.subscribe(&filter, self.limit).await
+        };
+        self.check_first(at, "a transient subscriber", is_served).await;
+    }
+
+    /// Checks that a client is served by the first of `nodes`. One that lags may have served a moment ago, and be without its lease
+    /// by now: the client goes on to the next then.
+    async fn check_first(
+        &self,
+        nodes: &[Arc<SimulatedNode>],
+        whom: &str,
+        is_served: impl AsyncFn(&SimulatedNode) -> bool,
+    ) {
+        for node in nodes {
+            if is_served(node).await {
                 return;
             }
             if node.member.may_acknowledge() {
-                return self.fail(format!("{} does not serve a client that was at {from}", node.id));
+                return self.fail(format!("{} does not serve {whom}", node.id));
             }
         }
-        self.fail(format!("no node serves a client that was at {from}"));
+        self.fail(format!("no node serves {whom}"));
     }
 
     fn fail(&self, what: String) {
@@ -194,5 +216,6 @@ impl Service {
         serving.sort_by_key(|node| !node.member.may_acknowledge());
         let others = self.clients.iter().filter(|(id, _)| serving.iter().all(|node| node.id != *id));
         join_all(others.map(|(id, _)| self.check_move(*id, &serving))).await;
+        self.check_new_route(&serving).await;
     }
 }
