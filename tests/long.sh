@@ -46,7 +46,7 @@ break_machines() { NIGHTJAR_MACHINE_ROUNDS=30 cargo_test --test cluster machines
 attack() { NIGHTJAR_ATTACK_SECONDS=15 cargo_test --test attack -- --test-threads 1; }
 back_up() { cargo_test --test backup measure -- --ignored --test-threads 1; }
 build_clients() { cargo_test --test interop rumqttc -- --ignored; }
-# Other seeds every day. Lasting faults are a run of their own: one of some hundred seeds may fail by a time limit.
+# Other seeds every day. Lasting faults take longer, and are a run of their own.
 simulate_nodes() {
     NIGHTJAR_SIM_LASTING=none NIGHTJAR_SIM_SEEDS=$((day * 1000)).."$((day * 1000 + 800))" \
         cargo_test -p nightjar-cluster --lib simulation::tests -- --ignored many every_injected

@@ -5,6 +5,7 @@ use super::node::SimulatedNode;
 use super::quiescence::describe_groups;
 use super::scripted_client::{Client, with_session, with_session_for_hours, without_session};
 use super::world::World;
+use crate::replication::stall::Stall;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use nightjar_base::NodeId;
@@ -195,24 +196,29 @@ impl Service {
     /// Checks that `least` nodes serve clients, and let the clients of the others in.
     pub(super) async fn check(&mut self, least: usize) {
         let begin = self.world.elapsed();
-        let mut serving = self.find_serving(least).await;
-        while serving.len() < least && self.world.elapsed() < begin + NOTICED_AFTER_MS {
-            serving = self.find_serving(least).await;
-        }
-        for round in 0..ROUNDS {
-            if round > 0 {
+        let mut rounds = 0;
+        let mut serving = loop {
+            let serving = self.find_serving(least).await;
+            // Checkpoints pause by the real clock. A node whose store is small may rightly leave its clients to others for that.
+            let lags = |node: &&Arc<SimulatedNode>| node.member.stall() == Some(Stall::Checkpoints);
+            let after = self.world.elapsed() - begin;
+            if serving.len() + self.world.nodes().iter().filter(lags).count() >= least {
+                rounds += 1;
+                if rounds == ROUNDS {
+                    break serving;
+                }
                 task::sleep(PAUSE).await;
-                serving = self.find_serving(least).await;
-            }
-            if serving.len() < least {
+            } else if after < NOTICED_AFTER_MS {
+                // The rounds before came too early for the fault.
+                rounds = 0;
+            } else {
                 let ids: Vec<NodeId> = serving.iter().map(|node| node.id).collect();
-                let after = self.world.elapsed() - begin;
                 return self.fail(format!(
                     "after {after} ms only {ids:?} serve within {:?}, and {least} nodes have to",
                     self.limit
                 ));
             }
-        }
+        };
         serving.sort_by_key(|node| !node.member.may_acknowledge());
         let others = self.clients.iter().filter(|(id, _)| serving.iter().all(|node| node.id != *id));
         join_all(others.map(|(id, _)| self.check_move(*id, &serving))).await;
