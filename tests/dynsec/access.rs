@@ -1,6 +1,6 @@
 //! Who may not, and what is kept.
 
-use crate::fixture::{Admin, Bench, REQUEST, RESPONSE, ctl, told};
+use crate::fixture::{Admin, Bench, REQUEST, RESPONSE, ctl, login, role, told, user};
 use crate::support::{Broker, Connect, VERSIONS};
 use serde_json::json;
 
@@ -171,4 +171,29 @@ fn users_of_a_password_file_have_what_the_rules_allow() {
     assert!(
         !ctl(&bench.broker, &["user", "init", "eve", "--password-file", password.to_str().unwrap()]).status.success()
     );
+}
+
+#[test]
+fn default_access_does_not_deliver_what_the_rules_withhold() {
+    for (setting, rules) in [
+        ("mosquitto_acl", "user writer\ntopic write #\nuser reader\ntopic read a/public\n"),
+        ("rules", "deny everyone to receive on a/secret a/granted\nallow authenticated to all on a/#\n"),
+    ] {
+        let config =
+            format!("[listeners.main]\naddress = \"127.0.0.1:{{port}}\"\n[access]\n{setting} = \"{{folder}}/rules\"\n");
+        let mut bench = Bench::of(Broker::configured(&config, &[("rules", rules)]));
+        bench.admin.change(&json!([
+            role("sends", "publishClientSend", "a/#"),
+            role("reads", "subscribePattern", "a/granted"),
+            user("writer", "sends"),
+            user("reader", "reads"),
+        ]));
+        let (mut reader, mut writer) = (login("reader").open(&bench.broker), login("writer").open(&bench.broker));
+        assert_eq!(reader.subscribe("a/#", 1), 1);
+        for topic in ["a/secret", "a/granted", "a/public"] {
+            writer.publish(topic, topic, 1);
+        }
+        reader.expect_payload("a/granted");
+        reader.expect_payload("a/public");
+    }
 }

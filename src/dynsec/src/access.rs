@@ -167,6 +167,21 @@ impl RoleRights {
         }
     }
 
+    /// Whether roles or default access allow a subscription that brings messages on `topic`.
+    #[must_use]
+    pub fn allows_subscription_to(&self, topic: &str) -> bool {
+        let decides = |acl: &&Acl| match (acl.kind, acl.allow) {
+            (AclKind::SubscribeLiteral, true) => matches(without_share(&acl.topic), topic),
+            (AclKind::SubscribePattern, true) => {
+                self.fill_in(&acl.topic).is_some_and(|pattern| matches(without_share(&pattern), topic))
+            }
+            // A literal denial leaves all other filters for the topic possible.
+            _ => acl.kind == AclKind::SubscribePattern && self.is_matched(acl, Act::Subscribe, topic),
+        };
+        let first = self.roles.iter().flat_map(|role| &role.acls).find(decides);
+        first.map_or_else(|| self.defaults.is_some_and(|defaults| defaults.subscribe), |acl| acl.allow)
+    }
+
     fn is_matched(&self, acl: &Acl, act: Act, topic: &str) -> bool {
         let pattern = |is_matched: fn(&str, &str) -> bool| {
             self.fill_in(&acl.topic).is_some_and(|pattern| is_matched(&pattern, topic))
@@ -209,6 +224,11 @@ impl RoleRights {
     }
 }
 
+/// The part of an ACL's filter that matches topics. `$share/#` allows every shared subscription.
+fn without_share(filter: &str) -> &str {
+    filter.strip_prefix("$share/").map_or(filter, |rest| rest.split_once('/').map_or(rest, |(_, filter)| filter))
+}
+
 /// Whether `pattern` covers the filter level by level, as mosquitto 2.1 compares them: a wildcard at its beginning covers
 /// nothing that begins with `$`, and `+/#` does not cover `#`.
 pub(crate) fn covers(pattern: &str, filter: &str) -> bool {
@@ -241,6 +261,29 @@ mod tests {
         ] {
             covered.iter().for_each(|filter| assert!(covers(pattern, filter), "{pattern} {filter}"));
             others.iter().for_each(|filter| assert!(!covers(pattern, filter), "{pattern} {filter}"));
+        }
+    }
+
+    #[test]
+    fn the_first_subscribe_acl_for_a_topic_says_whether_roles_can_bring_it() {
+        use AclKind::{SubscribeLiteral as Literal, SubscribePattern as Pattern};
+        for (acls, expected) in [
+            (&[][..], false),
+            (&[(Pattern, "a/%u", true)], true),
+            (&[(Pattern, "b/#", true)], false),
+            (&[(Literal, "a/+", true)], true),
+            (&[(Pattern, "$share/g/a/#", true)], true),
+            (&[(Pattern, "$share/#", true)], true),
+            (&[(Pattern, "a/#", false), (Pattern, "a/ann", true)], false),
+            (&[(Literal, "#", false), (Pattern, "$share/#", false), (Pattern, "a/#", true)], true),
+            (&[(AclKind::PublishClientSend, "#", true)], false),
+        ] {
+            let list = acls.iter().map(|&(kind, topic, allow)| Acl { kind, topic: topic.into(), priority: 0, allow });
+            let (name, texts) = ("role".into(), Default::default());
+            let role = Role { id: Default::default(), name, texts, allows_wildcards: true, acls: list.collect() };
+            let (roles, user) = (vec![Arc::new(role)], Some("ann".into()));
+            let rights = RoleRights { roles, defaults: None, kept_out: None, user, client_id: "c".into() };
+            assert_eq!(rights.allows_subscription_to("a/ann"), expected, "{acls:?}");
         }
     }
 

@@ -12,8 +12,19 @@ pub(crate) struct Layered {
 }
 
 impl Layered {
+    /// Default access allows receiving on the assumption that roles have checked the subscription. If only the rules can have
+    /// granted it, they decide about its messages too: mosquitto's ACL file checks nothing else.
+    fn decide(&self, act: Act, topic: &str) -> Decision<'_> {
+        let is_left_to_rest =
+            || act == Act::Receive && self.rest.is_some() && !self.roles.allows_subscription_to(topic);
+        match self.roles.decide(act, topic) {
+            Decision::Default if is_left_to_rest() => Decision::Open,
+            decision => decision,
+        }
+    }
+
     pub(crate) fn allows(&self, act: Act, topic: &str, ask_rest: impl FnOnce(&Rights) -> bool) -> bool {
-        self.roles.decide(act, topic).allows().unwrap_or_else(|| self.rest.as_ref().is_some_and(ask_rest))
+        self.decide(act, topic).allows().unwrap_or_else(|| self.rest.as_ref().is_some_and(ask_rest))
     }
 
     pub(crate) fn subscribe(&self, sent: &str, qos: QoS) -> Option<QoS> {
@@ -33,7 +44,7 @@ impl Layered {
     }
 
     fn explain_act(&self, act: Act, topic: &str, ask_rest: impl FnOnce(&Rights) -> Verdict) -> Verdict {
-        let decision = self.roles.decide(act, topic);
+        let decision = self.decide(act, topic);
         let rule = |role: &str, text: String| Some(RuleRef { file: format!("role {role}").into(), line: 0, text });
         let (rule, why) = match decision {
             Decision::ByAcl(role, acl) => (
