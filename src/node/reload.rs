@@ -8,6 +8,7 @@ use crate::node::watcher::Watcher;
 use nightjar_broker::{BoxFuture, Limits};
 use nightjar_config::{Changes, Config, ConfigErrors, Loaded, Sources};
 use nightjar_platform::task;
+use nightjar_policy::Policy;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use thiserror::Error as ThisError;
@@ -109,7 +110,10 @@ impl NodeShared {
         let access = self.broker.access();
         let previous = Previous { access: &access, tls: state.listeners.tls() };
         let (watcher, mut new) = Watcher::start(&loaded.config, || build_parts(&loaded, &self.clock, Some(&previous)))?;
-        let warnings = [self.mount_warnings(&loaded.config), std::mem::take(&mut new.warnings)].concat();
+        let mut warnings = [self.mount_warnings(&loaded.config), std::mem::take(&mut new.warnings)].concat();
+        if matches!(new.access.policy, Policy::Open) && !matches!(access.policy, Policy::Open) {
+            warnings.push("the access rules were removed: only roles and tokens restrict topics now".to_owned());
+        }
         new.access.warn_of_unproved_names();
         let listeners = std::mem::take(&mut new.listeners);
         let (bridges, new_cluster) = (std::mem::take(&mut new.bridges), new.cluster.take());

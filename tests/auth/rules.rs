@@ -15,3 +15,12 @@ fn comments_grant_nothing_and_ineffective_rules_are_reported() {
         assert!(output.matches("is shadowed").count() == 20 && output.contains("5 more warnings"), "{output}");
     }
 }
+
+#[test]
+fn a_reload_that_removes_the_rules_warns() {
+    let broker = Broker::configured(&format!("{LISTENER}{RULES}"), &[("rules", "allow anonymous to publish on a\n")]);
+    let config = std::fs::read_to_string(broker.config_path()).unwrap();
+    std::fs::write(broker.config_path(), config.replace("\nrules =", "\n# rules =")).unwrap();
+    assert!(nightjar(&broker, &["ctl", "reload"]).contains("the access rules were removed"));
+    assert!(!nightjar(&broker, &["ctl", "reload"]).contains("removed"));
+}

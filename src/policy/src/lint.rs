@@ -21,6 +21,8 @@ pub(crate) fn suspicious_text(text: &str) -> Option<String> {
         || text.split('/').any(|level| matches!(level.as_bytes(), b"%U" | b"%C" | [b'{', .., b'}']))
     {
         "the only placeholders are %u and %c"
+    } else if text.split('/').next().is_some_and(|first| first != "$SYS" && first.eq_ignore_ascii_case("$SYS")) {
+        "topics are case-sensitive; write $SYS"
     } else if text.starts_with('!') {
         "! does not negate; write a deny rule"
     } else if text.ends_with(';') {

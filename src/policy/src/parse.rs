@@ -75,7 +75,7 @@ impl Words<'_> {
 
     fn name(&mut self, after: &str) -> Result<String, String> {
         let word = self.name_word(after)?;
-        self.check_for_typos(&word);
+        self.check_name(&word);
         Ok(word.text)
     }
 
@@ -83,7 +83,7 @@ impl Words<'_> {
         let mut word = self.name_word(after)?;
         let is_prefix = !word.quoted && word.text.ends_with('*');
         word.text.truncate(word.text.len() - usize::from(is_prefix));
-        self.check_for_typos(&word);
+        self.check_name(&word);
         Ok(if is_prefix { Name::Prefix(word.text) } else { Name::Whole(word.text) })
     }
 
@@ -92,6 +92,13 @@ impl Words<'_> {
             return Err(format!("expected a name after {after}, found a comment; quote a name that begins with #"));
         }
         self.name(after)
+    }
+
+    fn check_name(&mut self, word: &Word) {
+        if !word.quoted && matches!(&*word.text, "%u" | "%c") {
+            self.warnings.push(format!("{:?} is matched literally: placeholders work only in filters", word.text));
+        }
+        self.check_for_typos(word);
     }
 
     /// Double quotes show that the text is meant literally.

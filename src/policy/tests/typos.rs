@@ -96,6 +96,8 @@ fn rules_that_cannot_match_get_a_warning() {
         ("deny everyone to all on a/${clientid}", "placeholders"),
         ("deny everyone to all on a/%U", "placeholders"),
         ("allow everyone to all on a/# !a/b", "negate"),
+        ("deny everyone to all on $sys/#", "case-sensitive"),
+        ("deny user %u to all on a", "only in filters"),
         ("group h = g", "cannot contain"),
         ("deny user ann and user bob to all on a", "conditions"),
         ("deny everyone to publish on =a/#", "remove the ="),
