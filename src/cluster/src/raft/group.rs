@@ -492,6 +492,7 @@ impl Group {
             }
             RaftRpc::PreVote => {
                 let request = codec::decode_vote_request(payload).map_err(malformed)?;
+                self.release_former_leader(&request).await.map_err(stopped)?;
                 let answer = self.raft.pre_vote(request).await.map_err(stopped)?;
                 Ok(codec::encode_vote_response(&answer))
             }
@@ -504,6 +505,18 @@ impl Group {
                 self.snapshot_receiver.handle(kind, payload).await
             }
         }
+    }
+
+    /// A leader that campaigns for a later term has restarted, so this node stops waiting for it. Otherwise openraft would refuse
+    /// the leader's pre-vote to protect that same leader, for a whole election timeout. No other node may be able to campaign, as
+    /// when the followers have not yet learned that they are voters.
+    async fn release_former_leader(&self, request: &VoteRequest<Types>) -> Result<(), Fatal<Types>> {
+        let (known, candidate) = (self.raft.server_metrics().borrow_watched().vote, request.vote.leader_id);
+        if known.committed && known.leader_id.voted_for == candidate.voted_for && known.leader_id.term < candidate.term
+        {
+            let _ = self.raft.handle_transfer_leader(TransferLeaderRequest::new(known, NO_NODE, None)).await?;
+        }
+        Ok(())
     }
 
     /// Answers a request for a vote. A candidate that knows the leader to be dead has voted for itself, and cannot win

@@ -1,11 +1,12 @@
 //! A rolling upgrade: whole members over sockets, each with a broker that no client uses.
 
-use super::{SHARD_COUNT, folders, run, until};
+use super::{SHARD_COUNT, TIMEOUT, folders, run, until};
 use crate::{ClusterSettings, InitialMembers, MAX_CACHED_LOG_BYTES, Member, RaftTiming, Security};
 use nightjar_auth::Auth;
 use nightjar_broker::{Access, Broker, DeniedPublish, ForeignSession, Limits};
 use nightjar_config::Config;
 use nightjar_platform::clock::Clock;
+use nightjar_platform::task;
 use nightjar_policy::Policy;
 use nightjar_store::StoreConfig;
 use nightjar_store::simulated_disk::{SimDisk, SimTables, open};
@@ -97,7 +98,9 @@ impl RunningNode {
     }
 
     async fn serves(&self) {
-        until("the node serves", || *self.member.readiness().borrow()).await;
+        let mut readiness = self.member.readiness();
+        let is_ready = task::timeout(TIMEOUT, readiness.wait_for(|is_ready| *is_ready)).await.is_ok();
+        assert!(is_ready, "the node does not serve: {:?}", self.member.status());
     }
 
     /// Stops the node, and returns its result.

@@ -226,6 +226,34 @@ fn committed_entries_survive_the_loss_of_any_node() {
 }
 
 #[test]
+fn a_restarted_leader_is_elected_without_waiting_for_its_own_timeout() {
+    run(async {
+        let (network, folders) = (SimNetwork::new(7), folders(2));
+        let timing = RaftTiming { election_timeout: 100 * TIMEOUT, ..timing() };
+        let first = Node::start_with(&network, folders[0].path(), timing).await;
+        let follower = Node::start_with(&network, folders[1].path(), timing).await;
+        first.shard().initialize(&[first.id].into()).await.unwrap();
+        commit(&[&first], 1).await;
+        first.shard().add_learner(follower.id, true).await.unwrap();
+        first.shard().change_voters(&[first.id, follower.id].into(), &BTreeSet::new()).await.unwrap();
+        first.stop(&network).await;
+        let restarted = Node::start_with(&network, folders[0].path(), timing).await;
+        until("the restarted node leads", || {
+            let group = Arc::clone(restarted.shard());
+            if group.leadership().leader.is_none() && group.leadership().term == 1 {
+                drop(task::spawn(async move { group.campaign(group.leadership()).await }));
+            }
+            restarted.shard().leads()
+        })
+        .await;
+        commit(&[&restarted], 2).await;
+        all_have(&[&restarted, &follower], 2).await;
+        restarted.stop(&network).await;
+        follower.stop(&network).await;
+    });
+}
+
+#[test]
 fn a_follower_that_lags_far_gets_a_snapshot() {
     run(async {
         let (network, folders) = (SimNetwork::new(2), folders(3));
