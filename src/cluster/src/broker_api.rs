@@ -60,10 +60,8 @@ impl ClusterHandle for Member {
         let may_acknowledge_soon = |running: &RunningCluster| {
             // On slow disks the votes and the first entry of the new leader take their time.
             let election_ms = || ELECTION_PATIENCE_MS + 2 * millis(running.groups.write_time());
-            let send_away_ms =
-                || SEND_AWAY_AFTER_MS + running.replicator_state.large_entries.allowance_ms(self.clock.tick());
             running.barriers.had_quorum(SEND_AWAY_AFTER_MS)
-                || running.barriers.had_quorum(send_away_ms())
+                || running.barriers.had_quorum(SEND_AWAY_AFTER_MS + running.barriers.large_entry_grace_ms())
                 || running.barriers.had_quorum(election_ms()) && self.awaits_leader(running)
         };
         !self.running.get().is_some_and(may_acknowledge_soon) && !self.is_resuming()

@@ -110,6 +110,12 @@ impl Lease {
         self.is_running(now) && self.caught_up == Some(self.generation)
     }
 
+    /// The end of the last lease in which this node was allowed to acknowledge.
+    #[must_use]
+    pub fn held_until(&self) -> Option<Tick> {
+        self.held_until
+    }
+
     /// Whether this node may acknowledge, or might do so less than `patience_ms` ago.
     #[must_use]
     pub fn was_held(&self, patience_ms: u64, now: Tick) -> bool {

@@ -27,7 +27,7 @@ impl Allowance {
     }
 
     fn raise(&mut self, ms: u16, now: Tick) {
-        if ms >= self.ms(now) {
+        if ms > 0 && ms >= self.ms(now) {
             *self = Self { ms: ms.min(MAX_ALLOWANCE_MS), since: now };
         }
     }
@@ -59,9 +59,9 @@ impl LargeEntries {
         self.own.lock().ms(now)
     }
 
-    /// The time that is added for those of all nodes, in milliseconds.
-    pub(crate) fn allowance_ms(&self, now: Tick) -> u64 {
-        self.own_ms(now).max(self.reported.lock().ms(now)).into()
+    /// The time that is added for the entries of all nodes that were in transit at `since` or later, in milliseconds.
+    pub(crate) fn allowance_ms(&self, since: Tick) -> u64 {
+        self.own_ms(since).max(self.reported.lock().ms(since)).into()
     }
 }
 

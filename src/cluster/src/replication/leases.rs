@@ -42,6 +42,12 @@ impl Barriers {
         self.replicator_state.lease.lock().was_held(patience_ms, self.clock.tick())
     }
 
+    /// The additional time, in milliseconds, for large entries that were in transit when this node lost its lease, or later.
+    pub(crate) fn large_entry_grace_ms(&self) -> u64 {
+        let lost_at = self.replicator_state.lease.lock().held_until();
+        lost_at.map_or(0, |lost_at| self.replicator_state.large_entries.allowance_ms(lost_at))
+    }
+
     /// Acknowledges nothing any more, because this process ends.
     pub(crate) fn give_up_lease(&self) {
         self.replicator_state.lease.lock().give_up();
