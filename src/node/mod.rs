@@ -40,7 +40,7 @@ use nightjar_cluster::Member;
 use nightjar_config::{Config, ConfigErrors, Loaded, Sources};
 use nightjar_platform::clock::Clock;
 use nightjar_platform::signal::Signal;
-use nightjar_platform::{memory, open_files, signal, task};
+use nightjar_platform::{memory, open_files, signal, supervisor, task};
 use nightjar_store::{Durability, Store, StoreConfig, StoreError};
 use parking_lot::Mutex;
 pub use reload::ReloadError;
@@ -68,6 +68,9 @@ const LEAST_CLIENT_TIME: Duration = Duration::from_secs(1);
 /// How long clients wait for the first administrator.
 const ADMINISTRATOR_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The exit code after a panic, as after a failure of the store (`EX_SOFTWARE`).
+const PANIC_EXIT_CODE: i32 = 70;
+
 /// Why a node did not start or stopped by itself.
 #[derive(Debug, Error)]
 pub enum Error {
@@ -94,9 +97,12 @@ pub enum Error {
 
 /// Runs a node until SIGTERM or SIGINT, then stops it cleanly. SIGHUP reloads the configuration from `sources`.
 ///
+/// A failure of the store, or a panic in a thread or task that the node depends on, ends the process with exit code 70.
+///
 /// # Errors
 /// When the node cannot start, or when its membership in the cluster ends.
 pub fn run(sources: &Sources, loaded: Loaded) -> Result<(), Error> {
+    supervisor::set_handler(exit_after_panic);
     let shutdown_timeout = loaded.config.node.shutdown_timeout;
     let runtime = Builder::new_current_thread().enable_all().build()?;
     // Signal handlers come first: an early SIGHUP, sent by a log rotation, must not end the process.
@@ -120,6 +126,13 @@ pub fn run(sources: &Sources, loaded: Loaded) -> Result<(), Error> {
         Err(RecvTimeoutError::Disconnected) => return Err(std::io::Error::other("the stop has failed").into()),
     }
     outcome
+}
+
+/// An orderly stop could wait for the part that has panicked. Like any crash, this loses nothing that was acknowledged.
+fn exit_after_panic(source: &str, panic: &str) {
+    tracing::error!(source, panic, "a background task panicked: stopping the node; this is a bug, please report it");
+    nightjar_telemetry::flush();
+    std::process::exit(PANIC_EXIT_CODE);
 }
 
 /// A running node.

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod enums;
+mod panics;
 mod signatures;
 mod traits;
 

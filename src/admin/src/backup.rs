@@ -46,7 +46,7 @@ pub(super) async fn make(
         }
     };
     // It ends by itself, at the latest when nobody reads the answer any more.
-    drop(task::thread("backup", write).map_err(|error| ApiError::internal(&error))?);
+    drop(task::isolated_thread("backup", write).map_err(|error| ApiError::internal(&error))?);
     let headers = [
         (header::CONTENT_TYPE.as_str(), "application/octet-stream"),
         (header::CACHE_CONTROL.as_str(), "no-store"),

@@ -33,7 +33,7 @@ pub(super) async fn mqtt(
         return Err(ApiError::invalid("this connection cannot become a WebSocket"));
     };
     caller.audit("console", "connects by MQTT");
-    task::spawn(async move {
+    task::spawn_isolated(async move {
         // Completes after the response is sent; fails if the client does not read it.
         if let Ok(upgraded) = upgrade.await
             && let Some((stream, rest)) = into_socket(upgraded)

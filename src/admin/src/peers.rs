@@ -97,7 +97,7 @@ pub(super) async fn answer_all(state: Arc<AdminState>, mut asked: mpsc::Receiver
         // The semaphore is never closed.
         let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
         let state = Arc::clone(&state);
-        task::spawn(async move {
+        task::spawn_isolated(async move {
             let answer = match serde_json::from_slice::<Question>(&question) {
                 Ok(question) => answer(&state, question, MAX_ANSWER).await,
                 Err(error) => Err(format!("the question cannot be read: {error}")),

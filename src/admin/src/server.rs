@@ -188,7 +188,7 @@ async fn accept_tcp(socket: TcpListener, router: Router, permits: Arc<Semaphore>
         match socket.accept().await {
             Ok((stream, address)) => {
                 let from = CallerAddress::Address(address);
-                task::spawn(serve(TokioIo::new(stream), from, router.clone(), permit, Arc::clone(&streams)));
+                task::spawn_isolated(serve(TokioIo::new(stream), from, router.clone(), permit, Arc::clone(&streams)));
             }
             Err(error) => {
                 tracing::warn!(%error, "the admin API cannot accept");
@@ -205,7 +205,13 @@ async fn accept_unix(socket: UnixListener, router: Router, permits: Arc<Semaphor
             Ok((stream, _)) => match net::peer_uid(&stream) {
                 Ok(uid) => {
                     let from = CallerAddress::User(uid);
-                    task::spawn(serve(TokioIo::new(stream), from, router.clone(), permit, Arc::clone(&streams)));
+                    task::spawn_isolated(serve(
+                        TokioIo::new(stream),
+                        from,
+                        router.clone(),
+                        permit,
+                        Arc::clone(&streams),
+                    ));
                 }
                 Err(error) => tracing::warn!(%error, "cannot identify the caller on the admin socket"),
             },

@@ -13,11 +13,12 @@ use crate::{Broker, dynsec, groups, routes, stats};
 use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall};
 use nightjar_mqtt::topic::is_shared;
 use nightjar_mqtt::{PacketType, ReasonCode, SubscriptionOptions};
+use nightjar_platform::collections::HashMap;
 use nightjar_shard::{DropReason as StoreDrop, Effect, Entry, Holder, Op, PublicationId};
 use nightjar_store::EffectHandler;
 use nightjar_telemetry::escape;
 use std::collections::BTreeMap;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 
 /// Handles the effects of applied operations. It runs on the journal's thread, or the cluster's, so it must never wait.

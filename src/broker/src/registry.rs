@@ -6,9 +6,9 @@
 
 use crate::outbound::client::ClientHandle;
 use nightjar_base::{ClientId, Tick};
+use nightjar_platform::collections::{FastState, HashMap};
 use nightjar_policy::Bucket;
 use parking_lot::Mutex;
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Semaphore;
@@ -18,12 +18,12 @@ const PARTS: usize = 64;
 /// The connections, by client identifier.
 pub(crate) struct Registry {
     parts: Vec<Mutex<HashMap<ClientId, Arc<Slot>>>>,
-    hasher: foldhash::fast::RandomState,
+    hasher: FastState,
     connected: AtomicUsize,
     maximum: AtomicUsize,
     /// The clients whose connection was taken over in the last minute, by a hash of the client identifier. In a cluster
     /// the next connection is often at another node, so this outlives the client's connections here.
-    takeovers: Mutex<HashMap<u64, Takeovers, foldhash::fast::RandomState>>,
+    takeovers: Mutex<HashMap<u64, Takeovers, FastState>>,
 }
 
 struct Slot {
@@ -62,7 +62,7 @@ impl Registry {
     pub(crate) fn new() -> Self {
         Self {
             parts: (0..PARTS).map(|_| Mutex::default()).collect(),
-            hasher: foldhash::fast::RandomState::default(),
+            hasher: FastState::default(),
             connected: AtomicUsize::new(0),
             maximum: AtomicUsize::new(0),
             takeovers: Mutex::default(),

@@ -1,10 +1,9 @@
 //! One event-loop thread's part of the broker: its tasks, and its socket of each listener.
 
 use crate::connect::accept::admit;
-use crate::connection::timers;
 use crate::listener::Listener;
+use crate::outbound::event_loop::EventLoop;
 use crate::outbound::flush;
-use crate::outbound::flush::FlushInbox;
 use crate::session::expiry;
 use crate::{Broker, stats, sys};
 use nightjar_platform::net::{TcpStream, UnixStream};
@@ -21,7 +20,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// One loop thread's part of the broker.
 pub struct Worker {
     broker: Arc<Broker>,
-    inbox: Arc<FlushInbox>,
+    event_loop: Arc<EventLoop>,
 }
 
 impl Worker {
@@ -29,9 +28,12 @@ impl Worker {
     /// and `$SYS`.
     pub(crate) fn start(broker: &Arc<Broker>, first: bool, sys_interval: Option<Duration>) -> Self {
         stats::set_thread_counters(broker.counters.register_thread());
-        let inbox = Arc::<FlushInbox>::default();
-        task::spawn(flush::flusher(Arc::clone(&inbox)));
-        task::spawn(timers::run(broker.clock.clone()));
+        let event_loop = Arc::<EventLoop>::default();
+        task::spawn(flush::flusher(Arc::clone(&event_loop)));
+        task::spawn({
+            let (event_loop, clock) = (Arc::clone(&event_loop), broker.clock.clone());
+            async move { event_loop.timers.run(clock).await }
+        });
         if first {
             task::spawn(expiry::run(Arc::clone(broker)));
             task::spawn(crate::dynsec::follow::run(Arc::clone(broker)));
@@ -39,7 +41,7 @@ impl Worker {
                 task::spawn(sys::run(Arc::clone(broker), interval));
             }
         }
-        Self { broker: Arc::clone(broker), inbox }
+        Self { broker: Arc::clone(broker), event_loop }
     }
 
     /// Accepts connections of `listener` on this thread, until it is closed or the broker stops.
@@ -54,12 +56,12 @@ impl Worker {
         listener: Arc<Listener>,
         moved: impl Future<Output = ()> + Send + 'static,
     ) {
-        let (broker, inbox) = (Arc::clone(&self.broker), Arc::clone(&self.inbox));
+        let (broker, event_loop) = (Arc::clone(&self.broker), Arc::clone(&self.event_loop));
         broker.listeners.opened(&listener);
         task::spawn(async move {
             let take = |socket| {
                 stats::add(|s| &s.sockets_opened, 1);
-                admit(&broker, &inbox, &listener, socket);
+                admit(&broker, &event_loop, &listener, socket);
             };
             let (mut closed, mut moved) = (pin!(listener.closed()), pin!(moved));
             while !broker.drain.is_stopping() {
@@ -106,7 +108,7 @@ impl Worker {
             AdoptedSocket::Pair(stream) => UnixStream::from_std(stream).map(NewSocket::Unix),
         };
         match socket {
-            Ok(socket) => admit(&self.broker, &self.inbox, listener, socket),
+            Ok(socket) => admit(&self.broker, &self.event_loop, listener, socket),
             Err(error) => tracing::warn!(%error, listener = %listener.name, "a connection cannot be taken over"),
         }
     }

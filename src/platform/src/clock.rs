@@ -120,6 +120,10 @@ impl Clock {
 /// The time since boot, in which a suspended machine counts too: what others may do when this node was silent for some time
 /// does not wait for it to wake. [`std::time::Instant`] stands still meanwhile.
 fn since_boot() -> Duration {
+    #[cfg(feature = "simulation")]
+    if crate::simulation::is_running() {
+        return crate::simulation::elapsed();
+    }
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or(0))
 }
@@ -137,9 +141,20 @@ pub fn processor_time() -> Duration {
     Duration::new(used.tv_sec.unsigned_abs(), u32::try_from(used.tv_nsec).unwrap_or(0))
 }
 
+/// The processor time of the current thread, which other threads and processes do not add to.
+#[must_use]
+pub fn thread_processor_time() -> Duration {
+    let used = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+    Duration::new(used.tv_sec.unsigned_abs(), u32::try_from(used.tv_nsec).unwrap_or(0))
+}
+
 /// The machine's wall-clock time, only for display.
 #[must_use]
 pub fn wall() -> Wall {
+    #[cfg(feature = "simulation")]
+    if crate::simulation::is_running() {
+        return Wall(millis(crate::simulation::elapsed()));
+    }
     Wall(SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, millis))
 }
 

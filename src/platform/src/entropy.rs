@@ -5,6 +5,10 @@
 /// # Panics
 /// If the operating system has no random numbers: keys and tokens that are made without them would not be secret.
 pub fn fill(buffer: &mut [u8]) {
+    #[cfg(feature = "simulation")]
+    if crate::simulation::is_running() {
+        return buffer.fill_with(|| crate::simulation::random().to_le_bytes()[0]);
+    }
     if let Err(error) = getrandom::fill(buffer) {
         panic!("the operating system gives no random numbers: {error}");
     }

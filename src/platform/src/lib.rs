@@ -7,10 +7,15 @@
 pub mod access;
 pub mod atomic_file;
 pub mod clock;
+pub mod collections;
 pub mod entropy;
 pub mod memory;
 pub mod net;
 pub mod open_files;
 pub mod place;
 pub mod signal;
+#[cfg(feature = "simulation")]
+pub mod simulation;
+pub mod supervisor;
 pub mod task;
+pub mod thread;

@@ -5,6 +5,10 @@ use std::path::{Path, PathBuf};
 /// Resident memory of the process in bytes, now and at its peak; zeros where the system does not report it.
 #[must_use]
 pub fn resident_bytes() -> (u64, u64) {
+    #[cfg(feature = "simulation")]
+    if crate::simulation::is_running() {
+        return (64 << 20, 64 << 20);
+    }
     let Ok(status) = std::fs::read_to_string("/proc/self/status") else { return (0, 0) };
     (kib(&status, "VmRSS:").unwrap_or(0), kib(&status, "VmHWM:").unwrap_or(0))
 }
@@ -13,6 +17,10 @@ pub fn resident_bytes() -> (u64, u64) {
 /// other threads cannot allocate. 0 where the allocator does not tell.
 #[must_use]
 pub fn freed_bytes() -> u64 {
+    #[cfg(feature = "simulation")]
+    if crate::simulation::is_running() {
+        return 0;
+    }
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     if let Ok(info) = malloc_info::malloc_info() {
         use malloc_info::info::TotalType::{Fast, Rest};
@@ -32,6 +40,10 @@ pub fn has_one_pool() -> bool {
 /// has a limit, or one around that.
 #[must_use]
 pub fn available_bytes() -> u64 {
+    #[cfg(feature = "simulation")]
+    if crate::simulation::is_running() {
+        return 16 << 30;
+    }
     available_below(Path::new("/"))
 }
 

@@ -1,11 +1,14 @@
-//! Threads and tasks.
+//! Threads and tasks. They are [supervised](crate::supervisor) unless their function says otherwise.
 
-#[cfg(any(test, feature = "simulation"))]
+#[cfg(feature = "simulation")]
 pub mod process;
 
+use crate::supervisor::supervise;
+use crate::thread::Thread;
 use nightjar_base::Tick;
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::io;
+use std::panic::Location;
 use std::pin::Pin;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -28,16 +31,27 @@ where
     T: Send + 'static,
     F: FnOnce() -> T + Send + 'static,
 {
+    let label = format!("thread {name}");
+    isolated_thread(name, move || supervise(&label, work))
+}
+
+/// As [`thread`], but a panic ends only this thread. For work on behalf of one request.
+pub fn isolated_thread<T, F>(name: &str, work: F) -> io::Result<JoinHandle<T>>
+where
+    T: Send + 'static,
+    F: FnOnce() -> T + Send + 'static,
+{
     std::thread::Builder::new().name(name.to_owned()).spawn(work)
 }
 
-/// The same for a thread that borrows from its caller, and ends with `scope`.
+/// As [`thread`], for a thread that borrows from its caller, and ends with `scope`.
 pub fn scoped_thread<'scope>(
     scope: &'scope std::thread::Scope<'scope, '_>,
     name: &str,
     work: impl FnOnce() + Send + 'scope,
 ) -> io::Result<()> {
-    std::thread::Builder::new().name(name.to_owned()).spawn_scoped(scope, work).map(drop)
+    let label = format!("thread {name}");
+    std::thread::Builder::new().name(name.to_owned()).spawn_scoped(scope, move || supervise(&label, work)).map(drop)
 }
 
 /// Lets all threads of ordinary priority run before this one, from now on: for work that nobody waits for.
@@ -47,14 +61,36 @@ pub fn lower_priority() {
 }
 
 /// Starts a task on the runtime of this thread.
+#[track_caller]
 pub fn spawn<F>(work: F) -> tokio::task::JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
-    // Boxed, so that tokio's part of a task is compiled once and not for every future.
-    let work: Pin<Box<dyn Future<Output = F::Output> + Send>> = Box::pin(work);
-    #[cfg(any(test, feature = "simulation"))]
+    spawn_supervised(Location::caller(), Box::pin(work))
+}
+
+/// As [`spawn`], but a panic ends only this task. For work on behalf of one client or request.
+pub fn spawn_isolated<F>(work: F) -> tokio::task::JoinHandle<F::Output>
+where
+    F: Future + Send + 'static,
+    F::Output: Send + 'static,
+{
+    let work: BoxFuture<F::Output> = Box::pin(work);
+    spawn_in_process(work)
+}
+
+/// Futures are boxed, so that tokio's part of a task is not compiled for each of them.
+type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+fn spawn_supervised<T: Send + 'static>(place: &'static Location<'static>, mut work: BoxFuture<T>) -> Task<T> {
+    spawn_in_process(poll_fn(move |context| {
+        supervise(&format_args!("task at {place}"), || work.as_mut().poll(context))
+    }))
+}
+
+fn spawn_in_process<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> Task<T> {
+    #[cfg(feature = "simulation")]
     if let Some(process) = process::Process::current() {
         return process.spawn(work);
     }
@@ -72,6 +108,7 @@ impl Drop for AbortOnDrop {
 }
 
 /// As [`spawn`], but the task is aborted when the returned value is dropped.
+#[track_caller]
 pub fn spawn_owned<F>(work: F) -> AbortOnDrop
 where
     F: Future<Output = ()> + Send + 'static,
@@ -112,7 +149,7 @@ pub async fn timeout<F: Future>(duration: Duration, work: F) -> Result<F::Output
     tokio::time::timeout(duration, work).await
 }
 
-/// Runs `work`, which may block, on a new thread.
+/// Runs `work`, which may block, on a new isolated thread.
 ///
 /// # Errors
 /// When no thread can be started, or `work` panicked.
@@ -122,7 +159,7 @@ where
     F: FnOnce() -> T + Send + 'static,
 {
     let (sender, receiver) = tokio::sync::oneshot::channel();
-    thread(name, move || {
+    Thread::spawn_isolated(name, move || {
         let _ = sender.send(work());
     })?;
     receiver.await.map_err(|_| io::Error::other("the thread panicked"))
@@ -133,10 +170,5 @@ where
 /// # Errors
 /// When no thread can be started, or `work` panicked.
 pub async fn on_disk_thread<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-    // Simulated time would go on while the thread waits for the processor, and the node would seem to lag.
-    #[cfg(any(test, feature = "simulation"))]
-    if process::is_simulating() {
-        return Ok(work());
-    }
     blocking(name, work).await
 }

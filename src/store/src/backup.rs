@@ -12,6 +12,7 @@ use crate::core::Core;
 use crate::record::encode_change;
 use crate::snapshot::{CHUNK_BYTES, RowChunk, read_chunk};
 use nightjar_base::{FrozenRows, ShardId};
+use nightjar_platform::thread;
 use nightjar_shard::Shard;
 use std::io;
 use std::sync::atomic::Ordering;
@@ -178,7 +179,7 @@ fn copy_shard(core: &Core, shard: ShardId, number: u64, out: RowTaker<'_>) -> io
             ));
         }
         check_running(core)?;
-        std::thread::sleep(POLL_INTERVAL);
+        thread::sleep(POLL_INTERVAL);
         polls = polls.wrapping_add(1);
         if polls.is_multiple_of(POLLS_PER_REQUEST) {
             core.request_checkpoint();

@@ -15,6 +15,7 @@ use crate::state_machine::StateMachine;
 use crate::table_engine::{AppliedState, EngineError, chunks, frozen_batches};
 use crate::unlocked_reads::FetchedRows;
 use nightjar_base::{FrozenRows, ShardId};
+use nightjar_platform::thread;
 use nightjar_shard::Change;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
@@ -83,7 +84,7 @@ impl Checkpointer {
                 return;
             }
             // If followers still need the journal, another checkpoint cannot free it: retry less often.
-            std::thread::sleep(if self.core.is_journal_large() { MIN_RETRY_DELAY } else { MIN_PAUSE });
+            thread::sleep(if self.core.is_journal_large() { MIN_RETRY_DELAY } else { MIN_PAUSE });
         }
         // A last checkpoint. Whatever it cannot write stays in the journal.
         let _ = self.checkpoint_all();
@@ -93,7 +94,7 @@ impl Checkpointer {
     fn wait_for_request(&self) -> bool {
         let mut signal = self.core.checkpoint_signal.lock();
         while !signal.requested && !signal.stop {
-            if self.core.checkpoint_wakeup.wait_for(&mut signal, self.core.config.checkpoint_interval).timed_out() {
+            if self.core.checkpoint_wakeup.wait_for(&mut signal, self.core.config.checkpoint_interval) {
                 break;
             }
         }
@@ -119,7 +120,7 @@ impl Checkpointer {
         self.end_plan();
         if held {
             // Publishers may wait for it, so it looks again soon.
-            std::thread::sleep(MIN_RETRY_DELAY);
+            thread::sleep(MIN_RETRY_DELAY);
             self.core.request_checkpoint();
         }
         Ok(())
@@ -265,7 +266,7 @@ impl Checkpointer {
                 queue.checkpoint_part = Some(PartJob { shard, index, payload, done });
                 self.core.writer_wakeup.notify_one();
             }
-            written.recv().map_err(|_| CheckpointAborted)?;
+            thread::recv(&written).map_err(|_| CheckpointAborted)?;
         }
         Ok(())
     }
@@ -301,7 +302,7 @@ impl Checkpointer {
             if self.core.is_stopping() {
                 return Err(CheckpointAborted);
             }
-            std::thread::sleep(STOP_POLL_INTERVAL);
+            thread::sleep(STOP_POLL_INTERVAL);
             waited += STOP_POLL_INTERVAL;
         }
         *pause = (*pause * 2).min(MAX_RETRY_DELAY);

@@ -13,13 +13,14 @@ use crate::state_machine::StateMachine;
 use crate::table_engine::{AppliedState, TableEngine};
 use bytes::Bytes;
 use nightjar_base::ShardId;
+use nightjar_platform::thread::{Condvar, Thread};
 use nightjar_shard::{Op, Shard};
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, OnceLock};
-use std::thread::JoinHandle;
+use tokio::sync::Semaphore;
 
 /// Ops that become durable together.
 pub(crate) struct Submission {
@@ -166,7 +167,9 @@ pub(crate) struct Core {
     pub(crate) stopping: AtomicBool,
     pub(crate) health: HealthCell,
     pub(crate) counters: Counters,
-    pub(crate) threads: Mutex<Vec<JoinHandle<()>>>,
+    pub(crate) threads: Mutex<Vec<Thread>>,
+    /// Limits the threads that read the tables for tasks.
+    pub(crate) readers: Arc<Semaphore>,
     pub(crate) lock: Mutex<Option<FolderLock>>,
 }
 

@@ -75,6 +75,7 @@ pub use table_engine::AppliedState;
 use self::core::{Core, Submission};
 pub use self::state_machine::{LoadedState, Loader, StateMachine};
 use nightjar_base::{Position, ShardId, fnv1a};
+use nightjar_platform::thread::{self, Thread};
 use nightjar_shard::{Effect, Op, Shard, Tables, TablesError};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
@@ -443,7 +444,7 @@ impl Store {
             if !core.health.is_writable() {
                 core.stopping.store(true, Ordering::Relaxed);
             }
-            std::thread::sleep(Duration::from_millis(1));
+            thread::sleep(Duration::from_millis(1));
         }
         {
             let mut signal = core.checkpoint_signal.lock();
@@ -458,12 +459,9 @@ impl Store {
                 core.checkpoint_signal.lock().abandon = true;
                 break;
             }
-            std::thread::sleep(Duration::from_millis(1));
+            thread::sleep(Duration::from_millis(1));
         }
-        let join = |thread: Option<std::thread::JoinHandle<()>>| {
-            // A panic was reported when it happened.
-            let _ = thread.map(std::thread::JoinHandle::join);
-        };
+        let join = |thread: Option<Thread>| thread.into_iter().for_each(Thread::join);
         // Threads were started in the order spares, journal, checkpoint, and each needs those before it: join in
         // reverse.
         join(threads.pop());

@@ -22,14 +22,17 @@ use crate::replicated::{Applier, SubmissionQueue};
 use crate::segment_pool::{SegmentPool, free_space_for_start};
 use crate::snapshot_copy::CheckpointFeed;
 use crate::table_engine::{AppliedState, FolderIdentity, MemoryEngine, TableEngine, chunks};
+use crate::unlocked_reads::MAX_READERS;
 use bytes::Bytes;
 use nightjar_base::ShardId;
-use nightjar_platform::{entropy, task};
+use nightjar_platform::entropy;
+use nightjar_platform::thread::{self, Condvar, Thread};
 use nightjar_shard::Shard;
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use tokio::sync::Semaphore;
 
 /// Below this much free space a folder that cannot be opened is tried again without what was allocated ahead.
 const START_ROOM: u64 = 16 << 20;
@@ -76,7 +79,7 @@ impl RecoveredStore {
                     return opened;
                 }
                 // sled's threads may hold its lock for a moment after it was closed.
-                std::thread::sleep(START_RETRY_DELAY);
+                thread::sleep(START_RETRY_DELAY);
             }
         }
         if !has_no_space() {
@@ -202,9 +205,9 @@ impl RecoveredStore {
             }
         };
         let mut threads = core.threads.lock();
-        threads.push(task::thread("spares", prepare).map_err(failed)?);
-        threads.push(task::thread("journal", || writer.run()).map_err(failed)?);
-        threads.push(task::thread("checkpoint", || checkpointer.run()).map_err(failed)?);
+        threads.push(Thread::spawn("spares", prepare).map_err(failed)?);
+        threads.push(Thread::spawn("journal", || writer.run()).map_err(failed)?);
+        threads.push(Thread::spawn("checkpoint", || checkpointer.run()).map_err(failed)?);
         drop(threads);
         Ok(self.store)
     }
@@ -397,18 +400,19 @@ fn new_core(
         reservations: AtomicU64::new(config.clock.now().0 << 16),
         shards: shards.into_iter().map(Mutex::new).collect(),
         queue: Mutex::new(Queue::default()),
-        writer_wakeup: Condvar::new(),
+        writer_wakeup: Condvar::default(),
         applied: AtomicU64::new(0),
         pending_bytes: AtomicUsize::new(0),
         journal_bytes: AtomicU64::new(0),
         finished_journal_bytes: AtomicU64::new(0),
         planned_journal_bytes: AtomicU64::new(u64::MAX),
         checkpoint_signal: Mutex::new(CheckpointSignal::default()),
-        checkpoint_wakeup: Condvar::new(),
+        checkpoint_wakeup: Condvar::default(),
         stopping: AtomicBool::new(false),
         health: HealthCell::default(),
         counters: Counters::default(),
         threads: Mutex::new(Vec::new()),
+        readers: Arc::new(Semaphore::new(MAX_READERS)),
         lock: Mutex::new(lock),
         config,
         node,

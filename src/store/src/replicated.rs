@@ -19,6 +19,7 @@ use crate::table_engine::{AppliedState, MemoryEngine};
 use crate::{EffectHandler, Store, Waiter};
 use bytes::Bytes;
 use nightjar_base::{Position, ShardId, Tables};
+use nightjar_platform::thread;
 use nightjar_proposals::{Batch, decode_batches};
 use nightjar_shard::{Effect, Op};
 use parking_lot::Mutex;
@@ -283,7 +284,7 @@ impl SnapshotWriter {
         let install = incoming.finish(&*core.files, point)?;
         write_install(&core, group, install.clone())?;
         while !core.begin_writing(at) {
-            std::thread::sleep(CHECKPOINT_POLL_INTERVAL);
+            thread::sleep(CHECKPOINT_POLL_INTERVAL);
         }
         core.checkpoint_feeds[at].begin_replacing();
         if is_shard {
@@ -325,7 +326,7 @@ fn write_install(core: &Arc<Core>, group: ShardId, install: snapshot::SnapshotIn
         log.purge(install.point());
         core.push_job(LogJob { group, write: LogWrite::Install(install), done: Some(done) });
     }
-    receiver.recv().map_err(|_| io::Error::other("the store has stopped"))
+    thread::recv(&receiver).map_err(|_| io::Error::other("the store has stopped"))
 }
 
 /// Puts the state that `tables` contain in place of the one before, and calls `then` while it is still locked. Others wait for the

@@ -3,7 +3,8 @@
 
 use crate::files::{Files, STEP_BYTES, is_full};
 use crate::journal::JournalSize;
-use parking_lot::{Condvar, Mutex};
+use nightjar_platform::thread::Condvar;
+use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -85,7 +86,7 @@ impl SegmentPool {
             free_space_floor: floor,
             room: AtomicU64::new(u64::MAX),
             state: Mutex::default(),
-            wakeup: Condvar::new(),
+            wakeup: Condvar::default(),
         };
         let free = pool.measure_space(journal_allocated)?;
         let mut state = PoolState { next_length: pool.longest().min(FIRST_SEGMENT_BYTES), ..PoolState::default() };

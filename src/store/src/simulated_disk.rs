@@ -14,8 +14,9 @@ use self::latency::DiskLatency;
 use super::files::{File, Files};
 use super::{RecoveredStore, Store, StoreConfig, StoreError};
 use crate::table_engine::{EngineError, MemoryEngine, TableEngine};
+use nightjar_platform::thread::Condvar;
 use nightjar_shard::{Change, Tables, TablesError};
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::ControlFlow;
@@ -193,6 +194,11 @@ impl SimDisk {
     /// From now on each sync and each write of the tables takes this long, in the time that [`Self::advance`] moves.
     pub fn set_latency(&self, millis: u64) {
         self.latency.set(millis);
+    }
+
+    /// Adds a random time of up to `millis` to the latency of each call.
+    pub fn set_jitter(&self, millis: u64) {
+        self.latency.set_jitter(millis);
     }
 
     pub fn advance(&self, millis: u64) {
@@ -460,7 +466,11 @@ impl Tables for SimTables {
 
 impl TableEngine for SimTables {
     fn write(&self, chunk: &[Change]) -> Result<(), EngineError> {
-        self.is_paused.1.wait_while(&mut self.is_paused.0.lock(), |is_paused| *is_paused);
+        let mut is_paused = self.is_paused.0.lock();
+        while *is_paused {
+            self.is_paused.1.wait(&mut is_paused);
+        }
+        drop(is_paused);
         self.disk.latency.wait();
         let (cut, done, mood) = {
             let mut state = self.disk.state.lock();

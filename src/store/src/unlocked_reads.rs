@@ -6,12 +6,12 @@ use nightjar_platform::task;
 use nightjar_shard::{RowVisitor, Shard, Tables, TablesError};
 use std::cell::RefCell;
 use std::collections::HashMap;
-use tokio::sync::Semaphore;
+use std::sync::Arc;
 
 /// Rows that are kept after they were used.
 const MAX_SPENT: usize = 256;
 /// The threads that read for tasks at a time.
-static READERS: Semaphore = Semaphore::const_new(4);
+pub(crate) const MAX_READERS: usize = 4;
 
 struct FetchedRow {
     version: u64,
@@ -106,7 +106,7 @@ impl Store {
         if let Some(result) = self.read_from_memory(shard, &mut read) {
             return result;
         }
-        let (store, permit) = (self.clone(), READERS.acquire().await);
+        let (store, permit) = (self.clone(), Arc::clone(&self.core.readers).acquire_owned().await);
         let read = task::on_disk_thread("read", move || {
             let _permit = permit;
             store.read(shard, read)

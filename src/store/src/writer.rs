@@ -11,6 +11,7 @@ use super::record::{EntryKind, RecordBuilder};
 use super::stats::Counters;
 use super::{DEFERRAL, EffectHandler, Waiter};
 use nightjar_base::{Position, ShardId, Tick};
+use nightjar_platform::thread;
 use nightjar_proposals::encode_ops;
 use nightjar_shard::{Effect, Op};
 use std::collections::VecDeque;
@@ -145,7 +146,7 @@ impl Writer {
                     core.writer_wakeup.wait(&mut queue);
                     false
                 }
-                Some(timeout) => core.writer_wakeup.wait_for(&mut queue, timeout).timed_out(),
+                Some(timeout) => core.writer_wakeup.wait_for(&mut queue, timeout),
             };
             queue.writer_asleep = false;
             if is_due {
@@ -274,7 +275,7 @@ impl Writer {
                         if self.core.is_stopping() {
                             return Err(StopReason::Requested);
                         }
-                        std::thread::sleep(FULL_DISK_RETRY_INTERVAL);
+                        thread::sleep(FULL_DISK_RETRY_INTERVAL);
                     }
                     small_segment = true;
                 }

@@ -27,7 +27,7 @@ pub fn program() -> String {
 /// The program that was built with the tests. Cargo names it to a test that it starts, but not to a library that it compiles.
 fn built_program() -> String {
     std::env::var("CARGO_BIN_EXE_nightjar").unwrap_or_else(|_| {
-        // Without cargo, as by `tests/run.sh`: the test is `PROFILE/deps/NAME`, the program `PROFILE/nightjar`.
+        // Without cargo, the test was started directly: the test is `PROFILE/deps/NAME`, the program `PROFILE/nightjar`.
         let test = std::env::current_exe().expect("the path of the test program");
         let program = test.ancestors().nth(2).expect("a test program lies in `deps`").join("nightjar");
         assert!(program.exists(), "{} is not there: name the program by {PROGRAM_VARIABLE}", program.display());
@@ -395,7 +395,7 @@ impl Drop for Broker {
         if std::thread::panicking() {
             let log = self.log();
             if let Ok(folder) = std::env::var(LOG_FOLDER_VARIABLE) {
-                let name = std::thread::current().name().unwrap_or("test").replace("::", ".");
+                let name = crate::test_name().replace("::", ".");
                 fs::write(Path::new(&folder).join(format!("{name}-{}", self.port)), &log).ok();
             }
             let tail: Vec<&str> = log.lines().rev().take(60).collect();

@@ -70,6 +70,16 @@ pub const fn secs(n: u64) -> Duration {
     Duration::from_secs(n)
 }
 
+/// The name of the running test.
+pub fn test_name() -> String {
+    std::env::var("NEXTEST_TEST_NAME").unwrap_or_else(|_| std::thread::current().name().unwrap_or("test").to_owned())
+}
+
+/// The seed of a randomised test: `NIGHTJAR_SEED`, which `make test` derives from the source tree, or 0.
+pub fn seed() -> u64 {
+    std::env::var("NIGHTJAR_SEED").map_or(0, |seed| seed.parse().expect("NIGHTJAR_SEED is a number"))
+}
+
 /// A small seeded generator (splitmix64), so that a failing run can be repeated by its seed.
 #[derive(Clone, Debug)]
 pub struct Random(pub u64);

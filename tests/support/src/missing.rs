@@ -11,9 +11,11 @@ const LIST: &str = "NIGHTJAR_SKIPPED";
 #[track_caller]
 pub fn missing(what: &str) -> ! {
     if let Some(path) = std::env::var_os(LIST) {
-        let thread = std::thread::current();
         let mut list = OpenOptions::new().append(true).create(true).open(path).expect("open the list");
-        writeln!(list, "{} ({what})", thread.name().unwrap_or("a test")).expect("write to the list");
+        let binary = std::env::var("NEXTEST_BINARY_ID").unwrap_or_default();
+        // One write, because other tests append at the same time.
+        let line = format!("{binary} {} ({what})\n", crate::test_name());
+        list.write_all(line.as_bytes()).expect("write to the list");
     }
     panic!("missing on this machine: {what} (tests/setup.sh installs what Debian has)");
 }

@@ -127,7 +127,7 @@ impl Provider {
             source.update(&state);
             drop(permit);
         };
-        task::thread("auth-jwks", download).is_ok()
+        task::isolated_thread("auth-jwks", download).is_ok()
     }
 }
 

@@ -36,13 +36,14 @@ pub(crate) fn run(broker: &Broker) {
     });
 }
 
-/// Does the backlog reader's work once, where it has no threads.
+/// Does the backlog reader's work once, where it has no threads. Returns whether more is waiting.
 #[cfg(feature = "simulation")]
-pub fn run_once(broker: &Broker) {
+pub fn run_once(broker: &Broker) -> bool {
     for lane in [Lane::Memory, Lane::Disk, Lane::Store] {
         let waiting = broker.backlog_reader.take_all(lane);
         waiting.iter().for_each(|waiting| serve(broker, waiting, lane));
     }
+    !broker.backlog_reader.is_empty()
 }
 
 fn serve(broker: &Broker, waiting: &Waiting, lane: Lane) {

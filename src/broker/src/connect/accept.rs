@@ -7,7 +7,7 @@ use crate::connection::Connection;
 use crate::limits::half_sent::ArrivingShare;
 use crate::limits::quotas::Counted;
 use crate::listener::{Arrival, Ingress, Listener};
-use crate::outbound::flush::FlushInbox;
+use crate::outbound::event_loop::EventLoop;
 use crate::refusal::ConnectRefused;
 use crate::{Broker, stats, trace};
 use nightjar_platform::task;
@@ -23,7 +23,7 @@ use std::time::Duration;
 static NO_FILES: LogThrottle = LogThrottle::new(Duration::from_secs(60));
 
 /// Lets a socket in, or closes it if there are too many.
-pub(crate) fn admit(broker: &Arc<Broker>, inbox: &Arc<FlushInbox>, listener: &Arc<Listener>, socket: NewSocket) {
+pub(crate) fn admit(broker: &Arc<Broker>, event_loop: &Arc<EventLoop>, listener: &Arc<Listener>, socket: NewSocket) {
     let (limits, now) = (broker.limits.load(), broker.clock.tick());
     let half_open = broker.counts.half_open.load(Ordering::Relaxed);
     let place = if half_open.saturating_sub(broker.counts.waiting_for_disk.load(Ordering::Relaxed)) >= limits.half_open
@@ -45,9 +45,9 @@ pub(crate) fn admit(broker: &Arc<Broker>, inbox: &Arc<FlushInbox>, listener: &Ar
         Ok(place) => {
             // Boxed, since the handshake needs much memory for a short time, and the task lives as long as the
             // connection.
-            task::spawn(serve(Box::pin(open(
+            task::spawn_isolated(serve(Box::pin(open(
                 Arc::clone(broker),
-                Arc::clone(inbox),
+                Arc::clone(event_loop),
                 Arc::clone(listener),
                 place,
                 socket,
@@ -77,13 +77,13 @@ async fn serve<F: Future<Output = Option<(Box<Connection>, Places)>>>(opening: P
 /// From the new socket to a connection; `None` if it was refused.
 async fn open(
     broker: Arc<Broker>,
-    inbox: Arc<FlushInbox>,
+    event_loop: Arc<EventLoop>,
     listener: Arc<Listener>,
     place: Arrival,
     socket: NewSocket,
 ) -> Option<(Box<Connection>, Places)> {
     let (mut remote, name) = (socket.remote(), Arc::clone(&listener.name));
-    let result = enter(&broker, &inbox, listener, place, socket, &mut remote).await;
+    let result = enter(&broker, &event_loop, listener, place, socket, &mut remote).await;
     if let (Err(refusal), true) = (&result, trace::is_enabled()) {
         trace::refused(broker.clock.now(), &remote, refusal.to_string());
     }
@@ -107,7 +107,7 @@ async fn open(
 
 async fn enter(
     broker: &Arc<Broker>,
-    inbox: &Arc<FlushInbox>,
+    event_loop: &Arc<EventLoop>,
     listener: Arc<Listener>,
     place: Arrival,
     socket: NewSocket,
@@ -149,7 +149,7 @@ async fn enter(
         is_by_network,
     };
     let entered =
-        session::attach(broker, arrived.socket, ingress, arrived.tls, inbox, request, (place, counted)).await?;
+        session::attach(broker, arrived.socket, ingress, arrived.tls, event_loop, request, (place, counted)).await?;
     drop((half_open, half_sent));
     Ok(entered)
 }

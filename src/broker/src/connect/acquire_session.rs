@@ -6,7 +6,7 @@ use crate::connect::authenticate::{Authenticated, reason_of};
 use crate::limits::Limits;
 use crate::limits::quotas::Counted;
 use crate::listener::Ingress;
-use crate::outbound::flush::FlushInbox;
+use crate::outbound::event_loop::EventLoop;
 use crate::outbound::retained_replay::RetainedReplay;
 use crate::outbound::subscriber::{Filters, Subscriber};
 use crate::refusal::ConnectError;
@@ -79,7 +79,7 @@ pub(crate) struct AuthenticatedClient {
     pub(crate) socket: Socket,
     pub(crate) ingress: Ingress,
     pub(crate) tls: Option<TlsInfo>,
-    pub(crate) inbox: Arc<FlushInbox>,
+    pub(crate) event_loop: Arc<EventLoop>,
     pub(crate) connect: Box<Connect>,
     pub(crate) rest: Vec<u8>,
     pub(crate) limits: Arc<Limits>,

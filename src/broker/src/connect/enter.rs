@@ -9,7 +9,7 @@ use crate::limits::Limits;
 use crate::limits::quotas::UserQuota;
 use crate::loops::{BRIDGE_PROPERTY, CLOCK_PROPERTY, is_nightjar};
 use crate::outbound::client::{ClientHandle, CloseReason, ConnectionInfo};
-use crate::outbound::flush::FlushInbox;
+use crate::outbound::event_loop::EventLoop;
 use crate::outbound::retained_replay::RetainedReplay;
 use crate::outbound::send_state::SendState;
 use crate::registry::ClientLock;
@@ -35,7 +35,8 @@ pub(super) fn connect(
     mut start: SessionStart,
     user_quota: UserQuota,
 ) -> Connection {
-    let AuthenticatedClient { socket, ingress, tls, inbox, connect, rest, limits, access, authenticated, .. } = client;
+    let AuthenticatedClient { socket, ingress, tls, event_loop, connect, rest, limits, access, authenticated, .. } =
+        client;
     let Authenticated { identity, method, data } = authenticated;
     let state = send_state(&connect, &limits, &start, &rights);
     start.subscriber.set_owner(&identity, rights);
@@ -50,7 +51,7 @@ pub(super) fn connect(
         epoch: start.binding.as_ref().map_or(0, |binding| binding.epoch),
         since: broker.clock.now(),
     };
-    let client = new_handle(broker, &start, info, socket, inbox, state);
+    let client = new_handle(broker, &start, info, socket, event_loop, state);
     let credentials_expire = client.info.proof_ends(client.info.identity.expires);
 
     let mut connack = connack(broker, &client, &connect, &limits);
@@ -97,7 +98,7 @@ fn new_handle(
     start: &SessionStart,
     info: ConnectionInfo,
     socket: Socket,
-    inbox: Arc<FlushInbox>,
+    event_loop: Arc<EventLoop>,
     mut state: SendState,
 ) -> Arc<ClientHandle> {
     let subscriber = &start.subscriber;
@@ -106,7 +107,7 @@ fn new_handle(
     let (client_id, backlog_reader) = (Arc::clone(&subscriber.client_id), Arc::clone(&broker.backlog_reader));
     Arc::new_cyclic(|client| {
         state.client = Weak::clone(client);
-        ClientHandle::new(id, client_id, state.version, info, socket, inbox, backlog_reader, subscriber, state)
+        ClientHandle::new(id, client_id, state.version, info, socket, event_loop, backlog_reader, subscriber, state)
     })
 }
 

@@ -13,7 +13,7 @@ use crate::connect::{acquire_session, authenticate, enter, handshake, places};
 use crate::connection::Connection;
 use crate::listener::{Arrival, Ingress};
 use crate::outbound::client::{ClientHandle, CloseReason};
-use crate::outbound::flush::FlushInbox;
+use crate::outbound::event_loop::EventLoop;
 use crate::refusal::{ConnectError, ConnectRefused, client_maximum, send_connack};
 use crate::session::takeover::NO_QUORUM;
 use crate::session::wills::interval_as_expiry;
@@ -31,7 +31,7 @@ pub(super) async fn attach(
     socket: Socket,
     ingress: Ingress,
     tls: Option<TlsInfo>,
-    inbox: &Arc<FlushInbox>,
+    event_loop: &Arc<EventLoop>,
     mut request: ConnectRequest,
     arrival: (Arrival, AddressPlace),
 ) -> Result<(Connection, Places), ConnectRefused> {
@@ -63,7 +63,7 @@ pub(super) async fn attach(
         socket,
         ingress,
         tls,
-        inbox: Arc::clone(inbox),
+        event_loop: Arc::clone(event_loop),
         connect,
         rest,
         limits,

@@ -34,7 +34,7 @@ impl Connection {
         let (broker, client) = (&self.broker, &self.client);
         let requests = self.control_requests.get_or_insert_with(|| {
             let (requests, waiting) = channel(MAX_WAITING);
-            task::spawn(serve(Arc::clone(broker), Arc::clone(client), waiting));
+            task::spawn_isolated(serve(Arc::clone(broker), Arc::clone(client), waiting));
             requests
         });
         if requests.try_send((endpoint, publish.payload.into())).is_err() {

@@ -17,7 +17,6 @@ mod results;
 pub(crate) mod start;
 pub(crate) mod subscribe;
 pub(crate) mod timeouts;
-pub(crate) mod timers;
 pub(crate) mod unfinished;
 
 use crate::cluster::api::BoxFuture;
@@ -82,7 +81,7 @@ pub(crate) struct Connection {
     /// Bytes read on this connection, from 0 again after the largest number.
     received: u32,
     liveness: Liveness,
-    /// The slot of this connection's next check, see [`timers`].
+    /// The slot of this connection's next check, see [`timers`](crate::outbound::timers).
     timer_slot: u64,
     will: Option<Will>,
     /// The limits in force. What CONNACK has promised stays.

@@ -142,7 +142,7 @@ impl ReadResults {
             let replays = std::mem::take(&mut self.new_replays);
             let session = binding.filter(|binding| binding.queue).map(|binding| binding.shard);
             state.replays_at_barrier += 1;
-            task::spawn(wait_for_barrier(Arc::clone(broker), Arc::clone(client), session, position, replays));
+            task::spawn_isolated(wait_for_barrier(Arc::clone(broker), Arc::clone(client), session, position, replays));
         }
         for mut replay in self.new_replays.drain(..) {
             replay.wait_for(position.unwrap_or_default());

@@ -1,6 +1,6 @@
 //! The deadlines of one connection.
 
-use crate::connection::{Connection, timers};
+use crate::connection::Connection;
 use crate::disconnect::DisconnectCause;
 use crate::outbound::client::CloseReason;
 use nightjar_base::Tick;
@@ -23,17 +23,17 @@ impl Connection {
 
     fn schedule_at(&mut self, deadline: Tick) {
         self.cancel_deadline();
-        self.timer_slot = timers::schedule(&self.client, deadline);
+        self.timer_slot = self.client.event_loop.timers.schedule(&self.client, deadline);
     }
 
     pub(crate) fn cancel_deadline(&self) {
-        timers::cancel(&self.client, self.timer_slot);
+        self.client.event_loop.timers.cancel(&self.client, self.timer_slot);
     }
 
     /// Ends the connection if its client is late, after reading everything that it has sent. Time in which the broker
     /// did not read, or did not run, does not count.
     pub(crate) fn check_deadlines(&mut self) -> Result<(), DisconnectCause> {
-        self.liveness.excuse(timers::resumed_at());
+        self.liveness.excuse(self.client.event_loop.timers.resumed_at());
         if self.liveness.deadline(&self.limits.transfer).is_some_and(|deadline| deadline <= self.broker.clock.tick()) {
             self.read_available()?;
         }

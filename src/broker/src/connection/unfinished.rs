@@ -5,9 +5,9 @@
 use crate::Broker;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use nightjar_base::Tick;
+use nightjar_platform::collections::HashMap;
 use parking_lot::Mutex;
 use std::cmp::Reverse;
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 

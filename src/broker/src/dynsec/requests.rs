@@ -228,7 +228,7 @@ impl Handle {
     {
         let place = Arc::clone(&self.broker.dynsec.places).acquire_owned().await;
         let work = work(Arc::clone(&self.broker));
-        let done = task::spawn(async move {
+        let done = task::spawn_isolated(async move {
             let done = work.await;
             drop(place);
             done

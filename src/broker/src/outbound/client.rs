@@ -5,8 +5,8 @@
 //! the socket was full.
 
 use crate::listener::Ingress;
+use crate::outbound::event_loop::EventLoop;
 use crate::outbound::flush;
-use crate::outbound::flush::FlushInbox;
 use crate::outbound::lanes::BacklogReader;
 use crate::outbound::outbox::Outbox;
 use crate::outbound::send_state::SendState;
@@ -46,7 +46,7 @@ pub(crate) struct ClientHandle {
     pub(crate) info: ConnectionInfo,
     pub(crate) stream: Socket,
     /// The thread that the connection lives on.
-    pub(crate) inbox: Arc<FlushInbox>,
+    pub(crate) event_loop: Arc<EventLoop>,
     pub(crate) backlog_reader: Arc<BacklogReader>,
     pub(crate) subscriber: Weak<Subscriber>,
     state: Mutex<SendState>,
@@ -140,7 +140,7 @@ impl ClientHandle {
         version: Version,
         info: ConnectionInfo,
         stream: Socket,
-        inbox: Arc<FlushInbox>,
+        event_loop: Arc<EventLoop>,
         backlog_reader: Arc<BacklogReader>,
         subscriber: &Arc<Subscriber>,
         state: SendState,
@@ -151,7 +151,7 @@ impl ClientHandle {
             version,
             info,
             stream,
-            inbox,
+            event_loop,
             backlog_reader,
             subscriber: Arc::downgrade(subscriber),
             state: Mutex::new(state),

@@ -5,6 +5,7 @@
 //! transferred to these.
 
 use crate::outbound::client::ClientHandle;
+use crate::outbound::event_loop::EventLoop;
 use parking_lot::Mutex;
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -37,7 +38,7 @@ impl FlushInbox {
 struct FlushQueue {
     scheduled: Vec<Arc<ClientHandle>>,
     pool: Vec<Vec<u8>>,
-    inbox: Option<Arc<FlushInbox>>,
+    event_loop: Option<Arc<EventLoop>>,
 }
 
 thread_local! {
@@ -69,8 +70,8 @@ pub(super) fn schedule_flush(client: &Arc<ClientHandle>) {
         let mut queue = queue.borrow_mut();
         queue.scheduled.push(Arc::clone(client));
         if queue.scheduled.len() == 1
-            && let Some(inbox) = &queue.inbox
-            && let Some(waker) = &*inbox.flusher.lock()
+            && let Some(event_loop) = &queue.event_loop
+            && let Some(waker) = &*event_loop.inbox.flusher.lock()
         {
             waker.wake_by_ref();
         }
@@ -94,7 +95,7 @@ pub fn flush() {
         let mut queue = queue.borrow_mut();
         if queue.scheduled.is_empty() {
             queue.scheduled = scheduled;
-        } else if queue.inbox.is_none() {
+        } else if queue.event_loop.is_none() {
             return std::mem::take(&mut queue.scheduled);
         }
         Vec::new()
@@ -106,13 +107,13 @@ pub fn flush() {
 
 /// Transfers the clients of other threads to these. Returns this thread's own.
 fn transfer_to_owners(scheduled: Vec<Arc<ClientHandle>>) -> Vec<Arc<ClientHandle>> {
-    let own = QUEUE.with(|queue| queue.borrow().inbox.clone());
-    let is_own = |client: &Arc<ClientHandle>| own.as_ref().is_some_and(|own| Arc::ptr_eq(own, &client.inbox));
+    let own = QUEUE.with(|queue| queue.borrow().event_loop.clone());
+    let is_own = |client: &Arc<ClientHandle>| own.as_ref().is_some_and(|own| Arc::ptr_eq(own, &client.event_loop));
     let (mine, mut others): (Vec<_>, Vec<_>) = scheduled.into_iter().partition(is_own);
-    while let Some(inbox) = others.first().map(|client| Arc::clone(&client.inbox)) {
+    while let Some(owner) = others.first().map(|client| Arc::clone(&client.event_loop)) {
         let (theirs, rest) =
-            others.into_iter().partition(|client: &Arc<ClientHandle>| Arc::ptr_eq(&inbox, &client.inbox));
-        inbox.take_over(theirs);
+            others.into_iter().partition(|client: &Arc<ClientHandle>| Arc::ptr_eq(&owner, &client.event_loop));
+        owner.inbox.take_over(theirs);
         others = rest;
     }
     mine
@@ -120,8 +121,9 @@ fn transfer_to_owners(scheduled: Vec<Arc<ClientHandle>>) -> Vec<Arc<ClientHandle
 
 /// The task that ends each pass of an event loop. The first scheduled client wakes it. It then stands behind the tasks
 /// that are ready, so it runs after all of them.
-pub(crate) async fn flusher(inbox: Arc<FlushInbox>) {
-    QUEUE.with(|queue| queue.borrow_mut().inbox = Some(Arc::clone(&inbox)));
+pub(crate) async fn flusher(event_loop: Arc<EventLoop>) {
+    QUEUE.with(|queue| queue.borrow_mut().event_loop = Some(Arc::clone(&event_loop)));
+    let inbox = &event_loop.inbox;
     poll_fn(|context| {
         {
             let mut waker = inbox.flusher.lock();

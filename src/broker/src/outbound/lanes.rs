@@ -114,6 +114,12 @@ impl BacklogReader {
         }
     }
 
+    /// Whether nothing waits in any lane.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.lanes.iter().all(|lane| lane.queue.lock().0.is_empty())
+    }
+
     /// Takes all that waits in `lane`.
     #[cfg(feature = "simulation")]
     pub(crate) fn take_all(&self, lane: Lane) -> VecDeque<Waiting> {

@@ -5,15 +5,15 @@ use crate::outbound::client::ClientHandle;
 use nightjar_auth::Identity;
 use nightjar_base::{ClientId, IncarnationId, SessionId, ShardId};
 use nightjar_mqtt::{QoS, SubscriptionOptions};
+use nightjar_platform::collections::{FastState, HashMap};
 use nightjar_policy::Rights;
 use nightjar_shard::QueueOwner;
 use parking_lot::{Mutex, MutexGuard};
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 /// Subscriptions by their filters, as sent.
-pub(crate) type Filters = HashMap<Arc<str>, SubscriptionOptions, foldhash::fast::RandomState>;
+pub(crate) type Filters = HashMap<Arc<str>, SubscriptionOptions, FastState>;
 
 /// The owner of a session, and its rights.
 struct OwnerRights {

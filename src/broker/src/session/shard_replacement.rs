@@ -10,7 +10,7 @@ use crate::session::stored;
 use crate::{Broker, routes};
 use nightjar_base::{SessionId, ShardId};
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The sessions of a shard with their filters.
@@ -18,7 +18,7 @@ type SessionFilters = Vec<(SessionId, Vec<Arc<str>>)>;
 
 /// The shards that are being replaced, with the sessions that they had.
 #[derive(Default)]
-pub(crate) struct ReplacedShards(Mutex<HashMap<ShardId, SessionFilters>>);
+pub(crate) struct ReplacedShards(Mutex<BTreeMap<ShardId, SessionFilters>>);
 
 impl ReplacedShards {
     /// Whether a snapshot is about to replace this shard, so that the store does not know its sessions for now.

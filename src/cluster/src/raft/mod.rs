@@ -8,6 +8,7 @@
 //! | `snapshot_sender`, `snapshot_receiver` | give a member that is too far behind the whole state |
 //! | `network`, `codec`, `commit_piggyback` | requests between members, and their encoding |
 //! | `append_pipeline`, `append_pace` | entries for a member, as fast as its disk and the link allow |
+//! | `runtime` | openraft's tasks and random numbers |
 //! | `timing` | heartbeats and elections |
 //! | `kept_log` | how much log is kept for members that lack it |
 //! | `types`, `members` | openraft's types as they are used here, and as bytes |
@@ -23,6 +24,7 @@ mod kept_log;
 mod log_store;
 mod members;
 mod network;
+mod runtime;
 mod snapshot_receiver;
 mod snapshot_sender;
 mod state_machine;

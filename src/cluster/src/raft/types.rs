@@ -35,6 +35,7 @@ openraft::declare_raft_types!(
         NodeId = u64,
         Node = EmptyNode,
         LeaderId = LeaderId<u64, u64>,
+        AsyncRuntime = crate::raft::runtime::RaftRuntime,
 );
 
 pub(super) type RaftEntry = openraft::type_config::alias::EntryOf<Types>;

@@ -24,7 +24,7 @@ use nightjar_broker::ClusterHandle as _;
 use nightjar_control::{ControlOp, Node, Stage};
 use nightjar_platform::task;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,8 +47,8 @@ fn is_shutting_down(node: &Node, now: Wall) -> bool {
 
 /// Runs the reconcile loop, until the task is dropped.
 pub(crate) async fn run(member: Arc<Member>) {
-    let in_progress: Arc<Mutex<HashSet<ShardId>>> = Arc::default();
-    let (mut led_before, mut balancer) = (HashSet::new(), LeaderBalancer::default());
+    let in_progress: Arc<Mutex<BTreeSet<ShardId>>> = Arc::default();
+    let (mut led_before, mut balancer) = (BTreeSet::new(), LeaderBalancer::default());
     let mut absent_nodes = AbsentNodes::default();
     let mut poll = task::interval(POLL_INTERVAL);
     loop {
@@ -83,7 +83,7 @@ pub(crate) async fn run(member: Arc<Member>) {
                 }));
             }
         }
-        let leads: HashSet<ShardId> = running.groups.shards().filter(|of| of.leads()).map(|of| of.id()).collect();
+        let leads: BTreeSet<ShardId> = running.groups.shards().filter(|of| of.leads()).map(|of| of.id()).collect();
         detach_orphaned_sessions(&member, &leads, &led_before);
         led_before = leads;
         balancer.rebalance(&member, running);
@@ -222,7 +222,7 @@ async fn reconcile_voters(member: &Arc<Member>, group: &Arc<Group>) -> Result<()
 }
 
 /// As the leader of a shard: fences incarnations that have ended, which detaches the sessions whose connections they had.
-fn detach_orphaned_sessions(member: &Arc<Member>, leads: &HashSet<ShardId>, led_before: &HashSet<ShardId>) {
+fn detach_orphaned_sessions(member: &Arc<Member>, leads: &BTreeSet<ShardId>, led_before: &BTreeSet<ShardId>) {
     let (fenced, latest): (Vec<IncarnationId>, Vec<IncarnationId>) = {
         let control = member.control.lock();
         let fenced = control.nodes().flat_map(|node| node.past_incarnations().iter().copied()).collect();

@@ -84,7 +84,7 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>, accepted: mpsc::Send
         match listener.accept().await {
             Ok((stream, _)) => {
                 let (shared, accepted, log_once) = (Arc::clone(&shared), accepted.clone(), Arc::clone(&log_once));
-                task::spawn(async move {
+                task::spawn_isolated(async move {
                     let why = match task::timeout(HANDSHAKE_TIMEOUT, secure(&shared, stream, permit)).await {
                         Ok(Ok(socket)) => return drop(accepted.send(socket).await),
                         Ok(Err(error)) => error.to_string(),

@@ -124,19 +124,27 @@ fn check_order(
             // refused at first, without its publisher having heard of it.
             let may_be_late = profile.queue_overflow == Some(Overflow::Refuse) || !is_due(client_record, message);
             let is_late = message.last_sent != message.first_sent && may_be_late;
-            // One that a lost node has left out is repeated by the next, which cannot know that.
-            if is_late || client_record.overdue.contains(publication) || !has_order(message.topic) {
+            if is_late || !has_order(message.topic) {
                 continue;
             }
             let (publisher, number) = *publication;
             let newest = newest.entry((publisher, message.topic, message.exactly_once)).or_insert(0);
-            if number < *newest {
+            if number < *newest && !may_have_been_skipped(client_record, *publication, message, *newest) {
                 let qos = if message.exactly_once { 2 } else { 1 };
                 violations.push(format!("client {client} gets {publication:?} at QoS {qos} behind {newest}"));
             }
             *newest = number.max(*newest);
         }
     }
+}
+
+/// Whether a node may have skipped an expired message and sent the publisher's message number `newer` instead. If that node is
+/// lost, the next one must assume that both were sent, and repeats the older one (docs/queues.md, "Expired messages").
+fn may_have_been_skipped(client: &ClientRecord, older: Publication, message: &PublishedMessage, newer: u64) -> bool {
+    let (Some(late), Some(early)) = (client.arrivals.get(&older), client.arrivals.get(&(older.0, newer))) else {
+        return false;
+    };
+    message.may_expire_at.is_some_and(|expiry| expiry <= early.at) && late.connection != early.connection
 }
 
 /// Only one client publishes to each retained topic, so its last acknowledged message or a later one must be there.

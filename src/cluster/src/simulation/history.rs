@@ -2,13 +2,12 @@
 //!
 //! Events are numbered as they happen; all of them happen on one thread.
 
-use nightjar_base::NodeId;
+use nightjar_base::{NodeId, millis};
 use nightjar_mqtt::Message;
+use nightjar_platform::simulation;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-
-/// The lines that are kept for the report of a failure.
-const MAX_STORY_LINES: usize = 10_000;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// The publishing client, and the number of the message among all of its own.
 pub(super) type Publication = (usize, u64);
@@ -18,6 +17,11 @@ pub(super) const EXPIRY_SECONDS: u32 = 2;
 
 /// The first number of wills. The connection's number is added to it.
 pub(super) const FIRST_WILL: u64 = 1 << 40;
+
+/// The simulated time in milliseconds.
+pub(super) fn elapsed() -> u64 {
+    millis(simulation::elapsed())
+}
 
 /// The payload as text.
 pub(super) fn text(message: &Message) -> String {
@@ -76,13 +80,23 @@ pub(super) struct PublishedMessage {
     pub(super) expires_at: Option<u64>,
 }
 
+/// When a client received a message.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Arrival {
+    /// The simulated time in milliseconds.
+    pub(super) at: u64,
+    pub(super) connection: u64,
+}
+
 /// What a client received and subscribed to.
 #[derive(Debug, Default)]
 pub(super) struct ClientRecord {
     /// All messages in order. At QoS 1, repeated ones are included.
     pub(super) received: Vec<Publication>,
-    /// Those that came for the first time when they may have expired.
-    pub(super) overdue: BTreeSet<Publication>,
+    /// When each message first arrived. Empty for a live subscriber.
+    pub(super) arrivals: BTreeMap<Publication, Arrival>,
+    /// The number of the current connection.
+    connection: u64,
     /// The topics that it is certainly subscribed to, with the first and last event.
     pub(super) subscribed: Vec<(Topic, u64, Option<u64>)>,
 }
@@ -90,17 +104,15 @@ pub(super) struct ClientRecord {
 #[derive(Default)]
 struct HistoryState {
     now: u64,
-    /// The simulated time in milliseconds.
-    elapsed: u64,
     published: BTreeMap<Publication, PublishedMessage>,
     clients: Vec<ClientRecord>,
     violations: Vec<String>,
-    story: VecDeque<String>,
+    events: Vec<String>,
     counts: Counts,
 }
 
 /// The numbers of events.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Counts {
     pub(super) acknowledged: u64,
     pub(super) published: u64,
@@ -116,11 +128,7 @@ pub(super) struct History(Mutex<HistoryState>);
 impl HistoryState {
     fn event(&mut self, line: impl FnOnce() -> String) -> u64 {
         self.now += 1;
-        if self.story.len() == MAX_STORY_LINES {
-            // The cause of a failure is often near the beginning.
-            self.story.drain(MAX_STORY_LINES / 2..MAX_STORY_LINES * 3 / 4);
-        }
-        self.story.push_back(format!("{:6} {:6} ms  {}", self.now, self.elapsed, line()));
+        self.events.push(format!("{:6} {:6} ms  {}", self.now, elapsed(), line()));
         self.now
     }
 }
@@ -129,16 +137,6 @@ impl History {
     pub(super) fn new(clients: usize) -> Self {
         let clients = (0..clients).map(|_| ClientRecord::default()).collect();
         Self(Mutex::new(HistoryState { clients, ..HistoryState::default() }))
-    }
-
-    /// The simulated time in milliseconds.
-    pub(super) fn elapsed(&self) -> u64 {
-        self.0.lock().elapsed
-    }
-
-    /// A millisecond has passed.
-    pub(super) fn advance(&self) {
-        self.0.lock().elapsed += 1;
     }
 
     /// Records a line for the report.
@@ -160,8 +158,8 @@ impl History {
         self.0.lock().violations.clone()
     }
 
-    pub(super) fn story(&self) -> Vec<String> {
-        self.0.lock().story.iter().cloned().collect()
+    pub(super) fn events(&self) -> Vec<String> {
+        self.0.lock().events.clone()
     }
 
     pub(super) fn counts(&self) -> Counts {
@@ -179,7 +177,7 @@ impl History {
             first_sent: now,
             last_sent: now,
             acknowledged: None,
-            may_expire_at: topic.expires_at(state.elapsed),
+            may_expire_at: topic.expires_at(elapsed()),
             expires_at: None,
         };
         state.published.entry(publication).or_insert(fresh).last_sent = now;
@@ -216,8 +214,9 @@ impl History {
     /// Records a CONNACK.
     pub(super) fn connected(&self, client: usize, node: NodeId, connection: u64) {
         let mut state = self.0.lock();
-        state.event(|| format!("client {client} is in at {node}, for the {connection}th time"));
+        state.event(|| format!("client {client} is connected to {node}, connection {connection}"));
         state.counts.connected += 1;
+        state.clients[client].connection = connection;
     }
 
     /// Records a SUBACK.
@@ -247,12 +246,8 @@ impl History {
         let mut state = self.0.lock();
         state.event(|| format!("client {client} gets {publication:?} as {packet_id}"));
         state.counts.received += 1;
-        let expires_at = state.published.get(&publication).and_then(|published| published.may_expire_at);
-        let has_expired = expires_at.is_some_and(|at| at <= state.elapsed);
         let record = &mut state.clients[client];
-        if has_expired && !record.received.contains(&publication) {
-            record.overdue.insert(publication);
-        }
+        record.arrivals.entry(publication).or_insert(Arrival { at: elapsed(), connection: record.connection });
         record.received.push(publication);
     }
 

@@ -16,10 +16,9 @@ use crate::raft::RaftTiming;
 use crate::requests::ClusterRequest;
 use crate::rpc::{ConnectionClass, LinkConditions, Request};
 use crate::safeguard::{SWITCHED_OFF, Safeguard};
-use nightjar_base::{NodeId, ShardId, Wall, millis};
+use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_broker::ClusterHandle as _;
 use nightjar_mqtt::{Connect, Message, Packet, QoS, ReasonCode, Version};
-use nightjar_platform::clock::Clock;
 use nightjar_platform::task;
 use nightjar_shard::{Op, Session};
 use nightjar_store::simulated_disk::Random;
@@ -430,13 +429,12 @@ fn a_leader_that_was_blamed_for_the_links_of_others_comes_back() {
 fn lose_full_packets(world: &Arc<World>, of: NodeId) {
     const MTU: usize = 1_400;
     const RECONNECT_MS: u64 = 5_000;
-    let (history, stuck_until) =
-        (Arc::clone(&world.history), Mutex::<BTreeMap<(NodeId, ConnectionClass), u64>>::default());
+    let stuck_until = Mutex::<BTreeMap<(NodeId, ConnectionClass), u64>>::default();
     world.lost_requests.set(move |from, to, class, request| {
         if from != of {
             return false;
         }
-        let (mut stuck_until, now) = (stuck_until.lock(), history.elapsed());
+        let (mut stuck_until, now) = (stuck_until.lock(), super::history::elapsed());
         let until = stuck_until.entry((to, class)).or_default();
         if request.payload.len() > MTU && now >= *until {
             *until = now + RECONNECT_MS;
@@ -828,14 +826,10 @@ async fn answer_while_checkpoints_wait(world: &World, paused: &[usize]) -> Optio
     }
     paused.iter().for_each(|number| world.pause_checkpoints(*number, true));
     let lagging = node(world, 1);
-    // A checkpoint takes the first message, and waits with it. Its thread goes by the real clock.
+    // A checkpoint takes the first message, and waits with it.
     submit_retained(&lagging, 100_000);
     task::sleep(SECOND).await;
-    let machine = Clock::machine();
-    while world.nodes().iter().any(|node| node.store.congested()) {
-        assert!(machine.tick().0 < millis(TIMEOUT), "no checkpoint begins");
-        task::sleep(SECOND / 100).await;
-    }
+    until("a checkpoint begins", || !world.nodes().iter().any(|node| node.store.congested())).await;
     let mut publisher = Client::connect_within(&lagging, "publisher", without_session, TIMEOUT).await;
     submit_retained(&lagging, 100_000);
     until("they lag", || paused.iter().all(|number| node(world, *number).store.congested())).await;
@@ -978,6 +972,20 @@ async fn stays_beside_large_message(world: &World, from: usize, to: usize) -> bo
 fn a_node_keeps_its_clients_while_a_large_message_comes() {
     let fault = InjectedFault::Without(Safeguard::AllowForLargeEntries);
     check_in(roomy(), fault, async |world| stays_beside_large_message(world, 0, 1).await);
+}
+
+/// Delivering and checkpointing a large message keeps nodes busy after its commit. The grace period must not end early when the
+/// time for the transfer does.
+#[test]
+fn a_node_that_loses_its_lease_soon_after_a_large_message_gets_the_whole_grace_period() {
+    check_in(roomy(), InjectedFault::Without(Safeguard::AllowForLargeEntries), async |world| {
+        let busy = node(world, 0);
+        let mut client = Client::connect(&busy, "client", with_session).await.unwrap();
+        submit_retained(&busy, 12 << 20);
+        task::sleep(4 * SECOND).await;
+        isolate(world, busy.id);
+        client.next_reason(7 * SECOND).await.is_none()
+    });
 }
 
 /// A follower is so busy with a large entry that it has no connections for four seconds. It is not taken for dead.

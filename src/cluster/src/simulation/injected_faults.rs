@@ -55,11 +55,21 @@ pub(super) enum InjectedFault {
     EarlyDetach,
     /// A node that lags goes on acknowledging, and has no routes to the sessions of a shard while it installs a snapshot.
     NoRoutesDuringSnapshot,
+    /// A task that nothing joins panics.
+    Panic,
     /// A safeguard within the cluster is switched off.
     Without(Safeguard),
 }
 
 impl InjectedFault {
+    /// The name by which `NIGHTJAR_SIM_FAULT` selects it.
+    pub(super) fn name(self) -> String {
+        match self {
+            Self::Without(safeguard) => format!("{safeguard:?}"),
+            _ => format!("{self:?}"),
+        }
+    }
+
     /// The lasting fault in which it shows.
     pub(super) fn shows_in(self) -> Option<LastingFault> {
         Some(match self {

@@ -100,7 +100,7 @@ impl LastingFault {
             _ => {}
         }
         if matches!(self, Self::SlowLink | Self::SlowUplink | Self::Comeback | Self::SlowDisks) {
-            // A store of a few KB would hold publishers back for each checkpoint, whose thread also pauses by the real clock.
+            // A store of a few KB would hold publishers back for each checkpoint.
             (profile.journal_budget, profile.checkpoint_overlay_bytes) = (16 << 20, 16 << 20);
         }
     }

@@ -4,6 +4,7 @@
 //! | file | what it does |
 //! | --- | --- |
 //! | `world` | nodes, disks, clocks and time |
+//! | `runner`, `tests` | one process for each seed |
 //! | `node`, `node_log` | a real broker and member, as `src/node` builds them; what they log |
 //! | `client`, `live_subscriber`, `mqtt_client` | random clients; their connections |
 //! | `faults` | random faults |
@@ -16,10 +17,8 @@
 //! | `transfer` | measures how long a transfer of leadership stops a group |
 //!
 //! Simulated are the network (cuts, delays, lost and repeated requests), the disks (memory that loses what was not synced)
-//! and the clocks. Everything but the journals runs on one thread.
-//!
-//! The same seed makes the same choices, but runs differ in details: journals have threads, and openraft draws its own
-//! election timeouts.
+//! and the clocks. [`nightjar_platform::simulation`] runs all tasks and threads in an order that follows from the seed, so a seed
+//! repeats its event log exactly.
 #![allow(clippy::unwrap_used)]
 
 mod check;
@@ -37,6 +36,7 @@ mod node_log;
 mod quiescence;
 mod reachability;
 mod replicas;
+mod runner;
 mod scenarios;
 mod scripted_client;
 mod service;
@@ -46,53 +46,32 @@ mod transfer;
 mod world;
 
 use client::SimulatedClient;
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use injected_faults::InjectedFault;
-use nightjar_platform::task;
+use nightjar_platform::{simulation, task};
 use nightjar_store::simulated_disk::Random;
-use std::panic::catch_unwind;
-use std::sync::{Arc, mpsc};
+use serde::{Deserialize, Serialize};
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::time::Duration;
 use world::{FaultProfile, World};
 
 /// The longest simulated time of a run.
 const MAX_WORLD_TIME: Duration = Duration::from_secs(600);
-/// The real time after which a run is stuck. Most take a second.
-const STUCK_AFTER: Duration = Duration::from_secs(300);
 
 /// The result of a seed.
+#[derive(Default, Serialize, Deserialize)]
 struct Outcome {
     violations: Vec<String>,
-    story: Vec<String>,
+    events: Vec<String>,
     summary: String,
     counts: history::Counts,
 }
 
 /// Runs one seed. A panic counts as a violation.
 fn simulate(seed: u64, fault: InjectedFault) -> Outcome {
-    // Dropped when the seed ends.
-    let (_running, ended) = mpsc::sync_channel::<()>(0);
-    let watchdog = move || {
-        if ended.recv_timeout(STUCK_AFTER) == Err(mpsc::RecvTimeoutError::Timeout) {
-            eprintln!(
-                "seed {seed} is stuck: a task repeats something without a pause, so the simulated time stands still"
-            );
-            std::process::abort();
-        }
-    };
-    task::thread("watchdog", watchdog).unwrap();
-    catch_unwind(|| run(seed, fault)).unwrap_or_else(|panic| {
-        let text = panic.downcast_ref::<String>().cloned();
-        let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
-        let violations = vec![format!("a panic: {}", text.unwrap_or_default())];
-        Outcome { violations, story: Vec::new(), summary: String::new(), counts: history::Counts::default() }
-    })
-}
-
-fn run(seed: u64, fault: InjectedFault) -> Outcome {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    runtime.block_on(async {
-        fault.switch_safeguards();
+    simulation::run(seed, async {
         let mut random = Random(seed);
         let mut profile = FaultProfile::random(&mut random);
         if let Some(lasting_fault) = fault.shows_in() {
@@ -100,19 +79,25 @@ fn run(seed: u64, fault: InjectedFault) -> Outcome {
         }
         let world = World::new(seed, profile, fault, &mut random);
         let _log = node_log::record(&world);
-        let _time = task::spawn_owned(Arc::clone(&world).run());
-        let result = task::timeout(MAX_WORLD_TIME, run_world(&world, &mut random)).await;
-        if let Err(missing) = result.unwrap_or_else(|_| Err("nor to an end".to_owned())) {
-            world.history.violation(format!("it does not come to rest: {missing}"));
-        } else {
-            check::check(&world.history, &world.nodes()[0], &world.profile);
-            reachability::check(&world).await;
-        }
-        world.end().await;
+        // The world records the panic.
+        let _ = AssertUnwindSafe(run_and_check(&world, &mut random)).catch_unwind().await;
+        world.take_panics().into_iter().for_each(|panic| world.history.violation(panic));
+        world.history.record(|| format!("the run ends after {} polls", simulation::polls()));
         let counts = world.history.counts();
         let summary = format!("{profile:?}: {counts:?}");
-        Outcome { violations: world.history.violations(), story: world.history.story(), summary, counts }
+        Outcome { violations: world.history.violations(), events: world.history.events(), summary, counts }
     })
+}
+
+async fn run_and_check(world: &Arc<World>, random: &mut Random) {
+    let result = task::timeout(MAX_WORLD_TIME, run_world(world, random)).await;
+    if let Err(missing) = result.unwrap_or_else(|_| Err("the run does not end".to_owned())) {
+        world.history.violation(format!("the cluster does not settle: {missing}"));
+    } else {
+        check::check(&world.history, &world.nodes()[0], &world.profile);
+        reachability::check(world).await;
+    }
+    world.end().await;
 }
 
 async fn run_world(world: &Arc<World>, random: &mut Random) -> Result<(), String> {

@@ -127,6 +127,9 @@ impl SimulatedNode {
                 *reason.lock() = Some(error.to_string());
             }
         });
+        if fault == InjectedFault::Panic {
+            process.spawn(async { panic!("injected panic") });
+        }
         Arc::new(Self {
             id: member.node,
             member,
@@ -204,15 +207,9 @@ impl SimulatedNode {
         wills
     }
 
-    /// Does the work for which other nodes have threads, and flushes all output.
-    pub(super) fn run_worker_tasks(&self) {
-        read_backlog_once(&self.broker);
-        nightjar_broker::flush_outboxes();
-    }
-
-    /// Whether no thread of the node is working.
-    pub(super) fn is_quiet(&self) -> bool {
-        self.member.running.get().is_none() || self.store.is_idle() || self.disk.holds_journal()
+    /// Takes one step of the backlog reader. Returns whether more is waiting.
+    pub(super) fn read_backlog(&self) -> bool {
+        self.process.within(|| read_backlog_once(&self.broker))
     }
 
     /// Kills the process. Nothing that it does from here on reaches the others.
@@ -224,12 +221,14 @@ impl SimulatedNode {
 
     /// Stops what is left of the process.
     pub(super) async fn shut_down(&self) {
-        // The threads would wait for a time that stands still.
+        // A crash takes no time.
         self.disk.set_latency(0);
         if let Some(groups) = self.groups() {
             groups.stop().await;
         }
-        self.store.clone().stop();
+        let store = self.store.clone();
+        self.process.run_on_thread(move || store.stop()).await;
+        self.process.abort_threads();
     }
 
     /// Stops the node in order.

@@ -1,4 +1,4 @@
-//! Puts the log lines of all nodes into the story of a run, between what the clients did.
+//! Puts the log lines of all nodes into the event log of a run, between what the clients did.
 
 use super::world::World;
 use std::io;
@@ -9,9 +9,9 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 
 /// Takes one line.
-struct StoryWriter(Weak<World>);
+struct EventWriter(Weak<World>);
 
-impl io::Write for StoryWriter {
+impl io::Write for EventWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if let Some(world) = self.0.upgrade() {
             let node = world.current_node().map_or_else(|| "a node".to_owned(), |node| node.to_string());
@@ -31,6 +31,6 @@ pub(super) fn record(world: &Arc<World>) -> DefaultGuard {
     let targets = std::env::var("NIGHTJAR_SIM_LOG").map_or_else(|_| usual(), |targets| targets.parse().unwrap());
     let world = Arc::downgrade(world);
     let lines = tracing_subscriber::fmt::layer().without_time().with_target(false).with_ansi(false);
-    let lines = lines.with_writer(move || StoryWriter(Weak::clone(&world)));
+    let lines = lines.with_writer(move || EventWriter(Weak::clone(&world)));
     tracing::subscriber::set_default(tracing_subscriber::registry().with(lines).with(targets))
 }

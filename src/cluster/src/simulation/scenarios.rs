@@ -18,7 +18,7 @@ use futures_util::FutureExt as _;
 use nightjar_base::{NodeId, ShardId};
 use nightjar_broker::Handle;
 use nightjar_mqtt::{Message, QoS};
-use nightjar_platform::task;
+use nightjar_platform::{simulation, task};
 use nightjar_shard::{Op, Session};
 use nightjar_store::simulated_disk::Random;
 use std::panic::{AssertUnwindSafe, resume_unwind};
@@ -42,6 +42,7 @@ pub(super) fn profile() -> FaultProfile {
         max_cached_log_bytes: 1 << 20,
         checkpoint_overlay_bytes: 1 << 20,
         journal_budget: JOURNAL_BUDGET,
+        disk_jitter: 0,
         clocks_agree: true,
         max_drift: 0,
         queue_overflow: None,
@@ -61,21 +62,19 @@ pub(super) fn check_in(profile: FaultProfile, fault: InjectedFault, scenario: im
 }
 
 pub(super) fn run(profile: FaultProfile, fault: InjectedFault, scenario: &impl AsyncFn(&Arc<World>) -> bool) -> bool {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    runtime.block_on(async {
-        fault.switch_safeguards();
+    simulation::run(1, async {
         let world = World::new(1, profile, fault, &mut Random(1));
         let _log = node_log::record(&world);
-        let _time = task::spawn_owned(Arc::clone(&world).run());
         quiescence::wait_until_serving(&world).await.unwrap();
         for group in (0..=profile.shards).map(ShardId).filter(|_| profile.nodes == 3) {
             transfer(&world, group, 0).await;
         }
-        // The story is needed most after a panic.
+        // The event log is needed most after a panic.
         let is_kept = AssertUnwindSafe(scenario(&world)).catch_unwind().await;
         world.end().await;
-        println!("with {fault:?}:\n  {}", world.history.story().join("\n  "));
+        println!("with {fault:?}:\n  {}", world.history.events().join("\n  "));
         let is_kept = is_kept.unwrap_or_else(|panic| resume_unwind(panic));
+        assert_eq!(world.take_panics(), [""; 0]);
         let violations = world.history.violations();
         assert!(fault != InjectedFault::None || violations.is_empty(), "{violations:?}");
         is_kept
@@ -352,9 +351,13 @@ fn an_abandoned_connect_leaves_one_will() {
         let (leader, isolated, other) = (node(world, 0), node(world, 1), node(world, 2));
         let mut watcher = Client::connect(&leader, "watcher", with_session).await.unwrap();
         assert!(watcher.subscribe("will", TIMEOUT).await);
-        let to_node = isolated.id;
-        world.lost_requests.set(move |_, to, class, request| {
-            to == to_node && (0..SHARDS).any(|shard| is_replication(request, class, ShardId(shard)))
+        // Replication stops only when the node has proposed to attach the client, since a node that lags would not get so far.
+        let (to_node, has_proposed) = (isolated.id, AtomicBool::new(false));
+        world.lost_requests.set(move |from, to, class, request| {
+            let is_attach = from == to_node && request.payload.windows(6).any(|bytes| bytes == b"client");
+            has_proposed.fetch_or(is_attach, Ordering::SeqCst)
+                && to == to_node
+                && (0..SHARDS).any(|shard| is_replication(request, class, ShardId(shard)))
         });
         tokio::select! {
             _ = Client::connect(&isolated, "client", with_will(0)) => panic!("it cannot know that the client is attached"),

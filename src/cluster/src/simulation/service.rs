@@ -1,11 +1,10 @@
-//! Checks during a fault that lasts that clients are served: they are let in, subscribe and publish in time. Sessions of clients
-//! that are away are still there afterwards, with their messages.
+//! Checks that clients can connect, subscribe and publish in time during a lasting fault, as docs/cluster.md guarantees. Sessions
+//! of offline clients must still exist afterwards, with their messages.
 
 use super::node::SimulatedNode;
 use super::quiescence::describe_groups;
 use super::scripted_client::{Client, with_session, with_session_for_hours, without_session};
 use super::world::World;
-use crate::replication::stall::Stall;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use nightjar_base::NodeId;
@@ -17,16 +16,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The time from the beginning of a fault until enough nodes serve again, in milliseconds.
-const NOTICED_AFTER_MS: u64 = 10_000;
+const FAILOVER_MS: u64 = 10_000;
 /// The time in which a client is let in, subscribes and publishes.
 const LIMIT: Duration = Duration::from_secs(5);
 /// The same beside a slow link. A leader behind it stays while its commits take less than two seconds, and a client waits for five.
 const SLOW_LINK_LIMIT: Duration = Duration::from_secs(10);
 /// The same for slow disks.
 const PATIENT_LIMIT: Duration = Duration::from_secs(60);
-/// The number of times that enough nodes must serve, one after the other.
+/// The least number of consecutive times that enough nodes must serve.
 const ROUNDS: usize = 3;
 const PAUSE: Duration = Duration::from_millis(1_000);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The clients that are away. With this many, most likely all shards have one.
 const AWAY: usize = 4;
@@ -193,24 +193,24 @@ impl Service {
         serving
     }
 
-    /// Checks that `least` nodes serve clients, and let the clients of the others in.
+    /// Checks that `least` nodes serve clients, and accept the clients of the others. The check continues beyond the failover
+    /// time, because a fault may take seconds to have any effect.
     pub(super) async fn check(&mut self, least: usize) {
         let begin = self.world.elapsed();
         let mut rounds = 0;
         let mut serving = loop {
+            let is_after_failover = self.world.elapsed() - begin >= FAILOVER_MS;
             let serving = self.find_serving(least).await;
-            // Checkpoints pause by the real clock. A node whose store is small may rightly leave its clients to others for that.
-            let lags = |node: &&Arc<SimulatedNode>| node.member.stall() == Some(Stall::Checkpoints);
             let after = self.world.elapsed() - begin;
-            if serving.len() + self.world.nodes().iter().filter(lags).count() >= least {
+            if serving.len() >= least {
                 rounds += 1;
-                if rounds == ROUNDS {
+                if rounds >= ROUNDS && is_after_failover {
                     break serving;
                 }
                 task::sleep(PAUSE).await;
-            } else if after < NOTICED_AFTER_MS {
-                // The rounds before came too early for the fault.
+            } else if after < FAILOVER_MS {
                 rounds = 0;
+                task::sleep(RETRY_DELAY).await;
             } else {
                 let ids: Vec<NodeId> = serving.iter().map(|node| node.id).collect();
                 return self.fail(format!(

@@ -1,133 +1,167 @@
-//! Runs seeds, and checks that injected faults are found.
-// A test may wait by the clock.
-#![allow(clippy::disallowed_methods)]
+//! Runs seeds, and checks that they repeat and that injected faults are found.
 
 use super::injected_faults::{self, InjectedFault};
+use super::runner::{fault_from_env, in_parallel, replay_command, run_seed, serve_parent};
 use super::{Outcome, simulate};
-use std::ops::Range;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
+use nightjar_platform::clock::Clock;
+use std::ops::{ControlFlow, Range};
 
-/// The seeds that run with all other tests.
-const SEEDS: Range<u64> = 0..10;
-/// The number of seeds that run at a time.
-const THREADS: usize = 2;
-/// The number of times that a failed seed is repeated. Some faults came back in three of a hundred runs.
-const RETRIES: usize = 30;
+/// The number of seeds that run with all other tests, and the number that also run twice.
+const SEEDS: u64 = 10;
+const REPEATED_SEEDS: u64 = 4;
 /// The number of seeds within which each injected fault must be found.
 const MAX_SEEDS_PER_FAULT: u64 = 200;
+/// The number of failed seeds after which a run stops.
+const MAX_FAILURES: usize = 10;
+/// The events that the report of a failure shows before the first violation.
+const REPORTED_EVENTS: usize = 100;
 
-fn failure(seed: u64, outcome: &Outcome) -> String {
+/// `count` seeds from `NIGHTJAR_SEED` on, which `make test` derives from the source tree.
+fn default_seeds(count: u64) -> Range<u64> {
+    let first = std::env::var("NIGHTJAR_SEED").map_or(0, |seed| seed.parse().unwrap());
+    first..first + count
+}
+
+/// The seeds in `NIGHTJAR_SIM_SEEDS`: one number, or `FROM..TO` without `TO`.
+fn seeds_from_env(default_count: u64) -> Range<u64> {
+    let text = std::env::var("NIGHTJAR_SIM_SEEDS").unwrap_or_default();
+    let number = |text: &str| text.parse::<u64>().expect("NIGHTJAR_SIM_SEEDS is a number or FROM..TO");
+    match text.split_once("..") {
+        Some((from, to)) => number(from)..number(to),
+        None if text.is_empty() => default_seeds(default_count),
+        None => number(&text)..number(&text) + 1,
+    }
+}
+
+fn failure_report(seed: u64, fault: InjectedFault, outcome: &Outcome) -> String {
+    let end = outcome.events.iter().position(|event| event.contains("VIOLATION")).unwrap_or(outcome.events.len());
     format!(
-        "seed {seed}: {}\nviolations:\n  {}\nstory:\n  {}\nseed {seed} again: \
-         NIGHTJAR_SIM_SEEDS={seed}..{} cargo test -p nightjar-cluster --lib simulation::tests::many -- --ignored --nocapture\n",
+        "seed {seed}: {}\nlast events:\n  {}\nviolations:\n  {}\nto replay: {}\n",
         outcome.summary,
+        outcome.events[end.saturating_sub(REPORTED_EVENTS)..end].join("\n  "),
         outcome.violations.join("\n  "),
-        outcome.story.join("\n  "),
-        seed + 1
+        replay_command(seed, fault)
     )
 }
 
-/// Runs seeds in parallel. Returns the report of each failure, and the numbers of all events.
-fn run(
-    seeds: Range<u64>,
-    stop_at: usize,
-    mut progress: impl FnMut(Option<&str>) + Send,
-) -> (Vec<(u64, String)>, [u64; 4]) {
-    let next = AtomicU64::new(seeds.start);
-    let (failures, sums) = (parking_lot::Mutex::new(Vec::new()), parking_lot::Mutex::new([0; 4]));
-    let progress = parking_lot::Mutex::new(&mut progress);
-    std::thread::scope(|scope| {
-        for _ in 0..THREADS {
-            scope.spawn(|| {
-                loop {
-                    let seed = next.fetch_add(1, Ordering::SeqCst);
-                    if seed >= seeds.end || failures.lock().len() >= stop_at {
-                        return;
-                    }
-                    let outcome = simulate(seed, InjectedFault::None);
-                    let counts = outcome.counts;
-                    let all = [counts.connected, counts.published, counts.acknowledged, counts.received];
-                    sums.lock().iter_mut().zip(all).for_each(|(sum, count)| *sum += count);
-                    if std::env::var_os("NIGHTJAR_SIM_STORY").is_some() {
-                        println!("seed {seed}: {}\n  {}", outcome.summary, outcome.story.join("\n  "));
-                    }
-                    let failure = (!outcome.violations.is_empty()).then(|| failure(seed, &outcome));
-                    (progress.lock())(failure.as_deref());
-                    failures.lock().extend(failure.map(|failure| (seed, failure)));
-                }
-            });
+/// Runs a seed twice. A difference between the event logs is a violation.
+fn run_twice(seed: u64, fault: InjectedFault) -> Outcome {
+    let (mut first, second) = (run_seed(seed, fault), run_seed(seed, fault));
+    if first.events != second.events {
+        let common = first.events.iter().zip(&second.events).take_while(|(one, other)| one == other).count();
+        let (one, other) = (first.events.get(common), second.events.get(common));
+        first.violations.push(format!("the second run differs:\n    {one:?}\n    {other:?}"));
+        first.events.truncate(common);
+    }
+    first
+}
+
+/// Fails if any seed has a violation. Returns the numbers of connections, publications, acknowledgements and deliveries.
+fn check_seeds(seeds: Range<u64>, fault: InjectedFault, run: fn(u64, InjectedFault) -> Outcome) -> [u64; 4] {
+    let (clock, total) = (Clock::machine(), seeds.end - seeds.start);
+    let (mut done, mut failed, mut sums) = (0_u64, Vec::new(), [0; 4]);
+    let each = |seed, outcome: Outcome| {
+        let counts = outcome.counts;
+        let counts = [counts.connected, counts.published, counts.acknowledged, counts.received];
+        sums.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
+        if total == 1 {
+            println!("seed {seed}: {}\n  {}", outcome.summary, outcome.events.join("\n  "));
         }
-    });
-    (failures.into_inner(), sums.into_inner())
+        if !outcome.violations.is_empty() {
+            println!("{}", failure_report(seed, fault, &outcome));
+            failed.push(seed);
+        }
+        done += 1;
+        if done.is_multiple_of(100) || done == total {
+            println!("{done} of {total} seeds in {} s", clock.tick().0 / 1_000);
+        }
+        if failed.len() < MAX_FAILURES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    };
+    in_parallel(seeds, |seed| run(seed, fault), each);
+    assert!(failed.is_empty(), "these seeds failed: {failed:?}");
+    sums
 }
 
 #[test]
 fn whatever_goes_wrong_the_promises_are_kept() {
-    let (failures, [connected, published, acknowledged, delivered]) = run(SEEDS, 3, |_| {});
-    assert!(failures.len() <= 1, "{}", failures.iter().map(|(_, failure)| failure.as_str()).collect::<String>());
-    for (seed, failure) in failures {
-        // Runs of the same seed differ in details. A failure that does not come back cannot be examined here.
-        let again = (0..RETRIES).any(|_| !simulate(seed, InjectedFault::None).violations.is_empty());
-        assert!(!again, "{failure}");
-        println!("once, and not in {RETRIES} more runs:\n{failure}");
-    }
+    let [connected, published, acknowledged, delivered] =
+        check_seeds(default_seeds(SEEDS), InjectedFault::None, run_seed);
     // Without traffic, the test would prove nothing.
-    let least = SEEDS.end - SEEDS.start;
     assert!(
-        connected > 10 * least && published > 100 * least && acknowledged > 50 * least && delivered > 20 * least,
-        "{connected} let in, {published} published, {acknowledged} acknowledged, {delivered} delivered"
+        connected > 10 * SEEDS && published > 100 * SEEDS && acknowledged > 50 * SEEDS && delivered > 20 * SEEDS,
+        "{connected} accepted, {published} published, {acknowledged} acknowledged, {delivered} delivered"
     );
 }
 
-/// The seed and the violation by which it finds a fault, if it does.
-fn violation(seed: u64, fault: InjectedFault) -> Option<(u64, String)> {
-    Some((seed, simulate(seed, fault).violations.into_iter().find(|violation| fault.is_shown_by(violation))?))
+#[test]
+fn a_seed_repeats_its_event_log() {
+    let first = default_seeds(SEEDS).end;
+    let [_, published, ..] = check_seeds(first..first + REPEATED_SEEDS, InjectedFault::None, run_twice);
+    assert!(published > 0);
 }
 
-/// `NIGHTJAR_SIM_FAULT=KeepLog` looks for one of them.
 #[test]
-#[ignore = "takes minutes: tests/long.sh simulate_nodes"]
-fn every_injected_fault_is_found() {
-    let wanted = std::env::var("NIGHTJAR_SIM_FAULT").unwrap_or_default();
-    for fault in injected_faults::FOUND.into_iter().filter(|fault| format!("{fault:?}").contains(&wanted)) {
-        let found = (0..MAX_SEEDS_PER_FAULT).find_map(|seed| violation(seed, fault));
-        let (seed, what) = found.unwrap_or_else(|| panic!("{fault:?} is not found in {MAX_SEEDS_PER_FAULT} seeds"));
-        println!("{fault:?} is found by seed {seed}: {}", what.lines().next().unwrap_or_default());
+fn a_panic_in_a_background_task_fails_the_seed() {
+    let report = failure_report(0, InjectedFault::Panic, &run_seed(0, InjectedFault::Panic));
+    assert!(report.contains("violations:\n  panicked at"), "{report}");
+    assert!(report.contains("injected panic") && report.contains("make simulate SEEDS=0 FAULT=Panic"), "{report}");
+}
+
+/// Also the entry point of the runner's child processes.
+#[test]
+fn one_seed_in_this_process() {
+    if !serve_parent() {
+        let outcome = simulate(0, InjectedFault::None);
+        assert!(outcome.violations.is_empty(), "{}", failure_report(0, InjectedFault::None, &outcome));
     }
 }
 
-/// The range in `NIGHTJAR_SIM_SEEDS=FROM..TO`, without TO.
-fn seeds_from_env(default: &str) -> Range<u64> {
-    let text = std::env::var("NIGHTJAR_SIM_SEEDS").unwrap_or_else(|_| default.to_owned());
-    let (from, to) = text.split_once("..").unwrap();
-    from.parse().unwrap()..to.parse().unwrap()
+#[test]
+#[ignore = "as many seeds as are asked for: make simulate"]
+fn many() {
+    let is_repeated = std::env::var("NIGHTJAR_SIM_TWICE").is_ok_and(|value| !value.is_empty());
+    let sums = check_seeds(seeds_from_env(1_000), fault_from_env(), if is_repeated { run_twice } else { run_seed });
+    println!("{sums:?} accepted, published, acknowledged, delivered");
+}
+
+/// Passes the seeds that find `fault`, and their violations, to `each` until it breaks.
+fn search(seeds: Range<u64>, fault: InjectedFault, mut each: impl FnMut(u64, String) -> ControlFlow<()>) {
+    let violation = |seed| run_seed(seed, fault).violations.into_iter().find(|violation| fault.is_shown_by(violation));
+    in_parallel(seeds, violation, |seed, found| found.map_or(ControlFlow::Continue(()), |what| each(seed, what)));
+}
+
+/// The faults among `all` that `NIGHTJAR_SIM_FAULT` selects.
+fn selected(all: impl IntoIterator<Item = InjectedFault>) -> impl Iterator<Item = InjectedFault> {
+    let wanted = fault_from_env();
+    all.into_iter().filter(move |fault| wanted == InjectedFault::None || *fault == wanted)
 }
 
 #[test]
-#[ignore = "as many seeds as are asked for"]
-fn many() {
-    let seeds = seeds_from_env("0..1000");
-    let (begin, all, mut count) = (Instant::now(), seeds.end - seeds.start, 0_u64);
-    let (failures, sums) = run(seeds, 10, |failure| {
-        failure.inspect(|failure| println!("{failure}"));
-        count += 1;
-        if count.is_multiple_of(100) || count == all {
-            println!("{count} of {all} seeds, {:.3} s each", begin.elapsed().as_secs_f64() / count as f64);
-        }
-    });
-    println!("{sums:?} let in, published, acknowledged, delivered");
-    let failed: Vec<u64> = failures.into_iter().map(|(seed, _)| seed).collect();
-    assert!(failed.is_empty(), "these seeds failed: {failed:?}");
+#[ignore = "takes minutes: tests/long.sh find_injected_faults"]
+fn every_injected_fault_is_found() {
+    let seeds = seeds_from_env(MAX_SEEDS_PER_FAULT);
+    let is_missed = |&fault: &InjectedFault| {
+        let mut found = None;
+        search(seeds.clone(), fault, |seed, what| {
+            found = Some((seed, what));
+            ControlFlow::Break(())
+        });
+        let Some((seed, what)) = found else { return true };
+        println!("{fault:?} is found by seed {seed}: {}", what.lines().next().unwrap_or_default());
+        false
+    };
+    let missed: Vec<_> = selected(injected_faults::FOUND).filter(is_missed).collect();
+    assert!(missed.is_empty(), "seeds {seeds:?} do not find {missed:?}");
 }
 
 /// Shows which seeds find which fault, for changes of the checks.
 #[test]
 #[ignore = "a table for the reader"]
 fn how_soon_each_fault_is_found() {
-    let seeds = seeds_from_env("0..100");
-    for fault in injected_faults::FOUND.into_iter().chain(injected_faults::RARE) {
-        let found: Vec<(u64, String)> = seeds.clone().filter_map(|seed| violation(seed, fault)).collect();
-        println!("{fault:?}: {found:?}");
+    for fault in selected(injected_faults::FOUND.into_iter().chain(injected_faults::RARE)) {
+        search(seeds_from_env(100), fault, |seed, what| {
+            println!("{fault:?}, seed {seed}: {what}");
+            ControlFlow::Continue(())
+        });
     }
 }

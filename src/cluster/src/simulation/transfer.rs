@@ -10,7 +10,7 @@ use crate::raft::RaftTiming;
 use crate::rpc::LinkConditions;
 use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_mqtt::Message;
-use nightjar_platform::task;
+use nightjar_platform::{simulation, task};
 use nightjar_shard::Op;
 use nightjar_store::simulated_disk::Random;
 use std::sync::Arc;
@@ -32,6 +32,7 @@ fn profile() -> FaultProfile {
         // No checkpoint holds proposals back.
         checkpoint_overlay_bytes: 16 << 20,
         journal_budget: 16 << 20,
+        disk_jitter: 0,
         clocks_agree: true,
         max_drift: 0,
         queue_overflow: None,
@@ -46,11 +47,9 @@ fn entry(number: u64) -> (ShardId, Op) {
 
 /// For each transfer, the longest time in milliseconds without progress on some node.
 fn stalls(seed: u64, conditions: LinkConditions, sync_ms: u64, gap: Duration) -> Vec<u64> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    runtime.block_on(async {
+    simulation::run(seed, async {
         let mut random = Random(seed);
         let world = World::new(seed, profile(), InjectedFault::None, &mut random);
-        let _time = task::spawn_owned(Arc::clone(&world).run());
         quiescence::wait_until_serving(&world).await.unwrap();
         let ids = world.ids();
         for from in &ids {
@@ -88,6 +87,7 @@ fn stalls(seed: u64, conditions: LinkConditions, sync_ms: u64, gap: Duration) ->
         drop(load);
         (0..world.count()).for_each(|number| world.set_disk_latency(number, 0));
         world.end().await;
+        assert_eq!(world.take_panics(), [""; 0]);
         stalls
     })
 }

@@ -1,10 +1,8 @@
 //! A simulated cluster: nodes, disks, clocks and time.
 //!
-//! Time is the runtime's, which stands still while any task has work. Only the journals have threads of their own, and
-//! every step waits for them, so no disk is slower than the rest by more than a step. Each node's clock is a little
-//! fast or slow.
+//! Each node's clock is a little fast or slow.
 
-use super::history::History;
+use super::history::{self, History};
 use super::injected_faults::{InjectedFault, LostRequests};
 use super::lasting_faults::LastingFault;
 use super::node::{NodeSeed, SimulatedNode};
@@ -13,21 +11,15 @@ use crate::raft::RaftTiming;
 use crate::rpc::{LinkConditions, SimNetwork};
 use nightjar_base::{NodeId, Wall};
 use nightjar_platform::clock::Clock;
-use nightjar_platform::task;
+use nightjar_platform::simulation::{self, Observer};
 use nightjar_shard::{Overflow, QueueLimits};
 use nightjar_store::simulated_disk::{Random, SimDisk, SimTables, open};
 use nightjar_store::{RecoveredStore, StoreConfig};
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tempfile::TempDir;
-
-/// The length of a step.
-const TIME_STEP: Duration = Duration::from_millis(1);
-/// The time for the journals to complete a step, by the real clock.
-const JOURNAL_TIMEOUT_MS: u64 = 20_000;
 
 /// A day in milliseconds.
 pub(super) const DAY_MS: u64 = 86_400_000;
@@ -45,6 +37,8 @@ pub(super) struct FaultProfile {
     pub(super) max_cached_log_bytes: usize,
     pub(super) checkpoint_overlay_bytes: usize,
     pub(super) journal_budget: u64,
+    /// The longest time that a healthy disk takes for a sync, in milliseconds.
+    pub(super) disk_jitter: u64,
     /// Whether all clocks show the same time and run at the same speed.
     pub(super) clocks_agree: bool,
     /// The largest speed difference of a clock, in thousandths.
@@ -76,6 +70,7 @@ impl FaultProfile {
             max_cached_log_bytes: [0, 2_000, 1 << 20][random.below(3) as usize],
             checkpoint_overlay_bytes: [2_000, 20_000, 1 << 20][random.below(3) as usize],
             journal_budget: JOURNAL_BUDGET,
+            disk_jitter: [0, 1, 4][random.below(3) as usize],
             clocks_agree,
             max_drift: if clocks_agree { 0 } else { [0, 20, 60][random.below(3) as usize] },
             queue_overflow: match random.below(6) {
@@ -114,6 +109,8 @@ struct NodeSlotState {
     clock: Clock,
     /// The speed of the clock, in thousandths.
     rate: u64,
+    /// Thousandths of a millisecond that the clock does not show yet.
+    fraction: u64,
     checkpoint_overlay_bytes: usize,
     /// The data folder for the cluster identity; everything else is on the simulated disk.
     folder: TempDir,
@@ -134,10 +131,15 @@ pub(super) struct World {
     /// The limits of queues in the configuration of all nodes.
     queue_limits: Mutex<QueueLimits>,
     stopping_clients: AtomicBool,
+    replicas: Mutex<ReplicaComparison>,
+    /// Not in the history, which may be locked when a panic happens.
+    panics: Mutex<Vec<String>>,
 }
 
 impl World {
+    /// Creates the world of the running simulation.
     pub(super) fn new(seed: u64, profile: FaultProfile, fault: InjectedFault, random: &mut Random) -> Arc<Self> {
+        fault.switch_safeguards();
         let slot = |number: usize| {
             let disk = SimDisk::new(seed.wrapping_mul(31).wrapping_add(number as u64));
             if fault == InjectedFault::LyingDisk {
@@ -150,6 +152,7 @@ impl World {
                 disk,
                 clock: Clock::manual(Wall(1_700_000_000_000 + ahead)),
                 rate,
+                fraction: 0,
                 checkpoint_overlay_bytes: profile.checkpoint_overlay_bytes,
                 folder: tempfile::tempdir().unwrap(),
                 id: NodeId(0),
@@ -158,7 +161,7 @@ impl World {
             }
         };
         let slots = (0..profile.nodes).map(slot).collect();
-        Arc::new(Self {
+        let world = Arc::new(Self {
             profile,
             fault,
             network: SimNetwork::new(seed),
@@ -167,12 +170,21 @@ impl World {
             slots: Mutex::new(slots),
             queue_limits: Mutex::new(profile.random_limits(random)),
             stopping_clients: AtomicBool::new(false),
-        })
+            replicas: Mutex::default(),
+            panics: Mutex::default(),
+        });
+        simulation::observe(Arc::clone(&world) as _);
+        world
+    }
+
+    /// The panics since the last call.
+    pub(super) fn take_panics(&self) -> Vec<String> {
+        std::mem::take(&mut *self.panics.lock())
     }
 
     /// The simulated time in milliseconds.
     pub(super) fn elapsed(&self) -> u64 {
-        self.history.elapsed()
+        history::elapsed()
     }
 
     /// Tells the clients to stop.
@@ -221,8 +233,6 @@ impl World {
             segment_bytes: (self.profile.journal_budget / 8).max(64 << 10),
             journal_budget: self.profile.journal_budget,
             checkpoint_overlay_bytes: slot.checkpoint_overlay_bytes,
-            // This interval is measured by the real clock, so checkpoints are started explicitly.
-            checkpoint_interval: Duration::from_secs(3_600),
             free_space_floor: 0,
             reserve_bytes: 4 << 10,
             clock: slot.clock.clone(),
@@ -250,6 +260,7 @@ impl World {
         let mut slots = self.slots.lock();
         let slot = &mut slots[number];
         slot.id = NodeId(opened.store().node());
+        slot.disk.set_jitter(self.profile.disk_jitter);
         let seed_of_node = NodeSeed {
             opened,
             clock: slot.clock.clone(),
@@ -410,45 +421,35 @@ impl World {
             }
         }
     }
+}
 
-    /// Advances the time, until the task is dropped.
-    pub(super) async fn run(self: Arc<Self>) {
-        let (mut passed, mut replicas) = (BTreeMap::<usize, u64>::new(), ReplicaComparison::default());
-        loop {
-            for _ in 0..4 {
-                task::yield_now().await;
+impl Observer for World {
+    fn time_passed(&self, millis: u64) {
+        for slot in self.slots.lock().iter_mut() {
+            let thousandths = slot.fraction + slot.rate * millis;
+            slot.clock.advance(Duration::from_millis(thousandths / 1_000));
+            slot.fraction = thousandths % 1_000;
+            slot.disk.advance(millis);
+            if self.fault == InjectedFault::OwnClock {
+                slot.clock.set_start_time(slot.clock.machine_start_time());
             }
-            self.wait_quiet().await;
-            for (number, slot) in self.slots.lock().iter().enumerate() {
-                let passed = passed.entry(number).or_default();
-                *passed += slot.rate;
-                slot.clock.advance(Duration::from_millis(*passed / 1_000));
-                *passed %= 1_000;
-                slot.disk.advance(1);
-                if self.fault == InjectedFault::OwnClock {
-                    slot.clock.set_start_time(slot.clock.machine_start_time());
-                }
-            }
-            self.history.advance();
-            let nodes = self.nodes();
-            nodes.iter().for_each(|node| node.run_worker_tasks());
-            if self.fault == InjectedFault::NoRoutesDuringSnapshot {
-                nodes.iter().for_each(|node| node.broker.drop_routes_too_early());
-            }
-            replicas.compare(&nodes, &self.history);
-            task::sleep(TIME_STEP).await;
         }
     }
 
-    async fn wait_quiet(&self) {
-        let machine = Clock::machine();
-        while !self.nodes().iter().all(|node| node.is_quiet()) {
-            if machine.tick().0 > JOURNAL_TIMEOUT_MS {
-                return self.history.violation("a journal does not come to rest".to_owned());
-            }
-            std::thread::yield_now();
-            task::yield_now().await;
+    fn idle(&self) -> bool {
+        let nodes = self.nodes();
+        let has_backlog = nodes.iter().fold(false, |any, node| node.read_backlog() | any);
+        // The nodes share this thread's queue of connections to flush, whose task may have been killed.
+        nightjar_broker::flush_outboxes();
+        if self.fault == InjectedFault::NoRoutesDuringSnapshot {
+            nodes.iter().for_each(|node| node.broker.drop_routes_too_early());
         }
+        self.replicas.lock().compare(&nodes, &self.history);
+        has_backlog
+    }
+
+    fn panicked(&self, report: String) {
+        self.panics.lock().push(report);
     }
 }
 

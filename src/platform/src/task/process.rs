@@ -1,22 +1,13 @@
 //! Processes within a test's own: tasks that end together, with all that they have begun.
 
 use parking_lot::Mutex;
-use std::cell::Cell;
 use std::future::Future;
 use std::sync::Arc;
+use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinHandle};
 
 tokio::task_local! {
     static CURRENT: Arc<Process>;
-}
-
-thread_local! {
-    static IS_SIMULATING: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Whether this thread runs simulated processes. The tasks that libraries start there belong to none of them.
-pub(super) fn is_simulating() -> bool {
-    IS_SIMULATING.get()
 }
 
 /// A simulated process. Tasks that are started within it belong to it.
@@ -24,14 +15,15 @@ pub(super) fn is_simulating() -> bool {
 pub struct Process {
     /// `None` after it was killed.
     tasks: Mutex<Option<Vec<AbortHandle>>>,
+    threads: Mutex<Vec<AbortHandle>>,
+    on_kill: Notify,
 }
 
 impl Process {
     /// A process without tasks.
     #[must_use]
     pub fn new() -> Arc<Self> {
-        IS_SIMULATING.set(true);
-        Arc::new(Self { tasks: Mutex::new(Some(Vec::new())) })
+        Arc::new(Self { tasks: Mutex::new(Some(Vec::new())), ..Self::default() })
     }
 
     /// The process that the current task belongs to.
@@ -48,15 +40,23 @@ impl Process {
     {
         let task = tokio::spawn(CURRENT.scope(Arc::clone(self), work));
         match &mut *self.tasks.lock() {
-            Some(tasks) => {
-                if tasks.len() == tasks.capacity() {
-                    tasks.retain(|task| !task.is_finished());
-                }
-                tasks.push(task.abort_handle());
-            }
+            Some(tasks) => remember(tasks, task.abort_handle()),
             None => task.abort(),
         }
         task
+    }
+
+    /// Starts the task that runs a simulated thread.
+    pub(crate) fn spawn_thread(self: &Arc<Self>, work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+        let task = tokio::spawn(CURRENT.scope(Arc::clone(self), work));
+        remember(&mut self.threads.lock(), task.abort_handle());
+        task
+    }
+
+    /// Runs blocking `work` on a thread of the process, even after it was killed.
+    pub async fn run_on_thread(self: &Arc<Self>, work: impl FnOnce() + Send + 'static) {
+        // The observer of the simulation has seen any panic.
+        let _ = self.within(|| crate::simulation::coroutine::spawn("caller", work)).await;
     }
 
     /// Runs `work` in the process.
@@ -64,9 +64,30 @@ impl Process {
         CURRENT.sync_scope(Arc::clone(self), work)
     }
 
-    /// Aborts all tasks, each at its next await, and rejects new ones.
+    /// Aborts all tasks, each at its next await, and rejects new ones. Threads continue without sleeping, so that they can be
+    /// joined before any time passes.
     pub fn kill(&self) {
         let tasks = self.tasks.lock().take();
         tasks.into_iter().flatten().for_each(|task| task.abort());
+        self.on_kill.notify_waiters();
     }
+
+    /// Ends all threads where they wait, without unwinding them.
+    pub fn abort_threads(&self) {
+        self.threads.lock().drain(..).for_each(|thread| thread.abort());
+    }
+
+    /// Returns once the process has been killed.
+    pub(crate) async fn killed(&self) {
+        if self.tasks.lock().is_some() {
+            self.on_kill.notified().await;
+        }
+    }
+}
+
+fn remember(tasks: &mut Vec<AbortHandle>, task: AbortHandle) {
+    if tasks.len() == tasks.capacity() {
+        tasks.retain(|task| !task.is_finished());
+    }
+    tasks.push(task);
 }

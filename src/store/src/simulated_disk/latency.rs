@@ -1,36 +1,39 @@
 //! The time that a simulated disk takes. It passes only as the simulation says.
 
-use parking_lot::{Condvar, Mutex};
-use std::thread;
+use nightjar_platform::thread::{self, Condvar};
+use nightjar_platform::{entropy, simulation};
+use parking_lot::Mutex;
+use std::time::Duration;
 
-/// Holds back the threads of a store that write to a disk.
+/// Delays the simulated threads that write to a disk.
 #[derive(Default)]
 pub(super) struct DiskLatency {
     state: Mutex<State>,
-    passed: Condvar,
+    changed: Condvar,
 }
 
 #[derive(Default)]
 struct State {
     now: u64,
     latency: u64,
+    jitter: u64,
     /// The time until which the journal's thread waits.
     journal_until: u64,
 }
 
 impl DiskLatency {
-    /// Sets the time that each call takes, in milliseconds. With 0 nobody waits any more.
+    /// Sets the time that each call takes, in milliseconds. With 0, waiting calls complete.
     pub(super) fn set(&self, millis: u64) {
         self.state.lock().latency = millis;
-        self.passed.notify_all();
+        self.changed.notify_all();
+    }
+
+    pub(super) fn set_jitter(&self, millis: u64) {
+        self.state.lock().jitter = millis;
     }
 
     pub(super) fn advance(&self, millis: u64) {
-        let mut state = self.state.lock();
-        if state.latency > 0 {
-            state.now += millis;
-            self.passed.notify_all();
-        }
+        self.state.lock().now += millis;
     }
 
     pub(super) fn holds_journal(&self) -> bool {
@@ -38,17 +41,21 @@ impl DiskLatency {
         state.latency > 0 && state.now < state.journal_until
     }
 
-    /// Waits as long as the disk takes. The thread that moves the time never waits.
+    /// Waits as long as the disk takes. Only simulated threads can wait: recovery runs in a task, and takes no time.
     pub(super) fn wait(&self) {
-        let (mut state, thread) = (self.state.lock(), thread::current());
+        let Some(name) = simulation::current_thread() else { return };
+        let jitter = self.state.lock().jitter;
+        if jitter > 0 {
+            thread::sleep(Duration::from_millis(entropy::u64() % (jitter + 1)));
+        }
+        let mut state = self.state.lock();
         let until = state.now + state.latency;
-        match thread.name() {
-            Some("journal") => state.journal_until = until,
-            Some("checkpoint" | "snapshot") => {}
-            _ => return,
+        if &*name == "journal" {
+            state.journal_until = until;
         }
         while state.latency > 0 && state.now < until {
-            self.passed.wait(&mut state);
+            let remaining = Duration::from_millis(until - state.now);
+            self.changed.wait_for(&mut state, remaining);
         }
     }
 }

@@ -24,10 +24,11 @@ use crate::outbound::subscriber::Subscriber;
 use crate::outbound::transient_queue::TransientQueue;
 use nightjar_base::{SessionId, ShardId, Tick, Wall};
 use nightjar_mqtt::Message;
+use nightjar_platform::collections::HashMap;
 use nightjar_router::{Recipient, SharedRecipients};
 use nightjar_shard::{Op, Overflow, Quantity, QueueLimits};
 use parking_lot::Mutex;
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 

@@ -1,0 +1,83 @@
+//! Runs each seed in a process of its own, so that no static variable carries over from one seed to the next.
+
+use super::injected_faults::{self, InjectedFault};
+use super::{Outcome, simulate};
+use nightjar_platform::task;
+use std::ops::{ControlFlow, Range};
+use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::time::Duration;
+
+/// The test that calls [`serve_parent`].
+const CHILD_TEST: &str = "simulation::tests::one_seed_in_this_process";
+/// Tells a child its seed, and the file for its outcome.
+const CHILD_VARIABLE: &str = "NIGHTJAR_SIM_CHILD";
+const FAULT_VARIABLE: &str = "NIGHTJAR_SIM_FAULT";
+/// The real time after which a run counts as stuck. Most take less than a second.
+const STUCK_AFTER: Duration = Duration::from_secs(300);
+
+/// The fault that `NIGHTJAR_SIM_FAULT` names.
+pub(super) fn fault_from_env() -> InjectedFault {
+    let name = std::env::var(FAULT_VARIABLE).unwrap_or_default();
+    let others = [InjectedFault::None, InjectedFault::Panic];
+    let all: Vec<_> = others.into_iter().chain(injected_faults::FOUND).chain(injected_faults::RARE).collect();
+    let found = all.iter().find(|fault| name.is_empty() || fault.name() == name);
+    *found.unwrap_or_else(|| panic!("{FAULT_VARIABLE} is none of {all:?}"))
+}
+
+/// The command that repeats a run and prints its event log.
+pub(super) fn replay_command(seed: u64, fault: InjectedFault) -> String {
+    let mut command = format!("make simulate SEEDS={seed}");
+    if fault != InjectedFault::None {
+        command += &format!(" FAULT={}", fault.name());
+    }
+    if let Some(lasting) = std::env::var("NIGHTJAR_SIM_LASTING").ok().filter(|names| !names.is_empty()) {
+        command += &format!(" LASTING={lasting}");
+    }
+    command
+}
+
+/// Runs the seed that the parent process asked for. Returns false if this process is not such a child.
+pub(super) fn serve_parent() -> bool {
+    let Ok(request) = std::env::var(CHILD_VARIABLE) else { return false };
+    let (seed, file) = request.split_once(' ').unwrap();
+    let watchdog = || {
+        std::thread::sleep(STUCK_AFTER);
+        eprintln!("the run is stuck: a task or thread spins or blocks, so simulated time stands still");
+        std::process::abort();
+    };
+    task::thread("watchdog", watchdog).unwrap();
+    std::fs::write(file, bincode::serialize(&simulate(seed.parse().unwrap(), fault_from_env())).unwrap()).unwrap();
+    true
+}
+
+/// Runs one seed in a child process. If that dies, its output is the violation.
+pub(super) fn run_seed(seed: u64, fault: InjectedFault) -> Outcome {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args(["--exact", CHILD_TEST, "--nocapture"]).stdin(Stdio::null());
+    command.env(CHILD_VARIABLE, format!("{seed} {}", file.path().display())).env(FAULT_VARIABLE, fault.name());
+    let output = command.output().unwrap();
+    bincode::deserialize(&std::fs::read(file.path()).unwrap()).unwrap_or_else(|_| {
+        let violation = format!("the run died ({}): {}", output.status, String::from_utf8_lossy(&output.stderr));
+        Outcome { violations: vec![violation], ..Outcome::default() }
+    })
+}
+
+/// Calls `run` for the seeds on all cores, and passes the results to `each` until it breaks.
+pub(super) fn in_parallel<T: Send>(
+    seeds: Range<u64>,
+    run: impl Fn(u64) -> T + Sync,
+    mut each: impl FnMut(u64, T) -> ControlFlow<()>,
+) {
+    let seeds = parking_lot::Mutex::new(seeds);
+    let next_seed = || seeds.lock().next();
+    let (sender, results) = mpsc::sync_channel(1);
+    std::thread::scope(|scope| {
+        for sender in vec![sender; task::cores()] {
+            let (next_seed, run) = (&next_seed, &run);
+            scope.spawn(move || while next_seed().is_some_and(|seed| sender.send((seed, run(seed))).is_ok()) {});
+        }
+        let _ = results.into_iter().try_for_each(|(seed, result)| each(seed, result));
+    });
+}

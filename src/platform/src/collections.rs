@@ -1,0 +1,47 @@
+//! Hash maps for code whose behaviour depends on their iteration order.
+//!
+//! They have random keys, as those of `std` do, except in a simulation, where the order must repeat.
+
+#[cfg(not(feature = "simulation"))]
+pub use {foldhash::fast::RandomState as FastState, std::hash::RandomState};
+
+/// A hash map. Create it with `default`.
+pub type HashMap<K, V, S = RandomState> = std::collections::HashMap<K, V, S>;
+
+#[cfg(feature = "simulation")]
+pub use simulated::{FastState, RandomState};
+
+#[cfg(feature = "simulation")]
+mod simulated {
+    use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+
+    /// SipHash.
+    pub type RandomState = Keys<std::hash::RandomState, BuildHasherDefault<DefaultHasher>>;
+    /// A faster hash, with less resistance to chosen keys.
+    pub type FastState = Keys<foldhash::fast::RandomState, foldhash::fast::FixedState>;
+
+    /// Fixed keys in a simulation, and random ones elsewhere.
+    #[derive(Clone, Debug)]
+    pub enum Keys<R, F> {
+        Random(R),
+        Fixed(F),
+    }
+
+    impl<R: Default, F: Default> Default for Keys<R, F> {
+        fn default() -> Self {
+            if crate::simulation::is_running() { Self::Fixed(F::default()) } else { Self::Random(R::default()) }
+        }
+    }
+
+    impl<R: BuildHasher, F: BuildHasher<Hasher = R::Hasher>> BuildHasher for Keys<R, F> {
+        type Hasher = R::Hasher;
+
+        #[inline]
+        fn build_hasher(&self) -> R::Hasher {
+            match self {
+                Self::Random(state) => state.build_hasher(),
+                Self::Fixed(state) => state.build_hasher(),
+            }
+        }
+    }
+}

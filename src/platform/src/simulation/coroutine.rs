@@ -1,0 +1,90 @@
+//! Simulated threads. Each is a coroutine with a stack of its own, which a task resumes. Blocking code therefore runs unchanged,
+//! but only one thread or task runs at a time, in an order that follows from the seed.
+
+use crate::task::process::Process;
+use generator::{Generator, Gn};
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+use tokio::task::JoinHandle;
+
+/// 1 MiB on a 64-bit machine. Only the pages that are used take memory.
+const STACK_WORDS: usize = 128 << 10;
+
+thread_local! {
+    /// The name of the running coroutine, and the waker of its task.
+    static CURRENT: RefCell<Option<(Arc<str>, Waker)>> = const { RefCell::new(None) };
+}
+
+/// The name of the simulated thread that is running; `None` in a task.
+#[must_use]
+pub fn current_thread() -> Option<Arc<str>> {
+    CURRENT.with_borrow(|current| current.as_ref().map(|(name, _)| Arc::clone(name)))
+}
+
+struct Coroutine {
+    name: Arc<str>,
+    /// `None` only during the drop.
+    generator: Option<Generator<'static, (), ()>>,
+}
+
+impl Coroutine {
+    fn resume(&mut self, waker: &Waker) -> Poll<()> {
+        struct Leave;
+        impl Drop for Leave {
+            fn drop(&mut self) {
+                CURRENT.set(None);
+            }
+        }
+        let Some(generator) = &mut self.generator else { return Poll::Ready(()) };
+        CURRENT.set(Some((Arc::clone(&self.name), waker.clone())));
+        let _leave = Leave;
+        generator.resume();
+        if generator.is_done() { Poll::Ready(()) } else { Poll::Pending }
+    }
+}
+
+impl Drop for Coroutine {
+    fn drop(&mut self) {
+        // Dropping a suspended generator would unwind it with a panic. The threads of a process that ends do not unwind.
+        std::mem::forget(self.generator.take().filter(|generator| !generator.is_done()));
+    }
+}
+
+/// Starts a thread in the current process.
+pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
+    let mut coroutine = Coroutine { name: name.into(), generator: Some(Gn::new_opt(STACK_WORDS, work)) };
+    let task = poll_fn(move |context| coroutine.resume(context.waker()));
+    match Process::current() {
+        Some(process) => process.spawn_thread(task),
+        None => tokio::spawn(task),
+    }
+}
+
+/// Suspends the current thread until `future` is ready.
+pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
+    let waker = CURRENT.with_borrow(|current| current.as_ref().map(|(_, waker)| waker.clone()));
+    let waker = waker.expect("a task must not block the simulation: use task::blocking");
+    let mut future = pin!(future);
+    loop {
+        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(output) => return output,
+            #[expect(deprecated, reason = "the replacement needs a handle, which the blocking callers do not have")]
+            Poll::Pending => generator::yield_with(()),
+        }
+    }
+}
+
+/// Suspends the current thread for `duration`, or until its process is killed.
+pub(crate) fn sleep(duration: Duration) {
+    block_on(async {
+        let Some(process) = Process::current() else { return tokio::time::sleep(duration).await };
+        if tokio::time::timeout(duration, process.killed()).await.is_ok() {
+            // The caller may be polling for another thread.
+            tokio::task::yield_now().await;
+        }
+    });
+}
