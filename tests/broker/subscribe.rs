@@ -1,8 +1,8 @@
 //! SUBSCRIBE and UNSUBSCRIBE: matching, options, codes.
 
+use crate::support::processor_time;
 use crate::support::wire::{self, packet, prop};
 use crate::support::{Broker, Connect, Packet, Publish, V5, VERSIONS, ms};
-use std::time::Instant;
 
 #[test]
 fn filters_match_as_the_specification_says() {
@@ -168,13 +168,14 @@ fn subscription_identifiers_come_with_every_copy() {
 fn many_subscriptions_of_one_client_are_fast() {
     let broker = Broker::start();
     let mut s = broker.v5("s");
-    let start = Instant::now();
+    let before = processor_time(broker.pid());
     for chunk in 0..50 {
         let filters: Vec<String> = (0..100).map(|n| format!("d/{chunk}/{n}/+")).collect();
         let filters: Vec<(&str, u8)> = filters.iter().map(|f| (f.as_str(), 1)).collect();
         assert_eq!(s.subscribe_many(&filters, &[]), [1; 100]);
     }
-    assert!(start.elapsed().as_secs() < 10, "{:?}", start.elapsed());
+    let used = processor_time(broker.pid()) - before;
+    assert!(used.as_secs() < 10, "{used:?}");
     broker.v311("p").publish("d/49/99/x", "x", 1);
     s.expect_payload("x");
 }

@@ -1,12 +1,13 @@
 //! Cases with the answers that mosquitto gives, and whatever is better here on purpose. Sessions and sockets are judged in
 //! `tests/dynsec`.
-#![allow(clippy::unwrap_used, clippy::disallowed_methods)]
+#![allow(clippy::unwrap_used)]
 
 use nightjar_base::Wall;
 use nightjar_dynsec::{
     Act, Applied, Asker, AskingClient, Change, Command, Directory, Edition, PasswordHash, Refusal, Reply, Response,
     Task, is_control_topic, read_file, read_request,
 };
+use nightjar_platform::clock::thread_processor_time;
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -231,11 +232,12 @@ fn a_role_may_have_an_acl_for_each_of_many_devices() {
     let directory = start();
     let acl = |number| json!({"acltype": "publishClientSend", "topic": format!("device/{number}/#"), "allow": true});
     let acls: Vec<Value> = (0..100_000).map(acl).collect();
-    let begin = std::time::Instant::now();
+    let before = thread_processor_time();
     set_up(&directory, &json!([{"command": "createRole", "rolename": "all", "acls": acls}]));
     set_up(&directory, &json!([{"command": "modifyRole", "rolename": "all", "acls": acls}]));
-    // The log waits for it. Each ACL compared with each other would take a minute.
-    assert!(begin.elapsed() < std::time::Duration::from_secs(10), "{:?}", begin.elapsed());
+    // The replicated log waits for this. Comparing each ACL with every other would take a minute.
+    let used = thread_processor_time() - before;
+    assert!(used < std::time::Duration::from_secs(10), "{used:?}");
 }
 
 fn list(directory: &Directory, command: &str) -> Value {

@@ -1,7 +1,7 @@
 //! The codec's properties: nothing panics, what is encoded decodes to itself, and a part of a packet is none.
 #![allow(clippy::unwrap_used, missing_docs, unreachable_pub)]
 
-mod strategies;
+use crate::strategies;
 
 use nightjar_mqtt::{
     DecodeError, Delivery, ErrorKind, MAX_PACKET_SIZE, Packet, PacketType, PublishParts, QoS, ReasonCode, Version,

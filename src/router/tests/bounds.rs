@@ -1,11 +1,9 @@
 //! What strangers may do to the trie: very deep, very wide, and nothing left behind.
 
-// A measurement reads the clock.
-#![allow(clippy::disallowed_methods)]
-
 use nightjar_mqtt::SubscriptionOptions;
+use nightjar_platform::clock::thread_processor_time;
 use nightjar_router::Router;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const NOBODY: u64 = u64::MAX;
 
@@ -16,7 +14,7 @@ fn subscribe(router: &mut Router<()>, filter: &str, id: u64) {
 /// The most levels that a topic of 65,535 bytes can have, and more wildcards than a walk should feel.
 #[test]
 fn topics_and_filters_of_32_768_levels_are_walked_in_linear_time() {
-    let begun = Instant::now();
+    let before = thread_processor_time();
     let deep = vec!["a"; 32_768].join("/");
     let pluses = vec!["+"; 32_768].join("/");
     let prefix = format!("{}/#", vec!["a"; 32_767].join("/"));
@@ -33,7 +31,8 @@ fn topics_and_filters_of_32_768_levels_are_walked_in_linear_time() {
         assert!(router.unsubscribe(filter, None, id));
     }
     assert_eq!(router.nodes(), 1);
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+    let used = thread_processor_time() - before;
+    assert!(used < Duration::from_secs(5), "{used:?}");
 }
 
 /// All 2^12 filters of `a` and `+`: the active nodes are as many as the prefixes, and each is visited once.
@@ -90,7 +89,7 @@ fn nothing_stays_when_everyone_has_gone() {
 
 #[test]
 fn a_filter_with_100_000_subscribers_is_cheap_to_join_and_to_leave() {
-    let begun = Instant::now();
+    let before = thread_processor_time();
     let mut router = Router::new();
     for share in [None, Some("g")] {
         for id in 0..100_000_u64 {
@@ -104,5 +103,6 @@ fn a_filter_with_100_000_subscribers_is_cheap_to_join_and_to_leave() {
             assert!(router.unsubscribe("a", share, id * 7919 % 100_003));
         }
     }
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
+    let used = thread_processor_time() - before;
+    assert!(used < Duration::from_secs(5), "{used:?}");
 }

@@ -3,9 +3,10 @@
 use crate::bench::{Attach, Bench, enqueue_to};
 use nightjar_base::Wall;
 use nightjar_mqtt::{Message, QoS};
+use nightjar_platform::clock::thread_processor_time;
 use nightjar_shard::{DropReason, Effect, Entry, Op, Overflow, QueueLimits, Target};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 #[test]
 fn entries_are_numbered_and_told() {
@@ -178,7 +179,6 @@ fn what_was_accepted_before_the_queue_was_full_is_kept_where_others_are_refused(
 }
 
 #[test]
-#[allow(clippy::disallowed_methods)]
 fn dropping_the_oldest_costs_the_same_however_many_went_before() {
     const LIMIT: u64 = 50_000;
     let mut bench = Bench::new();
@@ -186,8 +186,9 @@ fn dropping_the_oldest_costs_the_same_however_many_went_before() {
     let (session, _) = bench.attach(Attach { limits, ..Attach::default() });
     // The first message is in flight, and stays.
     bench.apply(Op::SetWindow { client_id: "client".into(), epoch: 1, window: 1 });
-    let begun = Instant::now();
+    let before = thread_processor_time();
     (0..5 * LIMIT).for_each(|_| drop(bench.enqueue(session, b"x")));
     assert_eq!(bench.shard.session(session).unwrap().waiting().0, LIMIT);
-    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
+    let used = thread_processor_time() - before;
+    assert!(used < Duration::from_secs(10), "{used:?}");
 }

@@ -1,0 +1,6 @@
+//! The integration tests of this crate. They share one binary, which builds faster than one each.
+
+mod acl;
+mod loops;
+mod rules;
+mod typos;

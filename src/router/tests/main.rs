@@ -1,0 +1,5 @@
+//! The integration tests of this crate. They share one binary, which builds faster than one each.
+
+mod bounds;
+mod model;
+mod rules;
