@@ -2,19 +2,30 @@
 
 CARGO ?= cargo
 
-.PHONY: run test test-long growth bench test-packages test-remotes test-clients test-containers verify audit fix config-docs openapi proto packages deb image
+.PHONY: run test test-quick simulate test-long growth bench test-packages test-remotes test-clients test-containers verify lint api-check audit fix config-docs openapi proto packages deb image
 
 # Serve on 127.0.0.1:1883 with the data in ./nightjar-data.
 run:
 	$(CARGO) run --profile quick $(CARGOFLAGS)
 
-# Every test, side by side. Installs first what they need besides Rust, and says what that is.
+# Every test, once. First names and installs the tools that the tests need. Without cargo-nextest, `cargo test` runs them.
 test:
 	tests/setup.sh
+	-CARGO="$(CARGO)" tests/install-tool.sh nextest
 	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh
 
+# A first check after an edit: the MQTT conformance tests against the real program, and the layer rules.
+test-quick:
+	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh --test conformance --test layers
+
+# The cluster simulation. SEEDS is FROM..TO, or one seed, whose event log is then printed; the default is 1,000 seeds.
+# FAULT injects a fault into the code, and LASTING selects lasting faults. See docs/dev/reliability.md.
+simulate:
+	NIGHTJAR_SIM_SEEDS="$(SEEDS)" NIGHTJAR_SIM_FAULT="$(FAULT)" NIGHTJAR_SIM_LASTING="$(LASTING)" \
+		CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/long.sh simulate_nodes
+
 # Crashes, power cuts, failing nodes and simulated clusters, for longer than anybody wants to wait for a change.
-# tests/long.sh says which there are; PART=crash runs one of them.
+# tests/long.sh says which there are; PART=kill_nodes runs one of them.
 test-long:
 	tests/setup.sh
 	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/long.sh $(PART)
@@ -46,12 +57,21 @@ test-clients:
 test-containers:
 	NIGHTJAR_DOCKER=1 $(CARGO) test $(CARGOFLAGS) --test deploy -- --nocapture
 
-# Read-only checks: format, lints, and what the dependencies bring in (if cargo-deny is installed). They need no network.
+# Read-only checks: format, lints, and the licences and sources of dependencies. Installs cargo-deny if it is missing.
 verify:
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --workspace --all-targets --features nightjar-admin/openapi $(CARGOFLAGS) -- -D warnings
-	@if command -v cargo-deny >/dev/null; then $(CARGO) deny --locked check bans licenses sources; else \
-		echo "verify: cargo-deny is not installed, dependencies were not checked"; fi
+	CARGO="$(CARGO)" tests/install-tool.sh deny
+	$(CARGO) deny --locked check --hide-inclusion-graph bans licenses sources
+
+# Lints shell scripts, Python and JavaScript.
+lint:
+	tests/setup.sh
+	.ci/lint/run.sh
+
+# Compares the public Rust API with the last release. Installs cargo-semver-checks if it is missing.
+api-check:
+	CARGO="$(CARGO)" .ci/api.sh
 
 # Whether an advisory concerns a dependency. Fetches the database of RustSec.
 audit:

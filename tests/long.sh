@@ -3,14 +3,14 @@
 #
 #   tests/long.sh             all of them
 #   tests/long.sh PART...     these
-#   tests/long.sh today       one, another each day
 #
 # docs/dev/reliability.md has the numbers of the longest runs, and how to repeat a failure.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export PATH="$PATH:/usr/sbin"
 
-day=$(($(date +%s) / 86400))
+NIGHTJAR_SEED=$(tests/seed.sh)
+export NIGHTJAR_SEED
 cargo_test() {
     # shellcheck disable=SC2086 # CARGOFLAGS is a list of flags.
     "${CARGO:-cargo}" test ${CARGOFLAGS:-} "$@" --nocapture
@@ -22,7 +22,7 @@ fail_disks() { NIGHTJAR_CRASH_FAILING_DISKS=100 cargo_test --test power failing 
 spare_neighbours() { cargo_test --test power neighbours -- --ignored --test-threads 1; }
 grow() { cargo_test --test growth -- --ignored; }
 model_queues() {
-    NIGHTJAR_MODEL_SEEDS=$((day * 1000)).."$((day * 1000 + 200))" cargo_test --test broker whatever_clients_do --
+    NIGHTJAR_MODEL_SEEDS="$NIGHTJAR_SEED..$((NIGHTJAR_SEED + 200))" cargo_test --test broker whatever_clients_do --
 }
 # The faults are those of a release, which is built from the history unless NIGHTJAR_OLD_BIN names its program.
 find_old_faults() {
@@ -46,18 +46,18 @@ break_machines() { NIGHTJAR_MACHINE_ROUNDS=30 cargo_test --test cluster machines
 attack() { NIGHTJAR_ATTACK_SECONDS=15 cargo_test --test attack -- --test-threads 1; }
 back_up() { cargo_test --test backup measure -- --ignored --test-threads 1; }
 build_clients() { cargo_test --test interop rumqttc -- --ignored; }
-# Other seeds every day. Lasting faults take longer, and are a run of their own.
-simulate_nodes() {
-    NIGHTJAR_SIM_LASTING=none NIGHTJAR_SIM_SEEDS=$((day * 1000)).."$((day * 1000 + 800))" \
-        cargo_test -p nightjar-cluster --lib simulation::tests -- --ignored many every_injected
-}
+simulate() { cargo_test --profile simulation -p nightjar-cluster --lib "simulation::tests::$1" -- --ignored; }
+simulate_nodes() { simulate many; }
+simulate_lasting_faults() { NIGHTJAR_SIM_LASTING=all simulate many; }
+repeat_seeds() { NIGHTJAR_SIM_TWICE=1 NIGHTJAR_SIM_SEEDS="$NIGHTJAR_SEED..$((NIGHTJAR_SEED + 200))" simulate many; }
+find_injected_faults() { simulate every_injected; }
 
 parts=(build_clients kill_a_process cut_the_power fail_disks spare_neighbours grow kill_at_start fill_the_disk kill_bridges kill_nodes keep_leaders
-    kill_two_of_five part_networks break_machines attack simulate_nodes back_up model_queues find_old_faults)
+    kill_two_of_five part_networks break_machines attack simulate_nodes simulate_lasting_faults repeat_seeds
+    find_injected_faults back_up model_queues find_old_faults)
 [ $# -gt 0 ] || set -- "${parts[@]}"
 for part in "$@"; do
-    [ "$part" != today ] || part=${parts[day % ${#parts[@]}]}
-    if ! declare -F "$part" >/dev/null || [ "$part" = cargo_test ]; then
+    if [[ " ${parts[*]} " != *" $part "* ]]; then
         echo "there is no part $part; there are: ${parts[*]}" >&2
         exit 2
     fi

@@ -23,6 +23,7 @@ have mosquitto_pub || need mosquitto-clients
 [ -e "/usr/lib/$(uname -m)-linux-gnu/faketime" ] || need libfaketime
 have node || need nodejs
 have npm || need npm
+have shellcheck || need shellcheck
 have chromium || need chromium
 have python3 || need python3
 # Only Debian's own Python sees Debian's paho.

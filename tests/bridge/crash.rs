@@ -105,7 +105,7 @@ fn is_connected_as(broker: &Broker, name: u64) -> bool {
 }
 
 fn run_rounds(mut remote: impl Remote, version: &str, events: &[Event]) {
-    let seed = number("NIGHTJAR_BRIDGE_SEED", u64::from(std::process::id()));
+    let seed = number("NIGHTJAR_BRIDGE_SEED", crate::support::seed());
     println!("seed {seed}");
     let mut random = Random(seed);
     let proxy = Proxy::recording(remote.port(), if version == "5" { V5 } else { V311 });

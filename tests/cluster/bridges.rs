@@ -135,7 +135,7 @@ fn f45_the_backlog_is_sent_completely_when_another_node_runs_the_bridge() {
 /// `NIGHTJAR_BRIDGE_ROUNDS` (2) rounds; `NIGHTJAR_BRIDGE_SEED` repeats a run.
 #[test]
 fn nothing_is_lost_or_repeated_when_the_owner_is_killed_under_load() {
-    let seed = number("NIGHTJAR_BRIDGE_SEED", u64::from(std::process::id()));
+    let seed = number("NIGHTJAR_BRIDGE_SEED", crate::support::seed());
     println!("seed {seed}");
     let (mut random, remote) = (Random(seed), Broker::start());
     let mut cluster = Cluster::bridged(remote.port(), r##"["out/# out 2", "in/# in 2"]"##, "");

@@ -13,7 +13,7 @@ use crate::support::{Connect, Publish, Random, Will, ms, secs, wait_until};
 use crate::{Cluster, RetryingPublisher, leave_session, payloads};
 use serde_json::Value;
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 const ROUNDS: &str = "NIGHTJAR_NODES_ROUNDS";
 const SEED: &str = "NIGHTJAR_NODES_SEED";
@@ -177,9 +177,7 @@ impl Times {
 
 fn run(rounds: u64, network: Network) {
     let short = network == Network::Short;
-    let seed = from_env(SEED).unwrap_or_else(|| {
-        SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_nanos() as u64 % 1_000_000
-    });
+    let seed = from_env(SEED).unwrap_or_else(crate::support::seed);
     println!("seed {seed}, {rounds} rounds");
     let mut random = Random(seed);
     let mut cluster = match network {

@@ -12,7 +12,7 @@ use nightjar_test_support as support;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 use support::persist::{Progress, Publisher, Subscriber};
 use support::{Broker, Connect, Packet, Random, Read, ms, secs};
 
@@ -45,9 +45,7 @@ fn nothing_acknowledged_is_lost_by_sigkill_with_the_default_store() {
 }
 
 fn run(settings: &[&str], share: u64) {
-    let seed = from_env(SEED).unwrap_or_else(|| {
-        SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_nanos() as u64 % 1_000_000
-    });
+    let seed = from_env(SEED).unwrap_or_else(crate::support::seed);
     let rounds = from_env(ROUNDS);
     println!("seed {seed}, {} rounds, settings {settings:?}", rounds.unwrap_or(10));
     let mut random = Random(seed ^ share);

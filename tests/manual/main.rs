@@ -13,6 +13,7 @@ mod kubernetes;
 mod operation;
 mod pages;
 mod reader;
+mod runner;
 mod sandbox;
 mod security;
 

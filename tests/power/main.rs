@@ -30,7 +30,6 @@ mod small_disk;
 mod startup;
 
 use nightjar_test_support as support;
-use std::time::SystemTime;
 use support::Random;
 
 /// A number from the environment, for the long runs.
@@ -40,9 +39,7 @@ fn from_env(name: &str) -> Option<u64> {
 
 /// Prints the seed of this run and returns a generator for one test.
 fn random(test: &str) -> Random {
-    let seed = from_env("NIGHTJAR_CRASH_SEED").unwrap_or_else(|| {
-        SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_nanos() as u64 % 1_000_000
-    });
+    let seed = from_env("NIGHTJAR_CRASH_SEED").unwrap_or_else(crate::support::seed);
     println!("{test}: seed {seed}");
     Random(test.bytes().fold(seed, |sum, byte| sum.wrapping_mul(31).wrapping_add(u64::from(byte))))
 }

@@ -17,6 +17,8 @@ const STACK_WORDS: usize = 128 << 10;
 thread_local! {
     /// The name of the running coroutine, and the waker of its task.
     static CURRENT: RefCell<Option<(Arc<str>, Waker)>> = const { RefCell::new(None) };
+    /// Coroutines that have ended. A run starts tens of thousands of threads, and mapping a stack for each is slow.
+    static FINISHED: RefCell<Vec<Generator<'static, (), ()>>> = const { RefCell::new(Vec::new()) };
 }
 
 /// The name of the simulated thread that is running; `None` in a task.
@@ -27,7 +29,7 @@ pub fn current_thread() -> Option<Arc<str>> {
 
 struct Coroutine {
     name: Arc<str>,
-    /// `None` only during the drop.
+    /// `None` when it has ended.
     generator: Option<Generator<'static, (), ()>>,
 }
 
@@ -43,7 +45,11 @@ impl Coroutine {
         CURRENT.set(Some((Arc::clone(&self.name), waker.clone())));
         let _leave = Leave;
         generator.resume();
-        if generator.is_done() { Poll::Ready(()) } else { Poll::Pending }
+        if !generator.is_done() {
+            return Poll::Pending;
+        }
+        FINISHED.with_borrow_mut(|finished| finished.extend(self.generator.take()));
+        Poll::Ready(())
     }
 }
 
@@ -56,7 +62,14 @@ impl Drop for Coroutine {
 
 /// Starts a thread in the current process.
 pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
-    let mut coroutine = Coroutine { name: name.into(), generator: Some(Gn::new_opt(STACK_WORDS, work)) };
+    let generator = match FINISHED.with_borrow_mut(Vec::pop) {
+        Some(mut generator) => {
+            generator.init_code(work);
+            generator
+        }
+        None => Gn::new_opt(STACK_WORDS, work),
+    };
+    let mut coroutine = Coroutine { name: name.into(), generator: Some(generator) };
     let task = poll_fn(move |context| coroutine.resume(context.waker()));
     match Process::current() {
         Some(process) => process.spawn_thread(task),
