@@ -123,6 +123,10 @@ fn killed_while_full(test: &str, broker: &mut Broker, disk: &Disk) {
     disk.fill();
     let before = broker.log().len();
     broker.launch();
+    // A start that is still under way could fail after the caller has freed space.
+    wait_until("the start succeeds or fails", 4 * RECOVERY_TIMEOUT, || {
+        !broker.is_running() || broker.log()[before..].contains("listening name=main")
+    });
     let start = Instant::now();
     while start.elapsed() < ms(1500) && broker.is_running() {
         std::thread::sleep(ms(20));
