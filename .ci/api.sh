@@ -21,9 +21,9 @@ describe() {
         --workspace --exclude nightjar-test-support --exclude nightjar-bench
     mv "$target/doc" "$2"
 }
-mkdir "$work/source"
-git archive "$release" | tar -x -C "$work/source"
-describe "$work/source" "$work/old"
+mkdir -p "$target/$release"
+git archive "$release" | tar -x -C "$target/$release"
+describe "$target/$release" "$work/old"
 describe . "$work/new"
 
 for old in "$work"/old/nightjar*.json; do

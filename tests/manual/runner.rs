@@ -1,6 +1,5 @@
 //! `tests/run.sh`, on a small crate whose tests pass, fail or lack a tool.
 
-use crate::support::need;
 use std::path::Path;
 use std::process::Command;
 use std::{env, fs};
@@ -34,8 +33,6 @@ fn run_script(directory: &Path) -> (bool, String) {
 
 #[test]
 fn a_test_that_fails_once_fails_the_run_and_a_missing_tool_is_reported() {
-    let nextest = Command::new("cargo").args(["nextest", "--version"]).output();
-    need("cargo-nextest", nextest.is_ok_and(|output| output.status.success()));
     let directory = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| {
         let path = directory.path().join(name);
@@ -53,8 +50,12 @@ fn a_test_that_fails_once_fails_the_run_and_a_missing_tool_is_reported() {
     }
 
     let (is_green, output) = run_script(directory.path());
-    assert!(!is_green && output.contains("1 passed, 1 failed, 1 skipped"), "{output}");
-    let (is_green, output) = run_script(directory.path());
-    assert!(is_green && output.contains("2 passed, 0 failed, 1 skipped"), "{output}");
+    assert!(!is_green && output.contains("fails_only_on_its_first_attempt ... FAILED"), "{output}");
     assert!(output.contains("missing on this machine:\nlacks_a_tool (a tool)"), "{output}");
+    // `cargo test` cannot tell a missing tool from a failure.
+    if !output.contains("cargo-nextest is not installed") {
+        assert!(output.contains("1 passed, 1 failed, 1 skipped"), "{output}");
+        let (is_green, output) = run_script(directory.path());
+        assert!(is_green && output.contains("2 passed, 0 failed, 1 skipped"), "{output}");
+    }
 }
