@@ -99,7 +99,18 @@ impl Cluster {
         self.launch_all();
         self.wait_all();
         self.wait_for_voters();
+        self.wait_for_contact();
         self
+    }
+
+    /// Waits until each node has heard from all others. Until then, it reports them as down.
+    #[track_caller]
+    fn wait_for_contact(&self) {
+        for node in 0..self.count() {
+            wait_until("the node hears from all others", START_TIMEOUT, || {
+                self.status(node)["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(|other| other["up"] == true))
+            });
+        }
     }
 
     /// Waits until three nodes vote for each shard, or five if there are so many. Before that the cluster may depend on a single

@@ -138,7 +138,8 @@ async fn forget_login(state: &Arc<AdminState>, caller: Caller, uri: &Uri, client
     let path = uri.path().replacen("/api/v1/sessions/", "/api/v1/clients/", 1);
     let connected_to = state.handle.node_of(client_id);
     let nodes = state.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default();
-    let others = nodes.iter().filter(|node| node.up && !node.this && connected_to.as_deref() != Some(&node.name));
+    // Not only those that are `up`: a node may already serve clients before its first heartbeat arrives here.
+    let others = nodes.iter().filter(|node| !node.this && connected_to.as_deref() != Some(&node.name));
     join_all(others.map(|node| state.forward(&node.name, &Method::DELETE, &path, None))).await;
 }
 
