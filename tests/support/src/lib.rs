@@ -44,6 +44,7 @@ pub const WAIT_TIMEOUT: Duration = Duration::from_secs(15);
 pub const ABSENCE_TIME: Duration = Duration::from_millis(150);
 
 /// Polls until the condition is true. Panics with `what` after `limit`.
+#[track_caller]
 pub fn wait_until(what: &str, limit: Duration, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
     while !condition() {
