@@ -137,14 +137,17 @@ pub fn uptime() -> Tick {
 /// The time that this process has had of all cores together.
 #[must_use]
 pub fn processor_time() -> Duration {
-    let used = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
-    Duration::new(used.tv_sec.unsigned_abs(), u32::try_from(used.tv_nsec).unwrap_or(0))
+    read_processor_clock(rustix::time::ClockId::ProcessCPUTime)
 }
 
 /// The processor time of the current thread, which other threads and processes do not add to.
 #[must_use]
 pub fn thread_processor_time() -> Duration {
-    let used = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+    read_processor_clock(rustix::time::ClockId::ThreadCPUTime)
+}
+
+fn read_processor_clock(clock: rustix::time::ClockId) -> Duration {
+    let used = rustix::time::clock_gettime(clock);
     Duration::new(used.tv_sec.unsigned_abs(), u32::try_from(used.tv_nsec).unwrap_or(0))
 }
 

@@ -165,7 +165,7 @@ where
     receiver.await.map_err(|_| io::Error::other("the thread panicked"))
 }
 
-/// As [`blocking`], for work that waits for the disk.
+/// The same as [`blocking`]. Kept for compatibility.
 ///
 /// # Errors
 /// When no thread can be started, or `work` panicked.

@@ -107,7 +107,7 @@ impl Store {
             return result;
         }
         let (store, permit) = (self.clone(), Arc::clone(&self.core.readers).acquire_owned().await);
-        let read = task::on_disk_thread("read", move || {
+        let read = task::blocking("read", move || {
             let _permit = permit;
             store.read(shard, read)
         });

@@ -3,7 +3,7 @@
 use super::types::{
     RaftEntry, RaftLogId, RaftVote, Types, decode_vote, encode_vote, entry_id_of, from_log, invalid, log_id_of, to_log,
 };
-use nightjar_platform::task::on_disk_thread;
+use nightjar_platform::task;
 use nightjar_store::GroupLog;
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
@@ -32,7 +32,7 @@ impl LogStore {
                 Some(entries) => entries,
                 None => {
                     let log = self.0.clone();
-                    match on_disk_thread("log", move || log.read(from, to, max_bytes)).await? {
+                    match task::blocking("log", move || log.read(from, to, max_bytes)).await? {
                         // The first ones were purged meanwhile.
                         Err(error) if error.kind() == io::ErrorKind::NotFound && self.0.state().first > from => {
                             continue;

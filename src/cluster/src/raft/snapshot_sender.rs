@@ -15,7 +15,6 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _, Shared};
 use nightjar_base::{NodeId, ShardId};
 use nightjar_platform::task;
-use nightjar_platform::task::on_disk_thread;
 use nightjar_store::{AppliedState, SnapshotCopy, Store};
 use openraft::Instant as _;
 use openraft::raft::SnapshotResponse;
@@ -191,7 +190,7 @@ impl SnapshotOffer {
                 return Err(SendError::Over);
             }
             let (read, number) = (Arc::clone(&copy), next.number as usize);
-            let Some(chunk) = on_disk_thread("snapshot", move || read.chunk(number)).await?? else { break };
+            let Some(chunk) = task::blocking("snapshot", move || read.chunk(number)).await?? else { break };
             let (chunk, mut timeout) = (next.prefix(&chunk), ANSWER_TIMEOUT);
             while let Err(error) = call(RaftRpc::SnapshotChunk, chunk.clone(), timeout).await {
                 timeout *= 2;

@@ -117,7 +117,7 @@ async fn save_identity(member: Arc<Member>) {
         let identity = member.identity.lock().clone();
         identity.map_or(Ok(()), |identity| identity.write(&member.settings.folder))
     };
-    if let Err(error) = task::on_disk_thread("identity", save).await.flatten() {
+    if let Err(error) = task::blocking("identity", save).await.flatten() {
         tracing::error!(%error, "the nodes of the cluster cannot be noted in the data folder");
     }
 }
