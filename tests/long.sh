@@ -47,7 +47,14 @@ attack() { NIGHTJAR_ATTACK_SECONDS=15 cargo_test --test attack -- --test-threads
 back_up() { cargo_test --test backup measure -- --ignored --test-threads 1; }
 build_clients() { cargo_test --test interop rumqttc -- --ignored; }
 simulate() { cargo_test --profile simulation -p nightjar-cluster --lib "simulation::tests::$1" -- --ignored; }
-simulate_nodes() { simulate many; }
+simulate_nodes() {
+    if [[ ${NIGHTJAR_SIM_SEEDS:-} =~ ^[0-9]+$ ]]; then
+        # One seed takes seconds in the build of `make test`. The optimised build takes minutes after every edit.
+        tests/run.sh --lib simulation::tests::many -- --ignored --nocapture
+    else
+        simulate many
+    fi
+}
 simulate_lasting_faults() { NIGHTJAR_SIM_LASTING=all simulate many; }
 repeat_seeds() { NIGHTJAR_SIM_TWICE=1 NIGHTJAR_SIM_SEEDS="$NIGHTJAR_SEED..$((NIGHTJAR_SEED + 200))" simulate many; }
 find_injected_faults() { simulate every_injected; }
