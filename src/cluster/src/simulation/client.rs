@@ -70,6 +70,8 @@ struct ClientConnection<'a> {
     subscribing: BTreeMap<u16, Topic>,
     /// The will to expect if the connection ends without DISCONNECT.
     will: Option<Publication>,
+    /// Whether the node must drop expired messages.
+    enforces_expiry: bool,
     is_closed: bool,
 }
 
@@ -186,6 +188,7 @@ impl SimulatedClient {
             qos1_in_flight: BTreeMap::new(),
             subscribing: BTreeMap::new(),
             will: (delay == 0).then_some(will),
+            enforces_expiry: world.profile.clocks_agree && !node.awaits_clock_confirmation(),
             is_closed: false,
         };
         connection.resume();
@@ -360,7 +363,7 @@ impl ClientConnection<'_> {
         let (publication, packet_id) = (parse(&message.payload), message.packet_id);
         let expired_for = self.world.history.expired_for(publication, self.world.elapsed());
         // A message that was sent before it expired may be sent again at any time.
-        if expired_for > EXPIRY_TOLERANCE_MS && !message.dup && self.world.profile.clocks_agree {
+        if expired_for > EXPIRY_TOLERANCE_MS && !message.dup && self.enforces_expiry {
             let client = self.client_state.client;
             self.world
                 .history

@@ -164,6 +164,13 @@ impl SimulatedNode {
         self.member.incarnation()
     }
 
+    /// Whether the only voter has started alone, and no majority has confirmed its clock yet. Until then, stored messages do
+    /// not expire (docs/cluster.md, "Clocks").
+    pub(super) fn awaits_clock_confirmation(&self) -> bool {
+        let has_one_voter = self.groups().is_some_and(|groups| groups.control().members().voters.len() == 1);
+        has_one_voter && self.broker.untrusted_time() > 0
+    }
+
     /// The Raft groups, once the node knows its cluster.
     pub(super) fn groups(&self) -> Option<&Arc<Groups>> {
         self.member.running.get().map(|running| &running.groups)
