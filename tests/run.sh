@@ -31,15 +31,20 @@ else
     "$cargo" test "${flags[@]}" "$@" || status=$?
 fi
 
-skipped=$(sort -u "$NIGHTJAR_SKIPPED" | wc -l)
-if [ "$skipped" -gt 0 ]; then
+if [ -s "$NIGHTJAR_SKIPPED" ]; then
     printf '\nThese tests could not run, because something is missing on this machine:\n'
     sort -u "$NIGHTJAR_SKIPPED"
 fi
 [ -e "$report" ] || exit "$status"
 
 count() { sed -n "s/^<testsuites .* $1=\"\([0-9]*\)\".*/\1/p" "$report"; }
+# The binary and the name of each test that did not pass.
+unsuccessful_tests() {
+    awk -F '"' '/^ *<testcase / { test = $4 " " $2 } /^ *<(failure|error)[ >\/]/ { print test }' "$report"
+}
 unsuccessful=$(($(count failures) + $(count errors)))
+# Matched by name, so that one test's missing tool never excuses the failure of another test.
+skipped=$(comm -12 <(unsuccessful_tests | sort -u) <(cut -d ' ' -f 1,2 "$NIGHTJAR_SKIPPED" | sort -u) | wc -l)
 failed=$((unsuccessful - skipped))
 printf '\n%d passed, %d failed, %d skipped (NIGHTJAR_SEED=%s)\n' \
     $(($(count tests) - unsuccessful)) "$failed" "$skipped" "$NIGHTJAR_SEED"

@@ -15,7 +15,9 @@ fn fails_only_on_its_first_attempt() {
 
 #[test]
 fn lacks_a_tool() {
-    std::fs::write(std::env::var("NIGHTJAR_SKIPPED").unwrap(), "lacks_a_tool (a tool)\n").unwrap();
+    // Two threads of one test can each report a tool.
+    let lines = "sample lacks_a_tool (a tool)\nsample lacks_a_tool (second tool)\n";
+    std::fs::write(std::env::var("NIGHTJAR_SKIPPED").unwrap(), lines).unwrap();
     panic!("missing");
 }
 "#;
@@ -51,7 +53,7 @@ fn a_test_that_fails_once_fails_the_run_and_a_missing_tool_is_reported() {
 
     let (is_green, output) = run_script(directory.path());
     assert!(!is_green && output.contains("fails_only_on_its_first_attempt ... FAILED"), "{output}");
-    assert!(output.contains("missing on this machine:\nlacks_a_tool (a tool)"), "{output}");
+    assert!(output.contains("missing on this machine:\nsample lacks_a_tool (a tool)"), "{output}");
     // `cargo test` cannot tell a missing tool from a failure.
     if !output.contains("cargo-nextest is not installed") {
         assert!(output.contains("1 passed, 1 failed, 1 skipped"), "{output}");
