@@ -16,6 +16,9 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use tempfile::TempDir;
 use tokio::net::TcpSocket;
+use tracing::Level;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
 
 /// A node's data and address, which outlive its process.
 struct NodeSlot {
@@ -89,12 +92,12 @@ impl RunningNode {
         let store = opened.store().clone();
         let broker = Broker::new(store.clone(), clock, Limits::new(&config, None), access, None);
         let member_of_thread = Arc::clone(&member);
-        let thread = std::thread::spawn(move || {
+        let thread = task::isolated_thread(&format!("n{number}-v{version}"), move || {
             let ended = member_of_thread.run(opened, &broker);
             store.stop();
             ended
         });
-        Self { member, thread }
+        Self { member, thread: thread.unwrap() }
     }
 
     async fn serves(&self) {
@@ -123,6 +126,9 @@ impl RunningNode {
 
 #[test]
 fn the_protocol_version_rises_with_the_last_upgrade() {
+    // The nodes run on their own threads, so only a global subscriber puts their logs into the report of a failure.
+    let log = tracing_subscriber::fmt::layer().with_ansi(false).with_thread_names(true).with_test_writer();
+    tracing_subscriber::registry().with(log).with(Targets::new().with_target("nightjar", Level::DEBUG)).init();
     run(async {
         let slots: Vec<NodeSlot> = folders(3).into_iter().map(NodeSlot::new).collect();
         let mut nodes = Vec::new();
