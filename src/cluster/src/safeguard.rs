@@ -55,6 +55,8 @@ pub(crate) enum Safeguard {
     AllowForLargeEntries,
     /// A snapshot that a follower does not need is answered when the log that has its entries is on the disk.
     SyncLogForSnapshot,
+    /// A follower that waits for committed entries makes the leader repeat the commit index.
+    RequestCommitIndex,
 }
 
 #[cfg(test)]

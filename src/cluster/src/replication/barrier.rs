@@ -14,7 +14,9 @@ use crate::replication::replicator::ReplicatorState;
 use crate::replication::stall::{CheckpointLag, Stall};
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{ConnectionClass, RemoteError, RpcClient};
+use crate::safeguard::Safeguard;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use futures_util::future::join_all;
 use nightjar_base::{IncarnationId, NodeId, Position, ShardId, Tick};
 use nightjar_broker::SubscriptionScope;
 use nightjar_control::Stage;
@@ -177,8 +179,30 @@ impl Barriers {
         if indexes.len() < groups.len() {
             return false;
         }
-        self.wait_applied(&indexes).await;
-        true
+        let remind_leaders = async {
+            loop {
+                task::sleep(REQUEST_TIMEOUT).await;
+                self.request_commit_indexes(&indexes).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.wait_applied(&indexes) => true,
+            never = remind_leaders, if Safeguard::RequestCommitIndex.is_on() => never,
+        }
+    }
+
+    /// Makes the leaders repeat their commit index in the groups where this node has these entries but has not applied them.
+    ///
+    /// The commit index is not stored, so a restart loses it. The leader sees no lag, and in an idle shard its next heartbeat is many
+    /// seconds away. A request for the read index makes it send one now.
+    async fn request_commit_indexes(&self, indexes: &LogIndexes) {
+        let waiting = indexes.iter().filter_map(|(id, index)| {
+            let group = self.groups.get(*id)?;
+            let (_, last, applied) = group.progress();
+            (applied < *index && *index <= last).then_some(group)
+        });
+        join_all(waiting.map(|group| self.read_index(group)).collect::<Vec<_>>()).await;
     }
 
     pub(super) async fn wait_applied(&self, indexes: &LogIndexes) {

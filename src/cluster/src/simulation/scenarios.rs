@@ -464,6 +464,29 @@ fn a_former_leader_gives_no_notice_in_the_term_of_the_next() {
     }));
 }
 
+/// 1. A node stops. Its next process replicates new entries, and is killed before it has registered.
+/// 2. The third process has those entries, but not the commit index. The shards are idle.
+/// 3. It serves clients without waiting for the next heartbeat of a shard.
+#[test]
+fn a_node_that_restarts_twice_in_an_idle_cluster_serves_promptly() {
+    check(InjectedFault::Without(Safeguard::RequestCommitIndex), async |world| {
+        let (leader, restarted) = (node(world, 0), node(world, 1).id);
+        world.stop(1).await;
+        let mut client = Client::connect(&leader, "client", without_session).await.unwrap();
+        assert!(client.retain("topic", "value").await);
+        let registration = ClusterRequest::ProposeControl.number();
+        world.lost_requests.set(move |from, _, _, request| from == restarted && request.kind == registration);
+        world.start(1);
+        let has_caught_up = || leader.groups().unwrap().all().all(|group| group.lagging_followers().is_empty());
+        until("the second process has all entries", has_caught_up).await;
+        world.crash(1, &mut Random(1)).await;
+        world.lost_requests.clear();
+        world.start(1);
+        let mut readiness = node(world, 1).member.readiness();
+        task::timeout(Duration::from_secs(2), readiness.wait_for(|is_ready| *is_ready)).await.is_ok()
+    });
+}
+
 /// Drops the logs even for followers that lack them, until the task is dropped.
 fn force_snapshots(world: &Arc<World>) -> task::AbortOnDrop {
     SWITCHED_OFF.with_borrow_mut(|off| off.push(Safeguard::KeepLog));
