@@ -23,8 +23,9 @@ report=target/nextest/default/junit.xml
 rm -f "$report"
 status=0
 if "$cargo" nextest --version >/dev/null 2>&1; then
-    # Most tests spend most of their time waiting.
-    export NEXTEST_TEST_THREADS="${NEXTEST_TEST_THREADS:-$(($(nproc) * 4))}"
+    # Most tests spend most of their time waiting. The upper limit leaves each test enough of the 80 port ranges.
+    threads=$(($(nproc) * 4))
+    export NEXTEST_TEST_THREADS="${NEXTEST_TEST_THREADS:-$((threads < 32 ? threads : 32))}"
     "$cargo" nextest run --profile default --retries 0 "${flags[@]}" "$@" || status=$?
 else
     echo "cargo-nextest is not installed: using cargo test, which is slower and counts a missing tool as a failure"
