@@ -36,7 +36,7 @@ if [ -s "$NIGHTJAR_SKIPPED" ]; then
     printf '\nThese tests could not run, because something is missing on this machine:\n'
     sort -u "$NIGHTJAR_SKIPPED"
 fi
-[ -e "$report" ] || exit "$status"
+grep -qs '<testcase ' "$report" || exit "$status"
 
 count() { sed -n "s/^<testsuites .* $1=\"\([0-9]*\)\".*/\1/p" "$report"; }
 # The binary and the name of each test that did not pass.
