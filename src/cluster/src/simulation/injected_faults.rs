@@ -34,7 +34,8 @@ pub(super) enum InjectedFault {
     LostLog,
     /// The epoch of a detached connection is ignored, so the end of an old connection detaches the new one.
     NoEpoch,
-    /// QoS 2 publications carry no origin, so a repeated one is not recognized.
+    /// QoS 2 publications carry no origin, so a repeated one is not recognized. Messages can also be lost: without the origin, a
+    /// resumed session does not know that some shards may lack the publication.
     NoPublicationDedup,
     /// Wills carry no origin, so one that the next leader publishes again is not recognized.
     NoWillDedup,

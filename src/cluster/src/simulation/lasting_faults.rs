@@ -72,17 +72,29 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for the first step of a change of voters.
 const JOINT_TIMEOUT_MS: u64 = 2_000;
 
+/// The value of `NIGHTJAR_SIM_LASTING`, unless it is empty.
+pub(super) fn names_from_env() -> Option<String> {
+    std::env::var("NIGHTJAR_SIM_LASTING").ok().filter(|names| !names.is_empty())
+}
+
+/// The faults that `NIGHTJAR_SIM_LASTING` selects. Panics on an unknown name.
+pub(super) fn selected() -> Vec<LastingFault> {
+    let by_name = |name: &str| {
+        let fault = ALL.into_iter().find(|fault| format!("{fault:?}") == name);
+        fault.unwrap_or_else(|| panic!("unknown LASTING {name:?}: use all, none, or some of {ALL:?}"))
+    };
+    match names_from_env().as_deref() {
+        None | Some("all") => ALL.to_vec(),
+        Some("none") => Vec::new(),
+        Some(names) => names.split(',').map(by_name).collect(),
+    }
+}
+
 impl LastingFault {
     /// The fault of a run, if it has one.
     pub(super) fn random(random: &mut Random) -> Option<Self> {
-        let wanted = std::env::var("NIGHTJAR_SIM_LASTING").unwrap_or_default();
-        let is_wanted = |fault: &Self| match &*wanted {
-            "" | "all" => true,
-            names => names.split(',').any(|name| name == format!("{fault:?}")),
-        };
-        let faults: Vec<Self> = ALL.into_iter().filter(is_wanted).collect();
-        assert!(!faults.is_empty() || wanted == "none", "NIGHTJAR_SIM_LASTING is none of {ALL:?}");
-        let (is_chosen, choice) = (random.below(2) == 0 || !wanted.is_empty(), random.next() as usize);
+        let faults = selected();
+        let (is_chosen, choice) = (random.below(2) == 0 || names_from_env().is_some(), random.next() as usize);
         (is_chosen && !faults.is_empty()).then(|| faults[choice % faults.len()])
     }
 

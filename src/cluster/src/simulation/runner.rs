@@ -1,7 +1,7 @@
 //! Runs each seed in a process of its own, so that no static variable carries over from one seed to the next.
 
 use super::injected_faults::{self, InjectedFault};
-use super::{Outcome, simulate};
+use super::{Outcome, lasting_faults, simulate};
 use nightjar_platform::task;
 use std::ops::{ControlFlow, Range};
 use std::process::{Command, Stdio};
@@ -13,6 +13,8 @@ const CHILD_TEST: &str = "simulation::tests::one_seed_in_this_process";
 /// Tells a child its seed, and the file for its outcome.
 const CHILD_VARIABLE: &str = "NIGHTJAR_SIM_CHILD";
 const FAULT_VARIABLE: &str = "NIGHTJAR_SIM_FAULT";
+/// The start of the violation of a child that exited without an outcome.
+pub(super) const CHILD_DIED: &str = "the run died";
 /// The real time after which a run counts as stuck. Most take less than a second.
 const STUCK_AFTER: Duration = Duration::from_secs(300);
 
@@ -22,7 +24,8 @@ pub(super) fn fault_from_env() -> InjectedFault {
     let others = [InjectedFault::None, InjectedFault::Panic];
     let all: Vec<_> = others.into_iter().chain(injected_faults::FOUND).chain(injected_faults::RARE).collect();
     let found = all.iter().find(|fault| name.is_empty() || fault.name() == name);
-    *found.unwrap_or_else(|| panic!("{FAULT_VARIABLE} is none of {all:?}"))
+    let names: Vec<_> = all.iter().map(|fault| fault.name()).collect();
+    *found.unwrap_or_else(|| panic!("unknown FAULT {name:?}: use one of {}", names.join(", ")))
 }
 
 /// The command that repeats a run and prints its event log.
@@ -31,7 +34,7 @@ pub(super) fn replay_command(seed: u64, fault: InjectedFault) -> String {
     if fault != InjectedFault::None {
         command += &format!(" FAULT={}", fault.name());
     }
-    if let Some(lasting) = std::env::var("NIGHTJAR_SIM_LASTING").ok().filter(|names| !names.is_empty()) {
+    if let Some(lasting) = lasting_faults::names_from_env() {
         command += &format!(" LASTING={lasting}");
     }
     command
@@ -59,7 +62,7 @@ pub(super) fn run_seed(seed: u64, fault: InjectedFault) -> Outcome {
     command.env(CHILD_VARIABLE, format!("{seed} {}", file.path().display())).env(FAULT_VARIABLE, fault.name());
     let output = command.output().unwrap();
     bincode::deserialize(&std::fs::read(file.path()).unwrap()).unwrap_or_else(|_| {
-        let violation = format!("the run died ({}): {}", output.status, String::from_utf8_lossy(&output.stderr));
+        let violation = format!("{CHILD_DIED} ({}): {}", output.status, String::from_utf8_lossy(&output.stderr));
         Outcome { violations: vec![violation], ..Outcome::default() }
     })
 }
@@ -70,6 +73,8 @@ pub(super) fn in_parallel<T: Send>(
     run: impl Fn(u64) -> T + Sync,
     mut each: impl FnMut(u64, T) -> ControlFlow<()>,
 ) {
+    // A misspelled name is a usage error. In the children it would look like a failure of every seed.
+    lasting_faults::selected();
     let seeds = parking_lot::Mutex::new(seeds);
     let next_seed = || seeds.lock().next();
     let (sender, results) = mpsc::sync_channel(1);

@@ -1,7 +1,7 @@
 //! Runs seeds, and checks that they repeat and that injected faults are found.
 
 use super::injected_faults::{self, InjectedFault};
-use super::runner::{fault_from_env, in_parallel, replay_command, run_seed, serve_parent};
+use super::runner::{CHILD_DIED, fault_from_env, in_parallel, replay_command, run_seed, serve_parent};
 use super::{Outcome, simulate};
 use nightjar_platform::clock::Clock;
 use std::ops::{ControlFlow, Range};
@@ -126,7 +126,9 @@ fn many() {
 
 /// Passes the seeds that find `fault`, and their violations, to `each` until it breaks.
 fn search(seeds: Range<u64>, fault: InjectedFault, mut each: impl FnMut(u64, String) -> ControlFlow<()>) {
-    let violation = |seed| run_seed(seed, fault).violations.into_iter().find(|violation| fault.is_shown_by(violation));
+    // A child that dies does not show that a check detects the fault.
+    let is_detection = |violation: &String| !violation.starts_with(CHILD_DIED) && fault.is_shown_by(violation);
+    let violation = |seed| run_seed(seed, fault).violations.into_iter().find(is_detection);
     in_parallel(seeds, violation, |seed, found| found.map_or(ControlFlow::Continue(()), |what| each(seed, what)));
 }
 
