@@ -1,6 +1,7 @@
 //! One request is one entry of the log, has its lines in the audit, and takes little memory however many users there are.
 
 use crate::fixture::{Admin, Bench, REQUEST, cases, ctl, http, login, role, send_http, told, user};
+use crate::support::service::wait_until_idle;
 use crate::support::{Broker, Publish, secs, wait_until};
 use serde_json::{Value, json};
 
@@ -46,11 +47,12 @@ fn a_put_does_all_that_it_says_or_nothing() {
 fn each_change_has_a_line_that_says_all_of_it_at_every_level() {
     let mut bench = Bench::start();
     told(&bench.broker, &["log", "set", "error"]);
-    // Whoever has asked for these is gone before their passwords are hashed.
+    // The client disconnects before the passwords of these users are hashed.
     let commands: Vec<Value> = (0..40).map(|number| user(&format!("u{number}"), "admin")).collect();
     let gone = send_http(&bench.broker, "POST", "dynsec", &json!({"commands": commands}).to_string());
     bench.admin.change(&json!([user("meanwhile", "admin"), user("and", "admin")]));
     drop(gone);
+    wait_until_idle(&bench.broker);
     bench.broker.wait_log(&["users changed", "operator", "createClient", "user u39, a password, roles [admin]"]);
     bench.broker.v5("stranger").publish(REQUEST, "{}", 1);
     bench.broker.wait_log(&["is denied", "stranger"]);
@@ -69,7 +71,8 @@ fn each_change_has_a_line_that_says_all_of_it_at_every_level() {
 #[test]
 fn many_users_come_in_and_go_out_with_little_memory() {
     const USERS: usize = 20_000;
-    let broker = Broker::start();
+    // A checkpoint of the imported users would count as memory that the requests use.
+    let broker = Broker::with(&["store.checkpoint_interval=1h"]);
     let mut file = cases("about")[0]["start_file"].take();
     let admin = file["clients"][0].clone();
     file["clients"].as_array_mut().unwrap().extend((0..USERS).map(|number| {

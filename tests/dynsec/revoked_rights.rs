@@ -2,6 +2,7 @@
 
 use crate::fixture::{Bench, REQUEST, RESPONSE, http, login, told, user};
 use crate::support::secrets::{in_seconds, password_line, token};
+use crate::support::service::wait_until_idle;
 use crate::support::{Broker, Connect, Will, secs, wait_until};
 use serde_json::{Value, json};
 
@@ -22,6 +23,8 @@ fn what_a_former_administrator_has_asked_for_is_not_done() {
         }
         bench.admin.change(&json!([{"command": command, "username": name, "password": "other"}]));
         eve.expect_closed();
+        // The request is denied after its last password is hashed, and that time depends on the load of the machine.
+        wait_until_idle(&bench.broker);
         bench.broker.wait_log(&["is denied", name]);
         assert!(!told(&bench.broker, &["user", "list"]).contains("made"));
     }
