@@ -52,6 +52,7 @@ fn each_change_has_a_line_that_says_all_of_it_at_every_level() {
     let gone = send_http(&bench.broker, "POST", "dynsec", &json!({"commands": commands}).to_string());
     bench.admin.change(&json!([user("meanwhile", "admin"), user("and", "admin")]));
     drop(gone);
+    // The time for 40 hashes depends on the load of the machine, so no fixed timeout fits.
     wait_until_idle(&bench.broker);
     bench.broker.wait_log(&["users changed", "operator", "createClient", "user u39, a password, roles [admin]"]);
     bench.broker.v5("stranger").publish(REQUEST, "{}", 1);

@@ -1,12 +1,23 @@
 //! A small disk, and a full one: what was delivered never fills it, and who needs nothing of it is served.
 
-use crate::support::{Broker, Connect, Disk, Publish, Read, missing, ms, secs, wait_until};
+use crate::support::{Broker, Client, Connect, Disk, Publish, Read, missing, ms, secs, wait_until};
 
 fn on_disk(mebibytes: u64, settings: &[&str]) -> (Broker, Disk) {
     let mut broker = Broker::prepare(settings);
     let disk = Disk::tmpfs(&broker.data(), mebibytes).unwrap_or_else(|reason| missing(&reason));
     broker.start_again();
     (broker, disk)
+}
+
+/// Waits for an acknowledgement. Returns false if the broker withholds it for lack of space.
+fn is_acknowledged(broker: &Broker, publisher: &mut Client) -> bool {
+    let mut is_acknowledged = false;
+    // Silence alone may only mean that the machine is busy.
+    wait_until("the broker acknowledges or reports a full disk", secs(30), || {
+        is_acknowledged = publisher.read_packet(secs(3)) != Read::Timeout;
+        is_acknowledged || broker.log().contains("the disk is nearly full")
+    });
+    is_acknowledged
 }
 
 #[test]
@@ -62,7 +73,7 @@ fn a_disk_that_a_queue_has_filled_is_freed_by_its_reader() {
     loop {
         publisher.send_publish(Publish::new("t", vec![3; 200_000]).qos(1));
         sent += 1;
-        if publisher.read_packet(secs(3)) == Read::Timeout {
+        if !is_acknowledged(&broker, &mut publisher) {
             break;
         }
         assert!(sent < 1_000, "more than fits");
@@ -82,15 +93,23 @@ fn publishers_that_send_one_message_each_leave_as_much_space_as_one_that_stays()
         let (broker, _disk) = on_disk(128, &["session.queue_bytes=unlimited"]);
         crate::support::burst::absent_subscriber(&broker, "reader", "t");
         let mut publisher = broker.v5("p");
-        let mut is_taken = |time| {
+        let send = |publisher: &mut Client| {
             if reconnects {
-                publisher = broker.v5("p");
+                *publisher = broker.v5("p");
             }
             publisher.send_publish(Publish::new("t", vec![3; 200_000]).qos(1));
-            publisher.read_packet(time) != Read::Timeout
         };
-        assert!((0..1_000).any(|_| !is_taken(secs(3))), "more than fits");
-        assert!(!reconnects || (0..60).all(|_| !is_taken(ms(20))));
+        let is_full = (0..1_000).any(|_| {
+            send(&mut publisher);
+            !is_acknowledged(&broker, &mut publisher)
+        });
+        assert!(is_full, "more than fits");
+        if reconnects {
+            for _ in 0..60 {
+                send(&mut publisher);
+                assert_eq!(publisher.read_packet(ms(20)), Read::Timeout);
+            }
+        }
         let space = rustix::fs::statvfs(broker.data()).unwrap();
         (space.f_bavail * space.f_frsize) >> 20
     });
