@@ -54,8 +54,14 @@ pub fn absent_subscribers(broker: &Broker, count: usize, filter: impl Fn(usize) 
             client.send_subscribe(&[(&filter(number), 1)], &[]);
             client
         };
-        for mut client in (first..count.min(first + 100)).map(begin).collect::<Vec<_>>() {
+        let mut clients: Vec<_> = (first..count.min(first + 100)).map(begin).collect();
+        for client in &mut clients {
             client.recv_where("SUBACK", |packet| matches!(packet, Packet::Suback { .. }).then_some(()));
+            client.send(&[0xe0, 0]);
+        }
+        for mut client in clients {
+            // Until the broker has read the DISCONNECT, it would send new messages instead of queueing them.
+            client.expect_closed();
             // A reset leaves no port waiting.
             client.rst();
         }
