@@ -90,8 +90,10 @@ fn tables_that_are_gone_are_damage() {
     let mut publisher = broker.v311("p");
     // So much that the first segments of the journal go.
     (0..40).for_each(|n| assert_eq!(publisher.retain(&format!("r/{n}"), "x".repeat(100_000), 1), 0));
+    broker.checkpoint();
     broker.restart();
     broker.v311("p").retain("last", "x", 1);
+    broker.checkpoint();
     broker.terminate();
     fs::remove_dir_all(broker.data().join("sled")).unwrap();
     assert!(rescue(&broker.data()).0.contains("rows are lost"));

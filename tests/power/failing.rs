@@ -99,6 +99,7 @@ fn any_read_of_a_start_may_fail() {
     let reader = absent_subscriber(&broker, "reader", "t");
     let message = |number: usize| Publish::new("t", format!("{number:10000}"));
     assert_eq!(publish_all(&mut broker.v5("p"), (0..MESSAGES).map(message)), 0);
+    broker.checkpoint();
     broker.terminate();
     let (whole, tables) = (broker.scratch().join("whole"), broker.data().join("sled/db"));
     assert!(tables.metadata().unwrap().len() > 16 << 20, "three segments, so that one in the middle can be missed");

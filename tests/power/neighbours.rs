@@ -25,6 +25,7 @@ fn with_old_queues(readers: usize, messages: usize) -> (Broker, BadReads, Vec<Co
     let message = |number: usize| Publish::new(&format!("old/{}", number % readers), [7; 10_000]);
     assert_eq!(publish_all(&mut broker.v5("p"), (0..readers * messages).map(message)), 0);
     let reads = BadReads::new(&mut broker);
+    broker.checkpoint();
     broker.restart();
     (broker, reads, connects)
 }
@@ -56,6 +57,7 @@ fn first_beside_a_new_job(broker: &mut Broker, reads: &BadReads, member: &Connec
     // Reading these nearly always drives the rest out of sled's cache.
     let reader = absent_subscriber(broker, "reader", "old");
     assert_eq!(publish_all(&mut broker.v5("p"), (0..4_000).map(|_| Publish::new("old", [7; 10_000]))), 0);
+    broker.checkpoint();
     broker.restart();
     let mut reader = reader.open(broker);
     (0..4_000).for_each(|_| drop(reader.expect_publish()));
@@ -118,6 +120,7 @@ fn a_bridge_that_brings_an_older_value_is_known_without_the_disk() {
     // An hour ahead, so that the time at which they are retained does not tell.
     let values = (0..topics).map(|number| value(number, now + 3_600_000, "newer"));
     assert_eq!(publish_all(&mut bridge.open(&broker), values), 0);
+    broker.checkpoint();
     broker.restart();
     reads.hang();
     let mut other = bridge.open(&broker);

@@ -310,6 +310,17 @@ impl Broker {
         status.expect("the condition held")
     }
 
+    /// Waits until the tables contain everything that was acknowledged. A stop does not guarantee this, because it
+    /// abandons a slow checkpoint.
+    #[track_caller]
+    pub fn checkpoint(&self) {
+        // A backup requests a checkpoint and waits for it.
+        let mut backup = Command::new(program());
+        backup.args(["ctl", "backup", "-", "--data"]).arg(self.data()).stdout(Stdio::null());
+        let output = backup.output().expect("run ctl");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    }
+
     /// Stops the broker with SIGTERM and starts it on the same data.
     #[track_caller]
     pub fn restart(&mut self) {
