@@ -27,6 +27,8 @@ pub(crate) struct Submission {
     pub(crate) ops: usize,
     pub(crate) bytes: usize,
     pub(crate) waiter: Option<Arc<dyn Waiter>>,
+    /// False if a standalone node may apply the ops once they are written, and sync them later.
+    pub(crate) needs_sync: bool,
 }
 
 /// A part of a checkpoint that the journal thread has to write.
@@ -154,7 +156,10 @@ pub(crate) struct Core {
     pub(crate) reservations: AtomicU64,
     pub(crate) queue: Mutex<Queue>,
     pub(crate) writer_wakeup: Condvar,
+    /// The highest position that is applied.
     pub(crate) applied: AtomicU64,
+    /// The highest position that is applied and as durable as the durability setting requires.
+    pub(crate) durable: AtomicU64,
     pub(crate) pending_bytes: AtomicUsize,
     /// What the journal holds, and the part of it that checkpoints can free.
     pub(crate) journal_bytes: AtomicU64,

@@ -94,7 +94,7 @@ pub trait EffectHandler: Send {
     /// are dropped.
     fn effects(&mut self, shard: ShardId, effects: &mut Vec<Effect>);
 
-    /// Called once a batch: everything up to `position` is durable and applied, and its waiters were called.
+    /// Called once a batch: everything up to `position` is [applied](Store::applied), and its waiters were called.
     fn applied(&mut self, position: Position);
 
     /// The state of `shard` will be replaced by a snapshot from another node, since this node was too far behind. No
@@ -110,6 +110,14 @@ pub trait Waiter: Send + Sync {
     /// The submission at `position` is durable and applied. Called on the journal thread, once for each submission that
     /// this waiter was passed with.
     fn durable(self: Arc<Self>, position: Position);
+}
+
+/// How soon a submission is written and synced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Priority {
+    Synced,
+    Unsynced,
+    Deferred,
 }
 
 /// Submits ops after everything submitted before is applied.
@@ -156,16 +164,24 @@ impl Store {
     ///
     /// Never waits for a disk. After [`Store::stop`] `ops` are dropped and `waiter` is never called.
     pub fn submit(&self, ops: &mut Vec<(ShardId, Op)>, waiter: Option<Arc<dyn Waiter>>) -> Position {
-        self.enqueue(ops, waiter, true)
+        self.enqueue(ops, waiter, Priority::Synced)
     }
 
-    /// Submits `ops` that nobody waits for. They share the sync of the next other submission, or have one of their own
-    /// after [`DEFERRAL`].
+    /// Submits `ops` that no acknowledgement depends on.
+    ///
+    /// A standalone node writes and applies them at once, so they survive a crash of the process. They share the next
+    /// sync, which follows within a few seconds or when somebody [waits](Self::wait) for them. In a cluster they are
+    /// committed like any other submission.
+    pub fn submit_unsynced(&self, ops: &mut Vec<(ShardId, Op)>) -> Position {
+        self.enqueue(ops, None, Priority::Unsynced)
+    }
+
+    /// Like [`Self::submit_unsynced`], but `ops` may wait up to [`DEFERRAL`] to share a write with other submissions.
     pub fn submit_deferred(&self, ops: &mut Vec<(ShardId, Op)>) -> Position {
-        self.enqueue(ops, None, false)
+        self.enqueue(ops, None, Priority::Deferred)
     }
 
-    fn enqueue(&self, ops: &mut Vec<(ShardId, Op)>, waiter: Option<Arc<dyn Waiter>>, is_urgent: bool) -> Position {
+    fn enqueue(&self, ops: &mut Vec<(ShardId, Op)>, waiter: Option<Arc<dyn Waiter>>, priority: Priority) -> Position {
         let bytes = ops.iter().map(|(_, op)| op.weight()).sum();
         self.core.pending_bytes.fetch_add(bytes, Ordering::Relaxed);
         let mut queue = self.core.queue.lock();
@@ -175,10 +191,10 @@ impl Store {
             ops.clear();
             return position;
         }
-        queue.submissions.push_back(Submission { ops: ops.len(), bytes, waiter });
+        queue.submissions.push_back(Submission { ops: ops.len(), bytes, waiter, needs_sync: priority == Priority::Synced });
         queue.ops.extend(ops.drain(..));
         // The first that could wait is taken at once, since its taker has to be woken anyway.
-        if !is_urgent && std::mem::replace(&mut queue.looks_again, true) {
+        if priority == Priority::Deferred && std::mem::replace(&mut queue.looks_again, true) {
             return position;
         }
         if !std::mem::replace(&mut queue.is_urgent, true) {
@@ -200,7 +216,7 @@ impl Store {
         position
     }
 
-    /// Calls `waiter` when everything submitted before is applied.
+    /// Calls `waiter` when everything submitted before is durable and applied.
     pub fn barrier(&self, waiter: Arc<dyn Waiter>) -> Position {
         self.submit(&mut Vec::new(), Some(waiter))
     }
@@ -210,10 +226,15 @@ impl Store {
         self.barrier(Arc::new(SubmitAfterPending { store: self.clone(), ops: Mutex::new(ops) }));
     }
 
-    /// The highest position that is durable and applied.
+    /// The highest position that is applied. All submissions up to it are durable, except trailing
+    /// [unsynced](Self::submit_unsynced) ones.
     #[must_use]
     pub fn applied(&self) -> Position {
         Position(self.core.applied.load(Ordering::Acquire))
+    }
+
+    fn is_durable(&self, position: Position) -> bool {
+        self.core.durable.load(Ordering::Acquire) >= position.0
     }
 
     /// The highest position that was assigned.
@@ -224,7 +245,7 @@ impl Store {
 
     /// Returns when `position` is durable and applied; never, if the store stops before.
     pub async fn wait(&self, position: Position) {
-        if self.applied() >= position {
+        if self.is_durable(position) {
             return;
         }
         let (sender, receiver) = tokio::sync::oneshot::channel();
@@ -237,7 +258,7 @@ impl Store {
     /// Like [`Store::wait`], for threads that may block. False after `timeout`, or if the store stopped before.
     #[must_use]
     pub fn wait_blocking(&self, position: Position, timeout: Duration) -> bool {
-        if self.applied() >= position {
+        if self.is_durable(position) {
             return true;
         }
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);

@@ -402,6 +402,7 @@ fn new_core(
         queue: Mutex::new(Queue::default()),
         writer_wakeup: Condvar::default(),
         applied: AtomicU64::new(0),
+        durable: AtomicU64::new(0),
         pending_bytes: AtomicUsize::new(0),
         journal_bytes: AtomicU64::new(0),
         finished_journal_bytes: AtomicU64::new(0),

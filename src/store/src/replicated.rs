@@ -379,7 +379,7 @@ impl SubmissionQueue {
         let mut queue = self.core.queue.lock();
         (queue.notify_submission, queue.is_urgent) = (true, false);
         ops.append(&mut queue.ops);
-        for Submission { ops, bytes, waiter } in queue.submissions.drain(..) {
+        for Submission { ops, bytes, waiter, .. } in queue.submissions.drain(..) {
             counts.push(ops);
             self.waiters.push_back((bytes, waiter));
         }
@@ -402,6 +402,7 @@ impl SubmissionQueue {
     pub fn complete(&mut self, position: Position) {
         let before = self.core.applied.load(Ordering::Acquire);
         self.core.applied.store(position.0, Ordering::Release);
+        self.core.durable.store(position.0, Ordering::Release);
         for number in before + 1..=position.0 {
             let Some((bytes, waiter)) = self.waiters.pop_front() else { return };
             self.core.pending_bytes.fetch_sub(bytes, Ordering::Relaxed);

@@ -1,7 +1,8 @@
 //! The journal thread: group commit.
 //!
 //! While one batch is synced, the next one gathers. A batch is one record: written and synced at once, then applied.
-//! Its effects become visible only after that.
+//! Its effects become visible only after that. A batch that no acknowledgement depends on is applied after the write,
+//! and shares a later sync.
 
 use super::config::Durability;
 use super::core::{Core, LogJob, PartJob, Queue, Submission};
@@ -24,6 +25,11 @@ use std::time::Duration;
 pub(crate) const RECORD_TARGET_BYTES: usize = 1 << 20;
 /// The only term of a standalone node.
 pub(crate) const STANDALONE_TERM: u64 = 1;
+/// The longest time that a record stays unsynced with `durability = "sync"`. Each sync rewrites a disk block, so a
+/// shorter time multiplies the writes of a small installation.
+const MAX_SYNC_DELAY: Duration = Duration::from_secs(5);
+/// The most unsynced bytes with `durability = "sync"`. The next acknowledgement has to wait for them.
+const MAX_UNSYNCED_BYTES: usize = 256 << 10;
 const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) struct Writer {
@@ -43,7 +49,17 @@ pub(crate) struct Writer {
     jobs: LogJobs,
     effects: Vec<Effect>,
     position: u64,
-    last_sync: Tick,
+    /// When the oldest unsynced record was written.
+    unsynced_since: Tick,
+    unsynced_bytes: usize,
+}
+
+/// Totals of the submissions in one record.
+#[derive(Default)]
+struct RecordTotals {
+    bytes: usize,
+    ops: u64,
+    needs_sync: bool,
 }
 
 /// Work that was fetched from the queue and is not written yet.
@@ -84,7 +100,8 @@ impl Writer {
             jobs: LogJobs::default(),
             effects: Vec::new(),
             position: 0,
-            last_sync: core.config.clock.tick(),
+            unsynced_since: core.config.clock.tick(),
+            unsynced_bytes: 0,
             core,
         }
     }
@@ -169,13 +186,15 @@ impl Writer {
 
     /// Writes, syncs and applies one record.
     fn write_batch(&mut self) -> Result<(), StopReason> {
-        let (bytes, ops) = self.fill_record();
+        let RecordTotals { bytes, ops, needs_sync } = self.fill_record();
         let part = self.work.part.take();
         self.encode_record(part.as_ref());
+        // Raft counts a log entry as stored when its job completes.
+        let is_awaited = needs_sync || !self.work.jobs.is_empty();
         let must_sync = self.jobs.encode(&mut self.work.jobs, &mut self.builder, &mut self.entries);
-        if !self.builder.is_empty() {
-            self.write_record(part.is_some() || must_sync)?;
-        }
+        let syncs_acks = self.core.config.durability == Durability::Sync;
+        let is_sync_due = is_awaited || self.unsynced_bytes + self.builder.len() > MAX_UNSYNCED_BYTES;
+        self.store_record(!self.builder.is_empty(), part.is_some() || must_sync || (syncs_acks && is_sync_due))?;
         self.jobs.complete();
         if self.core.replicated.get().is_some() {
             self.finish_part(part);
@@ -183,13 +202,16 @@ impl Writer {
         }
         self.apply_ops();
         self.core.applied.store(self.position, Ordering::Release);
+        if !syncs_acks || self.unsynced_bytes == 0 {
+            self.core.durable.store(self.position, Ordering::Release);
+        }
         self.core.pending_bytes.fetch_sub(bytes, Ordering::Relaxed);
         self.finish_part(part);
         for (waiter, position) in self.waiters.drain(..) {
             waiter.durable(position);
         }
         self.handler.applied(Position(self.position));
-        if let Some(oldest) = self.work.oldest_micros {
+        if let Some(oldest) = self.work.oldest_micros.filter(|_| needs_sync) {
             let waited = self.core.config.clock.micros().saturating_sub(oldest);
             self.core.counters.ack_times.record(waited);
         }
@@ -208,14 +230,15 @@ impl Writer {
         }
     }
 
-    /// Moves whole submissions into `ops_by_shard` until the record is full. Returns their bytes and number of ops.
-    fn fill_record(&mut self) -> (usize, u64) {
-        let (mut bytes, mut count) = (0, 0);
+    /// Moves whole submissions into `ops_by_shard` until the record is full.
+    fn fill_record(&mut self) -> RecordTotals {
+        let mut totals = RecordTotals::default();
         self.entries.clear();
         while let Some(submission) = self.work.submissions.pop_front() {
             self.position += 1;
-            bytes += submission.bytes;
-            count += submission.ops as u64;
+            totals.bytes += submission.bytes;
+            totals.ops += submission.ops as u64;
+            totals.needs_sync |= submission.needs_sync;
             for (shard, op) in self.work.ops.drain(..submission.ops) {
                 let bucket = &mut self.ops_by_shard[usize::from(shard.0)];
                 if bucket.is_empty() {
@@ -228,11 +251,11 @@ impl Writer {
             if let Some(waiter) = submission.waiter {
                 self.waiters.push((waiter, Position(self.position)));
             }
-            if bytes >= RECORD_TARGET_BYTES {
+            if totals.bytes >= RECORD_TARGET_BYTES {
                 break;
             }
         }
-        (bytes, count)
+        totals
     }
 
     fn encode_record(&mut self, part: Option<&PartJob>) {
@@ -251,11 +274,31 @@ impl Writer {
         }
     }
 
-    /// Appends the record, waiting for space if the disk is full, and syncs it if the durability setting requires it.
-    fn write_record(&mut self, must_sync: bool) -> Result<(), StopReason> {
-        let Some(journal) = &mut self.journal else { return Ok(()) };
+    /// Appends the record if `write` is set, syncs the journal if `sync` is set, and records the time that this takes.
+    fn store_record(&mut self, write: bool, sync: bool) -> Result<(), StopReason> {
+        if !write && self.unsynced_bytes == 0 {
+            return Ok(());
+        }
         let started = self.core.config.clock.micros();
         self.core.counters.write_began.store(started, Ordering::Relaxed);
+        if write {
+            self.append_record()?;
+        }
+        if sync {
+            self.sync()?;
+            let now = self.core.config.clock.micros();
+            let elapsed = now.saturating_sub(started);
+            self.core.counters.last_sync_millis.store(elapsed / 1000, Ordering::Relaxed);
+            self.core.counters.sync_ended.store(now, Ordering::Relaxed);
+            self.core.counters.sync_times.record(elapsed);
+        }
+        self.core.counters.write_began.store(0, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Appends the record. Waits for space if the disk is full.
+    fn append_record(&mut self) -> Result<(), StopReason> {
+        let Some(journal) = &mut self.journal else { return Ok(()) };
         let mut small_segment = false;
         let location = loop {
             match self.jobs.append(&self.core, journal, &mut self.builder, &self.entries, small_segment) {
@@ -285,15 +328,10 @@ impl Writer {
         self.core.health.recover(&self.core.config.clock);
         Counters::add(&self.core.counters.bytes, self.builder.len() as u64);
         self.core.note_journal();
-        if must_sync || self.core.config.durability == Durability::Sync {
-            self.sync()?;
-            let now = self.core.config.clock.micros();
-            let elapsed = now.saturating_sub(started);
-            self.core.counters.last_sync_millis.store(elapsed / 1000, Ordering::Relaxed);
-            self.core.counters.sync_ended.store(now, Ordering::Relaxed);
-            self.core.counters.sync_times.record(elapsed);
+        if self.unsynced_bytes == 0 {
+            self.unsynced_since = self.core.config.clock.tick();
         }
-        self.core.counters.write_began.store(0, Ordering::Relaxed);
+        self.unsynced_bytes += self.builder.len();
         Ok(())
     }
 
@@ -305,18 +343,20 @@ impl Writer {
                 AppendError::Full(error) | AppendError::Broken(error) => write_failed(&error),
             })?;
             Counters::add(&self.core.counters.syncs, 1);
-            self.last_sync = self.core.config.clock.tick();
         }
+        self.unsynced_bytes = 0;
         Ok(())
     }
 
-    /// With `durability = "interval"`: the time until the next sync is due.
+    /// The time until the unsynced records must be synced, if there are any.
     fn time_until_sync(&self) -> Option<Duration> {
-        let Durability::Interval(interval) = self.core.config.durability else { return None };
-        let journal = self.journal.as_ref()?;
-        (!journal.is_synced()).then(|| {
-            let passed = self.core.config.clock.tick().since(self.last_sync);
-            interval.saturating_sub(Duration::from_millis(passed))
+        let delay = match self.core.config.durability {
+            Durability::Interval(interval) => interval,
+            Durability::Sync | Durability::Memory => MAX_SYNC_DELAY,
+        };
+        (self.unsynced_bytes > 0).then(|| {
+            let passed = self.core.config.clock.tick().since(self.unsynced_since);
+            delay.saturating_sub(Duration::from_millis(passed))
         })
     }
 

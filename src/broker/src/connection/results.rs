@@ -120,12 +120,14 @@ impl ReadResults {
         // Held over the submission, so that it cannot become durable before its acknowledgements are lined up.
         let mut state = client.lock();
         let position = match waiter {
-            // No answer tells the client that these are stored: after a crash it gets the messages again. One that is
-            // behind must not run far ahead of what the store knows to be in flight, and no publisher is to be refused for a
-            // place that is free.
-            None if !state.lagging && are_removals(&self.ops) && !broker.limits.load().may_refuse() => {
-                Some(store.submit_deferred(&mut self.ops))
-            }
+            // No response depends on these removals: after a power cut the client gets the messages again. A lagging
+            // client needs the sync, because it must not run far ahead of the stored in-flight window.
+            None if !state.lagging && are_removals(&self.ops) => Some(if broker.limits.load().may_refuse() {
+                // A publisher could be refused until the removal is applied.
+                store.submit_unsynced(&mut self.ops)
+            } else {
+                store.submit_deferred(&mut self.ops)
+            }),
             waiter if !self.ops.is_empty() => Some(store.submit(&mut self.ops, waiter)),
             Some(waiter) => Some(store.barrier(waiter)),
             None => None,

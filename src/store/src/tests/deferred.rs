@@ -2,11 +2,17 @@
 
 use super::*;
 use crate::DEFERRAL;
+use nightjar_platform::clock::Clock;
 
 fn start() -> Store {
-    let config = StoreConfig { checkpoint_interval: Duration::from_secs(3600), ..small_config(Durability::Sync) };
+    start_on(SimDisk::new(1), Clock::machine())
+}
+
+fn start_on(disk: SimDisk, clock: Clock) -> Store {
+    let checkpoint_interval = Duration::from_secs(3600);
+    let config = StoreConfig { checkpoint_interval, clock, ..small_config(Durability::Sync) };
     let tables = Arc::new(crate::table_engine::MemoryEngine::default());
-    let opened = RecoveredStore::open_with(config, Arc::new(SimDisk::new(1)), tables, None);
+    let opened = RecoveredStore::open_with(config, Arc::new(disk), tables, None);
     opened.unwrap().start(Box::new(RecordingHandler::default())).unwrap()
 }
 
@@ -22,7 +28,7 @@ fn deferred_submissions_are_stored_though_nothing_follows() {
     assert_eq!(retained(&store, "t").unwrap(), 499_u16.to_be_bytes());
     // One for each deferral, or at its beginning after one in which nothing came.
     let most = 2 + began.elapsed().as_micros() / DEFERRAL.as_micros();
-    assert!(u128::from(store.stats().syncs) <= most, "{} syncs, not {most}", store.stats().syncs);
+    assert!(u128::from(store.stats().batches) <= most, "{} writes, not {most}", store.stats().batches);
     until("the journal sleeps without a timer", || !store.core.queue.lock().looks_again);
     store.stop();
 }
@@ -36,4 +42,26 @@ fn a_stop_stores_what_is_deferred() {
     }
     store.clone().stop();
     assert_eq!(retained(&store, "t").unwrap(), b"3");
+}
+
+#[test]
+fn unsynced_submissions_are_synced_when_somebody_waits_or_time_has_passed() {
+    let clock = Clock::manual(Wall(1));
+    let store = start_on(SimDisk::new(1), clock.clone());
+    let apply = |payload: &[u8]| {
+        let position = store.submit_unsynced(&mut vec![retain(&store, "t", payload)]);
+        until("it is applied", || store.applied() == position);
+        assert_eq!(retained(&store, "t").unwrap(), payload);
+        position
+    };
+    apply(b"1");
+    let position = apply(b"2");
+    assert_eq!(store.stats().syncs, 0);
+    assert!(store.wait_blocking(position, WAIT_TIMEOUT));
+    assert_eq!(store.stats().syncs, 1);
+
+    apply(b"3");
+    clock.advance(Duration::from_secs(5));
+    until("the journal is synced without another submission", || store.stats().syncs == 2);
+    store.stop();
 }
