@@ -115,13 +115,9 @@ impl Shard {
             if self.replicated {
                 effects.push(Effect::Subscribed { session: id, filter: filter.clone(), options });
             }
-            let subscribed = session.subscriptions.entry(filter.clone()).or_insert_with(|| SubscriptionState {
-                options,
-                replay: None,
-                replay_requested_at: now,
-                row: 0,
-                parts: 0,
-                dirty: false,
+            let subscribed = session.subscriptions.get_or_insert_with(filter.clone(), || {
+                self.totals.subscriptions += 1;
+                SubscriptionState { options, replay: None, replay_requested_at: now, row: 0, parts: 0, dirty: false }
             });
             subscribed.options = options;
             if replay {
@@ -129,7 +125,7 @@ impl Shard {
                 subscribed.replay_requested_at = now;
             }
             if !std::mem::replace(&mut subscribed.dirty, true) {
-                session.rows.dirty_subscriptions.push(filter);
+                session.rows.subscription_changes.get_or_insert_default().dirty.push(filter);
             }
         }
         mark_dirty(&mut self.dirty_sessions, session);
@@ -139,8 +135,14 @@ impl Shard {
         let Some(session) = self.sessions.get_mut(&id) else { return };
         for filter in filters {
             let Some(subscribed) = session.subscriptions.remove(&filter) else { continue };
+            self.totals.subscriptions -= 1;
             if subscribed.row != 0 {
-                session.rows.removed_subscriptions.push((subscribed.row, subscribed.parts));
+                session
+                    .rows
+                    .subscription_changes
+                    .get_or_insert_default()
+                    .removed
+                    .push((subscribed.row, subscribed.parts));
             }
             if self.replicated {
                 effects.push(Effect::Unsubscribed { session: id, filter });
@@ -166,7 +168,7 @@ impl Shard {
         if let Some(subscribed) = session.subscriptions.get_mut(&filter) {
             subscribed.replay = after.map(RetainedCursor::After);
             if !std::mem::replace(&mut subscribed.dirty, true) {
-                session.rows.dirty_subscriptions.push(filter);
+                session.rows.subscription_changes.get_or_insert_default().dirty.push(filter);
             }
         }
         mark_dirty(&mut self.dirty_sessions, session);
@@ -178,11 +180,12 @@ impl Shard {
 
     fn inbound_received(&mut self, id: SessionId, packet_id: u16, digest: u64) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
-        match session.inbound.binary_search(&packet_id) {
-            Ok(at) => session.digests[at] = digest,
+        let inbound = session.inbound.get_or_insert_default();
+        match inbound.packet_ids.binary_search(&packet_id) {
+            Ok(at) => inbound.digests[at] = digest,
             Err(at) => {
-                session.inbound.insert(at, packet_id);
-                session.digests.insert(at, digest);
+                inbound.packet_ids.insert(at, packet_id);
+                inbound.digests.insert(at, digest);
             }
         }
         session.rows.queue_dirty = true;
@@ -191,9 +194,11 @@ impl Shard {
 
     fn inbound_released(&mut self, id: SessionId, packet_id: u16, effects: &mut Vec<Effect>) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
-        if let Ok(at) = session.inbound.binary_search(&packet_id) {
-            session.inbound.remove(at);
-            session.digests.remove(at);
+        if let Some(inbound) = &mut session.inbound
+            && let Ok(at) = inbound.packet_ids.binary_search(&packet_id)
+        {
+            inbound.packet_ids.remove(at);
+            inbound.digests.remove(at);
         }
         session.rows.queue_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);

@@ -8,8 +8,8 @@ use crate::queue::Queue;
 use crate::queue_ops::share_of;
 use crate::session::{Rows, Session};
 use crate::shard::Shard;
+use crate::small_map::SmallMap;
 use nightjar_base::{SessionId, Wall};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The properties of a connection that attaches to its session.
@@ -91,11 +91,10 @@ impl Shard {
             will_due: None,
             first_unsent: 0,
             limits,
-            subscriptions: BTreeMap::new(),
+            subscriptions: SmallMap::new(),
             queue: Queue::new(),
             assignments: None,
-            inbound: Vec::new(),
-            digests: Vec::new(),
+            inbound: None,
             packet_ids: None,
             rows: Rows { session_row_dirty: true, queue_dirty: true, ..Rows::default() },
         });
@@ -195,11 +194,12 @@ impl Shard {
         self.totals.messages -= session.queue.len();
         self.totals.bytes -= session.queue.bytes();
         self.totals.unfrozen_bytes -= session.queue.unfrozen_bytes();
+        self.totals.subscriptions -= session.subscriptions.len() as u64;
         self.deleted_rows.delete_session(&session);
         effects.push(Effect::Ended {
             session: id,
             client_id: session.client_id,
-            subscriptions: session.subscriptions.into_keys().collect(),
+            subscriptions: session.subscriptions.iter().map(|(filter, _)| Arc::clone(filter)).collect(),
         });
     }
 }

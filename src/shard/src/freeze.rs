@@ -45,10 +45,10 @@ impl DeletedRows {
         add(Row::Session(id), rows.session_row_parts);
         add(Row::Queue(id), rows.queue_parts);
         add(Row::Group(id), rows.group_parts);
-        for &(row, parts) in &rows.removed_subscriptions {
+        for &(row, parts) in rows.subscription_changes.iter().flat_map(|changes| &changes.removed) {
             add(Row::Subscription(id, row), parts);
         }
-        for subscribed in session.subscriptions.values() {
+        for (_, subscribed) in session.subscriptions.iter() {
             add(Row::Subscription(id, subscribed.row), subscribed.parts);
         }
         self.pages.extend(session.queue.pages.iter().map(|&page| (id, page)));
@@ -180,7 +180,7 @@ impl Shard {
         let Some(freezing) = &mut self.freezing else { return Ok(true) };
         if let Some((id, pages)) = self.sessions.freezer.pack_some() {
             match self.sessions.get_unwritten(&id) {
-                Some((session, _)) => session.queue.pages.extend(pages),
+                Some((session, _)) => pages.into_iter().for_each(|page| session.queue.add_page(page)),
                 // It has ended since the freeze began.
                 None => self.deleted_rows.pages.extend(pages.into_iter().map(|page| (id, page))),
             }

@@ -316,7 +316,7 @@ fn write_identity(shard: ShardId, session: &mut Session, changes: &mut Vec<Chang
 
 /// How many filters of a session differ from their rows.
 fn changed_filters(session: &Session) -> usize {
-    session.rows.removed_subscriptions.len() + session.rows.dirty_subscriptions.len()
+    session.rows.subscription_changes.as_ref().map_or(0, |changes| changes.removed.len() + changes.dirty.len())
 }
 
 /// Takes up to `most` items from the end of a list.
@@ -326,8 +326,10 @@ fn take_last<T>(items: &mut Vec<T>, most: usize) -> Vec<T> {
 
 /// Writes up to `most` of the changed filters. Returns how many they were.
 fn write_subscriptions(shard: ShardId, session: &mut Session, most: usize, changes: &mut Vec<Change>) -> usize {
-    let removed = take_last(&mut session.rows.removed_subscriptions, most);
-    let dirty = take_last(&mut session.rows.dirty_subscriptions, most - removed.len());
+    let Some(pending) = &mut session.rows.subscription_changes else { return 0 };
+    let removed = take_last(&mut pending.removed, most);
+    let dirty = take_last(&mut pending.dirty, most - removed.len());
+    session.rows.subscription_changes.take_if(|pending| pending.removed.is_empty() && pending.dirty.is_empty());
     let count = removed.len() + dirty.len();
     for (row, parts) in removed {
         parts::remove(changes, &keys::subscription(shard, session.id, row), parts);
@@ -377,10 +379,11 @@ fn write_queue(shard: ShardId, session: &mut Session, next: u64, changes: &mut V
         next,
         gone: queue.gone(),
         received: queue.received().collect(),
-        inbound: session.inbound.clone(),
+        inbound: session.inbound().to_vec(),
     };
     let flight = FlightV2 { stragglers: queue.stragglers().collect(), window, end: end.min(next) };
-    let digests = if session.digests.iter().all(|&digest| digest == 0) { Vec::new() } else { session.digests.clone() };
+    let digests = session.inbound_digests();
+    let digests = if digests.iter().all(|&digest| digest == 0) { Vec::new() } else { digests.to_vec() };
     let value = codec::encode_queue(row, flight, IdentifiersV3 { digests, packet_ids: session.packet_ids().collect() });
     let base = keys::queue(shard, session.id);
     session.rows.queue_parts = parts::put(changes, &base, value, session.rows.queue_parts);

@@ -4,6 +4,7 @@ use crate::codec;
 use crate::keys;
 use crate::loaded::{self, LoadedMessages};
 use crate::rows::RowReader;
+use crate::weight::Weight;
 use nightjar_base::{ShardId, TablesError};
 use nightjar_mqtt::Message;
 use std::collections::{BTreeMap, HashMap};
@@ -24,6 +25,8 @@ pub(crate) struct LargeMessages {
     rows: BTreeMap<u64, Row>,
     /// The id that the next message gets, less one; ids begin at 1, since 0 in a page means "inline".
     last: u64,
+    /// The bytes that copies would take: each reference to a message counts, except the first.
+    saved_bytes: u64,
     loaded: LoadedMessages,
     /// The ids of messages that were written, by their address in memory. The weak reference keeps others from getting that
     /// address. Never iterated where the order could show.
@@ -33,6 +36,7 @@ pub(crate) struct LargeMessages {
 #[derive(Clone, Copy, Debug, Default)]
 struct Row {
     parts: u16,
+    weight: Weight,
     references: u64,
 }
 
@@ -64,7 +68,7 @@ impl LargeMessages {
     /// An entry of a new page names a message, whose row has [the next id](Self::next_id) and so many parts.
     pub(crate) fn add(&mut self, message: &Arc<Message>, parts: u16) {
         self.last += 1;
-        self.rows.insert(self.last, Row { parts, references: 1 });
+        self.rows.insert(self.last, Row { parts, weight: Weight::of_entry(message, &[]), references: 1 });
         self.loaded.note(self.last, 0, message);
         self.by_address.insert(Arc::as_ptr(message) as usize, (Arc::downgrade(message), self.last));
     }
@@ -72,7 +76,9 @@ impl LargeMessages {
     /// Another entry of a new page names the message, if that has a row. Returns its id then.
     pub(crate) fn refer_again(&mut self, message: &Arc<Message>) -> Option<u64> {
         let &(_, id) = self.by_address.get(&(Arc::as_ptr(message) as usize))?;
-        self.rows.get_mut(&id)?.references += 1;
+        let row = self.rows.get_mut(&id)?;
+        row.references += 1;
+        self.saved_bytes += row.weight.bytes();
         Some(id)
     }
 
@@ -83,8 +89,18 @@ impl LargeMessages {
     }
 
     /// During a load: an entry of a page names the message.
-    pub(crate) fn refer(&mut self, id: u64) {
-        self.rows.entry(id).or_default().references += 1;
+    pub(crate) fn refer(&mut self, id: u64, weight: Weight) {
+        let row = self.rows.entry(id).or_default();
+        match row.references {
+            0 => row.weight = weight,
+            _ => self.saved_bytes += row.weight.bytes(),
+        }
+        row.references += 1;
+    }
+
+    /// The bytes that are saved by storing shared messages once.
+    pub(crate) fn saved_bytes(&self) -> u64 {
+        self.saved_bytes
     }
 
     /// An entry that named the message was deleted with its page. With the last one its row must be deleted, whose number of
@@ -92,7 +108,11 @@ impl LargeMessages {
     pub(crate) fn release(&mut self, id: u64) -> Option<u16> {
         let row = self.rows.get_mut(&id)?;
         row.references = row.references.saturating_sub(1);
-        if row.references > 0 { None } else { self.rows.remove(&id).map(|row| row.parts) }
+        if row.references == 0 {
+            return self.rows.remove(&id).map(|row| row.parts);
+        }
+        self.saved_bytes -= row.weight.bytes();
+        None
     }
 
     /// Says that the messages `ids` are read next.

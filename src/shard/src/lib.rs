@@ -35,6 +35,7 @@ mod rows;
 mod session;
 mod sessions;
 mod shard;
+mod small_map;
 mod users;
 mod weight;
 

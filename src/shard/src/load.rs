@@ -8,8 +8,9 @@ use crate::page::{self, PageRef};
 use crate::queue::Queue;
 use crate::queue_ops::GROUP_PREFIX;
 use crate::retained;
-use crate::session::{RetainedCursor, Rows, Session, SubscriptionState};
+use crate::session::{Inbound, RetainedCursor, Rows, Session, SubscriptionState};
 use crate::shard::Shard;
+use crate::small_map::SmallMap;
 use nightjar_base::{SessionId, ShardId, Tables, TablesError, Wall, parts};
 use nightjar_mqtt::QoS;
 use std::collections::BTreeMap;
@@ -188,11 +189,10 @@ impl Loader {
             will: session_row.will.map(Box::new),
             will_due: session_row.will_due,
             limits: session_row.limits,
-            subscriptions: BTreeMap::new(),
+            subscriptions: SmallMap::new(),
             queue: Queue::new(),
             assignments,
-            inbound: Vec::new(),
-            digests: Vec::new(),
+            inbound: None,
             packet_ids: None,
             rows: Rows { session_row_parts: self.parts, ..Rows::default() },
         };
@@ -215,7 +215,8 @@ impl Loader {
         let session = self.session(key)?;
         session.queue = Queue::restore(queue.head, queue.next, queue.received.into());
         session.queue.restore_flight(&flight.stragglers, flight.window, flight.end);
-        (session.inbound, session.digests) = (queue.inbound, identifiers.digests);
+        let inbound = Inbound { packet_ids: queue.inbound, digests: identifiers.digests };
+        session.inbound = (!inbound.packet_ids.is_empty()).then(|| Box::new(inbound));
         let packet_ids = identifiers.packet_ids;
         session.packet_ids = (!packet_ids.is_empty()).then(|| Box::new(packet_ids.into_iter().collect()));
         session.rows.queue_parts = parts;
@@ -237,10 +238,11 @@ impl Loader {
             parts,
             dirty: false,
         };
-        if session.subscriptions.insert(row.filter, subscribed).is_some() {
+        if session.subscriptions.get_or_insert_with(row.filter, || subscribed).row != number {
             return Err(TablesError::corrupt(key, "its filter has another row"));
         }
         session.rows.last_subscription = session.rows.last_subscription.max(number);
+        self.shard.totals.subscriptions += 1;
         Ok(())
     }
 
@@ -259,7 +261,7 @@ impl Loader {
                 return Err(TablesError::corrupt(key, "its entries are out of order"));
             }
             if record.large_message != 0 {
-                named.push(record.large_message);
+                named.push((record.large_message, record.weight));
                 page.has_large_messages = true;
             }
             let (qos, is_shared, expires) = record.start(key)?;
@@ -271,8 +273,8 @@ impl Loader {
             session.queue.restore_entry(record.sequence, record.weight, expires);
             page.span = (record.sequence - first) as u32 + 1;
         }
-        session.queue.pages.push_back(page);
-        named.into_iter().for_each(|id| self.shard.sessions.freezer.large_messages.refer(id));
+        session.queue.add_page(page);
+        named.into_iter().for_each(|(id, weight)| self.shard.sessions.freezer.large_messages.refer(id, weight));
         Ok(())
     }
 

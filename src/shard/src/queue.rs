@@ -115,6 +115,14 @@ impl Queue {
         }
     }
 
+    /// Appends a page. Most queues never have a second one, so the first gets no spare capacity.
+    pub(crate) fn add_page(&mut self, page: PageRef) {
+        if self.pages.is_empty() {
+            self.pages.reserve_exact(1);
+        }
+        self.pages.push_back(page);
+    }
+
     /// Restores the entries before the head, and what is in flight, during a load.
     pub(crate) fn restore_flight(&mut self, stragglers: &[u64], window: u16, end: u64) {
         let known = |&sequence| (sequence, Straggler { weight: Weight::GONE, entry: None });

@@ -14,10 +14,10 @@ use crate::publication_dedup::PublicationKind;
 use crate::queue::{Queue, Released};
 use crate::session::{Rows, Session};
 use crate::shard::{Shard, Totals};
+use crate::small_map::SmallMap;
 use crate::weight::Weight;
 use nightjar_base::{Overflow, SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The first character of the client identifier in the row of a shared subscription's queue. No client's identifier
@@ -132,11 +132,10 @@ impl Shard {
             will_due: None,
             first_unsent: 0,
             limits,
-            subscriptions: BTreeMap::new(),
+            subscriptions: SmallMap::new(),
             queue: Queue::new(),
             assignments: Some(Box::default()),
-            inbound: Vec::new(),
-            digests: Vec::new(),
+            inbound: None,
             packet_ids: None,
             rows: Rows { session_row_dirty: true, queue_dirty: true, ..Rows::default() },
         };

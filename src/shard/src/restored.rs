@@ -88,7 +88,7 @@ impl Shard {
         let of_session = move |session: &'_ Session| {
             let place = (self.id, session.id);
             let id = move |packet_id: &u16| PublicationId { session: place, number: (*packet_id).into() };
-            session.inbound.iter().map(id).collect::<Vec<_>>()
+            session.inbound().iter().map(id).collect::<Vec<_>>()
         };
         self.sessions().flat_map(of_session).filter(|id| self.has_publication(*id))
     }

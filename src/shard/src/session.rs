@@ -4,6 +4,7 @@ use crate::assignments::{Assignments, Holder};
 use crate::dirty::Dirty;
 use crate::op::{FIRST_UNSENT_IS_EXACT, QueueLimits, Will};
 use crate::queue::Queue;
+use crate::small_map::SmallMap;
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::SubscriptionOptions;
 use std::collections::BTreeMap;
@@ -63,18 +64,25 @@ pub struct Session {
     /// As [`Op::Detach`](crate::Op::Detach) has it.
     pub(crate) first_unsent: u64,
     pub(crate) limits: QueueLimits,
-    pub(crate) subscriptions: BTreeMap<Arc<str>, SubscriptionState>,
+    pub(crate) subscriptions: SmallMap<Arc<str>, SubscriptionState>,
     pub(crate) queue: Queue,
     /// The holders of the messages, if this is the queue of a shared subscription and no session.
     pub(crate) assignments: Option<Box<Assignments>>,
-    /// Packet identifiers of the client's QoS 2 messages between PUBLISH and PUBREL, ascending.
-    pub(crate) inbound: Vec<u16>,
-    /// The digests of these messages; 0 where it is unknown.
-    pub(crate) digests: Vec<u64>,
+    /// `None` until the client publishes with QoS 2.
+    pub(crate) inbound: Option<Box<Inbound>>,
     /// The packet identifiers of entries that have another one than follows from their sequence.
     #[allow(clippy::box_collection, reason = "seldom there, and every session pays for it")]
     pub(crate) packet_ids: Option<Box<BTreeMap<u64, u16>>>,
     pub(crate) rows: Rows,
+}
+
+/// A client's QoS 2 messages between PUBLISH and PUBREL.
+#[derive(Debug, Default)]
+pub(crate) struct Inbound {
+    /// In ascending order.
+    pub(crate) packet_ids: Vec<u16>,
+    /// The digest of each message; 0 where it is unknown.
+    pub(crate) digests: Vec<u64>,
 }
 
 /// The rows of a session in the tables, and which of them are out of date.
@@ -96,10 +104,17 @@ pub(crate) struct Rows {
     pub(crate) group_parts: u16,
     /// The last row number given to a subscription.
     pub(crate) last_subscription: u32,
+    /// `None` while all subscription rows are up to date.
+    pub(crate) subscription_changes: Option<Box<SubscriptionChanges>>,
+}
+
+/// The subscription rows that the next freeze writes or deletes.
+#[derive(Debug, Default)]
+pub(crate) struct SubscriptionChanges {
     /// Filters of subscriptions that differ from their rows.
-    pub(crate) dirty_subscriptions: Vec<Arc<str>>,
+    pub(crate) dirty: Vec<Arc<str>>,
     /// Deleted subscription rows (number, parts).
-    pub(crate) removed_subscriptions: Vec<(u32, u16)>,
+    pub(crate) removed: Vec<(u32, u16)>,
 }
 
 impl Session {
@@ -191,7 +206,7 @@ impl Session {
     /// Its subscription with this filter, as sent.
     #[must_use]
     pub fn subscription(&self, filter: &str) -> Option<&SubscriptionState> {
-        self.subscriptions.get(filter)
+        self.subscriptions.get_key_value(filter).map(|(_, state)| state)
     }
 
     /// How many subscriptions it has.
@@ -220,19 +235,19 @@ impl Session {
     /// Packet identifiers of QoS 2 messages from the client whose PUBREL was not seen, ascending.
     #[must_use]
     pub fn inbound(&self) -> &[u16] {
-        &self.inbound
+        self.inbound.as_ref().map_or(&[], |inbound| &inbound.packet_ids)
     }
 
     /// Whether this packet identifier is of a QoS 2 message that was accepted already.
     #[must_use]
     pub fn has_inbound(&self, packet_id: u16) -> bool {
-        self.inbound.binary_search(&packet_id).is_ok()
+        self.inbound().binary_search(&packet_id).is_ok()
     }
 
     /// The digests of the messages in [`Self::inbound`]; 0 where it is unknown.
     #[must_use]
     pub fn inbound_digests(&self) -> &[u64] {
-        &self.digests
+        self.inbound.as_ref().map_or(&[], |inbound| &inbound.digests)
     }
 
     /// Sequence and packet identifier of the entries that have another one than follows from their sequence.

@@ -23,7 +23,11 @@ impl Hasher for IdHasher {
 
     fn write_u64(&mut self, number: u64) {
         // The map takes its buckets from the low bits and its tags from the high ones; an odd factor serves both.
-        self.0 = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        const FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
+        const TAG: u64 = 0xff << 56;
+        // Eight consecutive ids get adjacent buckets. That saves most cache misses when all sessions are loaded.
+        let bucket = (number >> 3).wrapping_mul(FACTOR) << 3 | number & 7;
+        self.0 = number.wrapping_mul(FACTOR) & TAG | bucket & !TAG;
     }
 }
 

@@ -19,9 +19,10 @@ use nightjar_mqtt::Message;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-/// Sums over all queues.
+/// Sums over all sessions and queues.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Totals {
+    pub(crate) subscriptions: u64,
     pub(crate) messages: u64,
     pub(crate) bytes: u64,
     /// Bytes of the entries that are in memory, or were when the freeze under way began.
@@ -164,6 +165,29 @@ impl Shard {
             + self.users.overlay_bytes()
     }
 
+    /// An estimate of the disk space that this shard's rows need.
+    #[must_use]
+    pub fn table_bytes(&self) -> u64 {
+        /// A small row, with its share of the database's index pages.
+        const ROW_BYTES: u64 = 320;
+        const MESSAGE_HEADER_BYTES: u64 = 16;
+        let Totals { subscriptions, messages, bytes, unfrozen_bytes } = self.totals;
+        let (users, groups, roles) = self.directory().read().counts();
+        let sessions = self.sessions.len() as u64;
+        // A session has two rows, and at least one more if it has messages.
+        let rows = 2 * sessions + sessions.min(messages) + subscriptions + (users + groups + roles) as u64;
+        bytes.saturating_sub(unfrozen_bytes + self.sessions.freezer.large_messages.saved_bytes())
+            + self.retained_bytes()
+            + MESSAGE_HEADER_BYTES * (messages + self.retained_count() as u64)
+            + ROW_BYTES * rows
+    }
+
+    /// Whether users, groups or roles have changed since the last freeze.
+    #[must_use]
+    pub fn has_user_changes(&self) -> bool {
+        self.users.overlay_bytes() > 0
+    }
+
     /// Users, groups and roles, if this is shard 0. The handle stays good when another state takes the place of this one.
     #[must_use]
     pub fn directory(&self) -> &Directory {
@@ -212,10 +236,16 @@ impl Shard {
 
     /// All sessions in the order of their ids.
     pub fn sessions(&self) -> impl Iterator<Item = &Session> {
-        let sessions = self.sessions.values().filter(|session| session.assignments.is_none());
-        let mut all: Vec<&Session> = sessions.collect();
-        all.sort_unstable_by_key(|session| session.id);
-        all.into_iter()
+        self.sessions_where(|_| true)
+    }
+
+    /// The sessions that `is_wanted` accepts, in the order of their ids. Only those are sorted.
+    pub fn sessions_where(&self, mut is_wanted: impl FnMut(&&Session) -> bool) -> impl Iterator<Item = &Session> {
+        let wanted = self.sessions.values().filter(|session| is_wanted(session) && session.assignments.is_none());
+        // With the id beside the reference, sorting does not touch the sessions.
+        let mut found: Vec<_> = wanted.map(|session| (session.id, session)).collect();
+        found.sort_unstable_by_key(|(id, _)| *id);
+        found.into_iter().map(|(_, session)| session)
     }
 
     /// The sessions that are connected at `incarnation`, in the order of their ids.

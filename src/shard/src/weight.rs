@@ -4,7 +4,7 @@ use crate::reserve::bytes_of;
 use nightjar_mqtt::Message;
 
 /// The bytes of an entry in 16 bits: an 11-bit mantissa and a 5-bit exponent, rounded up; 0 is "no entry".
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Weight(u16);
 
 impl Weight {

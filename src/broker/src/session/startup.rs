@@ -21,7 +21,7 @@ pub(crate) async fn recover(broker: &Broker) {
         let attached = |session: &&Session| session.attached() && session.incarnation() == STANDALONE;
         let mut ops: Vec<_> = {
             let store = broker.store.lock(shard);
-            let mut ops: Vec<_> = store.sessions().filter(attached).map(detach).collect();
+            let mut ops: Vec<_> = store.sessions_where(attached).map(detach).collect();
             if store.groups().any(|(_, queue)| queue.held().any(|(_, holder)| holder.incarnation == STANDALONE)) {
                 ops.push((shard, Op::DetachIncarnation { incarnation: STANDALONE, now }));
             }
@@ -58,8 +58,8 @@ async fn update_queues(broker: &Broker, shard: ShardId) {
         let note = |session: &Session| {
             (shard, Op::SetWindow { client_id: session.client_id().clone(), epoch: session.epoch(), window })
         };
-        let shared = store.sessions().filter(|session| session.may_have_shared()).map(Session::id).collect();
-        (store.sessions().filter(unknown).map(note).collect(), shared)
+        let shared = store.sessions_where(|session| session.may_have_shared()).map(Session::id).collect();
+        (store.sessions_where(unknown).map(note).collect(), shared)
     };
     if !ops.is_empty() {
         let position = broker.store.submit(&mut ops, None);
@@ -75,8 +75,7 @@ async fn update_queues(broker: &Broker, shard: ShardId) {
 async fn drop_expired(broker: &Broker, shard: ShardId) {
     let now = broker.time.steps().expired_before();
     let has_some = |session: &&Session| session.may_have_expired_messages(now);
-    let queues: Vec<_> =
-        broker.store.lock(shard).sessions().filter(has_some).map(|of| (of.id(), of.queued())).collect();
+    let queues: Vec<_> = broker.store.lock(shard).sessions_where(has_some).map(|of| (of.id(), of.queued())).collect();
     let (mut queues, mut ops) = (queues.into_iter().peekable(), Vec::new());
     while queues.peek().is_some() {
         let mut entries = 0;

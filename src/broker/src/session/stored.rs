@@ -11,7 +11,7 @@ const SESSIONS_PER_OP: usize = 10_000;
 /// Creates the subscribers and routes of a shard's sessions.
 pub(crate) fn load(broker: &Broker, shard: ShardId) {
     let store = broker.store.lock(shard);
-    for session in store.sessions().filter(|session| broker.cluster.is_standalone() || is_persistent(session)) {
+    for session in store.sessions_where(|session| broker.cluster.is_standalone() || is_persistent(session)) {
         let subscriber = routes::add_subscriber(broker, shard, session.id(), session.client_id(), session.user());
         subscriber.record_first_unsent(first_certainly_unsent(broker, session));
         subscriber.set_remote_incarnation(broker.cluster.elsewhere(session));
@@ -41,7 +41,7 @@ pub(super) fn first_certainly_unsent(broker: &Broker, session: &nightjar_shard::
 pub(crate) fn update_limits(broker: &Broker, shard: ShardId) {
     let limits = broker.limits.load().queue;
     let others = |session: &&Session| *session.limits() != limits && !is_bridge(session.client_id());
-    let sessions: Vec<SessionId> = broker.store.lock(shard).sessions().filter(others).map(Session::id).collect();
+    let sessions: Vec<SessionId> = broker.store.lock(shard).sessions_where(others).map(Session::id).collect();
     let op = |sessions: &[SessionId]| (shard, Op::SetLimits { sessions: sessions.to_vec(), limits });
     let mut ops: Vec<_> = sessions.chunks(SESSIONS_PER_OP).map(op).collect();
     if !ops.is_empty() {

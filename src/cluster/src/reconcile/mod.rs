@@ -239,8 +239,7 @@ fn detach_orphaned_sessions(member: &Arc<Member>, leads: &BTreeSet<ShardId>, led
             if is_new {
                 // The former leader may have gone before it did this.
                 let attached = store
-                    .sessions()
-                    .filter(|session| session.attached())
+                    .sessions_where(|session| session.attached())
                     .map(|session| IncarnationId(session.incarnation()));
                 incarnations.extend(attached.filter(|incarnation| fenced.contains(incarnation)));
             }

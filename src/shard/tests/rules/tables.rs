@@ -14,17 +14,22 @@ fn a_large_message_of_several_sessions_is_stored_once_and_removed_with_the_last(
     bench.checkpoint();
     let before: usize = bench.tables.values().map(Vec::len).sum();
     bench.apply(enqueue_to(&sessions, &[5; 100_000]));
+    bench.checkpoint();
+    let estimate = bench.shard.table_bytes();
     bench.reload();
+    assert_eq!(bench.shard.table_bytes(), estimate);
     let bytes: usize = bench.tables.values().map(Vec::len).sum();
     assert!(bytes - before < 102_000);
     assert!(bench.tables.values().all(|value| value.len() <= 16 << 10));
     for &session in &sessions {
+        assert!((100_000..105_000).contains(&bench.shard.table_bytes()));
         assert_eq!(bench.entries(session, 0)[0].message.payload(), [5; 100_000]);
         bench.apply(Op::RemoveEntries { session, sequences: vec![1] });
         bench.checkpoint();
     }
     let after: usize = bench.tables.values().map(Vec::len).sum();
     assert!(after <= before, "{after} {before}");
+    assert!(bench.shard.table_bytes() < 5_000);
 }
 
 #[test]
