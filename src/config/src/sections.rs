@@ -200,8 +200,8 @@ section! {
         /// network traffic of the leader over several nodes, and three cost a quarter to a half more CPU than one.
         /// Fixed when the data folder is made, and the same on all nodes of a cluster.
         shards: u16 = 1, Count(1..=1024);
-        /// The largest size of a journal file. Files begin with 4 MiB and grow with the load. At most a sixteenth
-        /// of the memory.
+        /// The largest size of a journal file. Files begin with 4 MiB, and grow and shrink with the load. At most a
+        /// sixteenth of the memory.
         segment_size: u64 = 64 * MIB, Size(64 * KIB..=4 * GIB);
         /// The largest size of the journal. Beyond it publishers are slowed down until a checkpoint has freed some. It
         /// limits how long a restart takes. At least four segments; on a small disk at most a quarter of what the
@@ -213,9 +213,10 @@ section! {
         checkpoint_size: u64 = 64 * MIB, Size(4 * KIB..=TIB);
         /// Bytes that may wait for a slow disk before publishers are slowed down.
         pending_size: u64 = 16 * MIB, Size(64 * KIB..=TIB);
-        /// The longest time between two checkpoints. A message that is delivered within it never reaches the database,
-        /// so a longer interval costs less CPU and a shorter one makes restarts faster.
-        checkpoint_interval: Duration = 10 * SECOND, Span(MILLISECOND, HOUR);
+        /// The longest time between two checkpoints. One starts earlier when about 16 MiB of journal wait for it, which
+        /// is checked every 10 seconds. A message that is delivered before a checkpoint never reaches the database, so
+        /// a shorter interval causes more disk writes.
+        checkpoint_interval: Duration = HOUR, Span(MILLISECOND, DAY);
         /// The cache of the database. At most a sixteenth of the memory.
         sled_cache: u64 = 64 * MIB, Size(MIB..=TIB);
         /// Free disk space that is reserved for delivering what is stored. Below it, publishers wait if more is stored

@@ -4,17 +4,23 @@
 //! shard locked, again and again: freeze ──► checkpoint record, synced ──► tables, chunk by chunk, each synced ──► shard locked: thaw
 //! ```
 //! After the record is written, recovery completes an interrupted checkpoint; before that the tables are unchanged. A
-//! segment is freed when the *previous* checkpoint of every group is past it.
+//! segment is freed one round after the checkpoints of all groups have passed it.
+//!
+//! A round begins on request, and every [`ROUND_INTERVAL`]. A periodic round writes a checkpoint only if that is worth
+//! its writes. Between rounds the thread compacts the tables.
 
 use super::backup::ShardTotals;
-use super::core::{Core, PartJob};
+use super::core::{CheckpointJob, Core, JournalRequest};
 use super::record::encode_parts;
 use super::segment;
 use super::stats::Counters;
+use crate::compaction::Compactor;
+use crate::segment_pool::CHECKPOINT_JOURNAL_BYTES;
 use crate::state_machine::StateMachine;
 use crate::table_engine::{AppliedState, EngineError, chunks, frozen_batches};
 use crate::unlocked_reads::FetchedRows;
-use nightjar_base::{FrozenRows, ShardId};
+use nightjar_base::{FrozenRows, ShardId, Tick};
+use nightjar_platform::clock::Clock;
 use nightjar_platform::thread;
 use nightjar_shard::Change;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -34,10 +40,14 @@ const JOURNAL_ROOM: u64 = 1 << 20;
 /// The space that a change takes until its checkpoint has ended: twice its size in the journal, and up to three times in sled,
 /// which writes a row again when its page is split.
 const SPACE_PER_CHANGE: u64 = 5;
+/// The size that sled's file can have without any rows.
+const EMPTY_TABLES_BYTES: u64 = 32 << 20;
 /// Free space from which on rows are announced to the tables. They then lie so densely that to delete them takes new segments
 /// first; otherwise sled leaves unused ones between them, with which a full disk can be emptied.
 const AMPLE_SPACE: u64 = 256 << 20;
-/// Minimum pause between two rounds.
+/// The longest time between two rounds, and the length of a load period of the journal.
+const ROUND_INTERVAL: Duration = Duration::from_secs(10);
+/// Minimum pause between two rounds, and between two steps of a compaction.
 const MIN_PAUSE: Duration = Duration::from_millis(5);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often a longer pause checks whether the store stops.
@@ -46,12 +56,26 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 pub(crate) struct Checkpointer {
     core: Arc<Core>,
-    /// By group: the index of the checkpoint before the last.
+    compactor: Compactor,
+    /// The clock that the thread sleeps by. The store's clock may be a manual one.
+    clock: Clock,
+    last_round: Tick,
+    last_checkpoint: Tick,
+    load_period_start: Tick,
+    /// By group: the index of the checkpoint before the last round.
     previous: Vec<u64>,
     /// Bytes of the messages that were stored when there was enough free space the last time.
     stored: u64,
     /// Whether [`AMPLE_SPACE`] was free when this round began.
     has_ample_space: bool,
+}
+
+/// Why the thread has woken up.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wakeup {
+    Request,
+    Timeout,
+    Stop,
 }
 
 /// The round was aborted: the store stops, or the journal has failed.
@@ -60,8 +84,22 @@ struct CheckpointAborted;
 impl Checkpointer {
     pub(crate) fn new(core: Arc<Core>) -> Self {
         let previous = vec![0; core.checkpointed.len()];
-        let stored = core.account.bytes();
-        Self { core, previous, stored, has_ample_space: false }
+        // sled reuses dead space, so a file that once held more messages can take them again without growing.
+        let (allocated, reserved) = core.engine.size();
+        let stored = core.account.bytes().max((allocated - reserved).saturating_sub(EMPTY_TABLES_BYTES) / 3);
+        let (compactor, clock) = (Compactor::new(Arc::clone(&core)), Clock::machine());
+        let now = clock.tick();
+        Self {
+            core,
+            compactor,
+            clock,
+            last_round: now,
+            last_checkpoint: now,
+            load_period_start: now,
+            previous,
+            stored,
+            has_ample_space: false,
+        }
     }
 
     fn checkpointed(&self, group: usize) -> u64 {
@@ -75,46 +113,125 @@ impl Checkpointer {
         }
     }
 
-    fn serve(&mut self) {
+    fn serve(&mut self) -> Result<(), CheckpointAborted> {
         // Reserves what a start needs while there is space.
         self.is_disk_nearly_full();
         self.end_plan();
-        while self.wait_for_request() {
-            if self.checkpoint_all().is_err() {
-                return;
-            }
-            // If followers still need the journal, another checkpoint cannot free it: retry less often.
-            thread::sleep(if self.core.is_journal_large() { MIN_RETRY_DELAY } else { MIN_PAUSE });
+        if self.compactor.is_due() {
+            self.core.request_checkpoint();
         }
-        // A last checkpoint. Whatever it cannot write stays in the journal.
-        let _ = self.checkpoint_all();
+        let round_interval = self.core.config.checkpoint_interval.min(ROUND_INTERVAL);
+        loop {
+            let until_round = round_interval.saturating_sub(self.elapsed(self.last_round));
+            let wakeup = self.wait(if self.compactor.is_running() { MIN_PAUSE } else { until_round });
+            if wakeup == Wakeup::Stop {
+                self.compactor.cancel();
+                // Whatever the last checkpoint cannot write stays in the journal.
+                return self.checkpoint_groups(true);
+            }
+            let began = self.clock.tick();
+            if wakeup == Wakeup::Request || self.elapsed(self.last_round) >= round_interval {
+                self.run_round(wakeup == Wakeup::Request)?;
+            }
+            // Under load, checkpoints and the compaction share the thread equally.
+            self.compact_for(self.elapsed(began))?;
+        }
     }
 
-    /// Waits for a request or the checkpoint interval. False if the store stops.
-    fn wait_for_request(&self) -> bool {
-        let mut signal = self.core.checkpoint_signal.lock();
-        while !signal.requested && !signal.stop {
-            if self.core.checkpoint_wakeup.wait_for(&mut signal, self.core.config.checkpoint_interval) {
+    /// Continues a running compaction for `duration`, and for at least one step.
+    fn compact_for(&mut self, duration: Duration) -> Result<(), CheckpointAborted> {
+        let began = self.clock.tick();
+        while self.compactor.is_running() && !self.core.is_stopping() {
+            if self.compactor.step().map_err(|reason| self.fail(&reason))? {
+                // The new file has no dead space for additional messages.
+                self.stored = self.stored.min(self.core.account.bytes());
+            }
+            if self.elapsed(began) >= duration {
                 break;
             }
         }
-        signal.requested = false;
-        !signal.stop
+        Ok(())
     }
 
-    fn checkpoint_all(&mut self) -> Result<(), CheckpointAborted> {
+    fn elapsed(&self, since: Tick) -> Duration {
+        Duration::from_millis(self.clock.tick().since(since))
+    }
+
+    fn wait(&self, timeout: Duration) -> Wakeup {
+        let mut signal = self.core.checkpoint_signal.lock();
+        while !signal.requested && !signal.stop {
+            if self.core.checkpoint_wakeup.wait_for(&mut signal, timeout) {
+                break;
+            }
+        }
+        match std::mem::take(&mut signal.requested) {
+            _ if signal.stop => Wakeup::Stop,
+            true => Wakeup::Request,
+            false => Wakeup::Timeout,
+        }
+    }
+
+    fn run_round(&mut self, is_requested: bool) -> Result<(), CheckpointAborted> {
+        if self.elapsed(self.load_period_start) >= ROUND_INTERVAL && !self.core.is_memory() {
+            self.load_period_start = self.clock.tick();
+            self.fit_journal_to_load()?;
+        }
+        // A compaction is decided before a checkpoint and starts after it, so that it does not copy rows that are
+        // already deleted in memory.
+        let (must_compact, is_bloated) = (self.compactor.is_requested(), self.compactor.is_due());
+        self.checkpoint_groups(is_requested || must_compact || is_bloated || self.is_checkpoint_due())?;
+        if must_compact || (is_bloated && self.compactor.is_due()) {
+            self.compactor.start();
+        }
+        // If followers still need the journal, another checkpoint cannot free it: retry less often.
+        thread::sleep(if self.core.is_journal_large() { MIN_RETRY_DELAY } else { MIN_PAUSE });
+        self.last_round = self.clock.tick();
+        Ok(())
+    }
+
+    /// Whether a periodic round writes the shards.
+    fn is_checkpoint_due(&self) -> bool {
+        let checkpointed: Vec<u64> = (0..self.core.groups()).map(|group| self.checkpointed(group)).collect();
+        let journal_limit = CHECKPOINT_JOURNAL_BYTES.min(self.core.journal_budget() / 4);
+        // Without a disk, a checkpoint costs no writes and frees the rows of delivered messages.
+        self.core.is_memory()
+            || self.elapsed(self.last_checkpoint) >= self.core.config.checkpoint_interval
+            || self.core.segments.bytes_after(&checkpointed) >= journal_limit
+            || self.core.overlay_bytes.load(Ordering::Relaxed) as u64 >= CHECKPOINT_JOURNAL_BYTES
+            // A cluster node that restarts without a quorum authenticates clients with the users of its last checkpoint.
+            || self.core.shards[0].lock().has_user_changes()
+    }
+
+    /// Replaces the large segments that a past load has left with small ones.
+    fn fit_journal_to_load(&self) -> Result<(), CheckpointAborted> {
+        let pool = &self.core.segment_pool;
+        pool.end_load_period();
+        // A stalled journal would not answer, and it needs this thread to free segments.
+        if self.core.health.is_writable()
+            && pool.replace_oversized().is_ok()
+            && pool.is_oversized(self.core.segments.current_length())
+        {
+            self.ask_journal(JournalRequest::NewSegment)?;
+        }
+        Ok(())
+    }
+
+    /// Writes the groups that have changed, and frees old segments. The control group is written even without
+    /// `with_shards`: it is small, and a restarted node needs it to find the others.
+    fn checkpoint_groups(&mut self, with_shards: bool) -> Result<(), CheckpointAborted> {
         let held = self.is_disk_nearly_full();
         for group in 0..self.core.groups() {
             let applied = self.core.with_state(group, |state, _| state.applied());
-            if applied <= self.checkpointed(group) {
-                // Without new entries the tables are up to date since the last round, so the group needs no older
-                // segment.
+            if applied <= self.checkpointed(group) || (!with_shards && group < self.core.shards.len()) {
                 self.previous[group] = self.checkpointed(group);
             } else if !held && self.core.begin_writing(group) {
                 let done = self.checkpoint_group(group);
                 self.core.end_writing(group);
                 done?;
             }
+        }
+        if with_shards {
+            self.last_checkpoint = self.clock.tick();
         }
         self.trim_journal()?;
         self.end_plan();
@@ -149,6 +266,7 @@ impl Checkpointer {
         let (changes, stored) = (self.core.overlay_bytes.load(Ordering::Relaxed) as u64, self.core.account.bytes());
         let floor = self.core.config.free_space_floor;
         let journal = self.core.segments.size();
+        self.trim_spares();
         let free = match self.core.segment_pool.measure_space(journal.allocated) {
             Ok(free) => free,
             Err(error) => {
@@ -157,7 +275,7 @@ impl Checkpointer {
             }
         };
         self.has_ample_space = free >= AMPLE_SPACE.saturating_add(SPACE_PER_CHANGE * changes);
-        let held = if free / 2 >= floor.saturating_add(3 * changes) {
+        let held = if !self.is_scarce(free, changes) {
             self.stored = stored;
             false
         } else {
@@ -257,18 +375,23 @@ impl Checkpointer {
             // The plan is about what others write.
             let with_part = |planned: u64| planned.checked_add(payload.len() as u64);
             let _ = self.core.planned_journal_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, with_part);
-            let (done, written) = mpsc::sync_channel(1);
-            {
-                let mut queue = self.core.queue.lock();
-                if queue.closed {
-                    return Err(CheckpointAborted);
-                }
-                queue.checkpoint_part = Some(PartJob { shard, index, payload, done });
-                self.core.writer_wakeup.notify_one();
-            }
-            thread::recv(&written).map_err(|_| CheckpointAborted)?;
+            self.ask_journal(JournalRequest::Part { shard, index, payload })?;
         }
         Ok(())
+    }
+
+    /// Passes `request` to the journal thread, and waits until the result is on disk.
+    fn ask_journal(&self, request: JournalRequest) -> Result<(), CheckpointAborted> {
+        let (done, written) = mpsc::sync_channel(1);
+        {
+            let mut queue = self.core.queue.lock();
+            if queue.closed {
+                return Err(CheckpointAborted);
+            }
+            queue.checkpoint_job = Some(CheckpointJob { request, done });
+            self.core.writer_wakeup.notify_one();
+        }
+        thread::recv(&written).map_err(|_| CheckpointAborted)
     }
 
     /// Writes the changes into the tables. They are absolute, so they overwrite what an earlier attempt has left.
@@ -354,6 +477,20 @@ impl Checkpointer {
         }
         self.core.segments.note_kept_for_followers(&self.previous);
         self.core.note_journal();
+        self.trim_spares();
         Ok(())
+    }
+
+    /// Keeps freed segments for reuse within the journal's budget, unless the tables may need their space.
+    fn trim_spares(&self) {
+        let core = &self.core;
+        let changes = core.overlay_bytes.load(Ordering::Relaxed) as u64;
+        let is_scarce = core.files.free_space().is_ok_and(|free| self.is_scarce(free, changes));
+        core.segment_pool.trim(if is_scarce { 0 } else { core.journal_budget() });
+    }
+
+    /// Whether `free` bytes are so few that the space for a checkpoint of `changes` has to be planned.
+    fn is_scarce(&self, free: u64, changes: u64) -> bool {
+        free / 2 < self.core.config.free_space_floor.saturating_add(3 * changes)
     }
 }

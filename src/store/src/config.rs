@@ -36,7 +36,7 @@ pub struct StoreConfig {
     pub journal_budget: u64,
     /// A checkpoint starts when the overlays of all shards use this much memory.
     pub checkpoint_overlay_bytes: usize,
-    /// A checkpoint starts when the last one is this old.
+    /// A checkpoint starts when the last one is this old, or earlier when the journal has grown.
     pub checkpoint_interval: Duration,
     /// Size of sled's cache.
     pub sled_cache_bytes: u64,
@@ -64,7 +64,7 @@ impl StoreConfig {
             segment_bytes: 64 << 20,
             journal_budget: 512 << 20,
             checkpoint_overlay_bytes: 64 << 20,
-            checkpoint_interval: Duration::from_secs(10),
+            checkpoint_interval: Duration::from_secs(3600),
             sled_cache_bytes: 64 << 20,
             pending_bytes: 16 << 20,
             free_space_floor: 256 << 20,

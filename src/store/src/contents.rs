@@ -14,8 +14,7 @@ use crate::group_log::{Content, Log, read_payloads};
 use crate::open::RecoveredStore;
 use crate::record::{Entry, EntryKind, Part, u64_at};
 use crate::recovery::{GroupScan, list_segments};
-use crate::restore::wait_until_closed;
-use crate::sled::SledEngine;
+use crate::sled::{SledEngine, wait_until_closed};
 use crate::table_engine::{FolderIdentity, MemoryEngine, TableEngine};
 use crate::{Store, StoreError};
 use nightjar_base::{Change, SessionId, ShardId};
@@ -230,8 +229,8 @@ impl Rescue {
 
     fn open_tables(&mut self, folder: &Path) -> Arc<dyn TableEngine> {
         // The first attempt may not have ended wholly. If it never does, opening fails and says so.
-        let _ = wait_until_closed(folder);
         let path = folder.join("sled");
+        let _ = wait_until_closed(&path);
         let cache_bytes = StoreConfig::new(folder).sled_cache_bytes;
         let opened = SledEngine::open(&path, cache_bytes).or_else(|error| {
             self.damage.push(Damage { file: path.clone(), offset: 0, what: error.to_string() });

@@ -6,6 +6,7 @@ use super::files::{Files, FolderLock};
 use super::journal::SegmentList;
 use super::stats::{Counters, HealthCell};
 use crate::account::Account;
+use crate::compaction::CompactionStatus;
 use crate::group_log::{EntryId, Log, LogEntry};
 use crate::segment_pool::SegmentPool;
 use crate::snapshot_copy::CheckpointFeed;
@@ -31,12 +32,18 @@ pub(crate) struct Submission {
     pub(crate) needs_sync: bool,
 }
 
-/// A part of a checkpoint that the journal thread has to write.
-pub(crate) struct PartJob {
-    pub(crate) shard: ShardId,
-    pub(crate) index: u64,
-    pub(crate) payload: Vec<u8>,
-    /// Notified when the part is on disk; dropped if it never will be.
+/// What the checkpoint thread asks of the journal thread.
+pub(crate) enum JournalRequest {
+    /// Writes a part of a checkpoint.
+    Part { shard: ShardId, index: u64, payload: Vec<u8> },
+    /// Continues in a new segment, so that the current one can be freed.
+    NewSegment,
+}
+
+/// A request that the checkpoint thread waits for.
+pub(crate) struct CheckpointJob {
+    pub(crate) request: JournalRequest,
+    /// Notified when the result is on disk; dropped if it never will be.
     pub(crate) done: SyncSender<()>,
 }
 
@@ -93,7 +100,7 @@ pub(crate) struct Replicated {
 pub(crate) struct Queue {
     pub(crate) ops: VecDeque<(ShardId, Op)>,
     pub(crate) submissions: VecDeque<Submission>,
-    pub(crate) checkpoint_part: Option<PartJob>,
+    pub(crate) checkpoint_job: Option<CheckpointJob>,
     pub(crate) jobs: VecDeque<LogJob>,
     /// When the oldest urgent submission was made, in the clock's microseconds.
     pub(crate) oldest_micros: u64,
@@ -168,6 +175,7 @@ pub(crate) struct Core {
     pub(crate) planned_journal_bytes: AtomicU64,
     pub(crate) checkpoint_signal: Mutex<CheckpointSignal>,
     pub(crate) checkpoint_wakeup: Condvar,
+    pub(crate) compaction: Mutex<CompactionStatus>,
     /// The store stops: nothing may wait for the disk any more.
     pub(crate) stopping: AtomicBool,
     pub(crate) health: HealthCell,

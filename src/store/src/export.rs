@@ -7,7 +7,7 @@ use super::files::{DiskFiles, Files, FolderLock, make_folder, sync_folder};
 use super::record::{EntryKind, Record};
 use super::recovery::list_segments;
 use super::segment::{self, HEADER_BLOCK, Header};
-use super::sled::SledEngine;
+use super::sled::{SledEngine, is_database_directory};
 use super::snapshot;
 use nightjar_base::{ShardId, hex};
 use std::fs::DirEntry;
@@ -108,7 +108,7 @@ pub(crate) fn is_data(entry: &DirEntry) -> bool {
     let group = name.strip_prefix("snapshot-").and_then(|number| u16::from_str_radix(number, 16).ok());
     let is_snapshot = group.is_some_and(|group| snapshot::file_name(ShardId(group)) == name);
     match entry.path().is_dir() {
-        true => name == "sled",
+        true => is_database_directory(name),
         false => is_snapshot || segment::parse_name(name).is_some() || name == CLUSTER_NOTE,
     }
 }

@@ -1,7 +1,7 @@
 //! The file operations of the journal, behind a trait so that tests can simulate power cuts and full disks.
 
 use fiemap::{Fiemap, FiemapExtentFlags};
-use rustix::fs::{Advice, FallocateFlags, FlockOperation, fadvise, fallocate, flock, statvfs};
+use rustix::fs::{Advice, FallocateFlags, FlockOperation, fadvise, fallocate, flock, statfs, statvfs};
 use std::fs::{DirBuilder, OpenOptions};
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
@@ -52,6 +52,14 @@ pub(crate) trait Files: Send + Sync {
     fn drop_cached_pages(&self) -> io::Result<()>;
     /// Bytes that an unprivileged process may still write.
     fn free_space(&self) -> io::Result<u64>;
+    /// The size of the file system, if it is known.
+    fn capacity(&self) -> Option<u64> {
+        None
+    }
+    /// Whether the file system is in memory.
+    fn is_volatile(&self) -> bool {
+        false
+    }
 }
 
 /// Files on disk.
@@ -92,6 +100,20 @@ pub(crate) fn make_folder(folder: &Path) -> Result<(), StoreError> {
 /// Makes the names in `folder` durable.
 pub(crate) fn sync_folder(folder: &Path) -> io::Result<()> {
     std::fs::File::open(folder)?.sync_all()
+}
+
+/// See [`Files::remove_in_steps`].
+pub(crate) fn remove_in_steps(path: &Path) -> io::Result<()> {
+    let file = DiskFiles::options().open(path);
+    std::fs::remove_file(path)?;
+    // After an error, closing the file frees the rest at once.
+    let _ = file.and_then(|file| {
+        let left = file.metadata()?;
+        // A copy that was made of hard links keeps its content.
+        let steps = if left.nlink() == 0 { left.len() / STEP_BYTES } else { 0 };
+        (0..steps).rev().try_for_each(|step| file.set_len(step * STEP_BYTES))
+    });
+    Ok(())
 }
 
 /// Drops what the system has in memory of the files in `folder`, so that they are read from the disk.
@@ -161,16 +183,7 @@ impl Files for DiskFiles {
     }
 
     fn remove_in_steps(&self, name: &str) -> io::Result<()> {
-        let file = Self::options().open(self.folder.join(name));
-        self.remove(name)?;
-        // What fails from here on is freed at once.
-        let _ = file.and_then(|file| {
-            let left = file.metadata()?;
-            // A copy that was made of hard links keeps its content.
-            let steps = if left.nlink() == 0 { left.len() / STEP_BYTES } else { 0 };
-            (0..steps).rev().try_for_each(|step| file.set_len(step * STEP_BYTES))
-        });
-        Ok(())
+        remove_in_steps(&self.folder.join(name))
     }
 
     fn list(&self) -> io::Result<Vec<(String, u64)>> {
@@ -197,6 +210,17 @@ impl Files for DiskFiles {
     fn free_space(&self) -> io::Result<u64> {
         let space = statvfs(&self.folder)?;
         Ok(space.f_bavail.saturating_mul(space.f_frsize))
+    }
+
+    fn capacity(&self) -> Option<u64> {
+        statvfs(&self.folder).ok().map(|space| space.f_blocks.saturating_mul(space.f_frsize))
+    }
+
+    fn is_volatile(&self) -> bool {
+        // From statfs(2). The width and sign of the field depend on the platform.
+        const TMPFS_MAGIC: u32 = 0x0102_1994;
+        const RAMFS_MAGIC: u32 = 0x8584_58f6;
+        statfs(&self.folder).is_ok_and(|system| matches!(system.f_type as u32, TMPFS_MAGIC | RAMFS_MAGIC))
     }
 }
 

@@ -112,16 +112,34 @@ impl SegmentList {
     pub(crate) fn newest_outside(&self, bytes: u64) -> Option<Vec<u64>> {
         let segments = self.segments.lock();
         let mut newer = 0;
-        let mut older = segments.iter().rev().skip_while(|segment| {
+        newest_indexes(segments.iter().rev().skip_while(|segment| {
             let is_recent = newer < bytes;
             newer += segment.used;
             is_recent
-        });
-        let mut newest = older.next()?.newest_indexes.clone();
-        for segment in older {
-            newest.iter_mut().zip(&segment.newest_indexes).for_each(|(newest, of)| *newest = (*newest).max(*of));
-        }
-        Some(newest)
+        }))
+    }
+
+    /// By group: the newest index in the finished segments that must go for the journal to fit into `bytes` on the disk.
+    pub(crate) fn newest_beyond_allocation(&self, bytes: u64) -> Option<Vec<u64>> {
+        let segments = self.segments.lock();
+        let mut allocated = segments.back()?.length;
+        newest_indexes(segments.iter().rev().skip(1).skip_while(|segment| {
+            allocated += segment.length;
+            allocated <= bytes
+        }))
+    }
+
+    /// The size of the segments that stay until the next checkpoint, if the tables are at these indexes.
+    pub(crate) fn bytes_after(&self, checkpointed: &[u64]) -> u64 {
+        let segments = self.segments.lock();
+        let first = segments.iter().position(|segment| !is_below(&segment.newest_indexes, checkpointed));
+        let (Some(first), Some(current)) = (first, segments.back()) else { return 0 };
+        segments.range(first..).map(|segment| segment.length).sum::<u64>() - current.length + current.used
+    }
+
+    /// The length of the segment that is being written.
+    pub(crate) fn current_length(&self) -> u64 {
+        self.segments.lock().back().map_or(0, |current| current.length)
     }
 
     /// Notes how much of the journal checkpoints cannot free: the oldest segments, as far as checkpoints have passed them.
@@ -154,6 +172,15 @@ impl SegmentList {
         }
         if is_below(&segments.front()?.newest_indexes, unneeded) { segments.pop_front() } else { None }
     }
+}
+
+/// By group: the newest index in `segments`, which are ordered from new to old. `None` if there are none.
+fn newest_indexes<'a>(mut segments: impl Iterator<Item = &'a Segment>) -> Option<Vec<u64>> {
+    let mut newest = segments.next()?.newest_indexes.clone();
+    for segment in segments {
+        newest.iter_mut().zip(&segment.newest_indexes).for_each(|(newest, of)| *newest = (*newest).max(*of));
+    }
+    Some(newest)
 }
 
 /// Whether all entries up to these indexes are up to `passed`.
@@ -234,10 +261,15 @@ impl Journal {
                 AppendError::Full(error) | AppendError::Broken(error) => error,
             })?;
             self.replicated = true;
-            self.current.iter_mut().for_each(|current| current.is_closed = true);
+            self.close_segment();
             self.indexes.push(0);
         }
         Ok(())
+    }
+
+    /// Makes the next record begin a new segment.
+    pub(crate) fn close_segment(&mut self) {
+        self.current.iter_mut().for_each(|current| current.is_closed = true);
     }
 
     /// Whether a record of `size` bytes needs a new segment.
@@ -283,6 +315,7 @@ impl Journal {
         let location = DiskLocation { segment: current.salt.first_record, offset: current.offset };
         current.offset += size;
         self.next_record += 1;
+        self.segment_pool.record_write(size);
         self.segments.record_append(current.offset, entries);
         for &(shard, index) in entries {
             let newest = &mut self.indexes[usize::from(shard.0)];

@@ -14,6 +14,7 @@
 //! | `record`, `segment`, `journal`, `segment_pool` | the journal: its format, its files, and files that are allocated ahead |
 //! | `writer` | group commit |
 //! | `checkpoint`, `table_engine`, `sled` | the tables, and how changes get there |
+//! | `compaction` | returns the dead space of the tables to the file system |
 //! | `state_machine` | what the store needs of a shard or of the control group |
 //! | `unlocked_reads` | reads the tables while no shard is locked |
 //! | `recovery` | reads the journal at a start |
@@ -26,6 +27,7 @@
 mod account;
 mod backup;
 mod checkpoint;
+mod compaction;
 mod config;
 mod contents;
 mod core;
@@ -61,6 +63,7 @@ pub use crate::replicated::{Applier, BatchOutcome, GroupLog, SnapshotWriter, Sub
 pub use crate::snapshot_copy::{SnapshotCopy, SnapshotReader};
 pub use account::Full;
 pub use backup::ShardTotals;
+pub use compaction::DiskUsage;
 pub use config::{Durability, Fatal, StoreConfig};
 pub use contents::{Contents, Damage, Stray};
 pub use error::StoreError;
@@ -191,7 +194,12 @@ impl Store {
             ops.clear();
             return position;
         }
-        queue.submissions.push_back(Submission { ops: ops.len(), bytes, waiter, needs_sync: priority == Priority::Synced });
+        queue.submissions.push_back(Submission {
+            ops: ops.len(),
+            bytes,
+            waiter,
+            needs_sync: priority == Priority::Synced,
+        });
         queue.ops.extend(ops.drain(..));
         // The first that could wait is taken at once, since its taker has to be woken anyway.
         if priority == Priority::Deferred && std::mem::replace(&mut queue.looks_again, true) {
@@ -436,6 +444,14 @@ impl Store {
     #[must_use]
     pub fn compaction_targets(&self) -> Option<Vec<u64>> {
         self.core.segments.newest_outside(self.core.journal_budget() / 4)
+    }
+
+    /// Like [`Self::compaction_targets`], for the time when no node is offline. The journal then keeps only as much as
+    /// the recent load needs.
+    #[must_use]
+    pub fn compaction_targets_for_load(&self) -> Option<Vec<u64>> {
+        let kept = self.core.segment_pool.journal_bytes_for_load();
+        self.compaction_targets().or_else(|| self.core.segments.newest_beyond_allocation(kept))
     }
 
     /// Requests a checkpoint now.

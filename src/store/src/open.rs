@@ -409,6 +409,7 @@ fn new_core(
         planned_journal_bytes: AtomicU64::new(u64::MAX),
         checkpoint_signal: Mutex::new(CheckpointSignal::default()),
         checkpoint_wakeup: Condvar::default(),
+        compaction: Mutex::default(),
         stopping: AtomicBool::new(false),
         health: HealthCell::default(),
         counters: Counters::default(),

@@ -420,8 +420,10 @@ fn apply_checkpoint(engine: &dyn TableEngine, id: ShardId, checkpoint: Checkpoin
         part.ok_or_else(|| TablesError::Damaged(format!("checkpoint {index} of shard {id} is malformed")))?;
         // In a replicated group the last change is the applied-state row.
         last = changes.pop_if(|change| AppliedState::is_row(change, id)).unwrap_or(last);
-        chunks(&changes).try_for_each(|chunk| engine.write(chunk))?;
+        chunks(&changes).try_for_each(|chunk| engine.write_unsynced(chunk))?;
     }
+    // The last row says that the others are on disk.
+    engine.sync()?;
     Ok(engine.write(&[last])?)
 }
 

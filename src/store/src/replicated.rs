@@ -153,6 +153,11 @@ impl GroupLog {
         core.segments.newest_of_group_outside(most, usize::from(self.group.0))
     }
 
+    /// Requests a checkpoint of all groups.
+    pub fn request_checkpoint(&self) {
+        self.core.request_checkpoint();
+    }
+
     /// The index up to which the tables contain the state, so that the log could begin there.
     #[must_use]
     pub fn checkpointed(&self) -> u64 {

@@ -16,25 +16,20 @@ use crate::files::{DiskFiles, Files, FolderLock, make_folder, sync_folder};
 use crate::open::RecoveredStore;
 use crate::record::decode_changes;
 use crate::recovery::tables_error;
-use crate::sled::{STREAMING_CACHE_BYTES, SledEngine};
+use crate::sled::{STREAMING_CACHE_BYTES, SledEngine, wait_until_closed};
 use crate::snapshot::{read_chunk, write_rows};
 use crate::table_engine::AppliedState;
 use crate::{Store, StoreError};
 use nightjar_base::{ShardId, Wall};
 use nightjar_platform::atomic_file;
 use nightjar_shard::{Change, Shard, TablesError};
-use rustix::fs::{FlockOperation, flock};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 /// With less free space nothing more is written: sled does not fail well on a full disk.
 const MIN_FREE_BYTES: u64 = 16 << 20;
-/// How long the tables may take to close, and how often to look.
-const CLOSE_TRIES: u32 = 500;
-const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 const RESTORE: &str = "cannot restore into";
 const IMPORT: &str = "cannot import into";
@@ -291,10 +286,11 @@ impl Restoration {
         drop(engine);
         self.store = None;
         // When they are opened, the tables note how far they reach. Without that, damage would look like their end.
-        wait_until_closed(&self.unfinished).map_err(|source| self.error(source))?;
+        wait_until_closed(&self.unfinished.join("sled")).map_err(|source| self.error(source))?;
         let reopened = SledEngine::open(&self.unfinished.join("sled"), STREAMING_CACHE_BYTES);
         drop(reopened.map_err(|error| self.error(io::Error::other(error)))?);
-        let closed = wait_until_closed(&self.unfinished).and_then(|()| wait_until_closed(&self.folder));
+        let closed = wait_until_closed(&self.unfinished.join("sled"))
+            .and_then(|()| wait_until_closed(&self.folder.join("sled")));
         closed.and_then(|()| swap::begin(&self.folder, &self.unfinished)).map_err(|source| self.error(source))?;
         self.is_new = false;
         swap::finish(&DiskFiles::new(&self.folder)?)
@@ -304,7 +300,7 @@ impl Restoration {
         if !self.unfinished.exists() {
             return Ok(());
         }
-        wait_until_closed(&self.unfinished)?;
+        wait_until_closed(&self.unfinished.join("sled"))?;
         fs::remove_dir_all(&self.unfinished)
     }
 }
@@ -321,16 +317,4 @@ impl Drop for Restoration {
         }
         self.lock = None;
     }
-}
-
-/// Waits until sled's threads have let go of its files: they may write for a moment after it was closed, or has failed to open.
-pub(crate) fn wait_until_closed(folder: &Path) -> io::Result<()> {
-    let Ok(file) = fs::File::open(folder.join("sled").join("db")) else { return Ok(()) };
-    for _ in 0..CLOSE_TRIES {
-        if flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok() {
-            return Ok(());
-        }
-        std::thread::sleep(CLOSE_POLL_INTERVAL);
-    }
-    Err(io::Error::other("the tables do not close"))
 }

@@ -20,7 +20,10 @@ const START_RESERVE_FILE: &str = "reserve-for-start";
 const START_RESERVE_BYTES: u64 = 1 << 20;
 const SPARE_PREFIX: &str = "spare-";
 const MIN_READY_FILES: usize = 1;
-const MAX_READY_FILES: usize = 2;
+/// This many freed segments are kept even if the load is low or space is scarce.
+const ALWAYS_KEPT_FILES: usize = 2;
+/// The size of the journal at which a periodic checkpoint is worth its writes. A restart replays about this much.
+pub(crate) const CHECKPOINT_JOURNAL_BYTES: u64 = 4 * FIRST_SEGMENT_BYTES;
 const FILL_BLOCK_BYTES: usize = 256 << 10;
 
 /// Makes room on a full disk before there is a [`SegmentPool`]: deletes the reserve and all preallocated files. Returns
@@ -43,6 +46,8 @@ pub(crate) struct SegmentPool {
     free_space_floor: u64,
     /// What the journal takes of the disk and what is free there, when it was last looked at.
     room: AtomicU64,
+    /// Bytes written to the journal in the current load period, and in the two before it.
+    load: [AtomicU64; 3],
     state: Mutex<PoolState>,
     wakeup: Condvar,
 }
@@ -85,6 +90,7 @@ impl SegmentPool {
             reserve_bytes,
             free_space_floor: floor,
             room: AtomicU64::new(u64::MAX),
+            load: Default::default(),
             state: Mutex::default(),
             wakeup: Condvar::default(),
         };
@@ -164,13 +170,77 @@ impl SegmentPool {
         self.free_space_floor.min(self.part_of_room(10))
     }
 
-    /// The length of the next segment: as much as the journal holds now, since a journal that is written faster grows
-    /// larger before checkpoints free it.
+    /// Counts bytes that were written to the journal.
+    pub(crate) fn record_write(&self, bytes: u64) {
+        self.load[0].fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    fn recent_bytes(&self) -> u64 {
+        self.load.iter().map(|period| period.load(Ordering::Relaxed)).sum()
+    }
+
+    /// Whether a segment of this length is much longer than the recent load needs.
+    pub(crate) fn is_oversized(&self, length: u64) -> bool {
+        length > FIRST_SEGMENT_BYTES.max(8 * self.recent_bytes())
+    }
+
+    /// The disk space that is appropriate for the whole journal at the recent load.
+    pub(crate) fn journal_bytes_for_load(&self) -> u64 {
+        (CHECKPOINT_JOURNAL_BYTES + 2 * FIRST_SEGMENT_BYTES).max(16 * self.recent_bytes())
+    }
+
+    /// Begins the next load period, and shortens future segments if the load has dropped.
+    pub(crate) fn end_load_period(&self) {
+        let mut newer = 0;
+        for period in &self.load {
+            newer = period.swap(newer, Ordering::Relaxed);
+        }
+        let mut state = self.state.lock();
+        if self.is_oversized(state.next_length) {
+            state.next_length = self.recent_bytes().next_power_of_two().max(FIRST_SEGMENT_BYTES);
+        }
+    }
+
+    /// Makes sure that a file which is not oversized is ready, and deletes the oversized ones.
+    ///
+    /// # Errors
+    /// When no file can be created. Then all files stay, because the journal may need them on a full disk.
+    pub(crate) fn replace_oversized(&self) -> io::Result<()> {
+        let (length, is_ready) = {
+            let state = self.state.lock();
+            (state.next_length, state.ready.iter().any(|(_, length)| !self.is_oversized(*length)))
+        };
+        if !is_ready {
+            if self.files.free_space()? <= length + self.floor() / 2 {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+            let name = self.create(length, Pace::InSteps)?;
+            self.state.lock().ready.push((name, length));
+        }
+        let oversized: Vec<_> = self.state.lock().ready.extract_if(.., |file| self.is_oversized(file.1)).collect();
+        oversized.into_iter().for_each(|(name, length)| self.delete(name, length));
+        Ok(())
+    }
+
+    /// Deletes the preallocated files that exceed `max_bytes`, or what the recent load needs.
+    pub(crate) fn trim(&self, max_bytes: u64) {
+        let wanted = self.recent_bytes().max(CHECKPOINT_JOURNAL_BYTES).min(max_bytes);
+        let surplus = {
+            let mut state = self.state.lock();
+            let kept = usize::try_from(wanted / state.next_length.max(1)).unwrap_or(usize::MAX);
+            let kept = kept.max(ALWAYS_KEPT_FILES).min(state.ready.len());
+            state.ready.split_off(kept)
+        };
+        surplus.into_iter().for_each(|(name, length)| self.delete(name, length));
+    }
+
+    /// The length of the next segment. It grows with the journal, as far as that was written recently.
     pub(crate) fn next_length(&self, journal: JournalSize) -> u64 {
         // If the system does not say how much is free, what it said last still holds.
         let _ = self.measure_space(journal.allocated);
         let mut state = self.state.lock();
-        state.next_length = state.next_length.max(journal.used.next_power_of_two()).min(self.longest());
+        let wanted = journal.used.min(self.recent_bytes()).next_power_of_two();
+        state.next_length = state.next_length.max(wanted).min(self.longest());
         state.next_length
     }
 
@@ -228,15 +298,20 @@ impl SegmentPool {
         }
     }
 
-    /// Adds a retired segment to the preallocated files, or deletes it. Its new name is durable: otherwise a crash could
+    /// Keeps a retired segment for reuse if it has the current length, or deletes it. Its new name is durable: otherwise a crash could
     /// restore the old name with a new header, or with a part of its records.
     pub(crate) fn take_back(&self, name: String, length: u64) {
-        let is_wanted = {
-            let state = self.state.lock();
-            length == state.next_length && state.ready.len() < MAX_READY_FILES
-        };
-        // One that cannot be removed is used again, or given up when the disk is full.
-        if is_wanted || self.files.remove_in_steps(&name).is_err_and(|error| error.kind() != io::ErrorKind::NotFound) {
+        let mut state = self.state.lock();
+        if length == state.next_length {
+            return state.ready.push((name, length));
+        }
+        drop(state);
+        self.delete(name, length);
+    }
+
+    /// Deletes a preallocated file. If that fails, the file is used again, or deleted when the disk is full.
+    fn delete(&self, name: String, length: u64) {
+        if self.files.remove_in_steps(&name).is_err_and(|error| error.kind() != io::ErrorKind::NotFound) {
             self.state.lock().ready.push((name, length));
         }
     }
@@ -335,6 +410,21 @@ mod tests {
         pool.stop();
         assert!(pool.create(LENGTH, Pace::InSteps).is_err());
         assert_eq!(disk.used(), 2 * LENGTH);
+    }
+
+    #[test]
+    fn freed_segments_are_kept_while_the_load_lasts() {
+        let disk = SimDisk::new(1);
+        let pool = SegmentPool::open(Arc::new(disk.clone()), LENGTH, 0, 0, 0).unwrap();
+        pool.record_write(5 * LENGTH);
+        assert_eq!(pool.next_length(JournalSize { used: LENGTH, finished: 0, allocated: 0 }), LENGTH);
+        (0..5).for_each(|_| pool.take_back(pool.create(LENGTH, Pace::AtOnce).unwrap(), LENGTH));
+        for expected in [4 * LENGTH, 4 * LENGTH, FIRST_SEGMENT_BYTES] {
+            pool.end_load_period();
+            pool.replace_oversized().unwrap();
+            pool.trim(4 * LENGTH);
+            assert_eq!(disk.used(), expected);
+        }
     }
 
     #[test]

@@ -515,6 +515,6 @@ impl Store {
     /// Whether the journal thread is idle, so that a test may advance the time.
     pub fn is_idle(&self) -> bool {
         let queue = self.core.queue.lock();
-        queue.closed || (queue.writer_asleep && queue.jobs.is_empty() && queue.checkpoint_part.is_none())
+        queue.closed || (queue.writer_asleep && queue.jobs.is_empty() && queue.checkpoint_job.is_none())
     }
 }

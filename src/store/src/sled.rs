@@ -7,16 +7,20 @@
 //! the system's memory, build on it, and never write it again. It also takes a read that fails for the end of its data
 //! ([`failed_reads`]), and its cache is only as small as it was told where pages are used often.
 
+mod compaction;
 mod failed_reads;
 mod read_bytes;
 
+pub(crate) use compaction::is_database_directory;
+
 use super::files::{drop_cached_pages, is_full, sync_folder};
-use crate::table_engine::{EngineError, TableEngine, file_error};
+use crate::table_engine::{CompactionStep, EngineError, TableEngine, file_error};
+use compaction::PartialCopy;
 use failed_reads::{FailedRead, stop_at_failed_read, system_error};
 use nightjar_platform::entropy;
 use nightjar_shard::{Change, Tables, TablesError};
-use parking_lot::RwLock;
-use rustix::fs::{FallocateFlags, fallocate};
+use parking_lot::{Mutex, RwLock};
+use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock};
 use std::fs::{DirBuilder, Permissions};
 use std::io::ErrorKind;
 use std::ops::ControlFlow;
@@ -24,6 +28,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
 
 /// The length of sled's segments. sled never syncs the separate files that it creates for pages above a quarter of a
 /// segment, and a page has more than 16 rows, with topics of up to 64 KiB.
@@ -47,12 +52,16 @@ pub(crate) const STREAMING_CACHE_BYTES: u64 = 256 << 10;
 const BYTES_PER_ACCESS: usize = 1024;
 /// After so many accesses to one page sled has counted it.
 const MOST_ACCESSES: usize = 64;
+const CLOSE_TRIES: u32 = 500;
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// sled's default tree in its own folder.
 pub(crate) struct SledEngine {
     folder: PathBuf,
     cache_bytes: u64,
     open: RwLock<Option<Open>>,
+    /// The running compaction. Every writer holds this lock, and takes it before `open`.
+    copy: Mutex<Option<PartialCopy>>,
 }
 
 struct Open {
@@ -120,8 +129,9 @@ fn lost(error: &std::io::Error) -> EngineError {
 impl SledEngine {
     /// Opens or creates the tables in `folder`.
     pub(crate) fn open(folder: &Path, cache_bytes: u64) -> Result<Self, OpenError> {
+        compaction::clean_up(folder)?;
         let open = open(folder, cache_bytes)?;
-        Ok(Self { folder: folder.to_owned(), cache_bytes, open: RwLock::new(Some(open)) })
+        Ok(Self { folder: folder.to_owned(), cache_bytes, open: RwLock::new(Some(open)), copy: Mutex::default() })
     }
 
     /// Opens the tables as they were before a damage in their newest segment. sled refuses them then, since its snapshot is of
@@ -144,11 +154,18 @@ impl SledEngine {
                 None => batch.remove(change.key.as_slice()),
             }
         }
-        self.change(|open| {
+        let mut copy = self.copy.lock();
+        let applied = self.change(|open| {
             open.database.apply_batch(batch)?;
             let loaded = read_bytes::since_last_call().unwrap_or(0) / chunk.len().max(1);
             chunk.iter().try_for_each(|row| open.note_use(&row.key, loaded.max(row.value.as_ref().map_or(0, Vec::len))))
-        })
+        });
+        match (&mut *copy, &applied) {
+            (Some(copy), Ok(())) => copy.mirror(chunk),
+            (Some(copy), Err(error)) => copy.invalidate(error.to_string()),
+            (None, _) => {}
+        }
+        applied
     }
 
     /// Has sled write all that it has in memory, and syncs if `is_due` says so of the ends of its log now and at the last sync.
@@ -200,6 +217,28 @@ impl From<std::io::Error> for OpenError {
     fn from(error: std::io::Error) -> Self {
         if is_full(&error) { Self::Full(error) } else { Self::Tables(file_error(&error)) }
     }
+}
+
+impl From<OpenError> for TablesError {
+    fn from(error: OpenError) -> Self {
+        match error {
+            OpenError::Full(error) => file_error(&error),
+            OpenError::Tables(error) => error,
+        }
+    }
+}
+
+/// Waits until sled's threads have released the files in `directory`. They may write for a moment after sled was closed,
+/// or has failed to open.
+pub(crate) fn wait_until_closed(directory: &Path) -> std::io::Result<()> {
+    let Ok(file) = std::fs::File::open(directory.join("db")) else { return Ok(()) };
+    for _ in 0..CLOSE_TRIES {
+        if flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok() {
+            return Ok(());
+        }
+        std::thread::sleep(CLOSE_POLL_INTERVAL);
+    }
+    Err(std::io::Error::other("the tables do not close"))
 }
 
 fn closed_error() -> sled::Error {
@@ -353,6 +392,8 @@ impl TableEngine for SledEngine {
         let large = changes.iter().filter(|row| row.value.as_ref().is_some_and(|value| value.len() >= LARGE_ROW));
         let keys: Vec<&[u8]> = large.map(|row| &*row.key).collect();
         let mut rest = &keys[..];
+        // The placeholders are not mirrored, because their values follow.
+        let _writing = self.copy.lock();
         while rest.len() >= LONG_RUN {
             let (run, after) = rest.split_at(self.new_run(rest)?);
             if run.len() < LONG_RUN {
@@ -385,17 +426,23 @@ impl TableEngine for SledEngine {
     }
 
     fn reopen(&self) -> Result<(), EngineError> {
+        // Reopening may lose unsynced rows that the copy has, and a full disk needs the copy's space.
+        self.discard_copy();
         let mut current = self.open.write();
         if let Some(Open { database, file, .. }) = current.take() {
             drop(database);
             sync(&file)?;
         }
-        let opened = open(&self.folder, self.cache_bytes).map_err(|error| match error {
-            OpenError::Full(error) => file_error(&error),
-            OpenError::Tables(error) => error,
-        });
-        *current = Some(opened?);
+        *current = Some(open(&self.folder, self.cache_bytes).map_err(TablesError::from)?);
         Ok(())
+    }
+
+    fn compact(&self) -> Result<CompactionStep, EngineError> {
+        self.copy_step()
+    }
+
+    fn cancel_compaction(&self) {
+        self.discard_copy();
     }
 }
 

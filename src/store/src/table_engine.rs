@@ -38,6 +38,21 @@ pub(crate) trait TableEngine: Tables + Send + Sync {
     }
     /// Closes and opens the tables again after an error.
     fn reopen(&self) -> Result<(), EngineError>;
+    /// Does the next step of a compaction, or the first. After an error, [`Self::cancel_compaction`] must follow.
+    fn compact(&self) -> Result<CompactionStep, EngineError> {
+        Ok(CompactionStep::Finished)
+    }
+    /// Deletes what an unfinished compaction has written.
+    fn cancel_compaction(&self) {}
+}
+
+/// The result of [`TableEngine::compact`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CompactionStep {
+    /// Some rows were copied, and more steps are needed.
+    Copied,
+    /// The copy has replaced the tables.
+    Finished,
 }
 
 /// Why a chunk was not written.

@@ -5,7 +5,7 @@
 //! and shares a later sync.
 
 use super::config::Durability;
-use super::core::{Core, LogJob, PartJob, Queue, Submission};
+use super::core::{CheckpointJob, Core, JournalRequest, LogJob, Queue, Submission};
 use super::journal::{AppendError, Journal};
 use super::log_writer::LogJobs;
 use super::record::{EntryKind, RecordBuilder};
@@ -67,7 +67,7 @@ struct RecordTotals {
 struct WorkBatch {
     ops: VecDeque<(ShardId, Op)>,
     submissions: VecDeque<Submission>,
-    part: Option<PartJob>,
+    checkpoint_job: Option<CheckpointJob>,
     jobs: VecDeque<LogJob>,
     /// When the oldest urgent submission was made.
     oldest_micros: Option<u64>,
@@ -75,7 +75,7 @@ struct WorkBatch {
 
 impl WorkBatch {
     fn is_empty(&self) -> bool {
-        self.submissions.is_empty() && self.part.is_none() && self.jobs.is_empty()
+        self.submissions.is_empty() && self.checkpoint_job.is_none() && self.jobs.is_empty()
     }
 }
 
@@ -112,10 +112,10 @@ impl Writer {
         {
             let mut queue = self.core.queue.lock();
             queue.closed = true;
-            queue.checkpoint_part = None;
+            queue.checkpoint_job = None;
             queue.jobs.clear();
         }
-        self.work.part = None;
+        self.work.checkpoint_job = None;
         self.work.jobs.clear();
         match stop {
             Ok(StopReason::Requested) => {}
@@ -149,7 +149,7 @@ impl Writer {
         let mut queue = core.queue.lock();
         // In a cluster, submissions go to the groups first and come back as log entries.
         let replicated = core.replicated.get().is_some();
-        while (replicated || !queue.is_urgent) && queue.checkpoint_part.is_none() && queue.jobs.is_empty() {
+        while (replicated || !queue.is_urgent) && queue.checkpoint_job.is_none() && queue.jobs.is_empty() {
             if queue.stop {
                 if replicated || queue.submissions.is_empty() {
                     return false;
@@ -173,8 +173,8 @@ impl Writer {
                 break;
             }
         }
-        let Queue { ops, submissions, checkpoint_part: part, jobs, oldest_micros, is_urgent, .. } = &mut *queue;
-        self.work.part = part.take();
+        let Queue { ops, submissions, checkpoint_job, jobs, oldest_micros, is_urgent, .. } = &mut *queue;
+        self.work.checkpoint_job = checkpoint_job.take();
         std::mem::swap(jobs, &mut self.work.jobs);
         if !replicated {
             self.work.oldest_micros = std::mem::take(is_urgent).then_some(*oldest_micros);
@@ -187,17 +187,24 @@ impl Writer {
     /// Writes, syncs and applies one record.
     fn write_batch(&mut self) -> Result<(), StopReason> {
         let RecordTotals { bytes, ops, needs_sync } = self.fill_record();
-        let part = self.work.part.take();
-        self.encode_record(part.as_ref());
+        let checkpoint_job = self.work.checkpoint_job.take();
+        let request = checkpoint_job.as_ref().map(|job| &job.request);
+        self.encode_record(request);
+        let begins_segment = matches!(request, Some(JournalRequest::NewSegment));
+        if begins_segment && let Some(journal) = &mut self.journal {
+            journal.close_segment();
+        }
         // Raft counts a log entry as stored when its job completes.
         let is_awaited = needs_sync || !self.work.jobs.is_empty();
         let must_sync = self.jobs.encode(&mut self.work.jobs, &mut self.builder, &mut self.entries);
         let syncs_acks = self.core.config.durability == Durability::Sync;
         let is_sync_due = is_awaited || self.unsynced_bytes + self.builder.len() > MAX_UNSYNCED_BYTES;
-        self.store_record(!self.builder.is_empty(), part.is_some() || must_sync || (syncs_acks && is_sync_due))?;
+        // Older segments are freed only when the new one has a record, even an empty one.
+        let has_record = begins_segment || !self.builder.is_empty();
+        self.store_record(has_record, request.is_some() || must_sync || (syncs_acks && is_sync_due))?;
         self.jobs.complete();
         if self.core.replicated.get().is_some() {
-            self.finish_part(part);
+            self.finish_checkpoint_job(checkpoint_job);
             return Ok(());
         }
         self.apply_ops();
@@ -206,7 +213,7 @@ impl Writer {
             self.core.durable.store(self.position, Ordering::Release);
         }
         self.core.pending_bytes.fetch_sub(bytes, Ordering::Relaxed);
-        self.finish_part(part);
+        self.finish_checkpoint_job(checkpoint_job);
         for (waiter, position) in self.waiters.drain(..) {
             waiter.durable(position);
         }
@@ -220,10 +227,10 @@ impl Writer {
         Ok(())
     }
 
-    fn finish_part(&self, part: Option<PartJob>) {
-        if let Some(part) = part {
+    fn finish_checkpoint_job(&self, checkpoint_job: Option<CheckpointJob>) {
+        if let Some(checkpoint_job) = checkpoint_job {
             // The checkpoint thread may no longer wait.
-            let _ = part.done.try_send(());
+            let _ = checkpoint_job.done.try_send(());
         }
         if self.core.needs_checkpoint() {
             self.core.request_checkpoint();
@@ -258,7 +265,7 @@ impl Writer {
         totals
     }
 
-    fn encode_record(&mut self, part: Option<&PartJob>) {
+    fn encode_record(&mut self, request: Option<&JournalRequest>) {
         self.builder.reset();
         if self.journal.is_none() {
             return;
@@ -267,10 +274,10 @@ impl Writer {
             let ops = &self.ops_by_shard[usize::from(shard.0)];
             self.builder.add_entry(shard, EntryKind::Ops, index, STANDALONE_TERM, |out| encode_ops(ops, out));
         }
-        if let Some(part) = part {
-            let write = |out: &mut Vec<u8>| out.extend_from_slice(&part.payload);
-            self.builder.add_entry(part.shard, EntryKind::Checkpoint, part.index, STANDALONE_TERM, write);
-            self.entries.push((part.shard, part.index));
+        if let Some(JournalRequest::Part { shard, index, payload }) = request {
+            let write = |out: &mut Vec<u8>| out.extend_from_slice(payload);
+            self.builder.add_entry(*shard, EntryKind::Checkpoint, *index, STANDALONE_TERM, write);
+            self.entries.push((*shard, *index));
         }
     }
 

@@ -431,8 +431,8 @@ impl Group {
     }
 
     /// Drops log entries that the tables contain, except the newest and those that members are catching up with. With `up_to`,
-    /// the newest do not stay up to that index. Entries that the tables lack are written there first, and dropped by the next
-    /// call.
+    /// the newest do not stay up to that index: if the tables lack them, a checkpoint is requested. A later call drops the
+    /// entries of a new checkpoint.
     ///
     /// # Errors
     /// When the group has stopped.
@@ -443,7 +443,10 @@ impl Group {
             let metrics = metrics.borrow_watched();
             (entry_id_of(metrics.snapshot).index, metrics.replication.clone().unwrap_or_default())
         };
-        if up_to.is_none_or(|index| checkpointed < index) {
+        if up_to.is_some_and(|index| self.log.checkpointed() < index) {
+            self.log.request_checkpoint();
+        }
+        if checkpointed < self.log.checkpointed() {
             trigger.snapshot().await.map_err(|error| self.refused(error))?;
         }
         let members = members.into_iter().map(|(node, matched)| (NodeId(node), entry_id_of(matched).index));

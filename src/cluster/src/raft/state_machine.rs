@@ -125,12 +125,12 @@ impl RaftStateMachine<Types> for GroupStateMachine {
         Ok(())
     }
 
-    async fn try_create_snapshot_builder(&mut self, _force: bool) -> Option<SnapshotBuilder> {
-        Some(self.get_snapshot_builder().await)
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        SnapshotBuilder { group: self.group, store: self.store.clone(), must_be_current: true }
     }
 
-    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        SnapshotBuilder { group: self.group, store: self.store.clone() }
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
+        Some(SnapshotBuilder { must_be_current: force, ..self.get_snapshot_builder().await })
     }
 
     async fn install_snapshot(&mut self, meta: &RaftSnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
@@ -168,16 +168,18 @@ impl RaftStateMachine<Types> for GroupStateMachine {
 pub(super) struct SnapshotBuilder {
     group: ShardId,
     store: Store,
+    /// Whether the snapshot must contain all applied entries. Log compaction uses the last checkpoint instead, which
+    /// costs no writes.
+    must_be_current: bool,
 }
 
 impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     type SnapshotData = SnapshotData;
 
-    /// Waits until the tables contain everything that was applied before.
     async fn build_snapshot(&mut self) -> io::Result<RaftSnapshot> {
-        let Self { group, store } = self;
+        let Self { group, store, must_be_current } = self;
         let (log, applied) = (store.group_log(*group), store.applied_state(*group).point.index);
-        while log.checkpointed() < applied {
+        while *must_be_current && log.checkpointed() < applied {
             store.checkpoint();
             task::sleep(CHECKPOINT_POLL_INTERVAL).await;
         }

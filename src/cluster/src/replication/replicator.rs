@@ -353,7 +353,10 @@ impl Replicator {
     /// Compacts the groups that keep the oldest segments of the journal. A group with little traffic would keep them
     /// for ever. Followers that need dropped entries get a snapshot.
     fn compact_for_space(&self) {
-        let Some(indexes) = self.store.compaction_targets() else { return };
+        let are_all_up = self.state.control().down_members().next().is_none();
+        let targets =
+            if are_all_up { self.store.compaction_targets_for_load() } else { self.store.compaction_targets() };
+        let Some(indexes) = targets else { return };
         for (group, index) in self.groups.all().zip(indexes).filter(|(_, index)| *index > 0) {
             start_compaction(group, Some(index));
         }

@@ -1,0 +1,252 @@
+//! Decides when the tables are compacted, and runs the compaction in steps between checkpoints.
+//!
+//! sled reuses free space within its file, but only returns the end of the file to the file system. It also rewrites all
+//! free space when it opens. A compaction replaces the file with a copy of the live rows.
+
+use crate::Store;
+use crate::core::Core;
+use crate::table_engine::{CompactionStep, EngineError};
+use nightjar_base::Tick;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// A compaction is due when the file exceeds this multiple of the live data, plus the slack.
+const MAX_AMPLIFICATION: u64 = 4;
+/// Four of sled's segments, which a nearly empty database cycles through, and the first one.
+const SLACK_BYTES: u64 = 40 << 20;
+/// The slack while checkpoints wait for free space.
+const FULL_DISK_SLACK_BYTES: u64 = 16 << 20;
+/// Free space that a compaction needs besides the copy: sled fills its last segment when it opens, and the journal
+/// must remain writable.
+const WORKING_BYTES: u64 = 10 << 20;
+const MIN_RETRY_DELAY_MS: u64 = 10_000;
+const MAX_DELAY_AFTER_FAILURE_MS: u64 = 600_000;
+/// If the estimate of the live data is much too low, a compaction rewrites everything and frees nothing.
+const MAX_DELAY_AFTER_NO_GAIN_MS: u64 = 86_400_000;
+
+/// The disk space of a store, and the state of its compaction.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DiskUsage {
+    /// An estimate of the bytes in the tables that are still needed.
+    pub live_bytes: u64,
+    /// Disk space of the tables.
+    pub allocated_bytes: u64,
+    /// Disk space of the journal, including preallocated files.
+    pub journal_allocated_bytes: u64,
+    /// The size of the file system, if it is known.
+    pub capacity_bytes: Option<u64>,
+    /// Whether the file system is in memory, and loses its content at a reboot.
+    pub is_volatile: bool,
+    /// Whether a compaction is running or has been requested.
+    pub is_compacting: bool,
+    /// Compactions completed by this process.
+    pub compactions: u64,
+    /// Why the most recent compaction failed, if it did.
+    pub compaction_error: Option<String>,
+}
+
+/// What the checkpoint thread shares about compactions.
+#[derive(Default)]
+pub(crate) struct CompactionStatus {
+    is_requested: bool,
+    is_running: bool,
+    completed: u64,
+    error: Option<String>,
+}
+
+impl Store {
+    /// Requests a compaction of the tables, unless one is running. [`Self::disk_usage`] reports the result.
+    pub fn compact(&self) {
+        {
+            let mut status = self.core.compaction.lock();
+            status.is_requested |= !status.is_running;
+        }
+        self.core.request_checkpoint();
+    }
+
+    /// The current disk usage.
+    #[must_use]
+    pub fn disk_usage(&self) -> DiskUsage {
+        let core = &self.core;
+        // Read before the sizes, so that those are current when a compaction is reported as finished.
+        let (is_compacting, compactions, compaction_error) = {
+            let status = core.compaction.lock();
+            (status.is_requested || status.is_running, status.completed, status.error.clone())
+        };
+        let allocated_bytes = core.engine.size().0;
+        DiskUsage {
+            live_bytes: Size::of(core).live.min(allocated_bytes),
+            allocated_bytes,
+            journal_allocated_bytes: core.segments.size().allocated + core.segment_pool.spare_bytes(),
+            capacity_bytes: core.files.capacity(),
+            is_volatile: core.files.is_volatile(),
+            is_compacting,
+            compactions,
+            compaction_error,
+        }
+    }
+}
+
+/// The size of the tables in bytes.
+#[derive(Clone, Copy, Debug)]
+struct Size {
+    live: u64,
+    /// Without the space that is only reserved for the next checkpoint.
+    file: u64,
+}
+
+impl Size {
+    fn of(core: &Core) -> Self {
+        let (allocated, reserved) = core.engine.size();
+        Self { live: core.shards.iter().map(|shard| shard.lock().table_bytes()).sum(), file: allocated - reserved }
+    }
+
+    fn is_bloated(self, slack: u64) -> bool {
+        self.file > MAX_AMPLIFICATION * self.live + slack
+    }
+}
+
+/// Delays the next compaction after one that has failed, or has left the file bloated.
+#[derive(Clone, Copy)]
+struct Backoff {
+    delay_ms: u64,
+    until: Tick,
+    size: Size,
+}
+
+impl Backoff {
+    fn after(previous: Option<Self>, now: Tick, size: Size, max_delay_ms: u64) -> Self {
+        let delay_ms = previous.map_or(MIN_RETRY_DELAY_MS, |previous| previous.delay_ms * 4).min(max_delay_ms);
+        Self { delay_ms, until: now.plus_millis(delay_ms), size }
+    }
+
+    /// A large change of the size ends the delay early.
+    fn has_ended(self, now: Tick, size: Size) -> bool {
+        now >= self.until || size.live < self.size.live / 2 || size.file / 2 > self.size.file
+    }
+}
+
+/// Runs compactions. Owned by the checkpoint thread.
+pub(crate) struct Compactor {
+    core: Arc<Core>,
+    /// The size at the start of the running compaction.
+    running: Option<Size>,
+    backoff: Option<Backoff>,
+}
+
+impl Compactor {
+    pub(crate) fn new(core: Arc<Core>) -> Self {
+        Self { core, running: None, backoff: None }
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        self.running.is_some()
+    }
+
+    /// Whether an operator has asked for a compaction.
+    pub(crate) fn is_requested(&self) -> bool {
+        self.core.compaction.lock().is_requested
+    }
+
+    /// Whether the tables have enough dead space for a compaction, counting deletions that await a checkpoint.
+    pub(crate) fn is_due(&self) -> bool {
+        let size = Size::of(&self.core);
+        !self.is_running()
+            && self.backoff.is_none_or(|backoff| backoff.has_ended(self.core.config.clock.tick(), size))
+            && size.is_bloated(self.slack())
+    }
+
+    fn slack(&self) -> u64 {
+        if self.core.counters.checkpoint_held.load(Ordering::Relaxed) { FULL_DISK_SLACK_BYTES } else { SLACK_BYTES }
+    }
+
+    pub(crate) fn start(&mut self) {
+        let size = Size::of(&self.core);
+        {
+            let mut status = self.core.compaction.lock();
+            (status.is_requested, status.is_running) = (false, true);
+        }
+        self.running = Some(size);
+        match self.check_space(size.live + size.live / 4) {
+            Ok(()) => tracing::info!(live_bytes = size.live, file_bytes = size.file, "compacting the database"),
+            Err(error) => self.finish(Some(error)),
+        }
+    }
+
+    /// Does one step of the running compaction. Returns whether that has completed it.
+    ///
+    /// # Errors
+    /// Why the tables must not be written any more.
+    pub(crate) fn step(&mut self) -> Result<bool, String> {
+        let error = match self.check_space(0).map(|()| self.core.engine.compact()) {
+            Ok(Ok(CompactionStep::Copied)) => return Ok(false),
+            Ok(Ok(CompactionStep::Finished)) => None,
+            Ok(Err(EngineError::Lost(reason))) => return Err(reason),
+            Ok(Err(EngineError::Retry(error))) => Some(error.to_string()),
+            Err(error) => Some(error),
+        };
+        let is_completed = error.is_none();
+        self.finish(error);
+        Ok(is_completed)
+    }
+
+    /// Deletes the copy of a running compaction, because the store stops.
+    pub(crate) fn cancel(&mut self) {
+        if self.running.take().is_some() {
+            self.core.engine.cancel_compaction();
+        }
+    }
+
+    fn check_space(&self, copy_bytes: u64) -> Result<(), String> {
+        let (needed, free) = (copy_bytes + WORKING_BYTES, self.core.files.free_space().unwrap_or(u64::MAX));
+        if free >= needed {
+            return Ok(());
+        }
+        let (needed, free, directory) = (needed.div_ceil(1 << 20), free >> 20, self.core.files.folder().display());
+        Err(format!("the copy needs {needed} MiB and {free} MiB are free: free some space on the disk of {directory}"))
+    }
+
+    fn finish(&mut self, error: Option<String>) {
+        let Some(before) = self.running.take() else { return };
+        let after = Size::of(&self.core);
+        let (now, size) = (self.core.config.clock.tick(), Size { live: before.live, file: after.file });
+        let backoff = |max_delay_ms| Backoff::after(self.backoff, now, size, max_delay_ms);
+        self.backoff = if let Some(error) = &error {
+            self.core.engine.cancel_compaction();
+            tracing::warn!(%error, "the database was not compacted; no data is lost");
+            Some(backoff(MAX_DELAY_AFTER_FAILURE_MS))
+        } else {
+            tracing::info!(bytes_before = before.file, bytes_after = after.file, "the database was compacted");
+            after.is_bloated(self.slack()).then(|| backoff(MAX_DELAY_AFTER_NO_GAIN_MS))
+        };
+        let mut status = self.core.compaction.lock();
+        status.completed += u64::from(error.is_none());
+        (status.is_running, status.error) = (false, error);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn mebibytes(live: u64, file: u64) -> Size {
+        Size { live: live << 20, file: file << 20 }
+    }
+
+    #[test]
+    fn a_file_is_bloated_when_it_is_large_and_mostly_dead() {
+        let sizes = [(0, 40), (0, 41), (100, 440), (100, 441)];
+        assert_eq!(sizes.map(|(live, file)| mebibytes(live, file).is_bloated(SLACK_BYTES)), [false, true, false, true]);
+    }
+
+    #[test]
+    fn a_backoff_grows_to_its_limit_and_ends_early_when_the_size_changes() {
+        let (size, mut previous) = (mebibytes(10, 200), None);
+        for delay in [10_000, 40_000, 100_000, 100_000] {
+            let backoff = *previous.insert(Backoff::after(previous, Tick(0), size, 100_000));
+            assert!(!backoff.has_ended(Tick(delay - 1), size) && backoff.has_ended(Tick(delay), size));
+            assert!(backoff.has_ended(Tick(0), mebibytes(4, 200)) && backoff.has_ended(Tick(0), mebibytes(10, 401)));
+        }
+    }
+}

@@ -1,0 +1,338 @@
+//! Copies the live rows into a new sled directory, and replaces the old directory with it.
+//!
+//! ```text
+//! sled + sled.compacting ─► sled.replaced + sled.compacting ─► sled.replaced + sled ─► sled
+//! ```
+//! The rows are copied in key order. A write to a key that was already copied goes to both databases. Nothing is written
+//! between the last sync of the copy and the sync of the renames, so after a crash either directory is complete.
+
+use super::{STREAMING_CACHE_BYTES, SledEngine, is_sync_due, open, wait_until_closed};
+use crate::files::{remove_in_steps, sync_folder};
+use crate::table_engine::{CompactionStep, EngineError, TableEngine, chunks, file_error};
+use nightjar_shard::{Change, TablesError};
+use std::fs::{self, File};
+use std::io;
+use std::ops::Bound;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+const COPY_EXTENSION: &str = "compacting";
+const REPLACED_EXTENSION: &str = "replaced";
+/// The most that one step copies. Each step rewrites the last page of the previous one.
+const STEP_BYTES: usize = 1 << 20;
+const STEP_ROWS: usize = 1024;
+/// sled rewrites a page when it splits it. From this average row size on, it is cheaper to insert the keys first.
+const KEYS_FIRST_ROW_BYTES: usize = 128;
+
+/// Whether `name` is one of sled's directories in a data directory.
+pub(crate) fn is_database_directory(name: &str) -> bool {
+    name == "sled" || matches!(name.strip_prefix("sled."), Some(COPY_EXTENSION | REPLACED_EXTENSION))
+}
+
+/// A copy in progress.
+pub(super) struct PartialCopy {
+    target: Box<SledEngine>,
+    /// The copy has all rows up to this key.
+    last_key: Option<Vec<u8>>,
+    /// Why the copy may differ from the original.
+    error: Option<String>,
+}
+
+impl PartialCopy {
+    /// Repeats a write to the original, as far as its rows were already copied.
+    pub(super) fn mirror(&mut self, chunk: &[Change]) {
+        let (Some(last_key), None) = (&self.last_key, &self.error) else { return };
+        let written = self.write(chunk.iter().filter(|row| row.key <= *last_key));
+        self.error = written.err().map(|error| error.to_string());
+    }
+
+    /// Makes the next step fail.
+    pub(super) fn invalidate(&mut self, reason: String) {
+        self.error.get_or_insert(reason);
+    }
+
+    /// Writes single rows: a batch would take sled's process-wide lock, which blocks the readers of the original.
+    fn write<'a>(&self, rows: impl Iterator<Item = &'a Change>) -> Result<(), EngineError> {
+        self.target.change(|open| {
+            yielding(rows).try_for_each(|Change { key, value }| {
+                let previous = match value {
+                    Some(value) => open.database.insert(key, value.as_slice())?,
+                    None => open.database.remove(key)?,
+                };
+                open.note_use(key, value.as_deref().or(previous.as_deref()).map_or(0, <[u8]>::len))
+            })
+        })?;
+        self.target.flush(is_sync_due)
+    }
+
+    fn append(&mut self, rows: &[Change], bytes: usize) -> Result<(), EngineError> {
+        if bytes >= rows.len() * KEYS_FIRST_ROW_BYTES {
+            let keys: Vec<_> =
+                rows.iter().map(|row| Change { key: row.key.clone(), value: Some(Vec::new()) }).collect();
+            chunks(&keys).try_for_each(|chunk| self.write(chunk.iter()))?;
+        }
+        chunks(rows).try_for_each(|chunk| self.write(chunk.iter()))?;
+        self.last_key = rows.last().map(|row| row.key.clone());
+        Ok(())
+    }
+}
+
+impl SledEngine {
+    pub(super) fn copy_step(&self) -> Result<CompactionStep, EngineError> {
+        let mut slot = self.copy.lock();
+        let mut copy = slot.take().map_or_else(|| self.create_copy(), Ok)?;
+        if let Some(error) = copy.error {
+            return Err(TablesError::Unavailable(error).into());
+        }
+        let (rows, bytes) = self.rows_after(copy.last_key.as_deref())?;
+        if !rows.is_empty() {
+            // A failed write to the copy is not fatal, because nothing depends on the copy yet.
+            copy.append(&rows, bytes).map_err(TablesError::from)?;
+            *slot = Some(copy);
+            return Ok(CompactionStep::Copied);
+        }
+        self.replace_with(*copy.target)?;
+        drop(slot);
+        self.discard_copy();
+        Ok(CompactionStep::Finished)
+    }
+
+    /// Ends a compaction, and deletes the directory that is not in use.
+    pub(super) fn discard_copy(&self) {
+        *self.copy.lock() = None;
+        if let Err(error) = clean_up(&self.folder) {
+            tracing::warn!(%error, directory = %self.folder.display(), "cannot delete the files left by a compaction");
+        }
+    }
+
+    fn create_copy(&self) -> Result<PartialCopy, TablesError> {
+        check_replaceable(&self.folder).and_then(|()| clean_up(&self.folder)).map_err(|error| unavailable(&error))?;
+        let target = Self::open(&self.folder.with_extension(COPY_EXTENSION), STREAMING_CACHE_BYTES)?;
+        Ok(PartialCopy { target: Box::new(target), last_key: None, error: None })
+    }
+
+    /// The rows of the next step, and their size.
+    fn rows_after(&self, key: Option<&[u8]>) -> Result<(Vec<Change>, usize), TablesError> {
+        self.read(|open| {
+            let (mut rows, mut bytes) = (Vec::new(), 0);
+            let start = key.map_or(Bound::Unbounded, Bound::Excluded);
+            for row in yielding(open.database.range::<&[u8], _>((start, Bound::Unbounded)).take(STEP_ROWS)) {
+                let (key, value) = row?;
+                open.note_use(&key, value.len())?;
+                bytes += key.len() + value.len();
+                rows.push(Change { key: key.to_vec(), value: Some(value.to_vec()) });
+                if bytes >= STEP_BYTES {
+                    break;
+                }
+            }
+            Ok((rows, bytes))
+        })
+    }
+
+    /// Switches to the complete `copy`. The caller excludes writers. Readers use the old database until the new one is
+    /// open.
+    fn replace_with(&self, copy: Self) -> Result<(), EngineError> {
+        copy.sync().map_err(TablesError::from)?;
+        let copy_end = copy.read(|open| Ok(open.database.written()))?;
+        let (current, copied) = (&self.folder, copy.folder.clone());
+        let replaced = current.with_extension(REPLACED_EXTENSION);
+        // sled remembers its path, so the copy has to be opened again under its final name.
+        drop(copy);
+        wait_until_closed(&copied).map_err(|error| unavailable(&error))?;
+        // Opened in advance, so that a rollback does not need a free file descriptor.
+        let parent = File::open(parent_of(current)).map_err(|error| unavailable(&error))?;
+        let rename = |from: &Path, to: &Path| fs::rename(from, to).and_then(|()| parent.sync_all());
+        let renamed = rename(current, &replaced).and_then(|()| rename(&copied, current));
+        let opened = renamed.map_err(|error| file_error(&error)).and_then(|()| Ok(open(current, self.cache_bytes)?));
+        // sled treats damage as the end of its log and does not report it.
+        let verified = opened.and_then(|new| match new.database.written() >= copy_end {
+            true => Ok(new),
+            false => Err(TablesError::Unavailable("the disk did not return all of the copy".to_owned())),
+        });
+        let roll_back = || -> io::Result<()> {
+            if !copied.try_exists()? {
+                rename(current, &copied)?;
+            }
+            if replaced.try_exists()? { rename(&replaced, current) } else { Ok(()) }
+        };
+        match verified {
+            Ok(new) => {
+                let old = self.open.write().replace(new);
+                // Closing takes time, so the lock is released first.
+                drop(old);
+                Ok(())
+            }
+            Err(error) => Err(match roll_back() {
+                Ok(()) => error.into(),
+                Err(cause) => EngineError::Lost(format!(
+                    "the compaction of {} failed ({error}) and could not be rolled back: {cause}",
+                    current.display()
+                )),
+            }),
+        }
+    }
+}
+
+/// Offers the CPU to other threads every few rows. On a machine with few cores, an acknowledgement would otherwise wait
+/// for a whole time slice.
+fn yielding<T>(rows: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
+    const ROWS_PER_YIELD: usize = 32;
+    rows.enumerate().map(|(number, row)| {
+        if number % ROWS_PER_YIELD == ROWS_PER_YIELD - 1 {
+            std::thread::yield_now();
+        }
+        row
+    })
+}
+
+fn unavailable(error: &io::Error) -> TablesError {
+    TablesError::Unavailable(error.to_string())
+}
+
+fn parent_of(directory: &Path) -> &Path {
+    directory.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Fails if the operator has put the database on another volume. A compaction would move it back.
+fn check_replaceable(directory: &Path) -> io::Result<()> {
+    let metadata = fs::symlink_metadata(directory)?;
+    if metadata.is_dir() && metadata.dev() == fs::metadata(parent_of(directory))?.dev() {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "{} is a symbolic link or a mount point: link or mount the whole data directory instead",
+        directory.display()
+    )))
+}
+
+/// Leaves a complete database in `directory` and no other one beside it, wherever a compaction was interrupted.
+pub(super) fn clean_up(directory: &Path) -> io::Result<()> {
+    if directory.extension().is_some() {
+        // This is the copy itself.
+        return Ok(());
+    }
+    let (copied, replaced) = (directory.with_extension(COPY_EXTENSION), directory.with_extension(REPLACED_EXTENSION));
+    match (directory.try_exists()?, copied.try_exists()?, replaced.try_exists()?) {
+        (_, false, false) => return Ok(()),
+        (false, _, true) => fs::rename(&replaced, directory)?,
+        // An older version was started between the two renames, and has created an empty database.
+        (true, true, true) => {
+            let (directory, replaced) = (directory.display(), replaced.display());
+            let advice = format!("a compaction was interrupted and the data is in {replaced}: move {directory} away");
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, advice));
+        }
+        _ => {}
+    }
+    // A power cut must not undo a rename after the other database is gone.
+    sync_folder(parent_of(directory))?;
+    for unused in [copied, replaced].iter().filter(|unused| unused.exists()) {
+        // `remove_dir_all` reports the error, if it matters.
+        let _ = remove_in_steps(&unused.join("db"));
+        fs::remove_dir_all(unused)?;
+    }
+    sync_folder(parent_of(directory))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::simulated_disk::Random;
+    use nightjar_shard::Tables;
+    use std::collections::BTreeMap;
+    use std::ops::ControlFlow;
+
+    type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
+
+    fn rows_of(engine: &SledEngine) -> Rows {
+        let mut rows = Rows::new();
+        let mut each = |key: &[u8], value: &[u8]| {
+            rows.insert(key.to_vec(), value.to_vec());
+            ControlFlow::Continue(())
+        };
+        engine.range(&[], &[0xff; 9], &mut each).unwrap();
+        rows
+    }
+
+    fn write_random(engine: &SledEngine, model: &mut Rows, random: &mut Random) {
+        let mut chunk = Vec::new();
+        for _ in 0..50 {
+            let key = random.below(2_000).to_be_bytes().to_vec();
+            let value = (random.below(4) > 0).then(|| vec![random.next() as u8; random.below(6_000) as usize]);
+            match &value {
+                Some(value) => model.insert(key.clone(), value.clone()),
+                None => model.remove(&key),
+            };
+            chunk.push(Change { key, value });
+        }
+        engine.write(&chunk).unwrap();
+    }
+
+    fn names(directory: &Path) -> Vec<String> {
+        fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+    }
+
+    #[test]
+    fn writes_between_the_steps_are_in_the_compacted_database() {
+        let data = tempfile::tempdir().unwrap();
+        let path = data.path().join("sled");
+        let (engine, mut model, mut random) = (SledEngine::open(&path, 1 << 20).unwrap(), Rows::new(), Random(7));
+        (0..100).for_each(|_| write_random(&engine, &mut model, &mut random));
+        let (before, mut steps) = (engine.size().0, 0);
+        while engine.compact().unwrap() != CompactionStep::Finished {
+            write_random(&engine, &mut model, &mut random);
+            steps += 1;
+        }
+        assert!(steps > 3 && engine.size().0 < before, "{steps} steps, {before} to {:?}", engine.size());
+        assert_eq!(names(data.path()), ["sled"]);
+        write_random(&engine, &mut model, &mut random);
+        drop(engine);
+        wait_until_closed(&path).unwrap();
+        assert!(rows_of(&SledEngine::open(&path, 1 << 20).unwrap()) == model);
+    }
+
+    #[test]
+    fn a_damaged_copy_does_not_replace_the_database() {
+        let data = tempfile::tempdir().unwrap();
+        let path = data.path().join("sled");
+        let (engine, mut model, mut random) = (SledEngine::open(&path, 1 << 20).unwrap(), Rows::new(), Random(8));
+        write_random(&engine, &mut model, &mut random);
+        assert!(matches!(engine.compact(), Ok(CompactionStep::Copied)));
+        let copy = File::options().write(true).open(data.path().join("sled.compacting/db")).unwrap();
+        std::os::unix::fs::FileExt::write_all_at(&copy, b"damage", copy.metadata().unwrap().len() / 2).unwrap();
+        assert!(matches!(engine.compact(), Err(EngineError::Retry(_))));
+        engine.cancel_compaction();
+        write_random(&engine, &mut model, &mut random);
+        drop(engine);
+        wait_until_closed(&path).unwrap();
+        assert!(rows_of(&SledEngine::open(&path, 1 << 20).unwrap()) == model);
+    }
+
+    #[test]
+    fn a_start_keeps_the_complete_database_of_each_interrupted_state() {
+        for (found, kept) in [
+            (&["sled", "sled.compacting"][..], Some("sled")),
+            (&["sled.replaced", "sled.compacting"], Some("sled.replaced")),
+            (&["sled.replaced", "sled"], Some("sled")),
+            (&["sled", "sled.replaced", "sled.compacting"], None),
+        ] {
+            let data = tempfile::tempdir().unwrap();
+            for name in found {
+                assert!(is_database_directory(name));
+                fs::create_dir(data.path().join(name)).unwrap();
+                fs::write(data.path().join(name).join("db"), name).unwrap();
+            }
+            let content = clean_up(&data.path().join("sled")).and_then(|()| fs::read(data.path().join("sled/db")));
+            assert_eq!(content.ok().as_deref(), kept.map(str::as_bytes));
+            assert_eq!(names(data.path()).len(), if kept.is_some() { 1 } else { 3 });
+        }
+    }
+
+    #[test]
+    fn a_linked_database_is_not_moved() {
+        let (data, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        std::os::unix::fs::symlink(other.path(), data.path().join("sled")).unwrap();
+        let engine = SledEngine::open(&data.path().join("sled"), 1 << 20).unwrap();
+        assert!(engine.compact().unwrap_err().to_string().contains("symbolic link"));
+    }
+}
