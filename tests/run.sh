@@ -10,6 +10,8 @@ cd "$(dirname "$0")/.."
 
 # Debian installs the mosquitto broker there.
 export PATH="$PATH:/usr/sbin"
+# A broker raises an alert if its data is in memory, and some systems keep /tmp there.
+if [ "$(stat -f -c %T "${TMPDIR:-/tmp}")" = tmpfs ]; then export TMPDIR=/var/tmp; fi
 NIGHTJAR_SEED=$(tests/seed.sh)
 export NIGHTJAR_SEED PROPTEST_RNG_SEED="${PROPTEST_RNG_SEED:-$NIGHTJAR_SEED}"
 # A test that needs a missing tool adds its name to this file, and fails.

@@ -229,7 +229,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} acknowledges messages before they are on the disk"
-          description: "store.durability is not \"sync\". If that is what you want, remove this alert."
+          description: "store.durability is not \"sync\", or the data directory is on tmpfs. If that is what you want, remove this alert."
           runbook: docs/alerts.md#acknowledged_early
   # What only Prometheus can see, and what comes before a fault.
   - name: nightjar

@@ -326,6 +326,8 @@ const CHANGE: &str = r##"
     409 DELETE /api/v1/bridges/hub/settings
     204 DELETE /api/v1/bridges/hub
     404 POST /api/v1/bridges/hub/pause
+    200 POST /api/v1/store/compact
+    200 GET /api/v1/store
     200 POST /api/v1/backup
     200 POST /api/v1/reload?nodes=all
     200 PUT /api/v1/log {"level": "info"}

@@ -55,6 +55,7 @@ mod routes;
 mod server;
 mod sorting;
 mod status;
+mod store;
 mod subscriptions;
 mod token;
 mod topics;

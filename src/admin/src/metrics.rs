@@ -10,7 +10,7 @@ use nightjar_backup::BackupStatus;
 use nightjar_broker::inspect::Snapshot;
 use nightjar_broker::{DropReason, Totals};
 use nightjar_cluster::Status;
-use nightjar_store::{Health, Latency};
+use nightjar_store::{DiskUsage, Health, Latency};
 use std::fmt::Write as _;
 
 /// The type of a metric.
@@ -63,6 +63,7 @@ pub(super) struct MetricSources {
     pub(super) uptime_seconds: u64,
     pub(super) node_id: String,
     pub(super) durability: &'static str,
+    pub(super) disk: DiskUsage,
     pub(super) backup: BackupStatus,
     pub(super) alerts: Vec<Alert>,
     pub(super) users: Summary,
@@ -275,9 +276,14 @@ metrics! {
     "nightjar_journal_written_bytes_total" Counter "bytes" "" "Bytes written to the journal." |f| number(f.snapshot.store.bytes);
     "nightjar_journal_bytes" Gauge "bytes" "" "Bytes of journal that a restart would read." |f| number(f.snapshot.store.journal_bytes);
     "nightjar_journal_budget_bytes" Gauge "bytes" "" "The same above which publishers are slowed down (`store.journal_budget`)." |f| number(f.snapshot.store.journal_budget);
+    "nightjar_journal_allocated_bytes" Gauge "bytes" "" "Disk space of the journal, including preallocated files." |f| number(f.disk.journal_allocated_bytes);
     "nightjar_journal_waiting_bytes" Gauge "bytes" "" "Bytes that wait to be written to the journal." |f| number(f.snapshot.store.pending_bytes);
     "nightjar_journal_writable" Gauge "" "" "1 if acknowledgements can be given, else 0." |f| flag(f.snapshot.health == Health::Writable);
     "nightjar_store_overlay_bytes" Gauge "bytes" "" "Memory of what is durable and not yet in the tables." |f| number(f.snapshot.store.overlay_bytes);
+    "nightjar_store_live_bytes" Gauge "bytes" "" "An estimate of the bytes in the database that are still needed." |f| number(f.disk.live_bytes);
+    "nightjar_store_allocated_bytes" Gauge "bytes" "" "Disk space of the database." |f| number(f.disk.allocated_bytes);
+    "nightjar_store_compactions_total" Counter "" "" "Completed compactions of the database." |f| number(f.disk.compactions);
+    "nightjar_store_compaction_failed" Gauge "" "" "1 if the most recent compaction failed, else 0." |f| flag(f.disk.compaction_error.is_some());
     "nightjar_store_checkpoints_total" Counter "" "" "Checkpoints of a shard that were completed." |f| number(f.snapshot.store.checkpoints);
     "nightjar_store_checkpoint_held" Gauge "" "" "1 if checkpoints wait for disk space, else 0." |f| flag(f.snapshot.store.checkpoint_held);
     "nightjar_store_errors_total" Counter "" "" "Errors of the tables that were overcome, or are being." |f| number(f.snapshot.store.tables_errors);

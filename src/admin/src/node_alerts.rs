@@ -6,12 +6,14 @@ use crate::{BridgeStatus, ListenerStatus, Validity};
 use nightjar_base::Wall;
 use nightjar_broker::inspect::{FullLimit, Memory, Time, messages, named};
 use nightjar_cluster::Status;
-use nightjar_store::Health;
+use nightjar_store::{DiskUsage, Health};
 use nightjar_telemetry::{escape, plain};
 use std::collections::BTreeMap;
 
-/// Free space below which a disk is mentioned however slowly it fills.
+/// Free space below which a large disk raises an alert. For a small disk the limit is a third of its capacity.
 const LITTLE_SPACE: u64 = 1 << 30;
+/// Draining the queues is advised only if they hold at least this much.
+const SIGNIFICANT_QUEUED_BYTES: u64 = 1 << 20;
 /// A disk is mentioned if it is full within so many hours at its present pace.
 const SOON_HOURS: f64 = 24.0;
 
@@ -58,6 +60,9 @@ pub(super) struct Facts {
     pub(super) loops_run: bool,
     pub(super) is_stopping: bool,
     pub(super) disk_free: Option<u64>,
+    pub(super) disk: DiskUsage,
+    pub(super) checkpoint_held: bool,
+    pub(super) queued_bytes: u64,
     /// Hours until the disk is full, at the pace of the last hours.
     pub(super) full_in_hours: Option<f64>,
     pub(super) memory: Memory,
@@ -113,6 +118,11 @@ fn store(facts: &Facts, found: &mut Vec<Alert>) {
         }
         Health::Writable => {}
     }
+    if facts.disk.is_volatile {
+        let text = "The data directory is on a file system in memory: a reboot loses all stored messages and sessions.";
+        let next = "Set node.data to a directory on a disk.";
+        return found.push(alert("acknowledged_early", text, next).command("nightjar ctl config").link("#/config"));
+    }
     let text = match facts.durability {
         "memory" => "Acknowledgements are not durable: everything is in memory only.",
         "interval" => "Acknowledgements come before the disk has the message: a power cut loses the last ones.",
@@ -139,10 +149,16 @@ fn clients_served(facts: &Facts, found: &mut Vec<Alert>) {
 
 fn disk(facts: &Facts, found: &mut Vec<Alert>) {
     let Some(free) = facts.disk_free else { return };
-    let next = "Free some space, or let absent clients come and take what waits for them.";
-    let alert = |text| alert("disk_filling", text, next).command("nightjar ctl sessions list").link(LONGEST_QUEUES);
+    let alert = |text| {
+        if facts.queued_bytes < SIGNIFICANT_QUEUED_BYTES {
+            return alert("disk_filling", text, "Free some space, or enlarge the disk.").command("nightjar ctl store");
+        }
+        let next = "Free some space, or let offline clients connect and receive their queued messages.";
+        alert("disk_filling", text, next).command("nightjar ctl sessions list").link(LONGEST_QUEUES)
+    };
     let megabytes = free >> 20;
-    if free < LITTLE_SPACE {
+    let limit = facts.disk.capacity_bytes.map_or(LITTLE_SPACE, |capacity| LITTLE_SPACE.min(capacity / 3));
+    if free < limit || facts.checkpoint_held {
         found.push(alert(format!("The disk has {megabytes} MiB left.")));
     } else if let Some(hours) = facts.full_in_hours.filter(|hours| *hours < SOON_HOURS) {
         found.push(alert(format!("The disk is full in about {hours:.0} hours, if it goes on to fill as it does.")));
@@ -344,6 +360,9 @@ mod tests {
             loops_run: true,
             is_stopping: false,
             disk_free: Some(100 << 30),
+            disk: DiskUsage::default(),
+            checkpoint_held: false,
+            queued_bytes: 0,
             full_in_hours: None,
             memory: Memory { resident_bytes: 1, maximum_bytes: 2, mark_bytes: 3 },
             full_limits: Vec::new(),
@@ -384,6 +403,17 @@ mod tests {
         assert_eq!(kinds, expected);
         assert!(found.iter().all(|alert| alert.command.is_some() && alert.text.ends_with('.')), "{found:#?}");
         assert!(!found[0].text.contains('\n'), "{}", found[0].text);
+    }
+
+    #[test]
+    fn the_disk_alert_fits_the_capacity_and_the_queues() {
+        let mut facts = Facts { disk_free: Some(400 << 20), ..well() };
+        facts.disk.capacity_bytes = Some(1 << 30);
+        assert_eq!(alerts(&facts), []);
+        facts.checkpoint_held = true;
+        assert!(!alerts(&facts)[0].next.contains("queued"));
+        (facts.checkpoint_held, facts.disk_free, facts.queued_bytes) = (false, Some(300 << 20), 400 << 20);
+        assert!(alerts(&facts)[0].next.contains("queued"));
     }
 
     #[test]

@@ -35,6 +35,7 @@ pub(super) async fn metrics(State(state): State<Arc<AdminState>>, headers: Heade
         uptime_seconds: snapshot.tick.since(state.started_tick) / 1000,
         node_id: state.handle.broker_id_hex(),
         durability: state.handle.durability(),
+        disk: state.handle.disk_usage(),
         alerts,
         snapshot,
         listeners,

@@ -18,7 +18,7 @@
 use crate::routes::AdminState;
 use crate::{
     attention, backup, bridges, clients, cluster, explain, health, history, login, node, nodes, openmetrics, publish,
-    retained, status, subscriptions, topics, trace, users,
+    retained, status, store, subscriptions, topics, trace, users,
 };
 use axum::Router;
 use axum::routing::MethodRouter;
@@ -336,6 +336,18 @@ operations! {
         }
     }
 
+    "/api/v1/store" in operate {
+        /// The disk usage of this node.
+        get store_status = store::status {
+            200 => "Live and allocated bytes, and the state of the compaction.",
+        }
+    }
+    "/api/v1/store/compact" in operate {
+        /// Starts a compaction of this node's database, unless one is running. Clients are served meanwhile.
+        post compact_store = store::compact {
+            200 => "The compaction was requested. Poll `GET /api/v1/store` until `compacting` is false.",
+        }
+    }
     "/api/v1/backup" in operate {
         /// The state of this node's backups.
         get backup_status = backup::status {

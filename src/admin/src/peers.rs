@@ -121,7 +121,9 @@ pub(super) fn is_answered(method: &Method, path: &str) -> bool {
         return (path.starts_with("/api/v1/") && !own) || path.starts_with("/peer/");
     }
     let of_client = ["/api/v1/clients/", "/api/v1/sessions/"].iter().any(|begin| path.starts_with(begin));
-    (*method == Method::DELETE && of_client) || (*method == Method::PUT && path == "/api/v1/log")
+    (*method == Method::DELETE && of_client)
+        || (*method == Method::PUT && path == "/api/v1/log")
+        || (*method == Method::POST && path == "/api/v1/store/compact")
 }
 
 /// This node's own answer.

@@ -5,6 +5,7 @@ mod bridge;
 pub(super) mod client;
 mod cluster;
 mod status;
+mod store;
 mod table;
 mod topics;
 mod users;
@@ -208,6 +209,11 @@ enum Command {
     Log(Log),
     /// The configuration in force, with where each value came from
     Config,
+    /// Disk usage and compaction; the status, without a command
+    Store {
+        #[command(subcommand)]
+        command: Option<store::Store>,
+    },
     /// Copy the whole state into a file, while the broker runs
     #[command(after_help = BACKUP_EXAMPLES)]
     Backup {
@@ -470,6 +476,7 @@ fn ask(ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Result<(), Failure> 
             let answer = session.client.call(Method::GET, "/api/v1/config", None)?;
             session.print(&answer, |answer| answer["toml"].as_str().unwrap_or_default().to_owned())
         }
+        Command::Store { command } => session.store(command.as_ref()),
         Command::Backup { file } => session.backup(&file),
     }
 }

@@ -5,7 +5,7 @@ use crate::inspect::Time;
 use crate::limits::overload;
 use crate::{Handle, Totals, ids, sys};
 use nightjar_base::{Tick, Wall};
-use nightjar_store::{Durability, Health, Stats};
+use nightjar_store::{DiskUsage, Durability, Health, Stats};
 use serde::Serialize;
 use std::sync::atomic::Ordering;
 
@@ -154,6 +154,17 @@ impl Handle {
             memory: Memory { resident_bytes, maximum_bytes, mark_bytes: broker.limits.load().memory_mark },
             totals: broker.counters.totals(),
         }
+    }
+
+    /// The disk usage of the store.
+    #[must_use]
+    pub fn disk_usage(&self) -> DiskUsage {
+        self.broker.store.disk_usage()
+    }
+
+    /// Requests a compaction of the store. [`Self::disk_usage`] reports the result.
+    pub fn compact_store(&self) {
+        self.broker.store.compact();
     }
 
     /// The counters alone, and when they were read.

@@ -1,0 +1,48 @@
+//! `nightjar ctl store`: the disk usage of a running node.
+
+use super::{AdminSession, table};
+use crate::cli::Failure;
+use clap::Subcommand;
+use hyper::Method;
+use serde_json::Value;
+use std::time::Duration;
+
+const STATUS_PATH: &str = "/api/v1/store";
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Store {
+    /// Show the live and allocated bytes
+    Status,
+    /// Return unused space of the database to the file system, and wait until that is done
+    Compact,
+}
+
+impl AdminSession {
+    pub(super) fn store(&self, command: Option<&Store>) -> Result<(), Failure> {
+        match command {
+            None | Some(Store::Status) => self.show(STATUS_PATH),
+            Some(Store::Compact) => self.compact(),
+        }
+    }
+
+    fn compact(&self) -> Result<(), Failure> {
+        let before = self.client.call(Method::GET, STATUS_PATH, None)?;
+        let mut status = self.client.call(Method::POST, "/api/v1/store/compact", None)?;
+        while status["compacting"] == true {
+            std::thread::sleep(POLL_INTERVAL);
+            status = self.client.call(Method::GET, STATUS_PATH, None)?;
+        }
+        if status["compactions"].as_u64() <= before["compactions"].as_u64() {
+            let reason = match &status["compaction_error"] {
+                Value::Null => "the node was restarted".to_owned(),
+                error => table::cell(error),
+            };
+            return Err(Failure::Other(format!("the database was not compacted: {reason}").into()));
+        }
+        let mebibytes = |status: &Value| status["allocated_bytes"].as_u64().unwrap_or(0) >> 20;
+        self.print(&status, |after| {
+            format!("compacted: the database takes {} MiB (before: {} MiB)\n", mebibytes(after), mebibytes(&before))
+        })
+    }
+}
