@@ -226,6 +226,19 @@ fn the_topics_of_presence_are_outside_the_limits_and_the_commands() {
 }
 
 #[test]
+fn one_time_clients_evict_the_oldest_presence_records() {
+    // The watermark allows 8,192 records.
+    let admin = AdminClient::open(&["sys.presence=true", "sys.interval=off", "limits.memory_high_watermark=128MiB"]);
+    let state = |id: &str| admin.get(&format!("/api/v1/retained/%24SYS%2Fbroker%2Fconnection%2Fclient%2F{id}%2Fstate"));
+    let mut online = Connect::v5("online").keep_alive(0).open(&admin.broker);
+    (0..8_300).for_each(|number| admin.broker.v5(&format!("once-{number}")).rst());
+    wait_until("the newest has a record", secs(60), || state("once-8299").json()["payload_text"] == "0");
+    wait_until("the oldest has none", secs(60), || state("once-0").status == 404);
+    assert_eq!(state("online").json()["payload_text"], "1");
+    assert_eq!(online.retain("new", "x", 1), 0);
+}
+
+#[test]
 fn topics_that_move_are_shown_level_by_level() {
     let admin = AdminClient::open(&[]);
     let levels = |under: &str| admin.get(&format!("/api/v1/topics{under}")).json()["items"].clone();

@@ -40,8 +40,10 @@ const COUNT_MS: u64 = 5_000;
 const COUNT_WAIT_MS: u64 = 1_000;
 /// Changes that wait. If there are more, the next comparison finds what is missing.
 const MAX_WAITING: usize = 1 << 18;
-/// Clients that are away and have a topic. Whoever comes with another identifier each time fills no disk with them.
-const MAX_ABSENT: usize = 100_000;
+/// The most offline clients with a record. Clients that use each identifier once must not fill the store.
+const MAX_OFFLINE: u64 = 100_000;
+/// Each record needs this much of `limits.memory_high_watermark`, about ten times its size in memory.
+const WATERMARK_BYTES_PER_RECORD: u64 = 16 << 10;
 /// For so many seconds a client that is away has a topic.
 const KEPT_SECONDS: u64 = 30 * 86_400;
 /// Topics that are read at a time.
@@ -211,6 +213,7 @@ pub(crate) fn run(broker: &Broker) {
             Step::Sweep => sweep(broker),
             Step::Count => count(broker),
         }
+        evict_oldest(broker);
         while overload::holds_publishers_back(broker) && !broker.presence.is_stopped() {
             std::thread::sleep(STORE_PAUSE);
         }
@@ -263,24 +266,24 @@ fn publish_state(broker: &Broker, client_id: &ClientId, (was_absent, is_absent):
     let is_connected = !is_absent;
     // Only this thread writes it.
     let others = broker.presence.absent.load(Ordering::Relaxed).saturating_sub(was_absent.into());
-    let is_kept = is_connected || others < MAX_ABSENT;
-    broker.presence.absent.store(others + usize::from(is_absent && is_kept), Ordering::Relaxed);
+    broker.presence.absent.store(others + usize::from(is_absent), Ordering::Relaxed);
     let node = broker.cluster.own_name();
     // The node that tells of a lost connection is not the one that had it.
     let node = node.filter(|_| why != LOST).map_or_else(|| "null".to_owned(), |node| json_text(&node));
     let (since, why) = (Time(since), json_text(why));
     let details = format!(r#"{{"connected":{is_connected},"since":"{since}","why":{why},"node":{node}}}"#);
     let state = if is_connected { "1" } else { "0" };
+    let expires = is_absent.then(|| broker.clock.now().plus_seconds(KEPT_SECONDS));
     // The details come first: whoever acts on the state finds them.
     for (part, payload) in [(DETAILS, details.as_str()), (STATE, state)] {
         let Some(topic) = topic_of(client_id, part) else { return };
-        let mut message = Message::new(&topic, &[], if is_kept { payload.as_bytes() } else { b"" });
+        let mut message = Message::new(&topic, &[], payload.as_bytes());
         (message.retain, message.qos) = (true, QoS::AtLeastOnce);
-        message.expires = (!is_connected).then(|| broker.clock.now().plus_seconds(KEPT_SECONDS));
+        message.expires = expires;
         let (mut ops, now) = (Vec::new(), broker.clock.now());
         if limits_retained(broker) {
             let before = retained::message(broker, &topic).map(|(before, _)| before.size());
-            broker.presence_topics.replace(before, is_kept.then(|| message.size()));
+            broker.presence_topics.replace(before, Some(message.size()));
         }
         let options = InternalPublish { publication: None, skip_full_queues: true };
         internal::publish(broker, &Arc::new(message), options, &mut ops, now);
@@ -340,15 +343,38 @@ fn sweep(broker: &Broker) {
     }
 }
 
-/// Removes what was published before the setting was turned off: nobody keeps it right any more.
+/// If too many offline clients have a record, removes the oldest ones down to three quarters of the limit.
+fn evict_oldest(broker: &Broker) {
+    let limit = MAX_OFFLINE.min(broker.limits.load().memory_mark / WATERMARK_BYTES_PER_RECORD) as usize;
+    if broker.presence.absent.load(Ordering::Relaxed) <= limit {
+        return;
+    }
+    // Only the records of offline clients expire, all after the same time.
+    let mut expiries = Vec::new();
+    each(broker, &mut |message| expiries.extend(message.expires.filter(|_| message.topic().ends_with(STATE))));
+    expiries.sort_unstable();
+    let evicted = &expiries[..expiries.len().saturating_sub(limit - limit / 4)];
+    if let Some(newest) = evicted.last() {
+        remove_where(broker, |message| message.expires.is_some_and(|expires| expires <= *newest));
+    }
+    broker.presence.absent.store(expiries.len() - evicted.len(), Ordering::Relaxed);
+}
+
+/// Removes all records after the setting was turned off, because nothing updates them any more.
 fn remove_all(broker: &Broker) {
-    let mut topics = Vec::new();
-    each(broker, &mut |message| topics.push(message.topic().to_owned()));
+    remove_where(broker, |_| true);
+}
+
+fn remove_where(broker: &Broker, is_unwanted: impl Fn(&Message) -> bool) {
+    let mut topics: Vec<Arc<str>> = Vec::new();
+    each(broker, &mut |message| topics.extend(is_unwanted(message).then(|| message.topic().into())));
     for topic in topics {
         let shard = broker.store.shard_of(&topic);
-        let found = broker.store.read(shard, |shard, tables| shard.retained(tables, &topic));
-        if let Ok(Some((_, index))) = found {
-            broker.store.submit(&mut vec![(shard, Op::RemoveRetained { topic: topic.as_str().into(), index })], None);
+        // Another node may have replaced the message since.
+        if let Ok(Some((message, index))) = broker.store.read(shard, |shard, tables| shard.retained(tables, &topic))
+            && is_unwanted(&message)
+        {
+            broker.store.submit_deferred(&mut vec![(shard, Op::RemoveRetained { topic, index })]);
         }
     }
 }
