@@ -2,10 +2,11 @@
 
 use crate::broker::{Broker, Setup};
 use crate::fault::Fault;
-use crate::load::{Load, Measurement};
+use crate::load::{Load, MAX_REFILL_BYTES, Measurement, Storage};
 use crate::options::Options;
 use crate::report::{Outcome, Results, Series};
 use crate::rows::{ONE_NODE, Row};
+use rustix::fs::{StatVfs, statvfs};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Files that a broker and the load have open besides the connections. Nightjar reserves up to 512.
@@ -23,7 +24,7 @@ pub(crate) fn run(row: &'static Row, brokers: &[Broker], options: &Options) -> R
     let load = row.load.scaled(options.scale);
     eprintln!("{}: {load}", row.name);
     let entrants = entrants(load, brokers, options.growth);
-    let mut series: Vec<Series> = entrants.iter().map(Entrant::before_first_round).collect();
+    let mut series: Vec<Series> = entrants.iter().map(|entrant| entrant.before_first_round(options)).collect();
 
     for round in 1..=options.rounds {
         let mut turns: Vec<_> = entrants.iter().zip(&mut series).collect();
@@ -67,10 +68,13 @@ fn entrants(load: Load, brokers: &[Broker], growth: bool) -> Vec<Entrant<'_>> {
 }
 
 impl Entrant<'_> {
-    fn before_first_round(&self) -> Series {
+    fn before_first_round(&self, options: &Options) -> Series {
+        let is_small = |disk: StatVfs| disk.f_blocks * disk.f_frsize <= MAX_REFILL_BYTES;
         let (setup, files) = (self.load.setup(), self.load.connections() + OTHER_FILES);
         let outcome = if !self.broker.supports(setup) {
             Outcome::Skipped(format!("needs a recipe with the setup `{setup}`"))
+        } else if matches!(self.load, Load::Storage(Storage::Refill)) && !statvfs(&options.out).is_ok_and(is_small) {
+            Outcome::Skipped("fills the disk, so `--out` must be on a volume of at most 1 GiB".to_owned())
         } else if raise_file_limit() < files {
             Outcome::Skipped(format!("needs {files} open files, more than `ulimit -Hn` allows"))
         } else {

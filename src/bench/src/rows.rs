@@ -1,6 +1,6 @@
 //! The rows: each load with its name, and its goal if it has one.
 
-use crate::load::{Handshake, Interruption, Load, Pace, Queues, Shape, Traffic};
+use crate::load::{Handshake, Interruption, Load, Pace, Queues, Shape, Storage, Traffic};
 use Pace::{InFlight, PerSecond};
 
 /// A load that can be asked for by its name or by its group.
@@ -62,6 +62,16 @@ static ROWS: &[Row] = &[
     row("fleet", "tls-resumed", Load::Churn { at_once: 20, handshake: Handshake::Resumed }),
     row("fleet", "dashboard", clean(Shape::Dashboard, 2_000, 1, 64, PerSecond(2_000))),
     row("fleet", "large", clean(Shape::Pairs, 10, 1, 100_000, InFlight(4))),
+
+    row("storage", "refill", Load::Storage(Storage::Refill)),
+    row("storage", "backlog", Load::Storage(Storage::Backlog { messages: 50_000 })),
+    row("storage", "abandoned", Load::Storage(Storage::Abandoned { messages: 2_000_000 })),
+    row("storage", "home-qos0", Load::Storage(Storage::Home { qos: 0 })),
+    row("storage", "home-qos1", Load::Storage(Storage::Home { qos: 1 })),
+    row("storage", "gateway", Load::Storage(Storage::Warm(persistent(100, 1, 300, PerSecond(100))))),
+    row("storage", "busy-fleet", Load::Storage(Storage::Warm(persistent(5_000, 1, 300, PerSecond(5_000))))),
+    row("storage", "warm-journal", Load::Storage(Storage::Warm(persistent(10, 1, 16_000, InFlight(20))))),
+    row("storage", "restart-1m", queues(1_000_000, 1, Interruption::Stop)),
 
     row("cluster", "cluster-one-at-a-time", Load::Cluster(persistent(1, 1, 256, InFlight(1)))).goal(3.0, &[ONE_NODE]),
     row("cluster", "cluster-sessions", Load::Cluster(persistent(10, 1, 256, InFlight(50)))).goal(4.0, &[ONE_NODE]),

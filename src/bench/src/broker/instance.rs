@@ -2,7 +2,7 @@
 
 use super::node::{Launch, Node, POLL, START_AND_STOP};
 use super::recipe::{Recipe, Setup};
-use super::{Usage, port, usage};
+use super::{DeviceCounters, Usage, disk, port, usage};
 use crate::client::{Certificate, Network, Packet, packet};
 use crate::fault::Fault;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -23,12 +23,22 @@ pub(crate) struct Instance {
     nodes: Vec<Node>,
     /// It is removed after the nodes have ended. A broker that runs already has none.
     folder: Option<TempDir>,
+    /// Off by default, because reading the counters syncs the file system.
+    pub(crate) measures_disk: bool,
 }
 
 impl Instance {
     pub(super) fn running(address: SocketAddr, process: Option<u32>) -> Self {
         let processes = process.into_iter().collect();
-        Self { address, certificate: None, processes, launches: Vec::new(), nodes: Vec::new(), folder: None }
+        Self {
+            address,
+            certificate: None,
+            processes,
+            launches: Vec::new(),
+            nodes: Vec::new(),
+            folder: None,
+            measures_disk: false,
+        }
     }
 
     pub(super) fn start(recipe: &Recipe, setup: Setup, below: &Path) -> Result<Self, Fault> {
@@ -102,6 +112,18 @@ impl Instance {
     /// A network without connections yet, which all lead to this broker.
     pub(crate) fn network(&self) -> Result<Network, Fault> {
         Network::new(self.address, self.certificate.as_ref())
+    }
+
+    fn measured_directory(&self) -> Option<&Path> {
+        self.folder.as_ref().filter(|_| self.measures_disk).map(TempDir::path)
+    }
+
+    pub(crate) fn device_counters(&self) -> Option<DeviceCounters> {
+        self.measured_directory().and_then(DeviceCounters::of)
+    }
+
+    pub(crate) fn allocated_bytes(&self) -> Option<u64> {
+        self.measured_directory().map(disk::allocated_bytes)
     }
 
     pub(crate) fn usage(&self) -> Option<Usage> {

@@ -1,11 +1,13 @@
 //! The brokers that are measured: which there are, how they are started, and what they use.
 
+mod disk;
 mod instance;
 mod node;
 mod port;
 mod recipe;
 mod usage;
 
+pub(crate) use disk::DeviceCounters;
 pub(crate) use instance::Instance;
 pub(crate) use recipe::Setup;
 pub(crate) use usage::Usage;

@@ -17,6 +17,8 @@ pub(crate) struct Usage {
     processes: u32,
     /// Resident bytes.
     pub(crate) memory: u64,
+    /// Minor faults: pages that were mapped without reading the disk.
+    pub(crate) page_faults: u64,
 }
 
 impl Usage {
@@ -27,7 +29,10 @@ impl Usage {
                 let nanoseconds = first_number(&read(&format!("/proc/{id}/task/{thread}/schedstat")));
                 usage.threads.insert(thread, Duration::from_nanos(nanoseconds));
             }
-            usage.ticks += Stat::of(*id).map_or(0, |stat| stat.ticks);
+            if let Some(stat) = Stat::of(*id) {
+                usage.ticks += stat.ticks;
+                usage.page_faults += stat.page_faults;
+            }
             usage.processes += 1;
             let status = read(&format!("/proc/{id}/status"));
             usage.memory += status.split_once("VmRSS:").map_or(0, |(_, rest)| first_number(rest)) * 1024;
@@ -49,6 +54,7 @@ impl Usage {
 #[derive(Debug, PartialEq)]
 struct Stat {
     parent: u32,
+    page_faults: u64,
     ticks: u32,
 }
 
@@ -61,7 +67,8 @@ impl Stat {
         // The name, the second field, may hold spaces and parentheses.
         let from_third: Vec<&str> = line.rsplit_once(") ")?.1.split(' ').collect();
         let field = |number: usize| from_third.get(number - 3)?.parse::<u32>().ok();
-        Some(Self { parent: field(4)?, ticks: (14..=17).map(field).sum::<Option<u32>>()? })
+        let page_faults = from_third.get(10 - 3)?.parse().ok()?;
+        Some(Self { parent: field(4)?, page_faults, ticks: (14..=17).map(field).sum::<Option<u32>>()? })
     }
 }
 
@@ -107,7 +114,7 @@ mod tests {
 
     fn usage(threads: &[(u32, u64)], ticks: u32) -> Usage {
         let threads = threads.iter().map(|&(id, micros)| (id, Duration::from_micros(micros))).collect();
-        Usage { threads, ticks, processes: 1, memory: 0 }
+        Usage { threads, ticks, processes: 1, ..Usage::default() }
     }
 
     #[test]
@@ -125,6 +132,6 @@ mod tests {
     #[test]
     fn the_name_of_a_process_may_be_anything() {
         let line = "42 (a) b (c) S 7 42 42 0 -1 4194304 100 0 0 0 30 12 5 5 20 0 1 0";
-        assert_eq!(Stat::parse(line), Some(Stat { parent: 7, ticks: 52 }));
+        assert_eq!(Stat::parse(line), Some(Stat { parent: 7, page_faults: 100, ticks: 52 }));
     }
 }

@@ -1,7 +1,7 @@
 //! What a part of a load has cost the broker.
 
 use super::latency::Latencies;
-use crate::broker::{Instance, Usage};
+use crate::broker::{DeviceCounters, Instance, Usage};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -20,6 +20,14 @@ pub(crate) struct Measurement {
     pub(crate) memory: Option<f64>,
     /// By how much they have grown for each unit that the broker keeps.
     pub(crate) memory_each: Option<f64>,
+    /// The number of units.
+    pub(crate) count: Option<f64>,
+    pub(crate) page_faults_each: Option<f64>,
+    /// Disk space at the end. Only loads that measure the disk have this figure and the next two.
+    pub(crate) disk: Option<f64>,
+    /// Bytes that the block device has written.
+    pub(crate) written_each: Option<f64>,
+    pub(crate) flushes_each: Option<f64>,
 }
 
 impl Measurement {
@@ -29,18 +37,19 @@ impl Measurement {
 }
 
 pub(super) struct Meter {
+    device: Option<DeviceCounters>,
     before: Option<Usage>,
     began: Instant,
 }
 
 impl Meter {
     pub(super) fn start(broker: &Instance) -> Self {
-        Self { before: broker.usage(), began: Instant::now() }
+        Self { device: broker.device_counters(), before: broker.usage(), began: Instant::now() }
     }
 
     /// For a broker that is about to be started.
-    pub(super) fn start_from_nothing() -> Self {
-        Self { before: Some(Usage::default()), began: Instant::now() }
+    pub(super) fn start_from_nothing(broker: &Instance) -> Self {
+        Self { device: broker.device_counters(), before: Some(Usage::default()), began: Instant::now() }
     }
 
     /// After a steady load, in which `count` units were done.
@@ -70,6 +79,7 @@ impl Meter {
     pub(super) fn stop_kept(self, broker: &Instance, unit: &'static str, count: f64) -> Measurement {
         let took = self.began.elapsed().as_secs_f64();
         let usages = self.before.zip(broker.usage());
+        let device = self.device.zip(broker.device_counters());
         // A broker that has run before uses again what it has freed, and would seem to need nothing.
         let is_new = !broker.outlives_the_run();
         let figure = |of: &dyn Fn(&Usage, &Usage) -> f64| usages.as_ref().map(|(before, after)| of(before, after));
@@ -81,6 +91,13 @@ impl Meter {
             memory: figure(&|_, after| after.memory as f64),
             memory_each: figure(&|before, after| after.memory.saturating_sub(before.memory) as f64 / count)
                 .filter(|_| is_new),
+            count: Some(count),
+            page_faults_each: figure(&|before, after| {
+                after.page_faults.saturating_sub(before.page_faults) as f64 / count
+            }),
+            disk: broker.allocated_bytes().map(|bytes| bytes as f64),
+            written_each: device.map(|(before, after)| (after.written_bytes - before.written_bytes) as f64 / count),
+            flushes_each: device.map(|(before, after)| (after.flushes - before.flushes) as f64 / count),
             ..Measurement::default()
         }
     }

@@ -15,6 +15,7 @@ mod retained;
 mod schedule;
 mod shape;
 mod stamp;
+mod storage;
 mod traffic;
 mod visits;
 
@@ -22,6 +23,7 @@ pub(crate) use churn::Handshake;
 pub(crate) use meter::Measurement;
 pub(crate) use queues::{Interruption, Queues};
 pub(crate) use shape::Shape;
+pub(crate) use storage::{MAX_REFILL_BYTES, Storage};
 pub(crate) use traffic::{Pace, Traffic};
 
 use crate::broker::{Instance, Setup};
@@ -48,6 +50,7 @@ pub(crate) enum Load {
         clients: u32,
     },
     Queues(Queues),
+    Storage(Storage),
     Retained {
         topics: u32,
     },
@@ -70,6 +73,7 @@ impl Load {
             Self::Churn { at_once, handshake } => Ok(vec![churn::run(broker, at_once, handshake, duration)?]),
             Self::Pings { clients } => pings::run(broker, clients, duration),
             Self::Queues(queues) => queues.run(broker, settle),
+            Self::Storage(storage) => storage.run(broker, duration, settle),
             Self::Retained { topics } => retained::run(broker, topics, settle),
             Self::Filters { clients } => filters::run(broker, clients),
         }
@@ -85,6 +89,7 @@ impl Load {
             Self::Churn { at_once, handshake } => Self::Churn { at_once: times(at_once), handshake },
             Self::Pings { clients } => Self::Pings { clients: times(clients) },
             Self::Queues(queues) => Self::Queues(Queues { sessions: times(queues.sessions), ..queues }),
+            Self::Storage(storage) => Self::Storage(storage.scaled(times)),
             Self::Retained { topics } => Self::Retained { topics: times(topics) },
             Self::Filters { clients } => Self::Filters { clients: times(clients) },
         }
@@ -102,7 +107,9 @@ impl Load {
         match self {
             Self::Cluster(_) => Setup::Cluster,
             Self::Churn { handshake: Handshake::Full | Handshake::Resumed, .. } => Setup::Tls,
-            Self::Queues(Queues { interruption: Interruption::Stop | Interruption::Kill, .. }) => Setup::Restart,
+            Self::Queues(Queues { interruption: Interruption::Stop | Interruption::Kill, .. }) | Self::Storage(_) => {
+                Setup::Restart
+            }
             _ => Setup::Plain,
         }
     }
@@ -110,10 +117,12 @@ impl Load {
     /// About how many are open at once.
     pub(crate) fn connections(self) -> u64 {
         u64::from(match self {
-            Self::Traffic(traffic) | Self::Cluster(traffic) => traffic.publishers + traffic.subscribers(),
+            Self::Traffic(traffic) | Self::Cluster(traffic) | Self::Storage(Storage::Warm(traffic)) => {
+                traffic.publishers + traffic.subscribers()
+            }
             Self::Churn { at_once: clients, .. } | Self::Pings { clients } | Self::Filters { clients } => clients,
             Self::Queues(_) => clients::AT_ONCE,
-            Self::Idle | Self::Retained { .. } => 0,
+            Self::Idle | Self::Retained { .. } | Self::Storage(_) => 0,
         })
     }
 }
@@ -131,6 +140,7 @@ impl fmt::Display for Load {
                 write!(formatter, "{} connections that ping every {} s", count(clients), pings::INTERVAL)
             }
             Self::Queues(queues) => write!(formatter, "{queues}"),
+            Self::Storage(storage) => write!(formatter, "{storage}"),
             Self::Retained { topics } => write!(formatter, "{} retained topics, {} B", count(topics), retained::SIZE),
             Self::Filters { clients } => {
                 write!(formatter, "{} clients with {} filters each", count(clients), filters::EACH)

@@ -57,7 +57,7 @@ impl Queues {
             Interruption::Kill => broker.kill_nodes(),
         }
         if self.interruption != Interruption::None {
-            let meter = Meter::start_from_nothing();
+            let meter = Meter::start_from_nothing(broker);
             broker.start_nodes()?;
             parts.push(meter.stop_done(broker, "message at the start", messages));
         }

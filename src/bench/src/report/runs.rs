@@ -3,14 +3,28 @@
 use super::results::Results;
 
 const HEAD: &str = "row\tunit\tbroker\tround\tcpu_seconds_each\tper_second\ttook_seconds\tp50_seconds\tp99_seconds\t\
-                    memory_bytes\tmemory_bytes_each\n";
+                    memory_bytes\tmemory_bytes_each\tcount\tpage_faults_each\tdisk_bytes\twritten_bytes_each\t\
+                    flushes_each\n";
 
 pub(super) fn tsv(rows: &[Results]) -> String {
     let mut text = HEAD.to_owned();
     for (row, series) in rows.iter().flat_map(|row| row.series.iter().map(move |series| (row.row, series))) {
         for (round, parts) in (1..).zip(series.runs()) {
             for run in parts {
-                let figures = [run.cpu_each, run.per_second, run.took, run.p50, run.p99, run.memory, run.memory_each];
+                let figures = [
+                    run.cpu_each,
+                    run.per_second,
+                    run.took,
+                    run.p50,
+                    run.p99,
+                    run.memory,
+                    run.memory_each,
+                    run.count,
+                    run.page_faults_each,
+                    run.disk,
+                    run.written_each,
+                    run.flushes_each,
+                ];
                 let figures = figures.map(|figure| figure.map(|value| format!("{value:.4e}")).unwrap_or_default());
                 text += &format!("{row}\t{}\t{}\t{round}\t{}\n", run.unit, series.broker, figures.join("\t"));
             }

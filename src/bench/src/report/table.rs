@@ -1,13 +1,18 @@
 //! The results as a table in Markdown.
 
 use super::results::{Outcome, Results, Series};
-use crate::units::{bytes, rounded, time};
+use crate::units::{bytes, count, rounded, time};
 
 const HEAD: [&str; 9] = ["row", "for each", "broker", "CPU", "ratio", "goal", "a second", "p50, p99", "memory"];
 
 const LEGEND: &str = "**CPU** is the broker's user and system time. The **ratio** is the CPU of the first broker divided \
                       by that of this one, with its range over the rounds. Missed goals are bold. **Memory** is \
                       resident at the end.";
+
+const DISK_HEAD: [&str; 7] = ["row", "for each", "broker", "count", "written", "flushes", "disk"];
+
+const DISK_LEGEND: &str = "**Written** and **flushes** are counted at the block device, so they include other programs. \
+                           **Disk** is the space of the broker's directory at the end.";
 
 pub(super) fn markdown(caption: &str, rows: &[Results]) -> String {
     let mut lines = vec![HEAD.map(str::to_owned), HEAD.map(|_| "---".to_owned())];
@@ -23,7 +28,29 @@ pub(super) fn markdown(caption: &str, rows: &[Results]) -> String {
             }
         }
     }
-    format!("{caption} {LEGEND}\n\n{}\n{}", aligned(&lines), rows.iter().map(notes).collect::<String>())
+    let notes: String = rows.iter().map(notes).collect();
+    format!("{caption} {LEGEND}\n\n{}\n{}{notes}", aligned(&lines), disk_table(rows))
+}
+
+/// A second table for the rows that measure the disk. Empty if there are none.
+fn disk_table(rows: &[Results]) -> String {
+    let mut lines = vec![DISK_HEAD.map(str::to_owned), DISK_HEAD.map(|_| "---".to_owned())];
+    for row in rows {
+        for (part, unit) in row.units().into_iter().enumerate() {
+            lines.extend(row.series.iter().filter_map(|series| {
+                Some([
+                    format!("`{}`", row.row),
+                    unit.to_owned(),
+                    escaped(&series.broker),
+                    series.median(part, |run| run.count).map(|number| count(number as u32))?,
+                    series.median(part, |run| run.written_each).map(bytes).unwrap_or_default(),
+                    series.median(part, |run| run.flushes_each).map(rounded).unwrap_or_default(),
+                    series.median(part, |run| run.disk).map(bytes)?,
+                ])
+            }));
+        }
+    }
+    if lines.len() > 2 { format!("{DISK_LEGEND}\n\n{}\n", aligned(&lines)) } else { String::new() }
 }
 
 /// The line of one broker.
@@ -51,11 +78,11 @@ fn figures(row: &Results, part: usize, series: &Series, is_compared: bool) -> [S
 }
 
 /// With columns of one width, so that it can be read in a terminal too.
-fn aligned(lines: &[[String; 9]]) -> String {
+fn aligned<const N: usize>(lines: &[[String; N]]) -> String {
     let width = |column: usize| lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..HEAD.len()).map(width).collect();
+    let widths: Vec<usize> = (0..N).map(width).collect();
     let cells =
-        |line: &[String; 9]| line.iter().zip(&widths).map(|(cell, &width)| format!("| {cell:width$} ")).collect();
+        |line: &[String; N]| line.iter().zip(&widths).map(|(cell, &width)| format!("| {cell:width$} ")).collect();
     lines.iter().map(cells).map(|line: String| line + "|\n").collect()
 }
 

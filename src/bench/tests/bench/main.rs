@@ -67,6 +67,17 @@ fn each_kind_of_load_measures_nightjar() {
 }
 
 #[test]
+fn storage_rows_report_disk_space_and_do_not_fill_a_large_disk() {
+    let folder = TempDir::new().unwrap();
+    let (code, printed) = finish(bench(&folder, &["abandoned", "refill", "--broker", &nightjar()]));
+    assert!(code == 0 && printed.contains("| written") && printed.contains("is skipped: fills the disk"), "{printed}");
+    let runs = fs::read_to_string(folder.path().join("runs.tsv")).unwrap();
+    let column = runs.split('\t').position(|name| name == "disk_bytes").unwrap();
+    let disk: f64 = runs.lines().last().unwrap().split('\t').nth(column).unwrap().parse().unwrap();
+    assert!(disk > 4e6, "{runs}");
+}
+
+#[test]
 fn work_that_is_put_off_counts_for_the_cpu_of_storing_but_not_for_its_rate() {
     let folder = TempDir::new().unwrap();
     let recipe = folder.path().join("busy.sh");

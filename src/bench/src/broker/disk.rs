@@ -1,0 +1,54 @@
+//! What a broker's directory takes on the disk, and what its block device has written.
+
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+/// The unit of `st_blocks` and of the device's counters, whatever the device's own sector size.
+const SECTOR_BYTES: u64 = 512;
+
+/// The counters of a whole block device, so they include the writes of other programs.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct DeviceCounters {
+    pub(crate) written_bytes: u64,
+    /// Zero for a partition, and for a device without a write cache.
+    pub(crate) flushes: u64,
+}
+
+impl DeviceCounters {
+    /// Writes the file system's dirty pages, and reads the counters. `None` for a file system without a single block
+    /// device, such as tmpfs or btrfs.
+    pub(super) fn of(directory: &Path) -> Option<Self> {
+        let directory = File::open(directory).ok()?;
+        rustix::fs::syncfs(&directory).ok()?;
+        let device = directory.metadata().ok()?.dev();
+        let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+        Self::parse(&fs::read_to_string(format!("/sys/dev/block/{major}:{minor}/stat")).ok()?)
+    }
+
+    /// The fields are listed in the kernel's `Documentation/block/stat.rst`.
+    fn parse(line: &str) -> Option<Self> {
+        let field = |number: usize| line.split_whitespace().nth(number - 1)?.parse::<u64>().ok();
+        Some(Self { written_bytes: field(7)? * SECTOR_BYTES, flushes: field(16).unwrap_or(0) })
+    }
+}
+
+/// The disk space of everything in `directory`.
+pub(super) fn allocated_bytes(directory: &Path) -> u64 {
+    let size = |entry: fs::DirEntry| {
+        let metadata = entry.metadata().ok()?;
+        Some(if metadata.is_dir() { allocated_bytes(&entry.path()) } else { metadata.blocks() * SECTOR_BYTES })
+    };
+    fs::read_dir(directory).into_iter().flatten().flatten().filter_map(size).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn written_sectors_and_flushes_are_read() {
+        let counters = DeviceCounters::parse("  1 2 3 4   5 6 70 8 9 10 11 12 13 14 15 160 17\n");
+        assert_eq!(counters, Some(DeviceCounters { written_bytes: 70 * 512, flushes: 160 }));
+    }
+}
