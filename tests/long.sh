@@ -18,6 +18,8 @@ cargo_test() {
 
 kill_a_process() { NIGHTJAR_CRASH_ROUNDS=100 cargo_test --test crash --; }
 cut_the_power() { NIGHTJAR_CRASH_POWER_CUTS=60 cargo_test --test power power_cut --; }
+interrupt_compactions() { NIGHTJAR_CRASH_COMPACTIONS=100 cargo_test --test power interrupted_by --; }
+soak() { cargo_test --test power soak -- --ignored; }
 fail_disks() { NIGHTJAR_CRASH_FAILING_DISKS=100 cargo_test --test power failing --; }
 spare_neighbours() { cargo_test --test power neighbours -- --ignored --test-threads 1; }
 grow() { cargo_test --test growth -- --ignored; }
@@ -61,7 +63,7 @@ find_injected_faults() { simulate every_injected; }
 
 parts=(build_clients kill_a_process cut_the_power fail_disks spare_neighbours grow kill_at_start fill_the_disk kill_bridges kill_nodes keep_leaders
     kill_two_of_five part_networks break_machines attack simulate_nodes simulate_lasting_faults repeat_seeds
-    find_injected_faults back_up model_queues find_old_faults)
+    find_injected_faults back_up model_queues find_old_faults interrupt_compactions soak)
 [ $# -gt 0 ] || set -- "${parts[@]}"
 for part in "$@"; do
     if [[ " ${parts[*]} " != *" $part "* ]]; then

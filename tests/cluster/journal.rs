@@ -1,8 +1,11 @@
 //! The journal of a node, which all groups share, stays within its bounds whatever each of them has to say.
 
-use crate::support::{Connect, secs, wait_until};
+use crate::support::burst::publish_all;
+use crate::support::{Connect, Publish, ms, secs, wait_until};
 use crate::{Cluster, leave_session, payloads};
 use std::fs;
+use std::process::Stdio;
+use std::sync::mpsc::{self, RecvTimeoutError};
 
 /// A journal of eight segments.
 const SMALL: [&str; 2] = ["store.segment_size=64KiB", "store.journal_budget=512KiB"];
@@ -39,4 +42,34 @@ fn an_idle_group_does_not_keep_journal_segments() {
     let again = (0..MESSAGES).map(|number| Some(format!("again {number}")));
     let wanted: Vec<_> = (0..MESSAGES).map(|number| Some(number.to_string())).chain(again).collect();
     assert_eq!(numbers, wanted);
+}
+
+#[test]
+fn a_snapshot_is_transferred_while_all_nodes_compact() {
+    let mut cluster = Cluster::with(3, &SMALL);
+    let offline = Connect::v5("offline").persistent();
+    leave_session(&cluster, 1, &offline, "much");
+    let texts: Vec<String> = (0..1_000).map(|number| format!("{number:10000}")).collect();
+    let messages = |texts: &[String]| texts.iter().map(|text| Publish::new("much", text)).collect::<Vec<_>>();
+    assert_eq!(publish_all(&mut cluster[0].v5("writer"), messages(&texts[..500])), 0);
+    cluster.terminate(2);
+    assert_eq!(publish_all(&mut cluster[0].v5("writer"), messages(&texts[500..])), 0);
+    std::thread::scope(|scope| {
+        // Each thread ends when its sender is dropped.
+        let _running = [0, 1, 2].map(|node| {
+            let (mut compact, (running, stop)) =
+                (cluster[node].ctl_command(&["store", "compact"]), mpsc::channel::<()>());
+            scope.spawn(move || {
+                while stop.recv_timeout(ms(50)) == Err(RecvTimeoutError::Timeout) {
+                    compact.stdout(Stdio::null()).stderr(Stdio::null()).status().unwrap();
+                }
+            });
+            running
+        });
+        cluster.start_again(2);
+        wait_until("the node has compacted", secs(60), || cluster.ctl(2, &["store"])["compactions"].as_u64() > Some(0));
+    });
+    cluster.kill(2);
+    cluster.start_again(2);
+    assert!(payloads(&mut cluster.connect_client(2, &offline), texts.len()) == texts);
 }

@@ -6,6 +6,8 @@
 //!
 //! ```text
 //! NIGHTJAR_CRASH_POWER_CUTS=100 cargo test --test power power_cut -- --nocapture
+//! NIGHTJAR_CRASH_COMPACTIONS=100 cargo test --test power interrupted_by -- --nocapture
+//! cargo test --test power soak -- --ignored --nocapture
 //! NIGHTJAR_CRASH_FAILING_DISKS=100 cargo test --test power failing -- --nocapture
 //! NIGHTJAR_CRASH_FULL_ROUNDS=20 cargo test --test power full_disk -- --nocapture
 //! NIGHTJAR_CRASH_STARTUP_KILLS=500 cargo test --test power startup -- --nocapture
@@ -19,6 +21,7 @@
 #[path = "../crash/checker.rs"]
 mod checker;
 
+mod compaction;
 mod cut;
 mod damage;
 mod failing;
@@ -27,7 +30,9 @@ mod load;
 mod memory;
 mod neighbours;
 mod small_disk;
+mod soak;
 mod startup;
+mod writes;
 
 use nightjar_test_support as support;
 use support::Random;

@@ -315,10 +315,32 @@ impl Broker {
     #[track_caller]
     pub fn checkpoint(&self) {
         // A backup requests a checkpoint and waits for it.
-        let mut backup = Command::new(program());
-        backup.args(["ctl", "backup", "-", "--data"]).arg(self.data()).stdout(Stdio::null());
-        let output = backup.output().expect("run ctl");
+        let output = self.ctl_command(&["backup", "-"]).stdout(Stdio::null()).output().expect("run ctl");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    }
+
+    /// The command `nightjar ctl` with these arguments, for this broker.
+    pub fn ctl_command(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new(program());
+        command.arg("ctl").args(arguments).arg("--data").arg(self.data());
+        command
+    }
+
+    /// The disk space of the data directory in MiB.
+    pub fn disk_mib(&self) -> u64 {
+        // A file may disappear meanwhile, for which `du` fails but still prints the total.
+        let output = Command::new("du").arg("-sm").arg(self.data()).output().expect("run du");
+        String::from_utf8_lossy(&output.stdout)
+            .split_whitespace()
+            .next()
+            .and_then(|mib| mib.parse().ok())
+            .expect("a size")
+    }
+
+    /// The bytes that the process has passed to `write` calls. Sockets use `send`, which is not counted.
+    pub fn written_bytes(&self) -> u64 {
+        let counters = fs::read_to_string(format!("/proc/{}/io", self.pid())).expect("the process runs");
+        counters.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse().ok()).expect("a count")
     }
 
     /// Stops the broker with SIGTERM and starts it on the same data.

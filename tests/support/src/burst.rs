@@ -39,7 +39,8 @@ pub fn publish_all(client: &mut Client, messages: impl IntoIterator<Item = Publi
 
 /// Leaves a persistent session behind that has subscribed to `filter` with QoS 1. Returns how to resume it.
 pub fn absent_subscriber(broker: &Broker, id: &str, filter: &str) -> Connect {
-    let connect = Connect::v5(id).persistent();
+    // The session must outlast the long runs.
+    let connect = Connect::v5(id).persistent().expiry(86_400);
     let mut client = connect.open(broker);
     assert_eq!(client.subscribe(filter, 1), 1);
     client.disconnect();
