@@ -111,6 +111,11 @@ fn store(facts: &Facts, found: &mut Vec<Alert>) {
             let next = "Free some space on the disk: everything continues by itself.";
             found.push(alert("not_durable", text, next).command(FIGURES));
         }
+        Health::Writable if facts.holds_publishers_back && facts.checkpoint_held => {
+            let text = "Publishers are blocked: the remaining disk space is reserved for delivering stored messages.";
+            let next = "They continue when more space is free.";
+            found.push(alert("publishers_held_back", text, next).command("nightjar ctl store"));
+        }
         Health::Writable if facts.holds_publishers_back => {
             let text = "Publishers wait: the store does not keep up with them.";
             let next = "Look at how long a sync takes, and at what is published.";
@@ -410,7 +415,8 @@ mod tests {
         let mut facts = Facts { disk_free: Some(400 << 20), ..well() };
         facts.disk.capacity_bytes = Some(1 << 30);
         assert_eq!(alerts(&facts), []);
-        facts.checkpoint_held = true;
+        (facts.checkpoint_held, facts.holds_publishers_back) = (true, true);
+        assert!(alerts(&facts)[1].text.contains("disk space"));
         assert!(!alerts(&facts)[0].next.contains("queued"));
         (facts.checkpoint_held, facts.disk_free, facts.queued_bytes) = (false, Some(300 << 20), 400 << 20);
         assert!(alerts(&facts)[0].next.contains("queued"));
