@@ -49,6 +49,7 @@ const AMPLE_SPACE: u64 = 256 << 20;
 const ROUND_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum pause between two rounds, and between two steps of a compaction.
 const MIN_PAUSE: Duration = Duration::from_millis(5);
+const MAX_COMPACTION_PAUSE: Duration = Duration::from_millis(200);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often a longer pause checks whether the store stops.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -121,9 +122,10 @@ impl Checkpointer {
             self.core.request_checkpoint();
         }
         let round_interval = self.core.config.checkpoint_interval.min(ROUND_INTERVAL);
+        let mut compaction_pause = MIN_PAUSE;
         loop {
             let until_round = round_interval.saturating_sub(self.elapsed(self.last_round));
-            let wakeup = self.wait(if self.compactor.is_running() { MIN_PAUSE } else { until_round });
+            let wakeup = self.wait(if self.compactor.is_running() { compaction_pause } else { until_round });
             if wakeup == Wakeup::Stop {
                 self.compactor.cancel();
                 // Whatever the last checkpoint cannot write stays in the journal.
@@ -135,6 +137,8 @@ impl Checkpointer {
             }
             // Under load, checkpoints and the compaction share the thread equally.
             self.compact_for(self.elapsed(began))?;
+            // Otherwise the compaction runs for a third of the time, so that few acknowledgements wait behind it.
+            compaction_pause = (2 * self.elapsed(began)).clamp(MIN_PAUSE, MAX_COMPACTION_PAUSE);
         }
     }
 
