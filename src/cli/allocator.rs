@@ -1,4 +1,4 @@
-//! Tunes glibc's allocator.
+//! Sets glibc's allocator up for little memory.
 //!
 //! It gives each thread memory of its own, and keeps what was freed there for that thread alone. What a start has read, what is
 //! read for a client and what a checkpoint writes then add up although they are never needed together, and the kernel ends a
@@ -21,11 +21,8 @@ const IS_SET_UP: &str = "MALLOC_SET_BY_NIGHTJAR";
 /// without `unsafe` they can only be given before it begins. Must come before anything is read or opened.
 pub(super) fn set_up() {
     let is_unset = |name: &str| std::env::var_os(name).is_none();
-    if !cfg!(target_env = "gnu") || !is_unset(IS_SET_UP) {
+    if !cfg!(target_env = "gnu") || !is_unset(IS_SET_UP) || memory::available_bytes() > LITTLE_MEMORY {
         return;
-    }
-    if memory::available_bytes() > LITTLE_MEMORY {
-        return raise_thresholds();
     }
     let mut arguments = std::env::args_os();
     if let (Ok(program), Some(name)) = (std::env::current_exe(), arguments.next()) {
@@ -33,13 +30,4 @@ pub(super) fn set_up() {
         // If that fails, the broker works all the same.
         let _ = Command::new(program).arg0(name).args(arguments).envs(settings).env(IS_SET_UP, "1").exec();
     }
-}
-
-/// Keeps the buffers of large messages mapped between messages, which saves about ten page faults for each 100 KB.
-///
-/// When a mapped block is freed, glibc raises `M_MMAP_THRESHOLD` to its size and `M_TRIM_THRESHOLD` to twice that, unless
-/// the user has set one of them. See mallopt(3).
-fn raise_thresholds() {
-    const THRESHOLD_BYTES: usize = 4 << 20;
-    drop(std::hint::black_box(Vec::<u8>::with_capacity(THRESHOLD_BYTES)));
 }

@@ -11,10 +11,12 @@
 //! | `reload`, `bridge_changes` | applies a new configuration; bridge settings that change at run time |
 //! | `files`, `watcher`, `mounts` | the files that settings name; loads rotated credentials; detects stale bind mounts |
 //! | `backups` | backups of the running broker, and when they are due |
+//! | `allocator` | tunes the allocator for large messages |
 //! | `private_files` | keeps others from the files of the data folder |
 //! | `admin_api`, `systemd` | what the admin API may do; readiness and watchdog |
 
 mod admin_api;
+mod allocator;
 mod backups;
 mod bridge_changes;
 mod bridges;
@@ -110,6 +112,7 @@ pub fn run(sources: &Sources, loaded: Loaded) -> Result<(), Error> {
     let starting = systemd::Starting::begin(|| "recovering the data".to_owned())?;
     let mut node = Node::start(sources, loaded)?;
     drop(starting);
+    allocator::raise_thresholds();
     let outcome = runtime.block_on(node.run_until_stopped(signals));
     let deadline = shutdown_timeout.max(Config::default().node.shutdown_timeout) + STOP_MARGIN;
     let (done, stopped) = sync_channel(1);
