@@ -40,6 +40,8 @@ pub(crate) struct Network {
     pub(crate) resumed: u32,
     /// Since when the load has neither sent nor been told anything.
     quiet_since: Option<Instant>,
+    /// How long [`Self::wait`] tolerates silence.
+    pub(crate) timeout: Duration,
 }
 
 impl Network {
@@ -58,6 +60,7 @@ impl Network {
             buffer: vec![0; READ_SIZE],
             resumed: 0,
             quiet_since: None,
+            timeout: PATIENCE,
         })
     }
 
@@ -114,7 +117,11 @@ impl Network {
         handler: impl FnMut(u32, Packet<'_>, &mut Vec<u8>) -> Result<(), Fault>,
     ) -> Result<(), Fault> {
         self.turn(handler)?;
-        if self.quiet_since.get_or_insert_with(Instant::now).elapsed() > PATIENCE { Err(Fault::Silent) } else { Ok(()) }
+        if self.quiet_since.get_or_insert_with(Instant::now).elapsed() > self.timeout {
+            Err(Fault::Silent)
+        } else {
+            Ok(())
+        }
     }
 
     /// Turns for a while after all has arrived: a repetition of the last message comes after it.

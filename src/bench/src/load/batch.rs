@@ -6,6 +6,7 @@ use crate::broker::Instance;
 use crate::client::Network;
 use crate::client::packet::Publish;
 use crate::fault::Fault;
+use std::time::Duration;
 
 /// Publishers that take turns.
 pub(super) struct Batch {
@@ -21,6 +22,12 @@ impl Batch {
         let mut network = broker.network()?;
         clients::connect(&mut network, 0..publishers)?;
         Ok(Self { network, in_flight: vec![InFlight::default(); publishers as usize], window })
+    }
+
+    /// Tolerates backpressure for this long.
+    pub(super) fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.network.timeout = timeout;
+        self
     }
 
     /// Waits until `publisher` may send the message with this head, and returns where it has to write it.

@@ -15,6 +15,8 @@ use std::time::Duration;
 const SIZE: usize = 256;
 const PUBLISHERS: u32 = 20;
 const IN_FLIGHT: u32 = 50;
+/// A broker may block publishers while it writes several hundred thousand sessions.
+const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Copy)]
 pub(crate) struct Queues {
@@ -44,7 +46,7 @@ impl Queues {
         let messages = f64::from(self.sessions) * f64::from(self.messages);
         visits::run(&mut broker.network()?, Errand::Subscribe, AT_ONCE, 0..self.sessions)?;
 
-        let mut batch = Batch::connect(broker, PUBLISHERS, IN_FLIGHT)?;
+        let mut batch = Batch::connect(broker, PUBLISHERS, IN_FLIGHT)?.with_timeout(BACKPRESSURE_TIMEOUT);
         let meter = Meter::start(broker);
         self.publish(&mut batch)?;
         // A crash must find out whether an acknowledged message is safe at once.
