@@ -2,7 +2,7 @@
 
 use crate::load::Load;
 use crate::support::burst::{absent_subscriber, publish_all};
-use crate::support::{Broker, Disk, Publish, missing, ms, secs, wait_until};
+use crate::support::{Broker, Disk, Publish, Random, missing, ms, secs, wait_until};
 use crate::{from_env, random};
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeMap;
@@ -121,7 +121,7 @@ fn phase(broker: &Broker) -> Phase {
 }
 
 /// Polls faster than `wait_until`, because some phases last for one sync.
-fn wait_for_phase(broker: &Broker, is_reached: impl Fn(Phase) -> bool) {
+fn wait_for_phase(broker: &Broker, mut is_reached: impl FnMut(Phase) -> bool) {
     let deadline = Instant::now() + secs(120);
     while !is_reached(phase(broker)) {
         assert!(Instant::now() < deadline, "the compaction does not advance:\n{}", broker.log());
@@ -129,9 +129,22 @@ fn wait_for_phase(broker: &Broker, is_reached: impl Fn(Phase) -> bool) {
     }
 }
 
+/// The phases to interrupt, each with the longest delay after its start in milliseconds.
+const TARGETS: [(Phase, u64); 4] =
+    [(Phase::Copying, 400), (Phase::BetweenRenames, 1), (Phase::Replacing, 60), (Phase::Idle, 100)];
+
 fn interrupt(test: &str, cuts_power: bool) {
+    // The queue of the load's slow subscriber keeps growing, so a long run uses several data directories.
+    const ROUNDS_PER_DIRECTORY: usize = 10;
+    let rounds = from_env("NIGHTJAR_CRASH_COMPACTIONS").map_or(TARGETS.len(), |rounds| rounds as usize);
+    let (targets, mut random): (Vec<_>, _) = (TARGETS.into_iter().cycle().take(rounds).collect(), random(test));
+    for targets in targets.chunks(ROUNDS_PER_DIRECTORY) {
+        interrupt_at(targets, test, cuts_power, &mut random);
+    }
+}
+
+fn interrupt_at(targets: &[(Phase, u64)], test: &str, cuts_power: bool, random: &mut Random) {
     const BACKLOG: usize = 1_000;
-    let mut random = random(test);
     let mut broker = Broker::prepare(&["store.checkpoint_interval=50ms", "store.segment_size=1MiB", "store.shards=2"]);
     let disk = cuts_power.then(|| {
         let image = broker.scratch().join("image");
@@ -141,13 +154,12 @@ fn interrupt(test: &str, cuts_power: bool) {
     // These messages soon leave the journal, so they survive only if every copy has them.
     let reader = absent_subscriber(&broker, "reader", "backlog");
     store_backlog(&broker, BACKLOG);
-    let (mut load, mut hits) = (Load::start(broker.port(), &mut random), BTreeMap::new());
-    let targets = [(Phase::Copying, 400), (Phase::BetweenRenames, 1), (Phase::Replacing, 60), (Phase::Idle, 100)];
-    let rounds = from_env("NIGHTJAR_CRASH_COMPACTIONS").map_or(targets.len(), |rounds| rounds as usize);
-    for (target, most_delay_ms) in targets.into_iter().cycle().take(rounds) {
+    let (mut load, mut hits) = (Load::start(broker.port(), random), BTreeMap::new());
+    for &(target, most_delay_ms) in targets {
         let mut ctl = broker.ctl_command(&["store", "compact"]);
         let mut ctl = ctl.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        wait_for_phase(&broker, |phase| phase != Phase::Idle);
+        // On a busy machine the whole compaction may pass between two polls.
+        wait_for_phase(&broker, |phase| phase != Phase::Idle || ctl.try_wait().unwrap().is_some());
         wait_for_phase(&broker, |phase| phase >= target);
         std::thread::sleep(ms(random.below(most_delay_ms)));
         // Cutting the power takes longer than a phase.

@@ -19,9 +19,20 @@ const CONFIG: &str = r#"
 sys.presence = true
 limits.memory_high_watermark = "512MiB"
 session.queue_messages = 20_000
-store = { checkpoint_interval = "500ms", checkpoint_size = "8MiB", sled_cache = "8MiB", segment_size = "4MiB", journal_budget = "32MiB" }
-listeners.main = { address = "127.0.0.1:{port}", anonymous = true }
-bridges.hub = { address = "mqtt://127.0.0.1:{hub}", topics = ["up/# out 1"] }
+
+[store]
+checkpoint_interval = "500ms"
+checkpoint_size = "8MiB"
+sled_cache = "8MiB"
+journal_budget = "32MiB"
+
+[listeners.main]
+address = "127.0.0.1:{port}"
+anonymous = true
+
+[bridges.hub]
+address = "mqtt://127.0.0.1:{hub}"
+topics = ["up/# out 1"]
 "#;
 
 /// Clients that use their identifier once. Every fourth leaves a session, which expires.
