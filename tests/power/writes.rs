@@ -32,7 +32,7 @@ fn acknowledged_changes_among_unsynced_ones_survive_power_loss() {
         let (mut publisher, value) = (broker.v5("p"), round.to_string());
         publisher.publish("queued", &value, 1);
         publisher.retain("unsynced", &value, 0);
-        // The retained message is written without a sync first, whoever publishes it.
+        // Both the admin API and MQTT write a retained message unsynced, and must sync before they answer.
         match round % 3 {
             0 => {
                 let mut ctl = broker.ctl_command(&["publish", "t", &value, "--retain", "--qos", "1"]);

@@ -173,7 +173,7 @@ impl Store {
     /// Submits `ops` that no acknowledgement depends on.
     ///
     /// A standalone node writes and applies them at once, so they survive a crash of the process. They share the next
-    /// sync, which follows within a few seconds or when somebody [waits](Self::wait) for them. In a cluster they are
+    /// sync, which follows within a few seconds or when a caller [waits](Self::wait) for them. In a cluster they are
     /// committed like any other submission.
     pub fn submit_unsynced(&self, ops: &mut Vec<(ShardId, Op)>) -> Position {
         self.enqueue(ops, None, Priority::Unsynced)

@@ -6,6 +6,6 @@ pub(crate) mod packet;
 mod socket;
 mod tls;
 
-pub(crate) use network::{Network, PATIENCE};
+pub(crate) use network::{Network, RESPONSE_TIMEOUT};
 pub(crate) use packet::Packet;
 pub(crate) use tls::Certificate;

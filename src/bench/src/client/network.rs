@@ -16,7 +16,7 @@ use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 /// A broker that owes an answer and sends nothing for so long will not send it.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(12);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long clients stay after their last message.
 const LINGER: Duration = Duration::from_millis(100);
 /// The longest that a turn waits, so that loads can look at the clock.
@@ -60,7 +60,7 @@ impl Network {
             buffer: vec![0; READ_SIZE],
             resumed: 0,
             quiet_since: None,
-            timeout: PATIENCE,
+            timeout: RESPONSE_TIMEOUT,
         })
     }
 

@@ -1,6 +1,6 @@
 //! Finds the messages that were lost, repeated or reordered.
 
-use crate::client::PATIENCE;
+use crate::client::RESPONSE_TIMEOUT;
 use crate::fault::Fault;
 use std::time::Instant;
 
@@ -46,7 +46,7 @@ impl Ledger {
         match self.progress {
             _ if self.repeated == 0 => {}
             Some((arrived, since)) if arrived == self.arrived => {
-                if since.elapsed() > PATIENCE {
+                if since.elapsed() > RESPONSE_TIMEOUT {
                     return Err(Fault::Silent);
                 }
             }

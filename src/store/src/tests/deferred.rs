@@ -45,7 +45,7 @@ fn a_stop_stores_what_is_deferred() {
 }
 
 #[test]
-fn unsynced_submissions_are_synced_when_somebody_waits_or_time_has_passed() {
+fn unsynced_submissions_are_synced_when_a_caller_waits_or_time_has_passed() {
     let clock = Clock::manual(Wall(1));
     let store = start_on(SimDisk::new(1), clock.clone());
     let apply = |payload: &[u8]| {
