@@ -283,7 +283,7 @@ fn publish_state(broker: &Broker, client_id: &ClientId, (was_absent, is_absent):
         let (mut ops, now) = (Vec::new(), broker.clock.now());
         if limits_retained(broker) {
             let before = retained::message(broker, &topic).map(|(before, _)| before.size());
-            broker.presence_topics.replace(before, Some(message.size()));
+            broker.presence_topics.replace(before, message.size());
         }
         let options = InternalPublish { publication: None, skip_full_queues: true };
         internal::publish(broker, &Arc::new(message), options, &mut ops, now);

@@ -70,14 +70,13 @@ impl PresenceTopics {
         }
     }
 
-    /// Counts a message that takes the place of one with so many bytes. Only one thread does.
-    pub(crate) fn replace(&self, before: Option<usize>, now: Option<usize>) {
-        let change = |counter: &AtomicU64, of: fn(usize) -> usize| {
-            let rest = counter.load(Ordering::Relaxed).saturating_sub(before.map_or(0, of) as u64);
-            counter.store(rest + now.map_or(0, of) as u64, Ordering::Relaxed);
-        };
-        change(&self.topics, |_| 1);
-        change(&self.bytes, |bytes| bytes);
+    /// Counts a message of `size` bytes that replaces one of `old_size`. Only one thread calls this.
+    pub(crate) fn replace(&self, old_size: Option<usize>, size: usize) {
+        let (topics, bytes) = (self.topics.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed));
+        self.set(
+            topics + u64::from(old_size.is_none()),
+            bytes.saturating_sub(old_size.unwrap_or(0) as u64) + size as u64,
+        );
     }
 
     /// They were counted anew.

@@ -90,16 +90,22 @@ impl Store {
 
 /// The size of the tables in bytes.
 #[derive(Clone, Copy, Debug)]
-struct Size {
+pub(crate) struct Size {
     live: u64,
     /// Without the space that is only reserved for the next checkpoint.
     file: u64,
 }
 
 impl Size {
-    fn of(core: &Core) -> Self {
+    pub(crate) fn of(core: &Core) -> Self {
         let (allocated, reserved) = core.engine.size();
         Self { live: core.shards.iter().map(|shard| shard.lock().table_bytes()).sum(), file: allocated - reserved }
+    }
+
+    /// The bytes of new rows that fit into the dead space of the file. sled needs up to three times the size of a row.
+    pub(crate) fn reusable_bytes(self) -> u64 {
+        const EMPTY_FILE_BYTES: u64 = 32 << 20;
+        (self.file.saturating_sub(EMPTY_FILE_BYTES) / 3).saturating_sub(self.live)
     }
 
     fn is_bloated(self, slack: u64) -> bool {
@@ -232,6 +238,12 @@ mod tests {
 
     fn mebibytes(live: u64, file: u64) -> Size {
         Size { live: live << 20, file: file << 20 }
+    }
+
+    #[test]
+    fn only_dead_space_is_reusable() {
+        let sizes = [(0, 32), (0, 332), (60, 332), (100, 332), (200, 332)];
+        assert_eq!(sizes.map(|(live, file)| mebibytes(live, file).reusable_bytes() >> 20), [0, 100, 40, 0, 0]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Opens a data folder in two steps: recover its state, then start the threads.
 
-use super::checkpoint::Checkpointer;
+use super::checkpoint::scheduler::Scheduler;
 use super::config::{Durability, StoreConfig};
 use super::core::{CheckpointSignal, Core, Queue, Replicated};
 use super::export::finish_setting_aside;
@@ -198,7 +198,7 @@ impl RecoveredStore {
         }
         let segment_pool = Arc::clone(&core.segment_pool);
         let writer = Writer::new(Arc::clone(core), handler, self.journal);
-        let checkpointer = Checkpointer::new(Arc::clone(core));
+        let checkpointer = Scheduler::new(Arc::clone(core));
         let prepare = move || {
             if has_journal {
                 segment_pool.run()

@@ -1,29 +1,25 @@
-//! The checkpoint thread: writes the net changes of each group into the tables and frees old journal segments.
+//! Checkpoints: writes the net changes of each group into the tables and frees old journal segments.
 //!
 //! ```text
 //! shard locked, again and again: freeze ──► checkpoint record, synced ──► tables, chunk by chunk, each synced ──► shard locked: thaw
 //! ```
 //! After the record is written, recovery completes an interrupted checkpoint; before that the tables are unchanged. A
 //! segment is freed one round after the checkpoints of all groups have passed it.
-//!
-//! A round begins on request, and every [`ROUND_INTERVAL`]. A periodic round writes a checkpoint only if that is worth
-//! its writes. Between rounds the thread compacts the tables.
+
+pub(crate) mod scheduler;
 
 use super::backup::ShardTotals;
 use super::core::{CheckpointJob, Core, JournalRequest};
 use super::record::encode_parts;
 use super::segment;
 use super::stats::Counters;
-use crate::compaction::Compactor;
-use crate::segment_pool::CHECKPOINT_JOURNAL_BYTES;
+use crate::compaction::Size;
 use crate::state_machine::StateMachine;
 use crate::table_engine::{AppliedState, EngineError, chunks, frozen_batches};
 use crate::unlocked_reads::FetchedRows;
-use nightjar_base::{FrozenRows, ShardId, Tick};
-use nightjar_platform::clock::Clock;
+use nightjar_base::{FrozenRows, ShardId};
 use nightjar_platform::thread;
 use nightjar_shard::Change;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -40,29 +36,16 @@ const JOURNAL_ROOM: u64 = 1 << 20;
 /// The space that a change takes until its checkpoint has ended: twice its size in the journal, and up to three times in sled,
 /// which writes a row again when its page is split.
 const SPACE_PER_CHANGE: u64 = 5;
-/// The size that sled's file can have without any rows.
-const EMPTY_TABLES_BYTES: u64 = 32 << 20;
 /// Free space from which on rows are announced to the tables. They then lie so densely that to delete them takes new segments
 /// first; otherwise sled leaves unused ones between them, with which a full disk can be emptied.
 const AMPLE_SPACE: u64 = 256 << 20;
-/// The longest time between two rounds, and the length of a load period of the journal.
-const ROUND_INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum pause between two rounds, and between two steps of a compaction.
-const MIN_PAUSE: Duration = Duration::from_millis(5);
-const MAX_COMPACTION_PAUSE: Duration = Duration::from_millis(200);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often a longer pause checks whether the store stops.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(25);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-pub(crate) struct Checkpointer {
+struct Checkpointer {
     core: Arc<Core>,
-    compactor: Compactor,
-    /// The clock that the thread sleeps by. The store's clock may be a manual one.
-    clock: Clock,
-    last_round: Tick,
-    last_checkpoint: Tick,
-    load_period_start: Tick,
     /// By group: the index of the checkpoint before the last round.
     previous: Vec<u64>,
     /// Bytes of the messages that were stored when there was enough free space the last time.
@@ -71,153 +54,19 @@ pub(crate) struct Checkpointer {
     has_ample_space: bool,
 }
 
-/// Why the thread has woken up.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Wakeup {
-    Request,
-    Timeout,
-    Stop,
-}
-
 /// The round was aborted: the store stops, or the journal has failed.
 struct CheckpointAborted;
 
 impl Checkpointer {
-    pub(crate) fn new(core: Arc<Core>) -> Self {
+    fn new(core: Arc<Core>) -> Self {
         let previous = vec![0; core.checkpointed.len()];
         // sled reuses dead space, so a file that once held more messages can take them again without growing.
-        let (allocated, reserved) = core.engine.size();
-        let stored = core.account.bytes().max((allocated - reserved).saturating_sub(EMPTY_TABLES_BYTES) / 3);
-        let (compactor, clock) = (Compactor::new(Arc::clone(&core)), Clock::machine());
-        let now = clock.tick();
-        Self {
-            core,
-            compactor,
-            clock,
-            last_round: now,
-            last_checkpoint: now,
-            load_period_start: now,
-            previous,
-            stored,
-            has_ample_space: false,
-        }
+        let stored = core.account.bytes() + Size::of(&core).reusable_bytes();
+        Self { core, previous, stored, has_ample_space: false }
     }
 
     fn checkpointed(&self, group: usize) -> u64 {
         self.core.checkpointed[group].load(Ordering::Acquire)
-    }
-
-    /// The thread's main function.
-    pub(crate) fn run(mut self) {
-        if catch_unwind(AssertUnwindSafe(|| self.serve())).is_err() {
-            self.core.fail("the checkpoint's thread panicked");
-        }
-    }
-
-    fn serve(&mut self) -> Result<(), CheckpointAborted> {
-        // Reserves what a start needs while there is space.
-        self.is_disk_nearly_full();
-        self.end_plan();
-        if self.compactor.is_due() {
-            self.core.request_checkpoint();
-        }
-        let round_interval = self.core.config.checkpoint_interval.min(ROUND_INTERVAL);
-        let mut compaction_pause = MIN_PAUSE;
-        loop {
-            let until_round = round_interval.saturating_sub(self.elapsed(self.last_round));
-            let wakeup = self.wait(if self.compactor.is_running() { compaction_pause } else { until_round });
-            if wakeup == Wakeup::Stop {
-                self.compactor.cancel();
-                // Whatever the last checkpoint cannot write stays in the journal.
-                return self.checkpoint_groups(true);
-            }
-            let began = self.clock.tick();
-            if wakeup == Wakeup::Request || self.elapsed(self.last_round) >= round_interval {
-                self.run_round(wakeup == Wakeup::Request)?;
-            }
-            // Under load, checkpoints and the compaction share the thread equally.
-            self.compact_for(self.elapsed(began))?;
-            // Otherwise the compaction runs for a third of the time, so that few acknowledgements wait behind it.
-            compaction_pause = (2 * self.elapsed(began)).clamp(MIN_PAUSE, MAX_COMPACTION_PAUSE);
-        }
-    }
-
-    /// Continues a running compaction for `duration`, and for at least one step.
-    fn compact_for(&mut self, duration: Duration) -> Result<(), CheckpointAborted> {
-        let began = self.clock.tick();
-        while self.compactor.is_running() && !self.core.is_stopping() {
-            if self.compactor.step().map_err(|reason| self.fail(&reason))? {
-                // The new file has no dead space for additional messages.
-                self.stored = self.stored.min(self.core.account.bytes());
-            }
-            if self.elapsed(began) >= duration {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    fn elapsed(&self, since: Tick) -> Duration {
-        Duration::from_millis(self.clock.tick().since(since))
-    }
-
-    fn wait(&self, timeout: Duration) -> Wakeup {
-        let mut signal = self.core.checkpoint_signal.lock();
-        while !signal.requested && !signal.stop {
-            if self.core.checkpoint_wakeup.wait_for(&mut signal, timeout) {
-                break;
-            }
-        }
-        match std::mem::take(&mut signal.requested) {
-            _ if signal.stop => Wakeup::Stop,
-            true => Wakeup::Request,
-            false => Wakeup::Timeout,
-        }
-    }
-
-    fn run_round(&mut self, is_requested: bool) -> Result<(), CheckpointAborted> {
-        if self.elapsed(self.load_period_start) >= ROUND_INTERVAL && !self.core.is_memory() {
-            self.load_period_start = self.clock.tick();
-            self.fit_journal_to_load()?;
-        }
-        // A compaction is decided before a checkpoint and starts after it, so that it does not copy rows that are
-        // already deleted in memory.
-        let (must_compact, is_bloated) = (self.compactor.is_requested(), self.compactor.is_due());
-        self.checkpoint_groups(is_requested || must_compact || is_bloated || self.is_checkpoint_due())?;
-        if must_compact || (is_bloated && self.compactor.is_due()) {
-            self.compactor.start();
-        }
-        // If followers still need the journal, another checkpoint cannot free it: retry less often.
-        thread::sleep(if self.core.is_journal_large() { MIN_RETRY_DELAY } else { MIN_PAUSE });
-        self.last_round = self.clock.tick();
-        Ok(())
-    }
-
-    /// Whether a periodic round writes the shards.
-    fn is_checkpoint_due(&self) -> bool {
-        let checkpointed: Vec<u64> = (0..self.core.groups()).map(|group| self.checkpointed(group)).collect();
-        let journal_limit = CHECKPOINT_JOURNAL_BYTES.min(self.core.journal_budget() / 4);
-        // Without a disk, a checkpoint costs no writes and frees the rows of delivered messages.
-        self.core.is_memory()
-            || self.elapsed(self.last_checkpoint) >= self.core.config.checkpoint_interval
-            || self.core.segments.bytes_after(&checkpointed) >= journal_limit
-            || self.core.overlay_bytes.load(Ordering::Relaxed) as u64 >= CHECKPOINT_JOURNAL_BYTES
-            // A cluster node that restarts without a quorum authenticates clients with the users of its last checkpoint.
-            || self.core.shards[0].lock().has_user_changes()
-    }
-
-    /// Replaces the large segments that a past load has left with small ones.
-    fn fit_journal_to_load(&self) -> Result<(), CheckpointAborted> {
-        let pool = &self.core.segment_pool;
-        pool.end_load_period();
-        // A stalled journal would not answer, and it needs this thread to free segments.
-        if self.core.health.is_writable()
-            && pool.replace_oversized().is_ok()
-            && pool.is_oversized(self.core.segments.current_length())
-        {
-            self.ask_journal(JournalRequest::NewSegment)?;
-        }
-        Ok(())
     }
 
     /// Writes the groups that have changed, and frees old segments. The control group is written even without
@@ -233,9 +82,6 @@ impl Checkpointer {
                 self.core.end_writing(group);
                 done?;
             }
-        }
-        if with_shards {
-            self.last_checkpoint = self.clock.tick();
         }
         self.trim_journal()?;
         self.end_plan();

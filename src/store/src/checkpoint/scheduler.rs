@@ -1,0 +1,168 @@
+//! The checkpoint thread: decides when to write a checkpoint and when to compact.
+//!
+//! A round begins on request, and every [`ROUND_INTERVAL`]. A periodic round writes a checkpoint only if that is worth
+//! its writes. Between rounds the thread compacts the tables.
+
+use super::{CheckpointAborted, Checkpointer, MIN_RETRY_DELAY};
+use crate::compaction::Compactor;
+use crate::core::{Core, JournalRequest};
+use crate::segment_pool::CHECKPOINT_JOURNAL_BYTES;
+use nightjar_base::Tick;
+use nightjar_platform::clock::Clock;
+use nightjar_platform::thread;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// The longest time between two rounds, and the length of a load period of the journal.
+const ROUND_INTERVAL: Duration = Duration::from_secs(10);
+/// Minimum pause between two rounds, and between two steps of a compaction.
+const MIN_PAUSE: Duration = Duration::from_millis(5);
+const MAX_COMPACTION_PAUSE: Duration = Duration::from_millis(200);
+
+pub(crate) struct Scheduler {
+    core: Arc<Core>,
+    checkpointer: Checkpointer,
+    compactor: Compactor,
+    /// The clock that the thread sleeps by. The store's clock may be a manual one.
+    clock: Clock,
+    last_round: Tick,
+    last_checkpoint: Tick,
+    load_period_start: Tick,
+}
+
+/// Why the thread has woken up.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wakeup {
+    Request,
+    Timeout,
+    Stop,
+}
+
+impl Scheduler {
+    pub(crate) fn new(core: Arc<Core>) -> Self {
+        let (checkpointer, compactor) = (Checkpointer::new(Arc::clone(&core)), Compactor::new(Arc::clone(&core)));
+        let clock = Clock::machine();
+        let now = clock.tick();
+        Self { core, checkpointer, compactor, clock, last_round: now, last_checkpoint: now, load_period_start: now }
+    }
+
+    /// The thread's main function.
+    pub(crate) fn run(mut self) {
+        if catch_unwind(AssertUnwindSafe(|| self.serve())).is_err() {
+            self.core.fail("the checkpoint's thread panicked");
+        }
+    }
+
+    fn serve(&mut self) -> Result<(), CheckpointAborted> {
+        // Reserves what a start needs while there is space.
+        self.checkpointer.is_disk_nearly_full();
+        self.checkpointer.end_plan();
+        if self.compactor.is_due() {
+            self.core.request_checkpoint();
+        }
+        let round_interval = self.core.config.checkpoint_interval.min(ROUND_INTERVAL);
+        let mut compaction_pause = MIN_PAUSE;
+        loop {
+            let until_round = round_interval.saturating_sub(self.elapsed(self.last_round));
+            let wakeup = self.wait(if self.compactor.is_running() { compaction_pause } else { until_round });
+            if wakeup == Wakeup::Stop {
+                self.compactor.cancel();
+                // Whatever the last checkpoint cannot write stays in the journal.
+                return self.checkpointer.checkpoint_groups(true);
+            }
+            let began = self.clock.tick();
+            if wakeup == Wakeup::Request || self.elapsed(self.last_round) >= round_interval {
+                self.run_round(wakeup == Wakeup::Request)?;
+            }
+            // Under load, checkpoints and the compaction share the thread equally.
+            self.compact_for(self.elapsed(began))?;
+            // Otherwise the compaction runs for a third of the time, so that few acknowledgements wait behind it.
+            compaction_pause = (2 * self.elapsed(began)).clamp(MIN_PAUSE, MAX_COMPACTION_PAUSE);
+        }
+    }
+
+    /// Continues a running compaction for `duration`, and for at least one step.
+    fn compact_for(&mut self, duration: Duration) -> Result<(), CheckpointAborted> {
+        let began = self.clock.tick();
+        while self.compactor.is_running() && !self.core.is_stopping() {
+            if self.compactor.step().map_err(|reason| self.checkpointer.fail(&reason))? {
+                // The new file has no dead space for additional messages.
+                self.checkpointer.stored = self.checkpointer.stored.min(self.core.account.bytes());
+            }
+            if self.elapsed(began) >= duration {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn elapsed(&self, since: Tick) -> Duration {
+        Duration::from_millis(self.clock.tick().since(since))
+    }
+
+    fn wait(&self, timeout: Duration) -> Wakeup {
+        let mut signal = self.core.checkpoint_signal.lock();
+        while !signal.requested && !signal.stop {
+            if self.core.checkpoint_wakeup.wait_for(&mut signal, timeout) {
+                break;
+            }
+        }
+        match std::mem::take(&mut signal.requested) {
+            _ if signal.stop => Wakeup::Stop,
+            true => Wakeup::Request,
+            false => Wakeup::Timeout,
+        }
+    }
+
+    fn run_round(&mut self, is_requested: bool) -> Result<(), CheckpointAborted> {
+        if self.elapsed(self.load_period_start) >= ROUND_INTERVAL && !self.core.is_memory() {
+            self.load_period_start = self.clock.tick();
+            self.fit_journal_to_load()?;
+        }
+        // A compaction is decided before a checkpoint and starts after it, so that it does not copy rows that are
+        // already deleted in memory.
+        let (must_compact, is_bloated) = (self.compactor.is_requested(), self.compactor.is_due());
+        let with_shards = is_requested || must_compact || is_bloated || self.is_checkpoint_due();
+        self.checkpointer.checkpoint_groups(with_shards)?;
+        if with_shards {
+            self.last_checkpoint = self.clock.tick();
+        }
+        if must_compact || (is_bloated && self.compactor.is_due()) {
+            self.compactor.start();
+        }
+        // If followers still need the journal, another checkpoint cannot free it: retry less often.
+        thread::sleep(if self.core.is_journal_large() { MIN_RETRY_DELAY } else { MIN_PAUSE });
+        self.last_round = self.clock.tick();
+        Ok(())
+    }
+
+    /// Whether a periodic round writes the shards.
+    fn is_checkpoint_due(&self) -> bool {
+        let checkpointed: Vec<u64> =
+            (0..self.core.groups()).map(|group| self.checkpointer.checkpointed(group)).collect();
+        let journal_limit = CHECKPOINT_JOURNAL_BYTES.min(self.core.journal_budget() / 4);
+        // Without a disk, a checkpoint costs no writes and frees the rows of delivered messages.
+        self.core.is_memory()
+            || self.elapsed(self.last_checkpoint) >= self.core.config.checkpoint_interval
+            || self.core.segments.bytes_after(&checkpointed) >= journal_limit
+            || self.core.overlay_bytes.load(Ordering::Relaxed) as u64 >= CHECKPOINT_JOURNAL_BYTES
+            // A cluster node that restarts without a quorum authenticates clients with the users of its last checkpoint.
+            || self.core.shards[0].lock().has_user_changes()
+    }
+
+    /// Replaces the large segments that a past load has left with small ones.
+    fn fit_journal_to_load(&self) -> Result<(), CheckpointAborted> {
+        let pool = &self.core.segment_pool;
+        pool.end_load_period();
+        // A stalled journal would not answer, and it needs this thread to free segments.
+        if self.core.health.is_writable()
+            && pool.replace_oversized().is_ok()
+            && pool.is_oversized(self.core.segments.current_length())
+        {
+            self.checkpointer.ask_journal(JournalRequest::NewSegment)?;
+        }
+        Ok(())
+    }
+}
