@@ -223,6 +223,7 @@ impl EffectHandler for EffectApplier {
                     self.presence_changed(&client_id);
                     takeover::detached(&self.broker, shard, session, incarnation);
                     if !self.broker.cluster.is_standalone() && self.broker.store.lock(shard).is_fenced(incarnation) {
+                        takeover::fenced(&self.broker, &client_id, incarnation);
                         self.broker.cluster.recent_publications.note_loss();
                         // A node that catches up cannot tell when it was.
                         if !self.broker.cluster.has_lost_quorum() {
@@ -270,9 +271,6 @@ impl EffectHandler for EffectApplier {
         if !self.done.is_empty() {
             self.broker.store.submit(&mut self.done, None);
         }
-        // Others may have the clients.
-        if !self.broker.cluster.is_resuming() {
-            flush::flush();
-        }
+        flush::flush();
     }
 }

@@ -4,6 +4,7 @@ use crate::connect::accept::admit;
 use crate::listener::Listener;
 use crate::outbound::event_loop::EventLoop;
 use crate::outbound::flush;
+use crate::outbound::write_gate::WriteGate;
 use crate::session::expiry;
 use crate::{Broker, stats, sys};
 use nightjar_platform::net::{TcpStream, UnixStream};
@@ -28,7 +29,16 @@ impl Worker {
     /// and `$SYS`.
     pub(crate) fn start(broker: &Arc<Broker>, first: bool, sys_interval: Option<Duration>) -> Self {
         stats::set_thread_counters(broker.counters.register_thread());
-        let event_loop = Arc::<EventLoop>::default();
+        let write_gate = broker.cluster.resuming_check().map(WriteGate::new);
+        let event_loop = Arc::new(EventLoop { write_gate, ..EventLoop::default() });
+        task::spawn({
+            let event_loop = Arc::clone(&event_loop);
+            async move {
+                if let Some(gate) = &event_loop.write_gate {
+                    gate.run().await;
+                }
+            }
+        });
         task::spawn(flush::flusher(Arc::clone(&event_loop)));
         task::spawn({
             let (event_loop, clock) = (Arc::clone(&event_loop), broker.clock.clone());

@@ -135,6 +135,11 @@ impl Cluster {
         self.others.as_ref().is_some_and(|others| others.is_resuming())
     }
 
+    /// [`Self::is_resuming`] as a function of its own; `None` on a standalone node.
+    pub(crate) fn resuming_check(&self) -> Option<impl Fn() -> bool + Send + Sync + use<>> {
+        self.others.clone().map(|others| move || others.is_resuming())
+    }
+
     /// Whether publishers must not be read for the sake of other nodes.
     pub(crate) fn is_behind(&self) -> bool {
         self.others.as_ref().is_some_and(|others| others.is_behind())

@@ -284,16 +284,15 @@ impl Connection {
     async fn send_disconnect(&mut self, end: &DisconnectCause) {
         let moves = matches!(end, DisconnectCause::Told(CloseReason::Moved | CloseReason::CutOff));
         let moved = moves.then(|| self.broker.drain.use_another_server());
+        let plain = end.reason().map(|reason| [0xe0, 1, reason.as_u8()]);
         {
             let mut state = self.client.lock();
-            if let Some(packet) = moved.filter(|packet| self.client.version == Version::V5 && state.takes(packet.len()))
-            {
-                state.packet(&packet);
-            } else if let (Some(reason), Version::V5, true) = (end.reason(), self.client.version, state.takes(3)) {
-                state.packet(&[0xe0, 1, reason.as_u8()]);
+            if self.broker.cluster.is_resuming() {
+                state.abandon();
             }
-            // Nothing follows DISCONNECT [MQTT-3.14.4-1].
-            state.closed = true;
+            let mut packets = moved.as_deref().into_iter().chain(plain.as_ref().map(|packet| &packet[..]));
+            let packet = packets.find(|packet| self.client.version == Version::V5 && state.takes(packet.len()));
+            state.close_with(packet);
         }
         if !matches!(end, DisconnectCause::Io(_) | DisconnectCause::WriteTimeout) {
             // A timeout means that the client does not read, and it is not owed more.

@@ -208,6 +208,12 @@ impl ClientHandle {
         self.signal(CLOSED);
     }
 
+    /// Closes a connection whose session may be at another node. It gets no more messages or acknowledgements.
+    pub(crate) fn fence(&self) {
+        self.state.lock().abandon();
+        self.close(CloseReason::CutOff);
+    }
+
     /// Whether messages for it have to arrive: its session is persistent, or it has subscribed with a QoS above 0.
     pub(crate) fn is_owed_messages(&self) -> bool {
         let is_owed = |of: Arc<Subscriber>| {
@@ -275,7 +281,7 @@ impl ClientHandle {
     /// takes a slow reader a while.
     pub(crate) fn write_blocked(&self) -> Option<u32> {
         let mut state = self.state.lock();
-        if state.socket != SocketState::Blocked {
+        if state.socket != SocketState::Blocked || self.event_loop.closed_gate().is_some() {
             return None;
         }
         let mut batch = std::mem::take(&mut state.outbox);
@@ -313,6 +319,10 @@ impl ClientHandle {
             // Bytes that a layer holds back go first, if nothing else waits.
             if state.outbox.is_empty() && !self.stream.holds_back() {
                 break;
+            }
+            if let Some(gate) = self.event_loop.closed_gate().filter(|_| !state.closed) {
+                state.scheduled = true;
+                return gate.hold(self);
             }
             let mut batch = std::mem::take(&mut state.outbox);
             state.socket.set(SocketState::Writing);

@@ -2,10 +2,21 @@
 
 use crate::outbound::flush::FlushInbox;
 use crate::outbound::timers::Timers;
+use crate::outbound::write_gate::WriteGate;
 
 /// The state of one event loop. It is not thread-local, because simulated nodes share a thread.
 #[derive(Default)]
 pub(crate) struct EventLoop {
     pub(crate) inbox: FlushInbox,
     pub(crate) timers: Timers,
+    /// `None` on a standalone node.
+    pub(crate) write_gate: Option<WriteGate>,
+}
+
+impl EventLoop {
+    /// The write gate, if it is closed.
+    #[inline]
+    pub(crate) fn closed_gate(&self) -> Option<&WriteGate> {
+        self.write_gate.as_ref().filter(|gate| gate.is_closed())
+    }
 }

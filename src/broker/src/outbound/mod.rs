@@ -5,6 +5,7 @@
 //! | `subscriber`, `bridge_queue` | a session as the target of routes, connected or not; what differs for a bridge |
 //! | `client`, `send_state`, `socket_state` | a connected client as other threads see it, and what is behind its lock |
 //! | `outbox`, `flush` | the bytes for a client, and the one write at the end of a pass |
+//! | `write_gate` | delays writes after a pause of the process |
 //! | `event_loop`, `timers` | what the connections of one thread share; their deadlines |
 //! | `transient_queue`, `waiting`, `memory_share`, `drops` | what waits in memory, how much that is for all clients, and what was dropped |
 //! | `retained_replay`, `replays` | retained messages that are still to be sent |
@@ -28,3 +29,4 @@ pub(crate) mod subscriber;
 pub(crate) mod timers;
 pub(crate) mod transient_queue;
 pub(crate) mod waiting;
+pub(crate) mod write_gate;

@@ -5,7 +5,6 @@
 //! ```
 //! A message that is routed in between still reaches every session that had subscribed before.
 
-use crate::outbound::client::CloseReason;
 use crate::session::stored;
 use crate::{Broker, routes};
 use nightjar_base::{SessionId, ShardId};
@@ -39,7 +38,7 @@ pub(crate) fn begin(broker: &Broker, shard: ShardId) {
         // The newest subscriptions of its connection may not be in the store yet.
         filters.extend(subscriber.filters().keys().cloned());
         if let Some(client) = &*subscriber.client() {
-            client.close(CloseReason::CutOff);
+            client.fence();
         }
     }
     broker.replaced_shards.0.lock().insert(shard, sessions);

@@ -200,6 +200,16 @@ pub(crate) fn detached(broker: &Broker, shard: ShardId, session: SessionId, inca
     }
 }
 
+/// A shard has detached the session of `client_id`, because `incarnation` was fenced. If that is this process, the next entries
+/// are for another connection. The control group reports the fence too, but may be applied later.
+pub(crate) fn fenced(broker: &Broker, client_id: &str, incarnation: u64) {
+    if incarnation == broker.cluster.incarnation()
+        && let Some(client) = broker.registry.find(client_id)
+    {
+        client.fence();
+    }
+}
+
 /// Closes the connection that a client has here since `epoch`, because it connects to another node. Returns when
 /// all its operations are in the store, the end of the connection included.
 pub(crate) async fn evict_client(broker: &Broker, client_id: &str, epoch: u64) {
@@ -218,13 +228,9 @@ pub(crate) fn close_unacknowledged(broker: &Broker, all: bool) {
         broker.groups.abandon_rounds();
     }
     for client in broker.registry.clients() {
-        let mut state = client.lock();
         if all {
-            state.drop_acks();
-        }
-        let waits = state.has_pending();
-        drop(state);
-        if all || waits {
+            client.fence();
+        } else if client.lock().has_pending() {
             client.close(CloseReason::CutOff);
         }
     }

@@ -41,8 +41,10 @@ impl PauseDetector {
 
     /// Whether the process has only just continued.
     pub(crate) fn is_resuming(&self, now: Tick) -> bool {
+        // In the reverse order of `record_run`, so that a concurrent call cannot hide the pause.
+        let is_paused = self.is_paused(now);
         let resumed_at = self.resumed_at.load(Ordering::SeqCst);
-        self.is_paused(now) || (resumed_at != NONE && now.0.saturating_sub(resumed_at) < RESUME_TIMEOUT_MS)
+        is_paused || (resumed_at != NONE && now.0.saturating_sub(resumed_at) < RESUME_TIMEOUT_MS)
     }
 }
 

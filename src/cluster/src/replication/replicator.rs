@@ -323,9 +323,7 @@ impl Replicator {
             // that are released.
             self.state.complete_applied();
             last_sent = self.state.clock.tick();
-            if !self.state.pause_detector.is_resuming(last_sent) {
-                nightjar_broker::flush_outboxes();
-            }
+            nightjar_broker::flush_outboxes();
             self.send_batches(last_sent);
         }
     }

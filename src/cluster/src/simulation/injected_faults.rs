@@ -13,7 +13,7 @@ use crate::safeguard::{SWITCHED_OFF, Safeguard};
 use bytes::Bytes;
 use nightjar_base::{ClientId, IncarnationId, NodeId, ShardId};
 use nightjar_broker::{BoxFuture as Future, ClusterCounts, ClusterHandle, ClusterRoutes, Forwarded, SubscriptionScope};
-use nightjar_platform::task;
+use nightjar_platform::task::{self, process::Process};
 use nightjar_proposals::{Batch, decode_batches, encode_batch};
 use nightjar_shard::Op;
 use nightjar_store::Store;
@@ -343,6 +343,7 @@ impl Network for FaultyNetwork {
 /// The request handler of a node, with the injected fault in the batches that other nodes propose to it.
 pub(super) struct FaultyRequestHandler {
     pub(super) handler: RequestHandler,
+    pub(super) process: Arc<Process>,
     pub(super) store: Store,
     pub(super) fault: InjectedFault,
     /// The batches that were proposed here, by shard.
@@ -397,7 +398,7 @@ impl RpcHandler for FaultyRequestHandler {
     ) -> BoxFuture<'static, Result<Bytes, RemoteError>> {
         let is_proposal = request.kind == ClusterRequest::Propose.number();
         let request = if is_proposal && self.fault != InjectedFault::None { self.tamper(request) } else { request };
-        self.handler.handle(from, class, request)
+        Box::pin(self.process.pausable(self.handler.handle(from, class, request)))
     }
 
     fn probe(&self, kind: u8, payload: Bytes) -> BoxFuture<'static, Result<Bytes, RemoteError>> {

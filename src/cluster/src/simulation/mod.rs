@@ -14,6 +14,7 @@
 //! | `injected_faults` | faults in the code itself, which the checks must find |
 //! | `scenarios` | scripted runs that force the order of events in which a safeguard matters |
 //! | `impairments` | scripted runs in which a node is neither well nor down |
+//! | `routine_events` | scripted pauses, outages and drains that clients must not notice |
 //! | `transfer` | measures how long a transfer of leadership stops a group |
 //!
 //! Simulated are the network (cuts, delays, lost and repeated requests), the disks (memory that loses what was not synced)
@@ -36,6 +37,7 @@ mod node_log;
 mod quiescence;
 mod reachability;
 mod replicas;
+mod routine_events;
 mod runner;
 mod scenarios;
 mod scripted_client;

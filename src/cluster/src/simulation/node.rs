@@ -58,7 +58,7 @@ pub(super) struct SimulatedNode {
     pub(super) member: Arc<Member>,
     pub(super) store: Store,
     pub(super) broker: Arc<Broker>,
-    process: Arc<Process>,
+    pub(super) process: Arc<Process>,
     network: Arc<FaultyNetwork>,
     worker: Worker,
     listener: Arc<Listener>,
@@ -109,7 +109,9 @@ impl SimulatedNode {
         let broker =
             Broker::new(store.clone(), clock, Limits::of_queues(queue_limits), access, Some(Arc::new(cluster_handle)));
         member.set_broker(&broker);
+        let (process, ended) = (Process::new(), Arc::new(Mutex::new(None)));
         let handler = FaultyRequestHandler {
+            process: Arc::clone(&process),
             handler: RequestHandler(Arc::clone(&member)),
             store: store.clone(),
             fault,
@@ -118,7 +120,6 @@ impl SimulatedNode {
         let endpoint = network.join(member.own_peer(), Arc::new(handler));
         let faulty_network =
             Arc::new(FaultyNetwork { endpoint, node: member.node, lost_requests, is_stopped: AtomicBool::new(false) });
-        let (process, ended) = (Process::new(), Arc::new(Mutex::new(None)));
         let worker = process.within(|| broker.start_thread(true, None));
         let (running_member, network, reason) = (Arc::clone(&member), Arc::clone(&faulty_network), Arc::clone(&ended));
         process.spawn(async move {
@@ -216,7 +217,7 @@ impl SimulatedNode {
 
     /// Takes one step of the backlog reader. Returns whether more is waiting.
     pub(super) fn read_backlog(&self) -> bool {
-        self.process.within(|| read_backlog_once(&self.broker))
+        !self.process.is_paused() && self.process.within(|| read_backlog_once(&self.broker))
     }
 
     /// Kills the process. Nothing that it does from here on reaches the others.

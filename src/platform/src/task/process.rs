@@ -1,8 +1,9 @@
 //! Processes within a test's own: tasks that end together, with all that they have begun.
 
 use parking_lot::Mutex;
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::sync::Arc;
+use std::task::{Poll, Waker};
 use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinHandle};
 
@@ -17,6 +18,8 @@ pub struct Process {
     tasks: Mutex<Option<Vec<AbortHandle>>>,
     threads: Mutex<Vec<AbortHandle>>,
     on_kill: Notify,
+    /// While it is paused: the tasks that were woken.
+    paused: Mutex<Option<Vec<Waker>>>,
 }
 
 impl Process {
@@ -38,7 +41,7 @@ impl Process {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        let task = tokio::spawn(CURRENT.scope(Arc::clone(self), work));
+        let task = tokio::spawn(CURRENT.scope(Arc::clone(self), self.pausable(work)));
         match &mut *self.tasks.lock() {
             Some(tasks) => remember(tasks, task.abort_handle()),
             None => task.abort(),
@@ -48,7 +51,7 @@ impl Process {
 
     /// Starts the task that runs a simulated thread.
     pub(crate) fn spawn_thread(self: &Arc<Self>, work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
-        let task = tokio::spawn(CURRENT.scope(Arc::clone(self), work));
+        let task = tokio::spawn(CURRENT.scope(Arc::clone(self), self.pausable(work)));
         remember(&mut self.threads.lock(), task.abort_handle());
         task
     }
@@ -64,11 +67,40 @@ impl Process {
         CURRENT.sync_scope(Arc::clone(self), work)
     }
 
+    /// Stops all tasks and threads until [`Self::resume`], as SIGSTOP does. Time continues.
+    pub fn pause(&self) {
+        self.paused.lock().get_or_insert_default();
+    }
+
+    /// Ends a pause.
+    pub fn resume(&self) {
+        let woken = self.paused.lock().take();
+        woken.into_iter().flatten().for_each(Waker::wake);
+    }
+
+    /// Whether it is paused.
+    pub fn is_paused(&self) -> bool {
+        self.paused.lock().is_some()
+    }
+
+    /// Wraps `work`, so that it makes no progress while the process is paused.
+    pub fn pausable<F: Future>(self: &Arc<Self>, work: F) -> impl Future<Output = F::Output> + use<F> {
+        let (process, mut work) = (Arc::clone(self), Box::pin(work));
+        poll_fn(move |context| {
+            if let Some(woken) = &mut *process.paused.lock() {
+                woken.push(context.waker().clone());
+                return Poll::Pending;
+            }
+            work.as_mut().poll(context)
+        })
+    }
+
     /// Aborts all tasks, each at its next await, and rejects new ones. Threads continue without sleeping, so that they can be
     /// joined before any time passes.
     pub fn kill(&self) {
         let tasks = self.tasks.lock().take();
         tasks.into_iter().flatten().for_each(|task| task.abort());
+        self.resume();
         self.on_kill.notify_waiters();
     }
 

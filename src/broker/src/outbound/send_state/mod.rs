@@ -495,6 +495,25 @@ impl SendState {
         }
     }
 
+    /// Appends DISCONNECT, if there is one. Nothing follows it [MQTT-3.14.4-1].
+    pub(crate) fn close_with(&mut self, disconnect: Option<&[u8]>) {
+        if let Some(bytes) = disconnect {
+            // An abandoned connection is closed for everything else.
+            self.closed = false;
+            self.packet(bytes);
+        }
+        self.closed = true;
+    }
+
+    /// Sends nothing more, except DISCONNECT. Not even that if the outbox has bytes: they may start in the middle of a packet.
+    pub(crate) fn abandon(&mut self) {
+        self.drop_acks();
+        if !self.closed && !self.outbox.is_empty() {
+            self.socket = SocketState::Broken;
+        }
+        self.closed = true;
+    }
+
     /// The message with `sequence` is with the client: it need not go to another member of its group any more.
     pub(crate) fn shared_done(&mut self, sequence: u64) {
         if let Some(membership) = self.membership.as_deref_mut() {
