@@ -3,14 +3,12 @@
 //!
 //! Our own bridges stay: they move with the node that runs them.
 
+use crate::Broker;
 use crate::limits::overload::Shortage;
 use crate::outbound::client::{ClientHandle, CloseReason};
-use crate::refusal::{ConnectRefused, client_maximum, send_connack};
 use crate::registry::Registry;
-use crate::{Broker, stats};
 use nightjar_mqtt::property::DisconnectProperties;
-use nightjar_mqtt::{ConnAck, Connect, Disconnect, Packet, ReasonCode, Version, encode};
-use nightjar_transport::Socket;
+use nightjar_mqtt::{Disconnect, Packet, ReasonCode, Version, encode};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -29,7 +27,7 @@ pub(crate) struct Drain {
 
 impl Drain {
     /// The address of another node, in rotation.
-    fn next_address(&self) -> Option<Arc<str>> {
+    pub(crate) fn next_address(&self) -> Option<Arc<str>> {
         let other_nodes = self.other_nodes.lock();
         let index = self.next_index.fetch_add(1, Ordering::Relaxed);
         other_nodes.get(index % other_nodes.len().max(1)).cloned()
@@ -77,36 +75,14 @@ impl Drain {
         }
     }
 
-    /// Refuses a client that should use another node.
-    pub(crate) async fn refuse_for_another(
-        &self,
-        socket: &Socket,
-        connect: &Connect,
-        why: &'static str,
-    ) -> ConnectRefused {
-        stats::add(|s| &s.refused_connect, 1);
-        let (version, maximum) = (connect.version, client_maximum(connect));
-        let mut connack = ConnAck::new(false, ReasonCode::UseAnotherServer);
-        if version == Version::V5 {
-            connack.properties.server_reference = self.next_address().map(|another| another.to_string());
-            let mut bytes = Vec::new();
-            encode(&Packet::ConnAck(Box::new(connack.clone())), version, &mut bytes);
-            if bytes.len() > maximum {
-                connack.properties.server_reference = None;
-            }
-        }
-        send_connack(socket, version, maximum, &connack).await;
-        ConnectRefused::OfClient { client_id: connect.client_id.clone(), reason: why }
-    }
-
-    /// The DISCONNECT that tells a v5 client to use another node.
-    pub(crate) fn use_another_server(&self) -> Vec<u8> {
-        let server_reference = self.next_address().map(|another| another.to_string());
+    /// The DISCONNECT that refers an MQTT 5 client to another node, if one has an address for clients.
+    pub(crate) fn referral(&self) -> Option<Vec<u8>> {
+        let server_reference = Some(self.next_address()?.to_string());
         let properties = DisconnectProperties { server_reference, ..DisconnectProperties::default() };
         let mut bytes = Vec::new();
         let packet = Packet::Disconnect(Disconnect { reason: ReasonCode::UseAnotherServer, properties });
         encode(&packet, Version::V5, &mut bytes);
-        bytes
+        Some(bytes)
     }
 
     /// Whether the broker is being stopped.
@@ -140,7 +116,7 @@ pub(crate) fn why_elsewhere(broker: &Broker) -> Option<&'static str> {
     if broker.pressure.shortage() >= Shortage::Messages && broker.cluster.others_have_more_room() {
         return Some("this node is short of memory or disk, and others have more room");
     }
-    broker.cluster.has_lost_quorum().then_some("this node cannot acknowledge for now")
+    None
 }
 
 #[cfg(test)]

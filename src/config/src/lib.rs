@@ -46,7 +46,9 @@ pub use overlay::{BridgeOverrides, OverridesFile, parse_argument};
 pub use preset::Preset;
 pub use reader::Origin;
 pub use remote::{Remote, Scheme};
-pub use sections::{Backup, Durability, Format, Level, Log, Mqtt, Node, Overflow, Session, Store, Sys};
+pub use sections::{
+    Backup, Durability, Format, Level, Log, Mqtt, Node, Overflow, Session, Store, Sys, TemporaryRefusal,
+};
 
 use reader::Reader;
 use sections::Section;

@@ -256,6 +256,19 @@ section! {
     }
 }
 
+/// How a client learns of a temporary condition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum TemporaryRefusal {
+    /// Its connection is closed.
+    Close,
+    /// It first gets a reason code.
+    ReasonCode,
+}
+
+const TEMPORARY_REFUSAL: Word<TemporaryRefusal> =
+    Word(&[("close", TemporaryRefusal::Close), ("reason_code", TemporaryRefusal::ReasonCode)]);
+
 section! {
     /// Limits of the protocol.
     Mqtt = "mqtt" {
@@ -293,6 +306,10 @@ section! {
         allow_empty_client_id: bool = true, Flag;
         /// Accepts MQTT 3.1.
         allow_v31: bool = true, Flag;
+        /// How a client learns of a temporary condition, such as a drain, a lost quorum or a connection limit. `"close"` closes
+        /// the connection, after which clients retry. `"reason_code"` first sends the reason in CONNACK or DISCONNECT, after
+        /// which some clients never reconnect.
+        temporary_refusal: TemporaryRefusal = TemporaryRefusal::Close, TEMPORARY_REFUSAL;
         /// A topic prefix for MQTT 5 clients that ask for response information, to receive answers on. `%c` stands for
         /// the client identifier.
         response_information: Option<String> = None, Or("none", TopicPrefix);

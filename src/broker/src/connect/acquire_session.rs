@@ -25,7 +25,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The client has closed its connection while it waited.
-const LEFT: ConnectError = ConnectError::new(ReasonCode::ServerUnavailable, "it left while it waited to be let in");
+pub(super) const LEFT: ConnectError =
+    ConnectError::new(ReasonCode::ServerUnavailable, "it left while it waited to be let in");
 /// The time for a sync, in milliseconds, from which on clients may give up and try again sooner than they are let in.
 const SLOW_SYNC_MS: u64 = 200;
 /// The same for the time that a client has waited.

@@ -2,10 +2,11 @@
 
 use crate::access::Access;
 use crate::connect::handshake::{ConnectRequest, read_some};
+use crate::connect::refuse::Applicant;
 use crate::connection::reauthentication::auth_packet;
 use crate::limits::half_sent::ArrivingShare;
 use crate::listener::Ingress;
-use crate::refusal::{ConnectRefused, client_maximum, send_connack};
+use crate::refusal::ConnectRefused;
 use crate::{Broker, stats};
 use nightjar_auth::{ConnectionDetails, Credentials, Denied, Identity, Refusal, Step};
 use nightjar_base::millis;
@@ -28,7 +29,7 @@ pub(crate) struct Authenticated {
     pub(crate) data: Option<Vec<u8>>,
 }
 
-/// Authenticates a CONNECT. A client that fails gets a CONNACK that says so.
+/// Authenticates a CONNECT.
 pub(super) async fn client(
     broker: &Broker,
     access: &Access,
@@ -48,18 +49,17 @@ pub(super) async fn client(
         None => Ok(found),
         Some(why) => Err(Failed::Denied(Denied::KeptOut(why).into())),
     });
+    let applicant = Applicant { socket, ingress, connect };
     match result {
         Ok(authenticated) => Ok(authenticated),
         Err(Failed::Denied(refusal)) => {
             let code = reason_of(&refusal.denied, connect.version);
-            Err(deny(access, socket, connect, code, refusal.reason).await)
+            Err(deny(access, applicant, code, refusal.reason).await)
         }
-        Err(Failed::NotLocal) => {
-            Err(deny(access, socket, connect, ReasonCode::NotAuthorized, NOT_LOCAL.to_owned()).await)
-        }
+        Err(Failed::NotLocal) => Err(deny(access, applicant, ReasonCode::NotAuthorized, NOT_LOCAL.to_owned()).await),
         Err(Failed::Method) => {
             let refused = ConnAck::new(false, ReasonCode::BadAuthenticationMethod);
-            send_connack(socket, connect.version, client_maximum(connect), &refused).await;
+            applicant.answer(&refused).await;
             Err(ConnectRefused::Refused("no such authentication method here"))
         }
         Err(Failed::Socket(refusal)) => Err(refusal),
@@ -156,9 +156,10 @@ enum Failed {
 }
 
 /// Refuses a client for its credentials.
-async fn deny(access: &Access, socket: &Socket, connect: &Connect, reason: ReasonCode, why: String) -> ConnectRefused {
+async fn deny(access: &Access, applicant: Applicant<'_>, reason: ReasonCode, why: String) -> ConnectRefused {
+    let connect = applicant.connect;
     stats::add(|s| &s.refused_credentials, 1);
-    send_connack(socket, connect.version, client_maximum(connect), &ConnAck::new(false, reason)).await;
+    applicant.answer(&ConnAck::new(false, reason)).await;
     let (client_id, user) =
         (connect.client_id.clone(), connect.username.as_deref().map(|user| access.auth.shown_refused(user)));
     ConnectRefused::Denied { client_id, user: user.unwrap_or_default().to_owned(), reason: why }

@@ -6,6 +6,7 @@
 //! | `handshake` | reads CONNECT, and checks it against the settings |
 //! | `authenticate` | finds out who the client is |
 //! | `session` | the steps from CONNECT to a connection, in their order |
+//! | `refuse` | refuses a CONNECT, with or without CONNACK |
 //! | `places` | limits on the number of clients |
 //! | `acquire_session` | finds or creates the session |
 //! | `negotiate` | keep alive, expiry and limits that the client is told |
@@ -18,4 +19,5 @@ pub(crate) mod enter;
 pub(crate) mod handshake;
 pub(crate) mod negotiate;
 pub(crate) mod places;
+mod refuse;
 pub(crate) mod session;

@@ -5,21 +5,22 @@
 //! ```
 //! On a standalone node a transient session without a will stores nothing, so it waits for nothing.
 
-use crate::connect::acquire_session::{AuthenticatedClient, FOREIGN_SESSION};
+use crate::connect::acquire_session::AuthenticatedClient;
 use crate::connect::handshake::ConnectRequest;
 use crate::connect::negotiate::generated_id;
 use crate::connect::places::{AddressPlace, Places};
+use crate::connect::refuse::{self, Applicant};
 use crate::connect::{acquire_session, authenticate, enter, handshake, places};
 use crate::connection::Connection;
 use crate::listener::{Arrival, Ingress};
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::event_loop::EventLoop;
-use crate::refusal::{ConnectError, ConnectRefused, client_maximum, send_connack};
+use crate::refusal::{ConnectError, ConnectRefused};
 use crate::session::takeover::NO_QUORUM;
 use crate::session::wills::interval_as_expiry;
-use crate::{Broker, drain, stats};
+use crate::{Broker, stats};
 use nightjar_base::ClientId;
-use nightjar_mqtt::{ConnAck, Connect, Message, ReasonCode};
+use nightjar_mqtt::{Message, ReasonCode};
 use nightjar_policy::is_bridge;
 use nightjar_shard::Will;
 use nightjar_transport::{Socket, TlsInfo};
@@ -35,9 +36,7 @@ pub(super) async fn attach(
     mut request: ConnectRequest,
     arrival: (Arrival, AddressPlace),
 ) -> Result<(Connection, Places), ConnectRefused> {
-    if let Some(why) = drain::why_elsewhere(broker).filter(|_| !ingress.listener.settings().bridge) {
-        return Err(broker.drain.refuse_for_another(&socket, &request.connect, why).await);
-    }
+    refuse::unless_serving(broker, &socket, &ingress, &request).await?;
     let (limits, access) = (ingress.listener.limits(), broker.access.load_full());
     let checked = handshake::check_connect(broker, &request.connect, &limits);
     let reserved = is_bridge(&request.connect.client_id) && !ingress.listener.settings().bridge;
@@ -53,7 +52,7 @@ pub(super) async fn attach(
         refused => refused,
     };
     if let Err(refused) = checked {
-        return Err(refuse(&socket, &request.connect, refused).await);
+        return Err(Applicant { socket: &socket, ingress: &ingress, connect: &request.connect }.refuse(refused).await);
     }
     let authenticated = authenticate::client(broker, &access, &socket, &ingress, tls.as_ref(), &mut request).await?;
     let ConnectRequest { connect, rest } = request;
@@ -80,6 +79,7 @@ async fn start_session(
     arrival: (Arrival, AddressPlace),
 ) -> Result<(Connection, Places), ConnectRefused> {
     let connect = &client.connect;
+    let applicant = Applicant { socket: &client.socket, ingress: &client.ingress, connect };
     let assigned = connect.client_id.is_empty();
     let client_id: ClientId = if assigned { generated_id().into() } else { Arc::from(connect.client_id.as_str()) };
     let listener = &client.ingress.listener.name;
@@ -89,7 +89,7 @@ async fn start_session(
     {
         stats::add(|s| &s.denied_publish, 1);
         let refused = ConnectError::new(ReasonCode::NotAuthorized, "a will that it may not publish");
-        return Err(refuse(&client.socket, connect, refused).await);
+        return Err(applicant.refuse(refused).await);
     }
     let client_lock = match acquire_session::unless_it_leaves(
         broker,
@@ -99,14 +99,14 @@ async fn start_session(
     .await
     {
         Ok(client_lock) => client_lock,
-        Err(refused) => return Err(refuse(&client.socket, connect, refused).await),
+        Err(refused) => return Err(applicant.refuse(refused).await),
     };
     let allowed = has_newest_users(broker).await.and_then(|()| acquire_session::check_login(broker, &client));
     let old = client_lock.current();
     let allowed = allowed.and_then(|()| may_take_over_here(broker, old.as_deref(), &client_id, &client));
     let (places, user_quota) = match allowed.and_then(|()| places::take(broker, arrival, &client, old.as_deref())) {
         Ok(start) => start,
-        Err(refused) => return Err(refuse(&client.socket, connect, refused).await),
+        Err(refused) => return Err(applicant.refuse(refused).await),
     };
     if let Some(old) = old {
         old.close(CloseReason::TakenOver);
@@ -114,7 +114,7 @@ async fn start_session(
     }
     if broker.drain.is_stopping() {
         let refused = ConnectError::new(ReasonCode::ServerUnavailable, "the broker stops");
-        return Err(refuse(&client.socket, connect, refused).await);
+        return Err(applicant.refuse(refused).await);
     }
     // Where roles decide, the client is let in all the same, as by mosquitto, and its will is never published.
     let will = connect.will.as_ref();
@@ -122,10 +122,10 @@ async fn start_session(
     let will = will.map(will_of);
     let start = match acquire_session::acquire(broker, &client, &client_id, will.clone()).await {
         Ok(start) => start,
-        Err(NO_QUORUM) if broker.cluster.has_lost_quorum() && !client.ingress.listener.settings().bridge => {
-            return Err(broker.drain.refuse_for_another(&client.socket, connect, NO_QUORUM.why).await);
+        Err(NO_QUORUM) if !broker.cluster.may_acknowledge() => {
+            return Err(applicant.refuse_without_lease(broker).await);
         }
-        Err(refused) => return Err(refuse(&client.socket, connect, refused).await),
+        Err(refused) => return Err(applicant.refuse(refused).await),
     };
     Ok((enter::connect(broker, client, &client_lock, rights, will, start, user_quota), places))
 }
@@ -164,13 +164,4 @@ fn will_of(will: &nightjar_mqtt::Will) -> Will {
     // [MQTT-3.3.2-6]: the will's expiry interval counts from its publication, see `wills::as_published`.
     message.expires = will.message_expiry.map(interval_as_expiry);
     Will { message: Arc::new(message), delay: will.delay }
-}
-
-/// Tells a client why it is not let in, in the words of its version.
-async fn refuse(socket: &Socket, connect: &Connect, ConnectError { reason, why }: ConnectError) -> ConnectRefused {
-    stats::add(|s| &s.refused_connect, 1);
-    let mut connack = ConnAck::new(false, reason);
-    connack.properties.reason_string = (why == FOREIGN_SESSION).then(|| why.to_owned());
-    send_connack(socket, connect.version, client_maximum(connect), &connack).await;
-    ConnectRefused::OfClient { client_id: connect.client_id.clone(), reason: why }
 }

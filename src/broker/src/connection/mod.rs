@@ -283,8 +283,14 @@ impl Connection {
     /// Tells a v5 client why, and gives the last bytes a chance to leave.
     async fn send_disconnect(&mut self, end: &DisconnectCause) {
         let moves = matches!(end, DisconnectCause::Told(CloseReason::Moved | CloseReason::CutOff));
-        let moved = moves.then(|| self.broker.drain.use_another_server());
-        let plain = end.reason().map(|reason| [0xe0, 1, reason.as_u8()]);
+        let moved = moves.then(|| self.broker.drain.referral()).flatten();
+        // libmosquitto never reconnects after a DISCONNECT, although other nodes would serve it.
+        let node_stops = matches!(end, DisconnectCause::Told(CloseReason::ShuttingDown));
+        let is_temporary = (moves || node_stops) && !self.broker.cluster.is_standalone();
+        let gets_reason = !is_temporary
+            || self.is_bridge_connection
+            || self.client.info.ingress.listener.limits().sends_temporary_reasons;
+        let plain = end.reason().filter(|_| gets_reason).map(|reason| [0xe0, 1, reason.as_u8()]);
         {
             let mut state = self.client.lock();
             if self.broker.cluster.is_resuming() {

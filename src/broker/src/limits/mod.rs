@@ -47,6 +47,8 @@ pub struct Limits {
     pub(crate) max_client_id: usize,
     pub(crate) allow_empty_client_id: bool,
     pub(crate) allow_v31: bool,
+    /// Whether clients get the reason codes of temporary conditions.
+    pub(crate) sends_temporary_reasons: bool,
     /// `%c` stands for the client identifier.
     pub(crate) response_information: Option<String>,
     /// Seconds that a session of 3.1 and 3.1.1 outlives its connection.
@@ -271,6 +273,7 @@ impl Limits {
             max_client_id: mqtt.max_client_id_length,
             allow_empty_client_id: mqtt.allow_empty_client_id,
             allow_v31: mqtt.allow_v31,
+            sends_temporary_reasons: mqtt.temporary_refusal == nightjar_config::TemporaryRefusal::ReasonCode,
             response_information: mqtt.response_information.clone(),
             expiry_v3: session.expiry_v3.map_or(NEVER, seconds),
             max_expiry: session.max_expiry.map_or(NEVER, seconds),

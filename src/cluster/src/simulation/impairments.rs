@@ -524,7 +524,7 @@ fn a_connect_across_a_cut_link_is_sent_on() {
             let advice = node(world, number).member.status().advice.join("; ");
             assert!(advice.contains(expected) && !advice.contains("down") && !advice.contains("copied"), "{advice}");
         }
-        matches!(answer, Received::Packet(Packet::ConnAck(connack)) if Some(connack.reason) == SENT_AWAY)
+        matches!(answer, Received::Closed)
     }));
 }
 

@@ -87,7 +87,7 @@ impl SimulatedNode {
             listen: ([127, 0, 0, 1], 0).into(),
             address: name.as_str().into(),
             name: name.as_str().into(),
-            client_address: None,
+            client_address: Some(format!("{name}:1883").into()),
             initial_members: InitialMembers::Listed(initial_members),
             replicas,
             security: Security::Plain,

@@ -1,0 +1,107 @@
+//! Refuses a CONNECT.
+//!
+//! Many clients retry after a closed connection, but give up after any CONNACK that refuses. So a temporary condition gets no
+//! CONNACK, unless that names another server or `mqtt.temporary_refusal` asks for one.
+
+use crate::connect::acquire_session::{FOREIGN_SESSION, LEFT};
+use crate::connect::handshake::ConnectRequest;
+use crate::listener::Ingress;
+use crate::loops::connects_as_bridge;
+use crate::refusal::{ConnectError, ConnectRefused, client_maximum, send_connack};
+use crate::session::takeover::NO_QUORUM;
+use crate::{Broker, drain, stats};
+use nightjar_mqtt::{ConnAck, Connect, Packet, ReasonCode, Version, encode};
+use nightjar_platform::task;
+use nightjar_transport::Socket;
+use std::time::Duration;
+
+/// How long a CONNECT is held before it is closed for another node. Some clients retry without a delay.
+const HOLD_TIME: Duration = Duration::from_secs(1);
+
+/// The client that may be refused.
+#[derive(Clone, Copy)]
+pub(super) struct Applicant<'a> {
+    pub(super) socket: &'a Socket,
+    pub(super) ingress: &'a Ingress,
+    pub(super) connect: &'a Connect,
+}
+
+impl Applicant<'_> {
+    /// Bridges always retry, and may take a closed connection for an unsupported protocol version.
+    fn gets_temporary_reasons(self) -> bool {
+        let settings = self.ingress.listener.settings();
+        settings.limits.sends_temporary_reasons || settings.bridge || connects_as_bridge(self.connect)
+    }
+
+    /// Sends a CONNACK that refuses, unless the client is to retry.
+    pub(super) async fn answer(self, connack: &ConnAck) {
+        use ReasonCode::{QuotaExceeded, ServerBusy, ServerUnavailable, UseAnotherServer};
+        let is_temporary = matches!(connack.reason, QuotaExceeded | ServerBusy | ServerUnavailable | UseAnotherServer);
+        if !is_temporary || connack.properties.server_reference.is_some() || self.gets_temporary_reasons() {
+            send_connack(self.socket, self.connect.version, client_maximum(self.connect), connack).await;
+        }
+    }
+
+    pub(super) async fn refuse(self, ConnectError { reason, why }: ConnectError) -> ConnectRefused {
+        let mut connack = ConnAck::new(false, reason);
+        connack.properties.reason_string = (why == FOREIGN_SESSION).then(|| why.to_owned());
+        self.refuse_with(&connack, why).await
+    }
+
+    async fn refuse_with(self, connack: &ConnAck, why: &'static str) -> ConnectRefused {
+        stats::add(|s| &s.refused_connect, 1);
+        self.answer(connack).await;
+        ConnectRefused::OfClient { client_id: self.connect.client_id.clone(), reason: why }
+    }
+
+    /// Refuses a client that should use another node.
+    async fn redirect(self, broker: &Broker, why: &'static str) -> ConnectRefused {
+        let mut connack = ConnAck::new(false, ReasonCode::UseAnotherServer);
+        connack.properties.server_reference = broker.drain.next_address().map(|address| address.to_string());
+        let mut bytes = Vec::new();
+        encode(&Packet::ConnAck(Box::new(connack.clone())), Version::V5, &mut bytes);
+        if self.connect.version != Version::V5 || bytes.len() > client_maximum(self.connect) {
+            connack.properties.server_reference = None;
+        }
+        if connack.properties.server_reference.is_none() && !self.gets_temporary_reasons() {
+            task::sleep(HOLD_TIME).await;
+        }
+        self.refuse_with(&connack, why).await
+    }
+
+    /// Refuses a client because this node has no lease. The other nodes may have none either, so by default it names none.
+    pub(super) async fn refuse_without_lease(self, broker: &Broker) -> ConnectRefused {
+        if self.gets_temporary_reasons() && !self.ingress.listener.settings().bridge {
+            self.redirect(broker, NO_QUORUM.why).await
+        } else {
+            self.refuse(NO_QUORUM).await
+        }
+    }
+}
+
+/// Holds a CONNECT briefly while this node cannot serve it, and refuses it if that lasts.
+pub(super) async fn unless_serving(
+    broker: &Broker,
+    socket: &Socket,
+    ingress: &Ingress,
+    request: &ConnectRequest,
+) -> Result<(), ConnectRefused> {
+    let client = Applicant { socket, ingress, connect: &request.connect };
+    if ingress.listener.settings().bridge {
+        return Ok(());
+    }
+    if let Some(why) = drain::why_elsewhere(broker) {
+        return Err(client.redirect(broker, why).await);
+    }
+    if broker.cluster.may_acknowledge() {
+        return Ok(());
+    }
+    if !broker.cluster.has_lease_soon().await {
+        return Err(client.refuse_without_lease(broker).await);
+    }
+    // The CONNECT may have waited through a pause. It must not take the session from the client's next connection.
+    if request.rest.is_empty() && socket.has_ended() {
+        return Err(client.refuse(LEFT).await);
+    }
+    Ok(())
+}
