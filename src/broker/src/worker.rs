@@ -45,6 +45,10 @@ impl Worker {
             async move { event_loop.timers.run(clock).await }
         });
         if first {
+            task::spawn({
+                let broker = Arc::clone(broker);
+                async move { broker.cluster.deferred_detaches.run(&broker.store).await }
+            });
             task::spawn(expiry::run(Arc::clone(broker)));
             task::spawn(crate::dynsec::follow::run(Arc::clone(broker)));
             if let Some(interval) = sys_interval {

@@ -5,14 +5,17 @@
 //! | `api` | what the crate `nightjar-cluster` does for the broker |
 //! | `recent_publications` | the QoS 2 messages that live subscribers have had |
 //! | `pending_attaches` | the attachments whose outcome is waited for |
+//! | `deferred_detaches` | detaches that wait to share a log entry |
 //! | `forward_targets` | the other processes that get one message |
 
 pub(crate) mod api;
+mod deferred_detaches;
 pub(crate) mod forward_targets;
 pub(crate) mod pending_attaches;
 pub(crate) mod recent_publications;
 
 use crate::cluster::api::{BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, SubscriptionScope};
+use crate::cluster::deferred_detaches::DeferredDetaches;
 use crate::cluster::pending_attaches::PendingAttaches;
 use crate::cluster::recent_publications::RecentPublications;
 use nightjar_base::{ClientId, IncarnationId, ShardId};
@@ -41,14 +44,15 @@ pub(crate) struct Cluster {
     others: Option<Arc<dyn ClusterHandle>>,
     pub(crate) recent_publications: RecentPublications,
     pub(crate) pending_attaches: PendingAttaches,
+    pub(crate) deferred_detaches: DeferredDetaches,
     /// Whose turn it is among the nodes with members of a shared subscription.
     round_robin: AtomicUsize,
 }
 
 impl Cluster {
     pub(crate) fn new(others: Option<Arc<dyn ClusterHandle>>) -> Self {
-        let (recent_publications, pending_attaches, round_robin) = Default::default();
-        Self { others, recent_publications, pending_attaches, round_robin }
+        let (recent_publications, pending_attaches, deferred_detaches, round_robin) = Default::default();
+        Self { others, recent_publications, pending_attaches, deferred_detaches, round_robin }
     }
 
     /// Whether there is no cluster. Whoever asks does something else then, and says why.

@@ -112,8 +112,9 @@ pub(super) async fn acquire(
     client_id: &ClientId,
     will: Option<Will>,
 ) -> Result<SessionStart, ConnectError> {
-    for _ in 0..MAX_TAKEOVER_TRIES {
-        if let Some(taken) = try_session(broker, client, client_id, will.clone()).await? {
+    for attempt in 0..MAX_TAKEOVER_TRIES {
+        let is_optimistic = attempt == 0 && client.connect.clean_start;
+        if let Some(taken) = try_session(broker, client, client_id, will.clone(), is_optimistic).await? {
             return Ok(taken);
         }
     }
@@ -127,6 +128,7 @@ async fn try_session(
     client: &AuthenticatedClient,
     client_id: &ClientId,
     will: Option<Will>,
+    is_optimistic: bool,
 ) -> Result<Option<SessionStart>, ConnectError> {
     let (connect, limits) = (&client.connect, &client.limits);
     let expiry = limits.expiry(connect);
@@ -145,7 +147,7 @@ async fn try_session(
         let holder = holder.map(|holder| broker.cluster.node_name(holder).unwrap_or_else(|| "another node".into()));
         holder.map_or(Ok(()), |holder| check_takeover(broker, client, client_id, &holder))
     };
-    takeover::take_over(broker, client_id, may_take).await?;
+    takeover::take_over(broker, client_id, is_optimistic, may_take).await?;
     let (existing, owner) = {
         let store = broker.store.lock(shard);
         let existing = store.session_id_by_client(client_id);
@@ -197,6 +199,7 @@ async fn try_session(
         limits: limits.queue,
         takes_foreign: another,
     };
+    ops.append(&mut broker.cluster.deferred_detaches.take(shard));
     ops.push((shard, takeover::attach_op(broker, attach)));
     if broker.cluster.has_group_queues() && (expiry > 0 || resumes) {
         let (client_id, window) = (Arc::clone(client_id), limits.window(connect));

@@ -49,10 +49,16 @@ impl Connection {
         let goes_on = self.expiry > 0 && self.binding.is_some_and(|binding| binding.queue);
         groups::leave_all(&self.broker, &self.client, goes_on, &mut ops);
         let mut last = Vec::new();
+        let is_stateless = self.will.is_none() && self.binding.is_some_and(|binding| !binding.queue);
         if let Some(binding) = self.binding {
             // Not if it has not reached everything that an earlier one may have sent.
             let certainty = if is_exact { FIRST_UNSENT_IS_EXACT } else { 0 };
             self.detach(binding, end, sent | certainty, &mut last, now);
+        }
+        let may_defer =
+            is_stateless && matches!(end, DisconnectCause::Disconnected) && !self.broker.cluster.is_standalone();
+        if let Some(detach) = last.pop_if(|_| may_defer && is_settled(&self.broker, &ops)) {
+            self.broker.cluster.deferred_detaches.push(&self.broker.store, Arc::clone(&self.client.client_id), detach);
         }
         submit_after_pending(&self.broker, ops, last);
         self.broker.registry.disconnected(&self.client);
@@ -147,9 +153,7 @@ fn drop_routes(broker: &Broker, subscriber: &Arc<Subscriber>, filters: &Filters)
 /// had published here would then come after what it publishes there, or be published twice. So the session keeps
 /// its connection until everything that was submitted here is applied.
 fn submit_after_pending(broker: &Broker, mut ops: Vec<(ShardId, Op)>, mut last: Vec<(ShardId, Op)>) {
-    let is_settled =
-        broker.cluster.is_standalone() || (ops.is_empty() && broker.store.applied() >= broker.store.submitted());
-    if is_settled || last.is_empty() {
+    if is_settled(broker, &ops) || last.is_empty() {
         ops.append(&mut last);
     }
     if !ops.is_empty() {
@@ -158,4 +162,9 @@ fn submit_after_pending(broker: &Broker, mut ops: Vec<(ShardId, Op)>, mut last: 
     if !last.is_empty() {
         broker.store.submit_after_pending(last);
     }
+}
+
+/// Whether an operation that is submitted behind `ops` cannot overtake anything.
+fn is_settled(broker: &Broker, ops: &[(ShardId, Op)]) -> bool {
+    broker.cluster.is_standalone() || (ops.is_empty() && broker.store.applied() >= broker.store.submitted())
 }

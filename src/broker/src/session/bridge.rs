@@ -90,7 +90,7 @@ impl Handle {
             client.close(crate::outbound::client::CloseReason::TakenOver);
             client.wait_closed().await;
         }
-        if let Err(ConnectError { why, .. }) = takeover::take_over(broker, &client_id, |_, _| Ok(())).await {
+        if let Err(ConnectError { why, .. }) = takeover::take_over(broker, &client_id, false, |_, _| Ok(())).await {
             tracing::warn!(client = %client_id, why, "a bridge's session cannot be had");
         }
         let shard = broker.store.shard_of(&client_id);

@@ -124,9 +124,13 @@ pub(crate) fn detach_when_attached(
 /// Closes the connection that another node may have of this client. `may_take` decides before anything is done to
 /// the session, and again whenever another connection came in between. It gets the session's owner and the node
 /// that has a connection of it, as all that is committed has them.
+///
+/// If `is_optimistic`, a client ID that this node does not know is assumed to have no session, which saves a round trip. The
+/// shard refuses the attachment if that was wrong and matters.
 pub(crate) async fn take_over(
     broker: &Broker,
     client_id: &ClientId,
+    is_optimistic: bool,
     may_take: impl Fn(Option<&str>, Option<IncarnationId>) -> Result<(), ConnectError>,
 ) -> Result<(), ConnectError> {
     let cluster = &broker.cluster;
@@ -134,6 +138,19 @@ pub(crate) async fn take_over(
         return Ok(());
     }
     let shard = broker.store.shard_of(client_id);
+    let is_unknown = || broker.store.lock(shard).session_by_client(client_id).is_none();
+    // With several shards, `fence_on_all_shards` needs the newest state. Older nodes do not check the owner.
+    if is_optimistic
+        && broker.store.shard_count() == 1
+        && cluster.knows_users()
+        && cluster.may_acknowledge()
+        && is_unknown()
+    {
+        return may_take(None, None);
+    }
+    if !apply_deferred_detach(broker, shard, client_id).await {
+        return Err(NO_QUORUM);
+    }
     for _ in 0..MAX_TAKEOVER_TRIES {
         if !cluster.has_lease_soon().await || !cluster.read_barrier(shard).await {
             return Err(NO_QUORUM);
@@ -154,6 +171,28 @@ pub(crate) async fn take_over(
         }
     }
     Err(IN_USE)
+}
+
+/// Applies the detach of the client's last connection, if its node has deferred that. The session would otherwise count as taken
+/// over, or as that of another user. Returns false after a timeout.
+async fn apply_deferred_detach(broker: &Broker, shard: ShardId, client_id: &ClientId) -> bool {
+    /// The epoch of no connection: an eviction with it only submits the deferred detaches.
+    const NO_EPOCH: u64 = 0;
+    let cluster = &broker.cluster;
+    if cluster.deferred_detaches.contains(client_id) {
+        cluster.deferred_detaches.submit(&broker.store);
+        return cluster.is_applied_in_time(broker.store.wait_idle()).await;
+    }
+    let holder = {
+        let store = broker.store.lock(shard);
+        let stateless =
+            store.session_by_client(client_id).filter(|session| !is_persistent(session) && session.will().is_none());
+        stateless.and_then(|session| cluster.elsewhere(session))
+    };
+    match holder {
+        Some(incarnation) => cluster.evict(incarnation, Arc::clone(client_id), NO_EPOCH).await,
+        None => true,
+    }
 }
 
 /// Whether this connection still has its session. Another connection may have taken it, the shard may have been
@@ -218,6 +257,7 @@ pub(crate) async fn evict_client(broker: &Broker, client_id: &str, epoch: u64) {
         client.close(CloseReason::TakenOver);
         client.wait_closed().await;
     }
+    broker.cluster.deferred_detaches.submit(&broker.store);
     broker.store.wait_idle().await;
 }
 

@@ -1,0 +1,58 @@
+//! Delays the detach of a session that has neither a queue nor a will, so that it shares a log entry with the next CONNECT.
+//!
+//! No client waits for such a detach, and nothing is lost with it: fencing detaches all sessions of a process.
+
+use nightjar_base::{ClientId, ShardId};
+use nightjar_platform::task;
+use nightjar_shard::Op;
+use nightjar_store::Store;
+use parking_lot::Mutex;
+use std::time::Duration;
+use tokio::sync::Notify;
+
+const MAX_DELAY: Duration = Duration::from_millis(250);
+/// So many detaches are worth an entry of their own.
+const MAX_DEFERRED: usize = 64;
+
+#[derive(Default)]
+pub(crate) struct DeferredDetaches {
+    ops: Mutex<Vec<(ClientId, (ShardId, Op))>>,
+    added: Notify,
+}
+
+impl DeferredDetaches {
+    /// Defers `detach`. All earlier operations of the client must be applied.
+    pub(crate) fn push(&self, store: &Store, client_id: ClientId, detach: (ShardId, Op)) {
+        let mut ops = self.ops.lock();
+        ops.push((client_id, detach));
+        let is_full = ops.len() >= MAX_DEFERRED;
+        drop(ops);
+        if is_full { self.submit(store) } else { self.added.notify_one() }
+    }
+
+    pub(crate) fn contains(&self, client_id: &str) -> bool {
+        self.ops.lock().iter().any(|(deferred, _)| **deferred == *client_id)
+    }
+
+    /// Removes the detaches in `shard`, for the caller to submit.
+    pub(crate) fn take(&self, shard: ShardId) -> Vec<(ShardId, Op)> {
+        self.ops.lock().extract_if(.., |(_, op)| op.0 == shard).map(|(_, op)| op).collect()
+    }
+
+    /// Submits all detaches now.
+    pub(crate) fn submit(&self, store: &Store) {
+        let mut ops: Vec<_> = self.ops.lock().drain(..).map(|(_, op)| op).collect();
+        if !ops.is_empty() {
+            store.submit(&mut ops, None);
+        }
+    }
+
+    /// Submits the detaches that no CONNECT has taken in time, until the task is dropped.
+    pub(crate) async fn run(&self, store: &Store) {
+        loop {
+            self.added.notified().await;
+            task::sleep(MAX_DELAY).await;
+            self.submit(store);
+        }
+    }
+}
