@@ -144,7 +144,8 @@ impl ClusterHandle for Member {
     }
 
     fn forwarded(&self) -> Option<BoxFuture<()>> {
-        self.wait_until_forwarded()
+        let forwarded = self.wait_until_forwarded()?;
+        Some(Box::pin(async { task::timeout(SLOW_COMMIT_TIMEOUT, forwarded).await.unwrap_or_default() }))
     }
 
     fn former_node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>> {

@@ -68,7 +68,8 @@ pub trait ClusterHandle: Send + Sync {
     /// Forwards `message` to the process `to`. Messages for one process arrive in order and once, as long as it lives.
     fn forward(&self, to: IncarnationId, message: Forwarded);
 
-    /// Returns when the other processes have what was forwarded to them until now, or are over. `None` if that is so already.
+    /// Returns when the other processes have what was forwarded to them until now, or have ended, or after a timeout.
+    /// `None` if nothing is in transit.
     fn forwarded(&self) -> Option<BoxFuture<()>> {
         None
     }

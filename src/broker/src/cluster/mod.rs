@@ -33,8 +33,6 @@ use std::time::Duration;
 /// only slow: the client waits on, up to the second time.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(2);
 const SLOW_ATTACH_TIMEOUT: Duration = Duration::from_secs(12);
-/// The longest wait for live messages to reach other nodes. A dead node is given up after two seconds.
-const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a node without a lease checks whether it has one again.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -250,11 +248,9 @@ impl Cluster {
         }
     }
 
-    /// See [`ClusterHandle::forwarded`]. After a timeout the link is so slow that the order cannot be kept: clients have to be let
-    /// in again.
+    /// See [`ClusterHandle::forwarded`].
     pub(crate) fn forwarded(&self) -> Option<BoxFuture<()>> {
-        let forwarded = self.others.as_ref()?.forwarded()?;
-        Some(Box::pin(async { task::timeout(FORWARD_TIMEOUT, forwarded).await.unwrap_or_default() }))
+        self.others.as_ref()?.forwarded()
     }
 
     /// See [`ClusterHandle::user_connections`].
