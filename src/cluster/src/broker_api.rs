@@ -1,24 +1,18 @@
 //! Implements the broker's [`ClusterHandle`] for [`Member`].
 
 use crate::bootstrap::identity::ClusterIdentity;
-use crate::member::{Member, RETRY_INTERVAL, RunningCluster, SLOW_COMMIT_TIMEOUT};
+use crate::failure_detector::snapshot;
+use crate::health::serving::{self, ServingState};
+use crate::member::{Member, RETRY_INTERVAL, SLOW_COMMIT_TIMEOUT};
+use crate::operator::status;
 use crate::replication::barrier::BarrierScope;
-use crate::replication::stall::Stall;
-use nightjar_base::{ClientId, IncarnationId, NodeId, ShardId, millis};
+use nightjar_base::{ClientId, IncarnationId, ShardId};
 use nightjar_broker::{BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, Forwarded, SubscriptionScope};
 use nightjar_control::{Node, NodeSet};
 use nightjar_dynsec::UserRange;
 use nightjar_platform::task;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-
-/// The time without a lease after which a node sends its clients to others, in milliseconds.
-const SEND_AWAY_AFTER_MS: u64 = 2_000;
-/// The same while the cluster elects a leader, since no other node can serve them then: two elections, and some more.
-const ELECTION_PATIENCE_MS: u64 = 5_000;
-/// The time in which a new leader grants the first leases, in milliseconds.
-const FIRST_LEASES_MS: u64 = 1_000;
 
 impl Member {
     /// Waits until the routes of this node are committed, and then for the barrier.
@@ -57,18 +51,11 @@ impl ClusterHandle for Member {
     }
 
     fn has_lost_quorum(&self) -> bool {
-        let may_acknowledge_soon = |running: &RunningCluster| {
-            // On slow disks the votes and the first entry of the new leader take their time.
-            let election_ms = || ELECTION_PATIENCE_MS + 2 * millis(running.groups.write_time());
-            running.barriers.had_quorum(SEND_AWAY_AFTER_MS)
-                || running.barriers.had_quorum(SEND_AWAY_AFTER_MS + running.barriers.large_entry_grace_ms())
-                || running.barriers.had_quorum(election_ms()) && self.awaits_leader(running)
-        };
-        !self.running.get().is_some_and(may_acknowledge_soon) && !self.is_resuming()
+        snapshot::serving_state(self) == ServingState::Redirecting
     }
 
     fn others_have_more_room(&self) -> bool {
-        self.lack_of_room(&self.control.lock()).is_some()
+        serving::lack_of_room(&snapshot::view(self), &self.control.lock()).is_some()
     }
 
     fn is_resuming(&self) -> bool {
@@ -158,7 +145,7 @@ impl ClusterHandle for Member {
     }
 
     fn counts(&self) -> ClusterCounts {
-        self.count()
+        status::counts(self)
     }
 
     fn is_behind(&self) -> bool {
@@ -191,28 +178,5 @@ impl ClusterHandle for Member {
             Some(member) => Box::pin(async move { member.is_followed_elsewhere().await }),
             None => Box::pin(std::future::ready(false)),
         }
-    }
-}
-
-impl Member {
-    /// Whether nobody grants leases because the control group elects a leader, or has done so only just now. A node that
-    /// reaches no majority cannot say that.
-    fn awaits_leader(&self, running: &RunningCluster) -> bool {
-        let (control, now) = (running.groups.control(), self.clock.tick());
-        let voters: BTreeSet<NodeId> = control.members().voters.into_iter().map(NodeId).collect();
-        let reached = voters.iter().filter(|voter| self.failure_detector.is_reached(**voter, now)).count();
-        reached * 2 > voters.len()
-            && (running.barriers.has_new_leader(FIRST_LEASES_MS + millis(running.groups.write_time()))
-                || control.leader().is_none_or(|leader| self.failure_detector.majority_suspects(leader, &voters, now)))
-    }
-
-    /// Why the leader of the control group refuses this node a lease, if it does. Others have theirs then.
-    pub(crate) fn denial(&self) -> Option<String> {
-        self.running.get().and_then(|running| running.barriers.denial())
-    }
-
-    /// Why this node asks for no lease, if it does not.
-    pub(crate) fn stall(&self) -> Option<Stall> {
-        self.running.get().and_then(|running| running.barriers.stall())
     }
 }

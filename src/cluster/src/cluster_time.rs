@@ -12,7 +12,7 @@
 //!
 //! So no clock of a single machine makes anything expire, neither while the node is up nor when it starts.
 
-use crate::failure_detector::HealthReport;
+use crate::health::report::HealthReport;
 use crate::member::Member;
 use crate::safeguard::Safeguard;
 use nightjar_base::{NodeId, Tick, Wall, millis};
@@ -174,7 +174,7 @@ impl Member {
         let now = self.clock.tick();
         let asked_since = *self.time.asked_since.get_or_init(|| now);
         let waited = now.since(asked_since);
-        let (peers, asked) = self.failure_detector.clocks(waited >= millis(CONNECT_TIMEOUT), now);
+        let (peers, asked) = self.failure_detector.peers.lock().clocks(waited >= millis(CONNECT_TIMEOUT), now);
         let (machine, has_served) = (self.clock.machine_start_time(), self.time.has_served.load(Ordering::Relaxed));
         let in_use = || Wall(self.clock.now().0.saturating_sub(now.0));
         let nodes = self.control.lock().members().count();

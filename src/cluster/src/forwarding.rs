@@ -7,14 +7,15 @@
 //! nodes loses its lease. It is fenced if it has clients. Otherwise what waits at either of them is dropped: nobody is left
 //! there to get it, or it would come behind newer messages.
 
-use crate::failure_detector::REPORTED_SINCE_PROTOCOL;
+use crate::failure_detector::snapshot;
+use crate::health::report::REPORTED_SINCE_PROTOCOL;
 use crate::member::{Member, RETRY_INTERVAL, RunningCluster};
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{ConnectionClass, RemoteError};
 use crate::safeguard::Safeguard;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use nightjar_base::{IncarnationId, NodeId, millis};
+use nightjar_base::{IncarnationId, NodeId};
 use nightjar_broker::{BoxFuture, ClusterHandle as _};
 use nightjar_platform::task;
 use nightjar_proposals::{ForwardDedup, ForwardQueue};
@@ -29,8 +30,6 @@ const RESEND_AFTER_MS: u64 = 1_000;
 const BYTES_PER_MS: u64 = 16;
 /// The number of these times for which an answer counts. A link that is slow must not be taken for one that loses all.
 const ANSWER_WITHIN_RESENDS: u32 = 60;
-/// The time in which a node that another one suspects has lost its lease and sent its clients away, in milliseconds.
-const SENT_AWAY_AFTER_MS: u64 = 3_800;
 
 /// The forward queue for one process of another node.
 pub(super) struct ForwardPeer {
@@ -136,7 +135,7 @@ async fn run_forward_peer(member: Arc<Member>, peer: Arc<ForwardPeer>, incarnati
         let has_arrived = tokio::select! {
             biased;
             () = send_until_answered(&member, running, peer.node, batch) => true,
-            () = wait_until_set_aside(&member, running, peer.node) => false,
+            () = wait_until_partitioned(&member, running, peer.node) => false,
         };
         let mut queue = peer.queue.lock();
         if has_arrived {
@@ -173,19 +172,17 @@ async fn send_until_answered(member: &Member, running: &RunningCluster, node: No
 }
 
 /// Returns when this node has missed `node` for so long that one of them serves nobody.
-async fn wait_until_set_aside(member: &Member, running: &RunningCluster, node: NodeId) {
+async fn wait_until_partitioned(member: &Member, running: &RunningCluster, node: NodeId) {
     let left = || {
         let now = member.clock.tick();
-        let patience_ms = millis(member.failure_detector.timeout())
-            + SENT_AWAY_AFTER_MS
-            + running.replicator_state.large_entries.allowance_ms(now);
-        Duration::from_millis(patience_ms.saturating_sub(member.failure_detector.missed_ms(node, now)))
+        let timeout_ms = snapshot::timeouts(member, running).partitioned();
+        Duration::from_millis(timeout_ms.saturating_sub(member.failure_detector.peers.lock().missed_ms(node, now)))
     };
     loop {
         // A timer that is due before all others costs a system call, which each batch would pay.
         task::sleep(left().max(RETRY_INTERVAL)).await;
         // An older program keeps its clients all the same. A node that nobody answers is fenced.
-        let is_decided = || member.may_acknowledge() || member.denial().is_some();
+        let is_decided = || member.may_acknowledge() || running.barriers.denial().is_some();
         if left().is_zero() && member.protocol() >= REPORTED_SINCE_PROTOCOL && is_decided() && !member.is_resuming() {
             return;
         }

@@ -9,14 +9,14 @@
 //! | [`raft`] | openraft: one group for each shard, and the control group |
 //! | [`replication`] | the replicator, leases and barriers |
 //! | `cluster_time` | the time that all nodes share |
-//! | `failure_detector` | finds nodes that do not answer, and starts elections early |
+//! | `health` | the pure health model: timeouts, the leader ranking and the serving state |
+//! | `failure_detector` | exchanges heartbeats, feeds the health model, and starts elections |
 //! | `reconcile` | corrects membership, leaders, bridge owners, and the sessions of dead processes |
 //! | `operator` | commands of operators, and the status that they see |
 //! | [`rpc`] | gRPC between the nodes, and a simulated network for tests |
 //! | `member`, `settings`, `broker_api` | the node's shared state; what it is told at its start; what its broker asks of it |
 //! | `control_group` | commits control operations, and acts on their effects |
 //! | `local_routes`, `forwarding` | which live messages this node wants; live messages for the clients of other nodes |
-//! | `shortage` | whether other nodes have more memory or disk left than this one |
 //! | `eviction` | closes a client's connection at another node |
 //! | `requests`, `request_handler` | the requests between nodes, and the `match` that answers them |
 //! | `simulation`, `safeguard` | whole nodes under random faults, in tests; the rules that it switches off to prove its checks |
@@ -28,6 +28,7 @@ mod control_group;
 mod eviction;
 mod failure_detector;
 mod forwarding;
+mod health;
 mod local_routes;
 mod member;
 mod operator;
@@ -39,7 +40,6 @@ mod requests;
 pub mod rpc;
 mod safeguard;
 mod settings;
-mod shortage;
 #[cfg(test)]
 mod simulation;
 #[cfg(test)]

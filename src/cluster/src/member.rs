@@ -12,7 +12,9 @@ use crate::bootstrap::identity::ClusterIdentity;
 use crate::bootstrap::moved_nodes::MovedNodes;
 use crate::cluster_time::ClusterTime;
 use crate::failure_detector::FailureDetector;
+use crate::failure_detector::snapshot;
 use crate::forwarding::ForwardPeer;
+use crate::health::serving::ServingState;
 use crate::operator::commands::OperatorRequests;
 use crate::operator::queries::Queries;
 use crate::operator::reload::Reloader;
@@ -43,9 +45,6 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time to commit something while disks are slow.
 pub(super) const SLOW_COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// The time without a lease after which a node counts as cut off, in milliseconds. Until then it only holds its
-/// acknowledgements back.
-const QUORUM_PATIENCE_MS: u64 = 1_500;
 
 /// The parts that exist once the node knows its cluster.
 pub(super) struct RunningCluster {
@@ -211,11 +210,7 @@ impl Member {
     /// have theirs.
     #[must_use]
     pub fn has_quorum(&self) -> bool {
-        let has_quorum = |running: &RunningCluster| {
-            running.barriers.had_quorum(QUORUM_PATIENCE_MS)
-                && (running.barriers.denial().is_none() || running.barriers.may_acknowledge())
-        };
-        self.running.get().is_some_and(has_quorum)
+        snapshot::serving_state(self) < ServingState::Unready
     }
 
     pub(super) fn broker(&self) -> Option<&Arc<Broker>> {

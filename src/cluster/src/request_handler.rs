@@ -1,7 +1,8 @@
 //! Answers the requests of other nodes.
 
 use crate::bootstrap::discovery;
-use crate::failure_detector;
+use crate::failure_detector::heartbeats;
+use crate::health::report::REPORTED_SINCE_PROTOCOL;
 use crate::member::{Member, RunningCluster};
 use crate::reconcile::node_down;
 use crate::requests::{ClusterRequest, RaftRpc, error_code};
@@ -61,7 +62,7 @@ impl Member {
             ClusterRequest::Propose | ClusterRequest::ProposeControl => MAX_WORK_TIME,
             ClusterRequest::Reload | ClusterRequest::Query => MAX_WORK_TIME,
             // An older program does not notice by itself that the connection has ended.
-            ClusterRequest::Evict if self.protocol() < failure_detector::REPORTED_SINCE_PROTOCOL => MAX_WORK_TIME,
+            ClusterRequest::Evict if self.protocol() < REPORTED_SINCE_PROTOCOL => MAX_WORK_TIME,
             _ => MAX_WAIT,
         };
         task::timeout(limit, answer).await.map_err(not_yet)?
@@ -98,7 +99,7 @@ impl Member {
             }
             ClusterRequest::Heartbeat => {
                 self.note_address(from);
-                failure_detector::handle_heartbeat(self, from.node, payload)
+                heartbeats::handle(self, running, from.node, payload)
             }
             ClusterRequest::MarkDown => node_down::handle_request(self, payload).await,
             ClusterRequest::LeaderContact => running.barriers.handle_leader_contact(from.node, payload),

@@ -13,14 +13,14 @@ pub(crate) mod recover;
 pub(crate) mod rejoin;
 
 use crate::bootstrap::identity::ClusterIdentity;
-use crate::failure_detector;
+use crate::failure_detector::heartbeats;
+use crate::health::stall::Stall;
 use crate::member::{Member, RunningCluster};
 use crate::raft::{Groups, GroupsConfig, initial_state};
 use crate::reconcile;
 use crate::reconcile::drain;
 use crate::replication::barrier::Barriers;
 use crate::replication::replicator::{Replicator, ReplicatorState};
-use crate::replication::stall::Stall;
 use crate::request_handler::RequestHandler;
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{
@@ -141,7 +141,7 @@ async fn start_running(
     if member.running.set(running).is_err() {
         return Err(io::Error::other("a member begins once"));
     }
-    tasks.push(task::spawn_owned(failure_detector::run(Arc::clone(member))));
+    tasks.push(task::spawn_owned(heartbeats::run(Arc::clone(member))));
     Ok(tasks)
 }
 
@@ -244,6 +244,7 @@ impl Member {
 
 /// Serves clients while this node holds its lease.
 async fn serve(member: &Arc<Member>) -> io::Result<()> {
+    let Some(running) = member.running.get() else { return Ok(()) };
     // Only now this node has applied all nodes and times that the cluster has recorded.
     member.choose_time_again().await;
     let _tasks = [
@@ -278,7 +279,9 @@ async fn serve(member: &Arc<Member>) -> io::Result<()> {
             && member.has_lost_quorum()
             && let Some(broker) = member.broker()
         {
-            broker.send_elsewhere(member.denial().is_some() || member.stall() == Some(Stall::Checkpoints));
+            broker.send_elsewhere(
+                running.barriers.denial().is_some() || running.barriers.stall() == Some(Stall::Checkpoints),
+            );
         }
         if member.control.lock().node(member.node).is_some_and(|node| node.stage() == Stage::Gone) {
             return Err(io::Error::other(LEFT));

@@ -4,6 +4,7 @@
 //! as well, each one looks for the others at the addresses of its configuration.
 
 use super::discovery::{first_members, probe};
+use crate::failure_detector::snapshot;
 use crate::member::Member;
 use crate::reconcile;
 use crate::rpc::{Network, Peer};
@@ -78,9 +79,9 @@ pub(super) async fn search(member: Arc<Member>, network: Arc<dyn Network>) {
             return;
         }
         let (known, silent) = {
-            let (control, now) = (member.control.lock(), member.clock.tick());
+            let (view, control) = (snapshot::view(&member), member.control.lock());
             let known: Vec<String> = control.members().map(|node| node.address().to_string()).collect();
-            let is_silent = |node: &NodeId| !member.failure_detector.is_reached(*node, now);
+            let is_silent = |node: &NodeId| !view.node(*node).is_reached;
             (known, control.members().map(Node::id).filter(is_silent).collect::<Vec<_>>())
         };
         if silent.is_empty() {

@@ -1,8 +1,8 @@
 //! Health reports as they are sent.
 
 use crate::cluster_time::SharedTime;
-use crate::failure_detector::peer_health::HealthReport;
-use crate::failure_detector::slow_leader::Slowness;
+use crate::health::report::HealthReport;
+use crate::health::report::Slowness;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_broker::Shortage;
@@ -127,7 +127,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<HealthReport> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::failure_detector::peer_health::Condition;
+    use crate::health::report::Condition;
 
     #[test]
     fn health_reports_are_encoded_exactly() {

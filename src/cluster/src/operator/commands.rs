@@ -8,6 +8,7 @@
 //! ```
 
 use crate::bootstrap::rejoin;
+use crate::failure_detector::snapshot;
 use crate::member::{Member, RunningCluster};
 use crate::operator::status::{GroupView, Status, is_drained, stage};
 use crate::settings::InitialMembers;
@@ -406,8 +407,7 @@ impl Member {
             let is_noted = {
                 let control = self.control.lock();
                 let node = find(&control, node)?;
-                let now = self.clock.tick();
-                node.incarnation().is_none() || self.failure_detector.is_reached(node.id(), now)
+                node.incarnation().is_none() || snapshot::view(self).node(node.id()).is_reached
             };
             if is_noted || self.clock.tick().since(begun) >= NOTE_TIMEOUT_MS {
                 return Ok(());

@@ -1,9 +1,12 @@
 //! The cluster as one of its nodes sees it, for operators.
 
-use crate::failure_detector::{self, REPORTED_SINCE_PROTOCOL, is_held_by_disks};
+use crate::failure_detector::snapshot;
+use crate::health::report::REPORTED_SINCE_PROTOCOL;
+use crate::health::serving;
+use crate::health::stall::{self, Stall};
+use crate::health::view::View;
 use crate::member::{Member, RunningCluster};
 use crate::raft::Members;
-use crate::replication::stall::Stall;
 use nightjar_base::{IncarnationId, NodeId, ShardId, Wall};
 use nightjar_broker::Handle;
 use nightjar_broker::inspect::Time;
@@ -281,9 +284,9 @@ impl Member {
     pub fn status(&self) -> Status {
         let groups = self.running.get().map(GroupView::all).unwrap_or_default();
         let cluster = self.identity.lock().as_ref().map(crate::bootstrap::identity::ClusterIdentity::name);
-        let (in_touch, forward_waiting_bytes) = (self.has_quorum(), self.forward_waiting_bytes());
+        let (view, forward_waiting_bytes) = (snapshot::view(self), self.forward_waiting_bytes());
+        let in_touch = !view.node(self.node).report.condition.lacks_quorum;
         let is_held_back = self.broker().is_some_and(|broker| Handle::new(Arc::clone(broker)).holds_publishers_back());
-        let shards_without_leader = self.shards_without_leader();
         let control = self.control.lock();
         let shards = groups.split_last().map_or(&[][..], |(_, shards)| shards);
         let state = state(&control, self.node, self.incarnation(), cluster.is_some());
@@ -294,27 +297,27 @@ impl Member {
             }
             _ => None,
         };
-        let up: BTreeSet<NodeId> = control.nodes().filter(|node| self.is_up(node)).map(Node::id).collect();
+        let up: BTreeSet<NodeId> = control.nodes().filter(|node| is_up(&view, node)).map(Node::id).collect();
         let nodes: Vec<NodeStatus> = control
             .members()
             .map(|node| {
                 let replaceable = self.operator_requests.is_replaceable(node.id());
                 let status = node_status(node, self.node, &groups, replaceable);
-                let (up, drained) = (up.contains(&node.id()), status.drained && self.is_emptied(node));
-                let last_seen = if up { None } else { Some(Time(self.last_seen(node))) };
+                let (up, drained) = (up.contains(&node.id()), status.drained && is_emptied(self, &view, node));
+                let last_seen = if up { None } else { Some(Time(last_seen(&view, node, self.clock.now()))) };
                 NodeStatus { up, drained, last_seen, ..status }
             })
             .collect();
         let voters = control.placement().shards.first().map_or(1, Vec::len);
-        let following = self.following_nodes(&up, in_touch);
+        let following = following_nodes(&view, &up);
         let lacks_replica =
             |of: &&GroupView| of.members.voters.iter().filter(|id| following.contains(&NodeId(**id))).count() < voters;
         let shards_missing_replicas: Vec<u16> = shards.iter().filter(lacks_replica).map(|of| of.id.0).collect();
-        let cannot_acknowledge = self.obstacle(&control, in_touch);
-        let lack_of_room = self.lack_of_room(&control);
+        let cannot_acknowledge = obstacle(self, &view, &control, in_touch);
+        let lack_of_room = serving::lack_of_room(&view, &control);
         let mut advice = advice(
             &nodes,
-            &self.impaired_nodes(&control, in_touch),
+            &impaired_nodes(&view, &control, in_touch),
             cannot_acknowledge.as_deref(),
             shards_missing_replicas.len(),
         );
@@ -336,7 +339,7 @@ impl Member {
             protocol: control.protocol(),
             nodes,
             shards_led: shards.iter().filter(|group| group.leader == Some(self.node)).count(),
-            shards_without_leader,
+            shards_without_leader: shards_without_leader(self, &view, shards),
             shards_missing_replicas,
             advice,
             behind_entries: groups.iter().map(|group| group.behind).sum(),
@@ -345,101 +348,89 @@ impl Member {
             lack_of_room,
         }
     }
+}
 
-    /// Raft names a leader until another one is elected, though it is dead or has lost its voters.
-    fn shards_without_leader(&self) -> Vec<u16> {
-        let (detector, now) = (&self.failure_detector, self.clock.tick());
-        let shards = self.running.get().into_iter().flat_map(|running| running.groups.shards());
-        let unled =
-            shards.filter(|of| of.leader().is_none() || detector.has_unled_shard(now) && !detector.is_led(of, now));
-        unled.map(|of| of.id().0).collect()
+/// Raft names a leader until another one is elected, even if it is dead or has lost its voters.
+fn shards_without_leader(member: &Member, view: &View, shards: &[GroupView]) -> Vec<u16> {
+    let has_lasted = member.failure_detector.has_leaderless_shard(member.clock.tick());
+    let lacks_leader =
+        |shard: &&GroupView| shard.leader.is_none_or(|leader| has_lasted && !view.can_lead(leader, &shard.members));
+    shards.iter().filter(lacks_leader).map(|shard| shard.id.0).collect()
+}
+
+/// The nodes among `up` that have the data: they neither get a snapshot nor lag, and their disks work. If no node has a quorum, the
+/// lack of it says nothing about that.
+fn following_nodes(view: &View, up: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    let with_quorum: BTreeSet<NodeId> =
+        up.iter().copied().filter(|id| !view.node(*id).report.condition.lacks_quorum).collect();
+    (if with_quorum.is_empty() { up } else { &with_quorum }) - &view.hung_nodes()
+}
+
+fn impaired_nodes(view: &View, control: &Control, has_quorum: bool) -> BTreeMap<String, Impairment> {
+    let impairment = |id: NodeId| match view.node(id).condition() {
+        None => view.reports().any(|(other, _)| !view.suspects(other, id)).then_some(Impairment::Unreached),
+        Some(_) if view.node(id).has_hung_disk() => Some(Impairment::DiskHangs),
+        Some(_) if view.missed_by(id).any(|other| !view.suspects(view.own, other)) => Some(Impairment::MissesOthers),
+        Some(condition) if !has_quorum || !condition.lacks_quorum => None,
+        Some(condition) if condition.is_late() || condition.checkpoints_lag => Some(Impairment::IsStalled),
+        Some(_) => Some(Impairment::Lags),
+    };
+    control.members().filter_map(|node| Some((node.id().to_string(), impairment(node.id())?))).collect()
+}
+
+/// Why this node cannot acknowledge.
+fn obstacle(member: &Member, view: &View, control: &Control, has_quorum: bool) -> Option<String> {
+    const NO_MAJORITY: &str = "it reaches no majority of the nodes, or none of them leads yet";
+    let Some(running) = member.running.get() else { return Some(NO_MAJORITY.to_owned()) };
+    if !has_quorum && let Some(denial) = running.barriers.denial() {
+        return Some(denial);
     }
-
-    /// Those of the nodes that are `up` which have the data: not one that gets a snapshot, lags, or whose disk hangs. Where no
-    /// node has a quorum, the lack of it says nothing of that.
-    fn following_nodes(&self, up: &BTreeSet<NodeId>, has_quorum: bool) -> BTreeSet<NodeId> {
-        let now = self.clock.tick();
-        let with_quorum = up.iter().copied().filter(|node| match self.failure_detector.condition(*node, now) {
-            Some(other) => !other.lacks_quorum,
-            None => *node == self.node && has_quorum,
-        });
-        let with_quorum: BTreeSet<NodeId> = with_quorum.collect();
-        (if with_quorum.is_empty() { up } else { &with_quorum }) - &failure_detector::hanging_nodes(self)
-    }
-
-    fn impaired_nodes(&self, control: &Control, has_quorum: bool) -> BTreeMap<String, Impairment> {
-        let (detector, hanging, now) =
-            (&self.failure_detector, failure_detector::hanging_nodes(self), self.clock.tick());
-        let without_quorum = |node| {
-            let other = detector.condition(node, now).filter(|other| has_quorum && other.lacks_quorum)?;
-            Some(if other.is_late() || other.checkpoints_lag { Impairment::IsStalled } else { Impairment::Lags })
-        };
-        let impairment = |node: NodeId| match detector.is_reached(node, now) {
-            true if hanging.contains(&node) => Some(Impairment::DiskHangs),
-            true if detector.reaches_less(node, now) => Some(Impairment::MissesOthers),
-            true => without_quorum(node),
-            false => detector.is_reached_by_others(node, now).then_some(Impairment::Unreached),
-        };
-        control.members().filter_map(|node| Some((node.id().to_string(), impairment(node.id())?))).collect()
-    }
-
-    /// Why this node cannot acknowledge, given whether it has its lease.
-    fn obstacle(&self, control: &Control, has_quorum: bool) -> Option<String> {
-        const NO_MAJORITY: &str = "it reaches no majority of the nodes, or none of them leads yet";
-        let (running, now) = (self.running.get(), self.clock.tick());
-        let control_leader = running.and_then(|running| running.groups.control().leader());
-        if !has_quorum && let Some(denial) = self.denial() {
-            return Some(denial);
-        }
-        let why = if !has_quorum && control_leader.is_none_or(|leader| !self.failure_detector.is_reached(leader, now)) {
-            NO_MAJORITY
-        } else if self.failure_detector.has_unled_shard(now) {
-            "the leader of a shard is down and no other node has taken over yet, or most of its voters are down"
-        } else if running.is_some_and(|running| running.groups.shards().any(|of| is_held_by_disks(self, of))) {
-            "the disks of too many nodes hang, or are full"
-        } else if has_quorum {
-            return None;
-        } else {
-            match self.stall() {
-                Some(Stall::Submissions) => {
-                    "what it has to store does not get through to the leader of its shard, or to its voters"
-                }
-                Some(Stall::Checkpoints) => "its checkpoints lag, and those of other nodes do not",
-                None if control.protocol() >= REPORTED_SINCE_PROTOCOL && self.failure_detector.has_other_lease(now) => {
-                    "it is behind the others"
-                }
-                None => NO_MAJORITY,
+    let why = if !has_quorum && running.groups.control().leader().is_none_or(|leader| !view.node(leader).is_reached) {
+        NO_MAJORITY
+    } else if member.failure_detector.has_leaderless_shard(member.clock.tick()) {
+        "the leader of a shard is down and no other node has taken over yet, or most of its voters are down"
+    } else if running.groups.shards().any(|shard| stall::is_blocked_by_disks(view, &shard.members())) {
+        "the disks of too many nodes hang, or are full"
+    } else if has_quorum {
+        return None;
+    } else {
+        let others_have_leases = view.reports().any(|(_, report)| !report.lacks_lease);
+        match running.barriers.stall() {
+            Some(Stall::Submissions) => {
+                "what it has to store does not get through to the leader of its shard, or to its voters"
             }
-        };
-        Some(why.to_owned())
-    }
-
-    /// Whether a node runs. Without a majority the cluster cannot note that one has died, but this node hears nothing.
-    pub(super) fn is_up(&self, node: &Node) -> bool {
-        node.incarnation().is_some() && self.failure_detector.is_reached(node.id(), self.clock.tick())
-    }
-
-    /// When this node, or else the cluster, last heard of another one.
-    fn last_seen(&self, node: &Node) -> Wall {
-        let silence = self.failure_detector.silence(node.id(), self.clock.tick());
-        silence.map_or(node.since(), |silence| Wall(self.clock.now().0.saturating_sub(silence)))
-    }
-
-    /// Whether a node that is being drained has no client left. Older programs do not say.
-    fn is_emptied(&self, node: &Node) -> bool {
-        match self.broker().filter(|_| node.id() == self.node) {
-            Some(broker) => broker.is_emptied(),
-            None => node.version() < 2 || node.incarnation().is_none() || self.failure_detector.is_emptied(node.id()),
+            Some(Stall::Checkpoints) => "its checkpoints lag, and those of other nodes do not",
+            None if control.protocol() >= REPORTED_SINCE_PROTOCOL && others_have_leases => "it is behind the others",
+            None => NO_MAJORITY,
         }
-    }
+    };
+    Some(why.to_owned())
+}
 
-    /// A few figures for `$SYS`.
-    pub(crate) fn count(&self) -> ClusterCounts {
-        let leads = self.running.get().map_or(0, |running| running.groups.shards().filter(|of| of.leads()).count());
-        let control = self.control.lock();
-        let up = control.members().filter(|node| self.is_up(node)).count();
-        ClusterCounts { nodes: control.members().count(), up, leads }
+/// Whether a node runs. The cluster records a silent node as down only later, and only with a majority.
+pub(super) fn is_up(view: &View, node: &Node) -> bool {
+    node.incarnation().is_some() && view.node(node.id()).is_reached
+}
+
+/// When this node, or else the cluster, last heard from another one.
+fn last_seen(view: &View, node: &Node, now: Wall) -> Wall {
+    view.node(node.id()).silence_ms.map_or(node.since(), |silence| Wall(now.0.saturating_sub(silence)))
+}
+
+/// Whether a draining node has no client left. Older versions do not report that.
+fn is_emptied(member: &Member, view: &View, node: &Node) -> bool {
+    match member.broker().filter(|_| node.id() == member.node) {
+        Some(broker) => broker.is_emptied(),
+        None => node.version() < 2 || node.incarnation().is_none() || view.node(node.id()).report.is_emptied,
     }
+}
+
+/// Statistics for `$SYS`.
+pub(crate) fn counts(member: &Member) -> ClusterCounts {
+    let leads = member.running.get().map_or(0, |running| running.groups.shards().filter(|shard| shard.leads()).count());
+    let (view, control) = (snapshot::view(member), member.control.lock());
+    let up = control.members().filter(|node| is_up(&view, node)).count();
+    ClusterCounts { nodes: control.members().count(), up, leads }
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! What each node knows of users by itself: where they are connected, and whether its sessions have their newest rights.
 
+use crate::failure_detector::snapshot;
 use crate::member::Member;
+use crate::operator::status::is_up;
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{ConnectionClass, RemoteError};
 use bytes::Bytes;
@@ -55,8 +57,12 @@ impl Member {
     /// The answers of the other nodes that give one soon.
     async fn ask_about_users<T: DeserializeOwned>(&self, question: &Question<'_>) -> Vec<T> {
         let others: Vec<NodeId> = {
-            let control = self.control.lock();
-            control.members().filter(|node| node.id() != self.node && self.is_up(node)).map(|node| node.id()).collect()
+            let (view, control) = (snapshot::view(self), self.control.lock());
+            control
+                .members()
+                .filter(|node| node.id() != self.node && is_up(&view, node))
+                .map(|node| node.id())
+                .collect()
         };
         let answers = join_all(others.into_iter().map(|node| self.ask_node_about_users(node, question)));
         answers.await.into_iter().flatten().collect()

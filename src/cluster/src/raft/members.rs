@@ -27,6 +27,12 @@ impl Members {
         }
     }
 
+    #[cfg(test)]
+    pub(crate) fn of_voters(voters: impl IntoIterator<Item = u64>) -> Self {
+        let voters: BTreeSet<u64> = voters.into_iter().collect();
+        Self { voter_sets: vec![voters.clone()], voters, ..Self::default() }
+    }
+
     /// Whether the voters for which `agrees` holds are a majority; during a change, of both sets.
     pub(crate) fn is_majority(&self, agrees: impl Fn(u64) -> bool) -> bool {
         let most_agree = |set: &BTreeSet<u64>| set.iter().filter(|voter| agrees(**voter)).count() * 2 > set.len();

@@ -2,7 +2,10 @@
 //!
 //! Its votes move by themselves: the placement gives no votes to a draining node, and `reconcile_voters` follows it.
 
-use crate::failure_detector::Condition;
+use crate::failure_detector::snapshot;
+use crate::health::report::Condition;
+use crate::health::serving;
+use crate::health::view::View;
 use crate::member::Member;
 use crate::reconcile::leader_balancer;
 use nightjar_base::NodeId;
@@ -40,15 +43,17 @@ pub(crate) async fn run(member: Arc<Member>) {
 
 /// Lets clients in or sends them elsewhere, as the stage of this node wants it. Whether it is being drained.
 pub(crate) fn follow_stage(member: &Member) -> bool {
+    let view = snapshot::view(member);
     let (is_draining, others) = {
         let control = member.control.lock();
         let is_draining = control.node(member.node).is_some_and(|node| node.stage() == Stage::Draining);
-        let (mut others, roomier) = (other_client_addresses(&control, member.node), member.roomier_nodes(&control));
+        let (mut others, roomier) =
+            (other_client_addresses(&control, member.node), serving::roomier_nodes(&view, &control));
         others.retain(|(node, _)| roomier.is_empty() || roomier.contains(node));
         (is_draining, others)
     };
     if let Some(broker) = member.broker() {
-        let others = member.prefer_well(others);
+        let others = prefer_healthy(&view, others);
         if is_draining {
             broker.start_drain(others);
         } else {
@@ -65,15 +70,11 @@ fn other_client_addresses(control: &Control, node: NodeId) -> Vec<(NodeId, Arc<s
     others.filter_map(|other| Some((other.id(), Arc::clone(other.client_address()?)))).collect()
 }
 
-impl Member {
-    /// The addresses of the nodes that are well. If none is, of those that this one reaches, or else of all.
-    fn prefer_well(&self, nodes: Vec<(NodeId, Arc<str>)>) -> Vec<Arc<str>> {
-        let now = self.clock.tick();
-        let rank = |node: NodeId| self.failure_detector.condition(node, now).as_ref().map(Condition::is_well);
-        let ranked: Vec<_> = nodes.into_iter().map(|(node, address)| (rank(node), address)).collect();
-        let best = ranked.iter().map(|(rank, _)| *rank).max();
-        ranked.into_iter().filter(|(rank, _)| Some(*rank) == best).map(|(_, address)| address).collect()
-    }
+/// The addresses of the healthy nodes. If there are none, of those that this node reaches, or else of all.
+fn prefer_healthy(view: &View, nodes: Vec<(NodeId, Arc<str>)>) -> Vec<Arc<str>> {
+    let rank = |node: &NodeId| view.node(*node).condition().map(Condition::is_healthy);
+    let best = nodes.iter().map(|(node, _)| rank(node)).max();
+    nodes.into_iter().filter(|(node, _)| Some(rank(node)) == best).map(|(_, address)| address).collect()
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! Transfers the leadership of groups: before this node stops, while it is drained, and to the leader that the
 //! placement prefers.
 
-use crate::failure_detector::REPORTED_SINCE_PROTOCOL;
+use crate::failure_detector::snapshot;
+use crate::health::report::REPORTED_SINCE_PROTOCOL;
 use crate::member::{Member, RunningCluster};
 use crate::raft::{Group, Leadership};
 use futures_util::future::join_all;
@@ -45,14 +46,14 @@ fn successors(member: &Member, running: &RunningCluster) -> Vec<(Arc<Group>, Nod
 /// Slow leaders come last. `None` while the voters change.
 fn successor(member: &Member, group: &Group) -> Option<NodeId> {
     let (members, control) = (group.members(), member.control.lock());
+    let view = snapshot::view(member);
     let preferred = control.placement().of(group.id());
     let all = preferred.iter().copied().chain(members.voters.iter().copied().map(NodeId));
     let is_fit = |node: &NodeId| *node != member.node && members.voters.contains(&node.0);
-    let serves = |node: &NodeId| {
-        control.node(*node).is_some_and(Node::is_serving) && !member.failure_detector.lacks_lease(*node)
-    };
+    let serves =
+        |node: &NodeId| control.node(*node).is_some_and(Node::is_serving) && !view.node(*node).report.lacks_lease;
     let able = all.filter(|node| !members.is_joint && is_fit(node) && serves(node));
-    able.min_by_key(|node| member.failure_detector.slowness(*node))
+    able.min_by_key(|node| view.node(*node).report.slowness)
 }
 
 /// Transfers groups to their preferred leaders, one at a time and not soon after an election. If another voter reaches
@@ -81,8 +82,7 @@ impl LeaderBalancer {
         }
         // A transfer that goes on must not meet another one.
         let retry_interval = RETRY_INTERVAL_MS.max(millis(running.groups.transfer_time()));
-        if now.since(self.last_reachability_transfer) >= retry_interval
-            && transfer_to_better_connected(member, running, now)
+        if now.since(self.last_reachability_transfer) >= retry_interval && transfer_to_better_connected(member, running)
         {
             self.last_reachability_transfer = now;
             return;
@@ -122,7 +122,8 @@ fn start_transfers(successors: Vec<(Arc<Group>, NodeId)>) -> bool {
 fn hand_over_without_lease(member: &Member, running: &RunningCluster) -> bool {
     let is_known_who_has_one = member.protocol() >= REPORTED_SINCE_PROTOCOL;
     let is_refused = running.barriers.denial().is_some() && !running.barriers.had_quorum(LEASE_PATIENCE_MS);
-    let is_left_out = member.has_lost_quorum() && member.failure_detector.has_other_lease(member.clock.tick());
+    let is_left_out =
+        member.has_lost_quorum() && snapshot::view(member).reports().any(|(_, report)| !report.lacks_lease);
     // On slow disks a candidate applies nothing for so long that the election itself costs it its lease.
     let may_be_elected = running.groups.election_time() > MAX_INTERRUPTION
         && running.barriers.had_quorum(millis(running.groups.transfer_time()));
@@ -134,11 +135,11 @@ fn hand_over_without_lease(member: &Member, running: &RunningCluster) -> bool {
 
 /// A follower that the leader cannot reach gets no entries. Transfers every group that this node leads to a voter that
 /// reaches more nodes, if there is one. Returns whether there was.
-fn transfer_to_better_connected(member: &Member, running: &RunningCluster, now: Tick) -> bool {
+fn transfer_to_better_connected(member: &Member, running: &RunningCluster) -> bool {
+    let view = snapshot::view(member);
     // One without a lease lags, and would lose the election or give the group back.
-    let is_better =
-        |next: &NodeId| member.failure_detector.reaches_more(*next, now) && !member.failure_detector.lacks_lease(*next);
-    let pace = |next: &NodeId| (member.failure_detector.slowness(*next), member.failure_detector.sync_ms(*next));
+    let is_better = |next: &NodeId| view.reaches_more(*next) && !view.node(*next).report.lacks_lease;
+    let pace = |next: &NodeId| (view.node(*next).report.slowness, view.node(*next).report.sync_ms);
     let led = running.groups.all().filter(|group| group.leads());
     let successors = led.filter_map(|group| {
         let voters = group.members().voters;
@@ -160,7 +161,8 @@ fn preferred_leader(member: &Member, group: &Group) -> Option<NodeId> {
     let (_, last, _) = group.progress();
     let is_behind =
         group.lagging_followers().iter().any(|(node, index)| *node == first && index + MAX_LAG_ENTRIES < last);
-    let (detector, now) = (&member.failure_detector, member.clock.tick());
-    let is_worse = detector.reaches_less(first, now) || detector.was_slow(first, now);
+    let view = snapshot::view(member);
+    let was_slow = view.node(first).was_distant || view.node(first).report.slowness.is_some();
+    let is_worse = view.suspects(member.node, first) || view.reaches_less(first) || was_slow;
     (!is_behind && !is_worse).then_some(first)
 }

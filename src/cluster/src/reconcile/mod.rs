@@ -4,7 +4,6 @@
 //! placement; the leader of each other group changes its voters and detaches the sessions of dead processes, which makes their
 //! wills due.
 
-mod absent_nodes;
 pub(crate) mod bridge_assignment;
 pub(crate) mod drain;
 pub(crate) mod leader_balancer;
@@ -12,10 +11,10 @@ pub(crate) mod node_down;
 pub(crate) mod stalled_followers;
 
 use crate::bootstrap::identity::ClusterIdentity;
-use crate::failure_detector;
+use crate::failure_detector::snapshot;
+use crate::health::absent_nodes::AbsentNodes;
 use crate::member::{Member, RunningCluster};
 use crate::raft::{Group, GroupError};
-use crate::reconcile::absent_nodes::AbsentNodes;
 use crate::reconcile::leader_balancer::LeaderBalancer;
 use crate::rpc::registered_version;
 use crate::safeguard::Safeguard;
@@ -60,7 +59,7 @@ pub(crate) async fn run(member: Arc<Member>) {
         update_peers(&member);
         mark_self_up(&member).await;
         member.publish_bridge_state().await;
-        let mut absent = failure_detector::hanging_nodes(&member);
+        let mut absent = snapshot::view(&member).hung_nodes();
         absent.retain(|_| Safeguard::MoveVotesOfHanging.is_on());
         absent.extend(member.control.lock().down_members().map(Node::id));
         let mut away = absent_nodes.observe(&absent, member.clock.tick());
@@ -213,8 +212,8 @@ async fn reconcile_voters(member: &Arc<Member>, group: &Arc<Group>) -> Result<()
         }
     }
     // A change cannot be taken back, and ends only if most of the new voters agree. One that has just died is still placed.
-    let now = member.clock.tick();
-    let responding = wanted_voters.iter().filter(|node| member.failure_detector.is_reached(**node, now));
+    let view = snapshot::view(member);
+    let responding = wanted_voters.iter().filter(|node| view.node(**node).is_reached);
     if responding.count() * 2 <= wanted_voters.len() {
         return Ok(());
     }

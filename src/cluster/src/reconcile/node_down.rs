@@ -9,6 +9,8 @@
 //! A lost connection alone proves nothing, since a firewall may cause it. A node that cannot renew its lease acknowledges nothing
 //! any more, so its clients are better off elsewhere.
 
+use crate::failure_detector::snapshot;
+use crate::health::timeouts::Timeouts;
 use crate::member::{Member, RunningCluster};
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{BoxFuture, ConnectionClass, RemoteError};
@@ -18,18 +20,11 @@ use nightjar_base::IncarnationId;
 use nightjar_broker::ClusterHandle as _;
 use nightjar_control::{ControlOp, Node};
 use nightjar_platform::task;
-use nightjar_proposals::RENEWAL_INTERVAL_MS;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Weak;
 use std::time::Duration;
 
-/// The silence after which a node is marked as down, in milliseconds.
-const NODE_DOWN_AFTER_MS: u64 = 2_000;
-/// The same for a node whose client has connected elsewhere. A node that is only slow responds within this time.
-const NEEDED_DOWN_AFTER_MS: u64 = 1_000;
-/// The same if the connection to it is lost as well. It has missed two renewals then.
-const DISCONNECTED_DOWN_AFTER_MS: u64 = 2 * RENEWAL_INTERVAL_MS;
 /// The time to commit that a node is down.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest wait for the end of a lease, and how often that is checked.
@@ -40,18 +35,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// whose lease was revoked by a request that has ended before that was committed.
 pub(super) async fn mark_silent_nodes(member: &Member, running: &RunningCluster) {
     let nodes: Vec<Node> = {
-        let (control, now) = (member.control.lock(), member.clock.tick());
+        let (view, control) = (snapshot::view(member), member.control.lock());
         let is_silent = |node: &&Node| {
-            let is_reached = member.failure_detector.is_reached(node.id(), now);
+            let is_reached = view.node(node.id()).is_reached;
             let is_stranded = running.barriers.is_stranded(node);
             node.id() != member.node && (!is_reached || is_stranded || running.barriers.is_revoked(node))
         };
         control.members().filter(is_silent).cloned().collect()
     };
-    // To receive a large entry may keep a busy machine from everything else, so that it even loses its connections.
-    let allowance_ms = running.replicator_state.large_entries.allowance_ms(member.clock.tick());
+    let timeouts = snapshot::timeouts(member, running);
     for node in nodes {
-        mark_down(member, running, &node, NODE_DOWN_AFTER_MS + allowance_ms).await;
+        mark_down(member, running, &node, timeouts.fence()).await;
     }
 }
 
@@ -94,8 +88,7 @@ pub(crate) async fn handle_request(member: &Member, mut payload: Bytes) -> Resul
                 None => return Ok(Bytes::copy_from_slice(&control.applied().to_le_bytes())),
             }
         };
-        let is_connected = !member.failure_detector.is_disconnected(node.id());
-        let silence_ms = if is_connected { NEEDED_DOWN_AFTER_MS } else { DISCONNECTED_DOWN_AFTER_MS };
+        let silence_ms = Timeouts::takeover(snapshot::view(member).node(node.id()).is_disconnected);
         mark_down(member, running, &node, silence_ms).await;
         if member.control.lock().node_of(incarnation).is_some() {
             task::sleep(POLL_INTERVAL).await;

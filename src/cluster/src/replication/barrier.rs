@@ -9,9 +9,9 @@
 //! acknowledged message. It applies all that is committed before it has a lease again, so nobody waits for a node that is down,
 //! or that has started and is still catching up.
 
+use crate::health::stall::Stall;
 use crate::raft::{Groups, Leadership};
 use crate::replication::replicator::ReplicatorState;
-use crate::replication::stall::{CheckpointLag, Stall};
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{ConnectionClass, RemoteError, RpcClient};
 use crate::safeguard::Safeguard;
@@ -91,9 +91,8 @@ pub struct Barriers {
     pub(super) confirmed: Mutex<(Leadership, Tick)>,
     /// Why the leader of the control group has refused the last request for a lease.
     pub(super) denial: Mutex<Option<RemoteError>>,
-    /// Why this node [asks for no lease](super::stall), if it does not.
+    /// Why this node [asks for no lease](crate::health::stall), if it does not.
     pub(super) stall: Mutex<Option<Stall>>,
-    pub(crate) checkpoint_lag: Mutex<CheckpointLag>,
     /// The leadership of the control group, and since when this node knows of it.
     pub(super) leadership: Mutex<(Leadership, Tick)>,
     /// When this node last heard from each leader of the control group, or was one.
@@ -127,7 +126,6 @@ impl Barriers {
             routed_before: Mutex::default(),
             denial: Mutex::default(),
             stall: Mutex::default(),
-            checkpoint_lag: Mutex::default(),
             confirmed: Mutex::new((Leadership { term: 0, leader: None }, Tick(0))),
             leadership: Mutex::new(leadership),
             leader_contacts: Mutex::default(),

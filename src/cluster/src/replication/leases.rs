@@ -1,9 +1,9 @@
 //! Renews this node's lease, and grants the leases of all nodes while this one leads the control group.
 
+use crate::health::stall::Stall;
 use crate::raft::Leadership;
 use crate::replication::barrier::{Barriers, RETRY_INTERVAL, malformed, not_leader};
 use crate::replication::read_index::MEMBERS_ASKED_SINCE_PROTOCOL;
-use crate::replication::stall::Stall;
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{CallError, ConnectionClass, RemoteError};
 use crate::safeguard::Safeguard;
@@ -42,18 +42,12 @@ impl Barriers {
         self.replicator_state.lease.lock().was_held(patience_ms, self.clock.tick())
     }
 
-    /// The additional time, in milliseconds, for large entries that were in transit when this node lost its lease, or later.
-    pub(crate) fn large_entry_grace_ms(&self) -> u64 {
-        let lost_at = self.replicator_state.lease.lock().held_until();
-        lost_at.map_or(0, |lost_at| self.replicator_state.large_entries.allowance_ms(lost_at))
-    }
-
     /// Acknowledges nothing any more, because this process ends.
     pub(crate) fn give_up_lease(&self) {
         self.replicator_state.lease.lock().give_up();
     }
 
-    /// Why this node [asks for no lease](super::stall), if it does not.
+    /// Why this node [asks for no lease](crate::health::stall), if it does not.
     pub(crate) fn stall(&self) -> Option<Stall> {
         *self.stall.lock()
     }
@@ -62,7 +56,7 @@ impl Barriers {
         self.stall().is_some()
     }
 
-    pub(super) fn set_stall(&self, stall: Option<Stall>) {
+    pub(crate) fn set_stall(&self, stall: Option<Stall>) {
         let before = std::mem::replace(&mut *self.stall.lock(), stall);
         match stall.filter(|_| before != stall) {
             Some(Stall::Submissions) => {

@@ -4,7 +4,5 @@ pub mod barrier;
 mod large_entries;
 mod leader_proposals;
 mod leases;
-pub(crate) mod pause_detector;
 mod read_index;
 pub mod replicator;
-pub(crate) mod stall;

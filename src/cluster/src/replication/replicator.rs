@@ -9,11 +9,11 @@
 //!
 //! Everything but `submit` runs on the thread of the Raft groups.
 
+use crate::health::pause_detector::PauseDetector;
 use crate::raft::{ApplyHandler, Group, GroupError, Groups};
 use crate::reconcile::stalled_followers::StalledFollowers;
 use crate::replication::large_entries::LargeEntries;
 use crate::replication::leader_proposals::LeaderProposals;
-use crate::replication::pause_detector::PauseDetector;
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{CallError, ConnectionClass, RemoteError, RpcClient};
 use crate::safeguard::Safeguard;
@@ -134,7 +134,7 @@ impl ReplicatorState {
     }
 
     /// The shards that submissions wait for: since how many milliseconds, and the bytes that are on their way.
-    pub(super) fn awaited_shards(&self) -> Vec<(ShardId, u64, usize)> {
+    pub(crate) fn awaited_shards(&self) -> Vec<(ShardId, u64, usize)> {
         let (proposals, now) = (self.proposal_queue.lock(), self.clock.tick());
         proposals.waiting().map(|(shard, since)| (shard, now.since(since), proposals.in_flight_bytes(shard))).collect()
     }

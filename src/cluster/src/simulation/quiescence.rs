@@ -64,7 +64,7 @@ pub(super) fn describe_groups(node: &SimulatedNode) -> String {
             .map(|group| (group.leader().map(|leader| leader.to_string()), group.progress()))
             .collect::<Vec<_>>()
     });
-    let suspected = node.member.failure_detector.suspected(node.member.clock.tick());
+    let suspected = node.member.failure_detector.peers.lock().suspected(node.member.clock.tick());
     format!(
         "{}, lease {}, suspects {suspected:?}, {:?} of {:?} applied: {:?}",
         node.id,

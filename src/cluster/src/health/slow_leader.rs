@@ -1,38 +1,51 @@
-//! Finds out that this node is a slow leader: its heartbeats pass while its entries hardly do, as behind a very slow uplink, or
-//! the proposals of others hardly reach it. All nodes would wait for it. It says so in its reports, and the other voters
-//! elect one of themselves.
+//! Detects that this node is a slow leader: its heartbeats pass, but its entries or the proposals of others hardly do. It reports
+//! that, and a voter that is less slow takes over.
 //!
-//! It keeps that mark for long. So it does not get its groups back at once, and where all links are slow, each voter is tried
-//! and the last one stays. Only one that is less slow takes over.
-//!
-//! Pure: callers pass the time.
+//! The node keeps that mark for long. So it does not get its groups back at once. If all links are slow, each voter is tried and
+//! the last one stays.
 
+use crate::health::report::Slowness;
+use crate::health::timeouts::{DEMOTION_MS, Timeouts};
+use crate::health::view::View;
+use crate::raft::Members;
 use crate::safeguard::Safeguard;
 use nightjar_base::{ShardId, Tick};
 use std::collections::BTreeMap;
 
-/// The time for which a node counts as a slow leader, in milliseconds.
-pub(super) const REMEMBERED_MS: u64 = 600_000;
+/// Whether so many nodes are late in `shard` that its leader, this node, is the likely cause.
+pub(crate) fn is_awaited(view: &View, shard: ShardId) -> bool {
+    let followers = || view.reports().map(|(_, report)| &report.condition).filter(|condition| !condition.lacks_quorum);
+    are_most(followers().filter(|condition| condition.late_shards.contains(&shard)).count(), followers().count())
+}
 
-/// How a leader is slow; the worse comes last.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Slowness {
-    /// Other nodes wait for it. Their own links may be the cause, which shows when they lead.
-    Awaited,
-    /// Its entries are committed late.
-    Commits,
-    /// Round trips to most voters are too long for leases. That shows whether it leads or not, so it counts only while it lasts.
-    Distant,
+/// Whether the `late` nodes are most of a leader's `followers`. Fewer, or a single one, may have slow uplinks.
+pub(crate) fn are_most(late: usize, followers: usize) -> bool {
+    late > 1 && late * 2 > followers
+}
+
+/// Whether the other voters could commit without this node. Hearing them is enough: its own requests may be too slow.
+pub(crate) fn is_replaceable(view: &View, members: &Members, timeouts: Timeouts) -> bool {
+    view.is_majority(members, |_, node| {
+        let is_heard = node.silence_ms.is_some_and(|silence| silence < timeouts.suspect());
+        is_heard && !node.is_disconnected && !node.has_hung_disk()
+    })
+}
+
+/// Whether this node reaches a majority only over links with high latency.
+pub(crate) fn is_distant(view: &View, members: &Members) -> bool {
+    view.can_commit(members, None)
+        && !view.is_majority(members, |_, node| node.is_reached && !node.has_high_latency)
+        && Safeguard::ReplaceDistantLeader.is_on()
 }
 
 /// The log of a group that this node leads.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LedLog {
-    pub(super) group: ShardId,
-    pub(super) last: u64,
-    pub(super) applied: u64,
+pub(crate) struct LedLog {
+    pub(crate) group: ShardId,
+    pub(crate) last: u64,
+    pub(crate) applied: u64,
     /// Whether the proposals of most other nodes have waited for half of their time.
-    pub(super) is_awaited: bool,
+    pub(crate) is_awaited: bool,
 }
 
 /// An entry that is not committed yet.
@@ -41,11 +54,11 @@ struct AwaitedEntry {
     index: u64,
     since: Tick,
     /// The most time that it was given: that for a large entry ends by itself.
-    patience_ms: u64,
+    timeout_ms: u64,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct SlowLeader {
+pub(crate) struct SlowLeader {
     awaited: BTreeMap<ShardId, AwaitedEntry>,
     /// Since when other nodes are late in each group.
     late_since: BTreeMap<ShardId, Tick>,
@@ -53,29 +66,29 @@ pub(super) struct SlowLeader {
 }
 
 impl SlowLeader {
-    /// Looks at the logs of the groups that this node leads and others could. An entry has `patience_ms` milliseconds, and other
+    /// Looks at the logs of the groups that this node leads and others could. An entry has `timeout_ms` milliseconds, and other
     /// nodes may be late for half of that: they may have waited for an election. Call it several times a second.
-    pub(super) fn observe(&mut self, logs: &[LedLog], patience_ms: u64, now: Tick) {
+    pub(crate) fn observe(&mut self, logs: &[LedLog], timeout_ms: u64, now: Tick) {
         let late = logs.iter().filter(|log| log.is_awaited && Safeguard::ReplaceAwaitedLeader.is_on());
         self.late_since =
             late.map(|log| (log.group, self.late_since.get(&log.group).copied().unwrap_or(now))).collect();
         let awaited = |log: &LedLog| {
             let known = self.awaited.get(&log.group).filter(|entry| log.applied < entry.index);
-            let entry = known.copied().unwrap_or(AwaitedEntry { index: log.last, since: now, patience_ms });
-            (log.group, AwaitedEntry { patience_ms: entry.patience_ms.max(patience_ms), ..entry })
+            let entry = known.copied().unwrap_or(AwaitedEntry { index: log.last, since: now, timeout_ms });
+            (log.group, AwaitedEntry { timeout_ms: entry.timeout_ms.max(timeout_ms), ..entry })
         };
         self.awaited = logs.iter().filter(|log| log.applied < log.last).map(awaited).collect();
-        if self.awaited.values().any(|entry| now.since(entry.since) >= entry.patience_ms) {
+        if self.awaited.values().any(|entry| now.since(entry.since) >= entry.timeout_ms) {
             self.found_at.insert(Slowness::Commits, now);
         }
-        if self.late_since.values().any(|since| now.since(*since) >= patience_ms / 2) {
+        if self.late_since.values().any(|since| now.since(*since) >= timeout_ms / 2) {
             self.found_at.insert(Slowness::Awaited, now);
         }
     }
 
-    /// How this node has been a slow leader of late, at worst.
-    pub(super) fn slowness(&self, now: Tick) -> Option<Slowness> {
-        self.found_at.iter().filter(|(_, at)| now.since(**at) < REMEMBERED_MS).map(|(slowness, _)| *slowness).max()
+    /// How this node has recently been a slow leader, at worst.
+    pub(crate) fn slowness(&self, now: Tick) -> Option<Slowness> {
+        self.found_at.iter().filter(|(_, at)| now.since(**at) < DEMOTION_MS).map(|(slowness, _)| *slowness).max()
     }
 }
 
@@ -100,8 +113,8 @@ mod tests {
         let mut leader = SlowLeader::default();
         assert!(!is_slow(&mut leader, (3, 9), 0, 100) && !is_slow(&mut leader, (8, 12), 0, 2_099));
         assert!(is_slow(&mut leader, (8, 12), 0, 2_100), "those before it do not count");
-        assert!(is_slow(&mut leader, (12, 12), 0, 2_099 + REMEMBERED_MS));
-        assert!(!is_slow(&mut leader, (12, 12), 0, 2_100 + REMEMBERED_MS));
+        assert!(is_slow(&mut leader, (12, 12), 0, 2_099 + DEMOTION_MS));
+        assert!(!is_slow(&mut leader, (12, 12), 0, 2_100 + DEMOTION_MS));
     }
 
     #[test]

@@ -1,13 +1,10 @@
 //! Notices that this process has not run for a while: its machine was suspended, or it was stopped. Others may have its clients by
 //! then, so it neither reads from clients nor writes to them until it has a lease again, or knows that it was fenced.
 
+use crate::health::timeouts::{HUNG_MS, TAKEOVER_MS};
 use nightjar_base::Tick;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The time without a sign of the cluster's thread that counts as a pause, in milliseconds. It gives several a second.
-const PAUSE_MS: u64 = 1_000;
-/// The longest time for which clients wait afterwards, in milliseconds. The node may be cut off.
-const RESUME_TIMEOUT_MS: u64 = 5_000;
 /// No pause.
 const NONE: u64 = u64::MAX;
 
@@ -36,7 +33,7 @@ impl PauseDetector {
     }
 
     fn is_paused(&self, now: Tick) -> bool {
-        now.0.saturating_sub(self.last_run.load(Ordering::SeqCst)) >= PAUSE_MS
+        now.0.saturating_sub(self.last_run.load(Ordering::SeqCst)) >= TAKEOVER_MS
     }
 
     /// Whether the process has only just continued.
@@ -44,7 +41,7 @@ impl PauseDetector {
         // In the reverse order of `record_run`, so that a concurrent call cannot hide the pause.
         let is_paused = self.is_paused(now);
         let resumed_at = self.resumed_at.load(Ordering::SeqCst);
-        is_paused || (resumed_at != NONE && now.0.saturating_sub(resumed_at) < RESUME_TIMEOUT_MS)
+        is_paused || (resumed_at != NONE && now.0.saturating_sub(resumed_at) < HUNG_MS)
     }
 }
 
@@ -68,6 +65,6 @@ mod tests {
         detector.record_run(Tick(20_000));
         assert!(detector.is_resuming(Tick(20_000)));
         (20_000..26_000).step_by(400).for_each(|now| detector.record_run(Tick(now)));
-        assert!(!detector.is_resuming(Tick(20_000 + RESUME_TIMEOUT_MS)), "it may be cut off");
+        assert!(!detector.is_resuming(Tick(20_000 + HUNG_MS)), "it may be cut off");
     }
 }

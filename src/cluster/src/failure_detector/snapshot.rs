@@ -1,0 +1,100 @@
+//! Gathers the inputs of the health model from the parts of a [`Member`].
+
+use crate::health::leadership::GroupHealth;
+use crate::health::report::{Condition, HealthReport, REPORTED_SINCE_PROTOCOL, Slowness};
+use crate::health::serving::{LeaseLoss, ServingState};
+use crate::health::slow_leader;
+use crate::health::timeouts::{TAKEOVER_MS, Timeouts};
+use crate::health::view::View;
+use crate::member::{Member, RunningCluster};
+use crate::raft::Group;
+use nightjar_base::{NodeId, Wall, millis};
+use nightjar_broker::{ClusterHandle as _, Shortage};
+use nightjar_control::Node;
+
+pub(crate) fn timeouts(member: &Member, running: &RunningCluster) -> Timeouts {
+    Timeouts {
+        heartbeat: millis(member.settings.timing.heartbeat),
+        write: millis(running.groups.write_time()),
+        election: millis(running.groups.election_time()),
+        transfer: millis(running.groups.transfer_time()),
+        large_entry: running.replicator_state.large_entries.allowance_ms(member.clock.tick()),
+    }
+}
+
+pub(crate) fn serving_state(member: &Member) -> ServingState {
+    let Some(running) = member.running.get() else { return ServingState::Redirecting };
+    let (state, now) = (&running.replicator_state, member.clock.tick());
+    let lost_at = match &*state.lease.lock() {
+        lease if lease.is_held(now) => return ServingState::Serving,
+        lease => lease.held_until(),
+    };
+    let loss = LeaseLoss {
+        elapsed_ms: lost_at.map(|lost_at| now.since(lost_at)),
+        is_denied: running.barriers.denial().is_some(),
+        is_resuming: state.pause_detector.is_resuming(now),
+    };
+    // Delivering a large message keeps a node busy after its transfer.
+    let large_entry = state.large_entries.allowance_ms(lost_at.unwrap_or(now));
+    loss.state(Timeouts { large_entry, ..timeouts(member, running) }.redirect(awaits_leader(member, running)))
+}
+
+/// Whether no node grants leases because the control group elects a leader, or has just done so.
+fn awaits_leader(member: &Member, running: &RunningCluster) -> bool {
+    let view = member.failure_detector.peers.lock().view(HealthReport::default(), member.clock.tick());
+    let (leader, members) = (running.groups.control().leader(), running.groups.control().members());
+    let reached = members.voters.iter().filter(|voter| view.node(NodeId(**voter)).is_reached).count();
+    reached * 2 > members.voters.len()
+        && (running.barriers.has_new_leader(TAKEOVER_MS + millis(running.groups.write_time()))
+            || leader.is_none_or(|leader| view.majority_suspects(leader, &members)))
+}
+
+/// The health of all nodes. The caller may hold the lock of the control state.
+pub(crate) fn view(member: &Member) -> View {
+    let (detector, now, state) = (&member.failure_detector, member.clock.tick(), serving_state(member));
+    // A store that cannot be written counts as a hung disk.
+    let sync_ms = u32::try_from(member.store.recent_sync_millis()).ok().filter(|_| member.store.is_writable());
+    let own = HealthReport {
+        lacks_lease: state != ServingState::Serving,
+        slowness: detector.slow_leader.lock().slowness(now),
+        sync_ms: sync_ms.unwrap_or(u32::MAX),
+        condition: Condition {
+            lacks_quorum: state >= ServingState::Unready,
+            checkpoints_lag: detector.checkpoint_lag.lock().is_recent(now),
+            shortage: member.broker().map_or(Shortage::None, |broker| broker.shortage()),
+            ..Condition::default()
+        },
+        ..HealthReport::default()
+    };
+    let mut view = detector.peers.lock().view(own, now);
+    if member.running.get().is_some_and(|running| slow_leader::is_distant(&view, &running.groups.control().members())) {
+        view.node_mut(member.node).report.slowness = Some(Slowness::Distant);
+    }
+    view
+}
+
+pub(crate) fn group_health<'a>(member: &Member, view: &'a View, group: &Group) -> GroupHealth<'a> {
+    let (id, leadership, members, control) = (group.id(), group.leadership(), group.members(), member.control.lock());
+    let active = control.members().filter(|node| node.is_serving()).map(Node::id).collect();
+    GroupHealth { view, id, leadership, members, preferred: control.placement().of(id).to_vec(), active }
+}
+
+/// The report of this node for the others.
+pub(super) fn report(member: &Member, running: &RunningCluster) -> HealthReport {
+    let (mut own, now) = (std::mem::take(&mut view(member).node_mut(member.node).report), member.clock.tick());
+    if member.protocol() >= REPORTED_SINCE_PROTOCOL {
+        let (late_ms, awaited) = (timeouts(member, running).late(), running.replicator_state.awaited_shards());
+        own.condition.late_shards =
+            awaited.into_iter().filter(|(_, waited_ms, _)| *waited_ms >= late_ms).map(|(shard, ..)| shard).collect();
+        own.time = member.shared_time();
+        own.large_entry_ms = running.replicator_state.large_entries.own_ms(now);
+    } else {
+        own = HealthReport { unreachable: own.unreachable, ..HealthReport::default() };
+    }
+    HealthReport {
+        led_groups: running.groups.all().filter(|group| group.leads()).map(|group| group.id()).collect(),
+        clock: Wall(member.clock.machine_start_time().0.saturating_add(now.0)),
+        is_emptied: member.broker().is_some_and(|broker| broker.is_emptied()),
+        ..own
+    }
+}

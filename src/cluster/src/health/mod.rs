@@ -1,0 +1,28 @@
+//! The health model. Pure: it decides from snapshots, and `failure_detector` and `reconcile` act on the decisions.
+//! `docs/failover.md` explains it.
+//!
+//! ```text
+//! heartbeats ─► Peers ─► View ─┬─► leadership: who leads a group
+//!                              ├─► stall: whether this node asks for a lease
+//!                   the lease ─┴─► serving: what its clients see
+//! ```
+//!
+//! | file | what it has |
+//! | --- | --- |
+//! | `timeouts` | every deadline of the model |
+//! | `report`, `peers`, `view` | what a heartbeat says; the record of heartbeats; a snapshot of all nodes |
+//! | `leadership`, `election_schedule`, `slow_leader` | the ranking of leaders; whose turn it is to campaign; a leader's check of itself |
+//! | `serving`, `stall`, `pause_detector` | the serving state, and two of its inputs |
+//! | `absent_nodes` | the nodes whose votes move |
+
+pub(crate) mod absent_nodes;
+pub(crate) mod election_schedule;
+pub(crate) mod leadership;
+pub(crate) mod pause_detector;
+pub(crate) mod peers;
+pub(crate) mod report;
+pub(crate) mod serving;
+pub(crate) mod slow_leader;
+pub(crate) mod stall;
+pub(crate) mod timeouts;
+pub(crate) mod view;

@@ -1,0 +1,64 @@
+//! The serving state of this node, which the broker, the status and `/readyz` all follow.
+
+use crate::health::timeouts::UNREADY_MS;
+use crate::health::view::View;
+use crate::safeguard::Safeguard;
+use nightjar_base::NodeId;
+use nightjar_broker::Shortage;
+use nightjar_control::Control;
+
+/// What the clients of a node see. A lease leads back to `Serving` from every state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ServingState {
+    /// The node has its lease.
+    Serving,
+    /// Acknowledgements and new connections wait.
+    Waiting,
+    /// They still wait, and `/readyz` fails.
+    Unready,
+    /// The node disconnects its clients.
+    Redirecting,
+}
+
+/// What a node without a lease knows about that.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LeaseLoss {
+    /// The time since the lease ended; `None` if this process never had one.
+    pub(crate) elapsed_ms: Option<u64>,
+    /// Whether the control leader has denied the last request.
+    pub(crate) is_denied: bool,
+    pub(crate) is_resuming: bool,
+}
+
+impl LeaseLoss {
+    pub(crate) fn state(self, redirect_ms: u64) -> ServingState {
+        match self.elapsed_ms {
+            Some(..UNREADY_MS) if !self.is_denied => ServingState::Waiting,
+            Some(elapsed) if elapsed < redirect_ms => ServingState::Unready,
+            _ if self.is_resuming => ServingState::Unready,
+            _ => ServingState::Redirecting,
+        }
+    }
+}
+
+/// The serving nodes that have more memory or disk space than this one. The node with the most always accepts clients.
+pub(crate) fn roomier_nodes(view: &View, control: &Control) -> Vec<NodeId> {
+    let own = view.node(view.own).report.condition.shortage;
+    let roomier =
+        view.reports().filter(|(_, report)| !report.condition.lacks_quorum && report.condition.shortage < own);
+    let serves = |id: &NodeId| control.node(*id).is_some_and(|node| node.is_serving());
+    roomier.map(|(id, _)| id).filter(|id| serves(id) && Safeguard::LeaveToRoomier.is_on()).collect()
+}
+
+/// Why clients should use other nodes, if that is for lack of memory or disk space.
+pub(crate) fn lack_of_room(view: &View, control: &Control) -> Option<&'static str> {
+    let why = match view.node(view.own).report.condition.shortage {
+        Shortage::None => return None,
+        Shortage::RetainedTopics | Shortage::Subscriptions => {
+            "its memory is near limits.memory_high_watermark, and other nodes have more room"
+        }
+        Shortage::Messages => "its disk is below limits.disk_low_watermark, and other nodes have more room",
+        Shortage::Connections => "its memory is above limits.memory_high_watermark, and other nodes have more room",
+    };
+    (!roomier_nodes(view, control).is_empty()).then_some(why)
+}

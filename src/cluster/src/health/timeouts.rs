@@ -1,0 +1,77 @@
+//! Every deadline of the health model, in milliseconds.
+
+use nightjar_proposals::{LEASE_MS, RENEWAL_INTERVAL_MS};
+
+/// A node is not ready when it has had no lease, or a shard no leader, for this long. An election takes less.
+pub(crate) const UNREADY_MS: u64 = 1_500;
+/// A symptom that lasts this long is a fault: a late commit, long round trips, lagging checkpoints, a closed port.
+pub(crate) const SUSTAINED_MS: u64 = 2_000;
+/// The silence after which a client can take its session from a node. So a process that has not run for this long counts as paused.
+pub(crate) const TAKEOVER_MS: u64 = 1_000;
+/// A sync that takes this long counts as hung, and so does catching up after a pause.
+pub(crate) const HUNG_MS: u64 = 5_000;
+/// A change that lasts this long is stable, so votes and preferred leaders follow it. A restart takes less.
+pub(crate) const STABLE_MS: u64 = 10_000;
+/// How long a slow leader stays the last choice.
+pub(crate) const DEMOTION_MS: u64 = 600_000;
+/// The round trip at which a leader can hardly keep leases alive: a renewal takes two.
+pub(crate) const LONG_ROUND_TRIP_MS: u64 = LEASE_MS / 3;
+
+/// The deadlines that depend on settings and on load.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Timeouts {
+    /// `cluster.heartbeat`.
+    pub(crate) heartbeat: u64,
+    /// The longest time for a replicated write, an election and a leadership transfer, given the slowest disk.
+    pub(crate) write: u64,
+    pub(crate) election: u64,
+    pub(crate) transfer: u64,
+    /// The additional time for the large entries in transit.
+    pub(crate) large_entry: u64,
+}
+
+impl Timeouts {
+    /// The silence after which a node is suspected, and loses its leaderships.
+    pub(crate) fn suspect(self) -> u64 {
+        3 * self.heartbeat
+    }
+
+    /// The commit time that makes a leader slow. Silent followers must be suspected first.
+    pub(crate) fn slow_commit(self) -> u64 {
+        SUSTAINED_MS.max(self.suspect() + 2 * self.heartbeat) + self.load()
+    }
+
+    /// The wait for a batch after which its node stops asking for a lease.
+    pub(crate) fn stalled(self) -> u64 {
+        2 * UNREADY_MS + self.load()
+    }
+
+    /// The wait for a batch that a node reports. So nodes with the same problem know of each other before they stall.
+    pub(crate) fn late(self) -> u64 {
+        self.stalled() / 2
+    }
+
+    /// The time without a lease after which a node disconnects its clients.
+    pub(crate) fn redirect(self, awaits_leader: bool) -> u64 {
+        (SUSTAINED_MS + self.large_entry).max(if awaits_leader { HUNG_MS + 2 * self.write } else { 0 })
+    }
+
+    /// The time without a lease after which a node is fenced.
+    pub(crate) fn fence(self) -> u64 {
+        SUSTAINED_MS + self.large_entry
+    }
+
+    /// The same if one of its clients has connected to another node.
+    pub(crate) fn takeover(is_disconnected: bool) -> u64 {
+        if is_disconnected { 2 * RENEWAL_INTERVAL_MS } else { TAKEOVER_MS }
+    }
+
+    /// The silence between two nodes after which one of them has disconnected its clients.
+    pub(crate) fn partitioned(self) -> u64 {
+        self.suspect() + UNREADY_MS + LEASE_MS + self.redirect(false)
+    }
+
+    fn load(self) -> u64 {
+        2 * self.write + self.large_entry
+    }
+}

@@ -1,0 +1,132 @@
+//! A snapshot of all nodes, as this one sees them.
+
+use crate::health::report::{Condition, HealthReport};
+use crate::health::timeouts::HUNG_MS;
+use crate::raft::Members;
+use nightjar_base::{NodeId, ShardId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// One node in a [`View`].
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NodeHealth {
+    /// Whether heartbeats have recently passed in both directions.
+    pub(crate) is_reached: bool,
+    /// Whether this node's connection to it is down.
+    pub(crate) is_disconnected: bool,
+    pub(crate) is_marked_down: bool,
+    /// Whether round trips to it are too long for leases.
+    pub(crate) has_high_latency: bool,
+    pub(crate) has_replied: bool,
+    pub(crate) was_distant: bool,
+    /// The time since it last sent anything; `None` if it never did, or is this node.
+    pub(crate) silence_ms: Option<u64>,
+    /// Its last report, which is out of date unless it is reached.
+    pub(crate) report: HealthReport,
+}
+
+impl NodeHealth {
+    pub(crate) fn has_hung_disk(&self) -> bool {
+        u64::from(self.report.sync_ms) >= HUNG_MS
+    }
+
+    /// Its condition, if it is reached.
+    pub(crate) fn condition(&self) -> Option<&Condition> {
+        self.is_reached.then_some(&self.report.condition)
+    }
+}
+
+/// All nodes, including this one.
+#[derive(Debug)]
+pub(crate) struct View {
+    pub(crate) own: NodeId,
+    nodes: BTreeMap<NodeId, NodeHealth>,
+    unknown: NodeHealth,
+}
+
+impl View {
+    pub(crate) fn new(own: NodeId, nodes: BTreeMap<NodeId, NodeHealth>) -> Self {
+        Self { own, nodes, unknown: NodeHealth::default() }
+    }
+
+    pub(crate) fn node(&self, id: NodeId) -> &NodeHealth {
+        self.nodes.get(&id).unwrap_or(&self.unknown)
+    }
+
+    pub(crate) fn node_mut(&mut self, id: NodeId) -> &mut NodeHealth {
+        self.nodes.entry(id).or_default()
+    }
+
+    fn reached(&self) -> impl Iterator<Item = (NodeId, &NodeHealth)> {
+        self.nodes.iter().filter(|(_, node)| node.is_reached).map(|(id, node)| (*id, node))
+    }
+
+    /// The reports of the other nodes that are reached.
+    pub(crate) fn reports(&self) -> impl Iterator<Item = (NodeId, &HealthReport)> {
+        self.reached().filter(|(id, _)| *id != self.own).map(|(id, node)| (id, &node.report))
+    }
+
+    /// Whether `observer` suspects `node`, by its last report.
+    pub(crate) fn suspects(&self, observer: NodeId, node: NodeId) -> bool {
+        self.node(observer).report.unreachable.contains(&node)
+    }
+
+    /// The nodes that `observer` suspects and that are not marked as down.
+    pub(crate) fn missed_by(&self, observer: NodeId) -> impl Iterator<Item = NodeId> {
+        self.node(observer).report.unreachable.iter().copied().filter(|node| !self.node(*node).is_marked_down)
+    }
+
+    /// Whether `holds` for a majority of the voters.
+    pub(crate) fn is_majority(&self, members: &Members, holds: impl Fn(NodeId, &NodeHealth) -> bool) -> bool {
+        members.is_majority(|voter| holds(NodeId(voter), self.node(NodeId(voter))))
+    }
+
+    /// Whether most voters suspect `node`.
+    pub(crate) fn majority_suspects(&self, node: NodeId, members: &Members) -> bool {
+        let suspects = |voter: &NodeId| self.node(*voter).is_reached && self.suspects(*voter, node);
+        members.voters.iter().copied().map(NodeId).filter(suspects).count() * 2 > members.voters.len()
+    }
+
+    /// Whether `node` is reached, and reaches most voters. Raft keeps a leader that does not, but it commits nothing.
+    pub(crate) fn can_lead(&self, node: NodeId, members: &Members) -> bool {
+        self.node(node).is_reached && self.is_majority(members, |voter, _| !self.suspects(node, voter))
+    }
+
+    /// Whether a majority is reached and has working disks, not counting `without`.
+    pub(crate) fn can_commit(&self, members: &Members, without: Option<NodeId>) -> bool {
+        self.is_majority(members, |id, node| {
+            Some(id) != without && node.is_reached && (id == self.own || !node.has_hung_disk())
+        })
+    }
+
+    /// The reached nodes whose disks hang.
+    pub(crate) fn hung_nodes(&self) -> BTreeSet<NodeId> {
+        self.reached().filter(|(_, node)| node.has_hung_disk()).map(|(id, _)| id).collect()
+    }
+
+    /// The longest sync of a reached node, in milliseconds. No commit waits for a hung disk, so that does not count.
+    pub(crate) fn slowest_sync_ms(&self) -> u32 {
+        self.reached().filter(|(_, node)| !node.has_hung_disk()).map(|(_, node)| node.report.sync_ms).max().unwrap_or(0)
+    }
+
+    /// All pairs of running nodes of which one suspects the other.
+    pub(crate) fn separated_pairs(&self) -> BTreeSet<(NodeId, NodeId)> {
+        self.reached().flat_map(|(id, _)| self.missed_by(id).map(move |other| (id.min(other), id.max(other)))).collect()
+    }
+
+    /// Whether `node` reaches every node that this one reaches, and more.
+    pub(crate) fn reaches_more(&self, node: NodeId) -> bool {
+        let misses_fewer = self.missed_by(node).count() < self.missed_by(self.own).count();
+        self.node(node).is_reached && self.node(node).has_replied && misses_fewer && !self.reaches_less(node)
+    }
+
+    /// Whether `node` does not reach some node that this one reaches.
+    pub(crate) fn reaches_less(&self, node: NodeId) -> bool {
+        self.missed_by(node).any(|other| !self.suspects(self.own, other))
+    }
+
+    /// Whether `node` responds and reports that it does not lead `group`.
+    pub(crate) fn disclaims_leadership(&self, node: NodeId, group: ShardId) -> bool {
+        let peer = self.nodes.get(&node).filter(|_| node != self.own && !self.suspects(self.own, node));
+        peer.is_some_and(|peer| !peer.report.led_groups.contains(&group))
+    }
+}
