@@ -154,93 +154,87 @@ impl ClusterTime {
     }
 }
 
-impl Member {
-    /// The time of the cluster for other nodes, if this process can tell it.
-    pub(crate) fn shared_time(&self) -> Option<SharedTime> {
-        let untrusted_ms = self.broker()?.untrusted_time();
-        let has_served = self.time.has_served.load(Ordering::Relaxed);
-        has_served.then(|| SharedTime { now: self.clock.now(), untrusted_ms })
-    }
+/// The time of the cluster for other nodes, if this process can tell it.
+pub(crate) fn shared_time(member: &Member) -> Option<SharedTime> {
+    let untrusted_ms = member.broker()?.untrusted_time();
+    let has_served = member.time.has_served.load(Ordering::Relaxed);
+    has_served.then(|| SharedTime { now: member.clock.now(), untrusted_ms })
+}
 
-    /// Returns the latest time in the control state. It is kept, since the next start or end of a node overwrites it there.
-    pub(crate) fn note_recorded_time(&self) -> Wall {
-        let latest = self.control.lock().nodes().map(Node::since).max();
-        let latest = latest.filter(|_| Safeguard::RecordedTime.is_on()).unwrap_or_default();
-        Wall(self.time.recorded.fetch_max(latest.0, Ordering::Relaxed)).max(latest)
-    }
+/// Returns the latest time in the control state. It is kept, since the next start or end of a node overwrites it there.
+pub(crate) fn note_recorded_time(member: &Member) -> Wall {
+    let latest = member.control.lock().nodes().map(Node::since).max();
+    let latest = latest.filter(|_| Safeguard::RecordedTime.is_on()).unwrap_or_default();
+    Wall(member.time.recorded.fetch_max(latest.0, Ordering::Relaxed)).max(latest)
+}
 
-    /// Sets the clock of this process to the time of the cluster, as far as that is known.
-    pub(crate) fn synchronize_clock(&self) {
-        let now = self.clock.tick();
-        let asked_since = *self.time.asked_since.get_or_init(|| now);
-        let waited = now.since(asked_since);
-        let (peers, asked) = self.failure_detector.peers.lock().clocks(waited >= millis(CONNECT_TIMEOUT), now);
-        let (machine, has_served) = (self.clock.machine_start_time(), self.time.has_served.load(Ordering::Relaxed));
-        let in_use = || Wall(self.clock.now().0.saturating_sub(now.0));
-        let nodes = self.control.lock().members().count();
-        let recorded = Wall(self.note_recorded_time().0.saturating_sub(now.0));
-        let clocks = Clocks { machine, shared: has_served.then(in_use), peers: &peers, nodes, recorded };
-        // Whoever can commit anything has heard from most voters.
-        let is_majority = self.running.get().is_none_or(|running| {
-            let voters = running.groups.control().members().voters;
-            let known: BTreeSet<u64> = peers.iter().map(|peer| peer.node.0).chain([self.node.0]).collect();
-            voters.is_empty() || voters.intersection(&known).count() * 2 > voters.len()
-        });
-        let all_answered = asked + 1 >= nodes || waited >= millis(ANSWER_TIMEOUT);
-        let Some(start_time) = clocks.choose(is_majority && all_answered) else { return };
-        self.clock.set_start_time(start_time);
-        if let Some(broker) = self.broker() {
-            if !has_served {
-                // The control state is empty until the log is applied, and the only voter has its lease at once.
-                let noted = self.identity.lock().as_ref().map_or(0, |identity| identity.nodes.len());
-                let is_alone = peers.is_empty() && nodes.max(noted) > 1 && Safeguard::DistrustLoneClock.is_on();
-                let earliest = if is_alone { Wall(0) } else { clocks.earliest(start_time) };
-                *self.time.unconfirmed.lock() = (earliest < start_time).then_some(start_time);
-                let untrusted = peers.iter().filter_map(|peer| peer.shared).map(|time| time.untrusted_ms).max();
-                broker.adopt_time(untrusted.unwrap_or(start_time.0 - earliest.0));
-            } else if let Some(before) = clocks.agreed().and_then(|_| self.time.unconfirmed.lock().take()) {
-                // Deadlines that were set by a clock that was behind get the usual hour.
-                broker.adopt_time(if are_close(start_time, before) {
-                    0
-                } else {
-                    start_time.0.saturating_sub(before.0)
-                });
-            }
-        }
-        self.time.is_known.store(true, Ordering::Relaxed);
-        self.log_difference(machine, start_time);
-    }
-
-    fn log_difference(&self, machine: Wall, start_time: Wall) {
-        let differs = machine != start_time;
-        if self.time.differs.swap(differs, Ordering::Relaxed) != differs {
-            let seconds = machine.0.abs_diff(start_time.0) / 1000;
-            match differs {
-                true => {
-                    tracing::warn!(seconds, "the clock of this machine differs from the cluster's time, which counts")
-                }
-                false => tracing::info!("the clock of this machine says what the cluster's time is"),
-            }
+/// Sets the clock of this process to the time of the cluster, as far as that is known.
+pub(crate) fn synchronize(member: &Member) {
+    let now = member.clock.tick();
+    let asked_since = *member.time.asked_since.get_or_init(|| now);
+    let waited = now.since(asked_since);
+    let (peers, asked) = member.failure_detector.peers.lock().clocks(waited >= millis(CONNECT_TIMEOUT), now);
+    let (machine, has_served) = (member.clock.machine_start_time(), member.time.has_served.load(Ordering::Relaxed));
+    let in_use = || Wall(member.clock.now().0.saturating_sub(now.0));
+    let nodes = member.control.lock().members().count();
+    let recorded = Wall(note_recorded_time(member).0.saturating_sub(now.0));
+    let clocks = Clocks { machine, shared: has_served.then(in_use), peers: &peers, nodes, recorded };
+    // Whoever can commit anything has heard from most voters.
+    let is_majority = member.running.get().is_none_or(|running| {
+        let voters = running.groups.control().members().voters;
+        let known: BTreeSet<u64> = peers.iter().map(|peer| peer.node.0).chain([member.node.0]).collect();
+        voters.is_empty() || voters.intersection(&known).count() * 2 > voters.len()
+    });
+    let all_answered = asked + 1 >= nodes || waited >= millis(ANSWER_TIMEOUT);
+    let Some(start_time) = clocks.choose(is_majority && all_answered) else { return };
+    member.clock.set_start_time(start_time);
+    if let Some(broker) = member.broker() {
+        if !has_served {
+            // The control state is empty until the log is applied, and the only voter has its lease at once.
+            let noted = member.identity.lock().as_ref().map_or(0, |identity| identity.nodes.len());
+            let is_alone = peers.is_empty() && nodes.max(noted) > 1 && Safeguard::DistrustLoneClock.is_on();
+            let earliest = if is_alone { Wall(0) } else { clocks.earliest(start_time) };
+            *member.time.unconfirmed.lock() = (earliest < start_time).then_some(start_time);
+            let untrusted = peers.iter().filter_map(|peer| peer.shared).map(|time| time.untrusted_ms).max();
+            broker.adopt_time(untrusted.unwrap_or(start_time.0 - earliest.0));
+        } else if let Some(before) = clocks.agreed().and_then(|_| member.time.unconfirmed.lock().take()) {
+            // Deadlines that were set by a clock that was behind get the usual hour.
+            broker.adopt_time(if are_close(start_time, before) { 0 } else { start_time.0.saturating_sub(before.0) });
         }
     }
+    member.time.is_known.store(true, Ordering::Relaxed);
+    log_difference(member, machine, start_time);
+}
 
-    /// Forgets the time that this process has chosen before it served, and waits a while for the next choice.
-    pub(crate) async fn choose_time_again(&self) {
-        self.time.is_known.store(false, Ordering::Relaxed);
-        self.synchronize_clock();
-        self.knows_time_soon().await;
-    }
-
-    /// Waits until this process has the time of the cluster. False if that takes long, as without a majority.
-    pub(crate) async fn knows_time_soon(&self) -> bool {
-        let known = async {
-            while !self.time.is_known() {
-                self.synchronize_clock();
-                task::sleep(POLL_INTERVAL).await;
+fn log_difference(member: &Member, machine: Wall, start_time: Wall) {
+    let differs = machine != start_time;
+    if member.time.differs.swap(differs, Ordering::Relaxed) != differs {
+        let seconds = machine.0.abs_diff(start_time.0) / 1000;
+        match differs {
+            true => {
+                tracing::warn!(seconds, "the clock of this machine differs from the cluster's time, which counts")
             }
-        };
-        self.time.is_known() || task::timeout(ANSWER_TIMEOUT * 2, known).await.is_ok()
+            false => tracing::info!("the clock of this machine says what the cluster's time is"),
+        }
     }
+}
+
+/// Forgets the time that this process has chosen before it served, and waits a while for the next choice.
+pub(crate) async fn choose_time_again(member: &Member) {
+    member.time.is_known.store(false, Ordering::Relaxed);
+    synchronize(member);
+    knows_time_soon(member).await;
+}
+
+/// Waits until this process has the time of the cluster. False if that takes long, as without a majority.
+pub(crate) async fn knows_time_soon(member: &Member) -> bool {
+    let known = async {
+        while !member.time.is_known() {
+            synchronize(member);
+            task::sleep(POLL_INTERVAL).await;
+        }
+    };
+    member.time.is_known() || task::timeout(ANSWER_TIMEOUT * 2, known).await.is_ok()
 }
 
 #[cfg(test)]

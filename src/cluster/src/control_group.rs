@@ -1,7 +1,10 @@
 //! This node and the control group: it commits operations there, and acts on those that are committed.
 
+use crate::cluster_time;
+use crate::forwarding;
 use crate::member::{Member, REQUEST_TIMEOUT, RETRY_INTERVAL, RunningCluster};
 use crate::reconcile;
+use crate::reconcile::bridge_assignment;
 use crate::replication::replicator::ControlListener;
 use crate::requests::ClusterRequest;
 use crate::rpc::{CallError, ConnectionClass};
@@ -16,87 +19,85 @@ use std::time::Duration;
 /// The time after which a control operation is not proposed again, in milliseconds.
 const COMMIT_TIMEOUT_MS: u64 = 10_000;
 
-impl Member {
-    /// Commits `op` in the control group, and waits until it is applied on this node. False if that takes too long.
-    pub(super) async fn commit_control_op(&self, op: &ControlOp) -> bool {
-        let (Some(running), Ok(bytes)) = (self.running.get(), op.encode()) else { return false };
-        let (bytes, begin) = (Bytes::from(bytes), self.clock.tick());
-        let (control, mut timeout) = (running.groups.control(), REQUEST_TIMEOUT + running.groups.write_time());
-        while self.clock.tick().since(begin) < COMMIT_TIMEOUT_MS {
-            let leadership = control.leadership();
-            if let Some(index) = self.propose(running, &bytes, &mut timeout).await {
-                self.wait_applied(running, index).await;
-                return true;
-            }
-            // A new leader is asked at once.
-            let _ = task::timeout(RETRY_INTERVAL, control.leadership_changed(leadership)).await;
-        }
-        false
-    }
-
-    /// One attempt. If the leader does not answer within `timeout`, the next one has twice as long: it waits behind this one, and
-    /// behind all else that a slow link has to carry.
-    async fn propose(&self, running: &RunningCluster, bytes: &Bytes, timeout: &mut Duration) -> Option<u64> {
-        let control = running.groups.control();
+/// Commits `op` in the control group, and waits until it is applied on this node. False if that takes too long.
+pub(super) async fn commit(member: &Member, op: &ControlOp) -> bool {
+    let (Some(running), Ok(bytes)) = (member.running.get(), op.encode()) else { return false };
+    let (bytes, begin) = (Bytes::from(bytes), member.clock.tick());
+    let (control, mut timeout) = (running.groups.control(), REQUEST_TIMEOUT + running.groups.write_time());
+    while member.clock.tick().since(begin) < COMMIT_TIMEOUT_MS {
         let leadership = control.leadership();
-        let leader = leadership.leader?;
-        if leader == self.node {
-            return control.propose(bytes.clone()).await.ok().map(|point| point.index);
+        if let Some(index) = propose(member, running, &bytes, &mut timeout).await {
+            wait_applied(member, running, index).await;
+            return true;
         }
-        let request = ClusterRequest::ProposeControl.to_group(control.id(), bytes.clone());
-        let is_replaced = async {
-            // One that has handed the group over may still answer.
-            task::sleep(REQUEST_TIMEOUT).await;
-            control.leadership_changed(leadership).await
-        };
-        let answer = tokio::select! {
-            answer = running.network.call(leader, ConnectionClass::Bulk, request, *timeout) => answer,
-            _ = is_replaced => return None,
-        };
-        if answer == Err(CallError::TimedOut) && Safeguard::WaitLongerForControl.is_on() {
-            *timeout *= 2;
-        }
-        answer.ok()?.try_get_u64_le().ok()
+        // A new leader is asked at once.
+        let _ = task::timeout(RETRY_INTERVAL, control.leadership_changed(leadership)).await;
     }
+    false
+}
 
-    pub(super) async fn wait_applied(&self, running: &RunningCluster, index: u64) {
-        let mut applied = running.replicator_state.applied_signal();
-        while self.store.visible_index(running.groups.control().id()) < index {
-            if applied.changed().await.is_err() {
-                return std::future::pending().await;
-            }
+/// One attempt. If the leader does not answer within `timeout`, the next one has twice as long: it waits behind this one, and
+/// behind all else that a slow link has to carry.
+async fn propose(member: &Member, running: &RunningCluster, bytes: &Bytes, timeout: &mut Duration) -> Option<u64> {
+    let control = running.groups.control();
+    let leadership = control.leadership();
+    let leader = leadership.leader?;
+    if leader == member.node {
+        return control.propose(bytes.clone()).await.ok().map(|point| point.index);
+    }
+    let request = ClusterRequest::ProposeControl.to_group(control.id(), bytes.clone());
+    let is_replaced = async {
+        // One that has handed the group over may still answer.
+        task::sleep(REQUEST_TIMEOUT).await;
+        control.leadership_changed(leadership).await
+    };
+    let answer = tokio::select! {
+        answer = running.network.call(leader, ConnectionClass::Bulk, request, *timeout) => answer,
+        _ = is_replaced => return None,
+    };
+    if answer == Err(CallError::TimedOut) && Safeguard::WaitLongerForControl.is_on() {
+        *timeout *= 2;
+    }
+    answer.ok()?.try_get_u64_le().ok()
+}
+
+pub(super) async fn wait_applied(member: &Member, running: &RunningCluster, index: u64) {
+    let mut applied = running.replicator_state.applied_signal();
+    while member.store.visible_index(running.groups.control().id()) < index {
+        if applied.changed().await.is_err() {
+            return std::future::pending().await;
         }
     }
+}
 
-    fn on_control_effect(self: &Arc<Self>, effect: ControlEffect) {
-        match effect {
-            ControlEffect::RoutesChanged => {
-                if let Some(broker) = self.broker() {
-                    broker.routes_changed();
-                }
+fn on_control_effect(member: &Arc<Member>, effect: ControlEffect) {
+    match effect {
+        ControlEffect::RoutesChanged => {
+            if let Some(broker) = member.broker() {
+                broker.routes_changed();
             }
-            ControlEffect::IncarnationDown { incarnation, node } => {
-                tracing::info!(%node, home = %incarnation, %incarnation, "node process ended");
-                self.forward_dedup.lock().forget(incarnation);
-                // A process that stops has ended its incarnation itself.
-                if let Some(running) = self.running.get().filter(|_| !*self.stopping.borrow()) {
-                    running.replicator_state.replace_incarnation(incarnation);
-                }
-                self.nodes_changed.notify_one();
-            }
-            ControlEffect::NodesChanged => {
-                if !*self.stopping.borrow() {
-                    self.update_forward_peers();
-                }
-                self.note_recorded_time();
-                reconcile::drain::follow_stage(self);
-                self.nodes_changed.notify_one();
-            }
-            ControlEffect::PlacementChanged => self.nodes_changed.notify_one(),
-            ControlEffect::Refused(refusal) => tracing::debug!(%refusal, "the control group refused something"),
-            ControlEffect::BridgesChanged { .. } | ControlEffect::OverlayChanged => self.apply_bridge_assignment(),
-            ControlEffect::SettingsChanged => {}
         }
+        ControlEffect::IncarnationDown { incarnation, node } => {
+            tracing::info!(%node, home = %incarnation, %incarnation, "node process ended");
+            member.forwarding.forget(incarnation);
+            // A process that stops has ended its incarnation itself.
+            if let Some(running) = member.running.get().filter(|_| !*member.stopping.borrow()) {
+                running.replicator_state.replace_incarnation(incarnation);
+            }
+            member.nodes_changed.notify_one();
+        }
+        ControlEffect::NodesChanged => {
+            if !*member.stopping.borrow() {
+                forwarding::update_peers(member);
+            }
+            cluster_time::note_recorded_time(member);
+            reconcile::drain::follow_stage(member);
+            member.nodes_changed.notify_one();
+        }
+        ControlEffect::PlacementChanged => member.nodes_changed.notify_one(),
+        ControlEffect::Refused(refusal) => tracing::debug!(%refusal, "the control group refused something"),
+        ControlEffect::BridgesChanged { .. } | ControlEffect::OverlayChanged => bridge_assignment::apply(member),
+        ControlEffect::SettingsChanged => {}
     }
 }
 
@@ -104,20 +105,19 @@ impl Member {
 impl ControlListener for Weak<Member> {
     fn on_control_effects(&self, effects: &mut Vec<ControlEffect>) {
         if let Some(member) = self.upgrade() {
-            effects.drain(..).for_each(|effect| member.on_control_effect(effect));
+            effects.drain(..).for_each(|effect| on_control_effect(&member, effect));
         }
     }
 
     fn on_fenced(&self, _: IncarnationId) {
         let Some(member) = self.upgrade() else { return };
-        member.local_routes.lock().reset_published();
-        member.local_routes_changed.notify_one();
+        member.routes.reset();
         member.nodes_changed.notify_one();
         if let Some(broker) = member.broker() {
             broker.close_unacknowledged(true);
         }
         // What waits was published by connections that are over: their clients publish it again, at another node.
-        member.forward_peers.lock().clear();
+        member.forwarding.clear();
     }
 
     fn client_count(&self) -> u32 {

@@ -17,8 +17,9 @@ use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use nightjar_base::{IncarnationId, NodeId};
 use nightjar_broker::{BoxFuture, ClusterHandle as _};
+use nightjar_platform::collections::HashMap;
 use nightjar_platform::task;
-use nightjar_proposals::{ForwardDedup, ForwardQueue};
+use nightjar_proposals::{ForwardDedup, ForwardQueue, Forwarded};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,81 +33,59 @@ const BYTES_PER_MS: u64 = 16;
 const ANSWER_WITHIN_RESENDS: u32 = 60;
 
 /// The forward queue for one process of another node.
-pub(super) struct ForwardPeer {
+struct ForwardPeer {
     node: NodeId,
-    pub(super) queue: Mutex<ForwardQueue>,
-    pub(super) wake: Notify,
+    queue: Mutex<ForwardQueue>,
+    wake: Notify,
     /// The number of messages that the process has confirmed, or that were dropped.
     settled: watch::Sender<u64>,
 }
 
-impl Member {
-    /// Creates a forward queue for each new process of another node, and drops those of dead ones. Call it before the next entry of
-    /// the control group is applied: that may be a route to a new process.
-    pub(super) fn update_forward_peers(self: &Arc<Self>) {
-        let nodes: Vec<(NodeId, IncarnationId)> =
-            self.control.lock().members().filter_map(|node| Some((node.id(), node.incarnation()?))).collect();
-        let mut peers = self.forward_peers.lock();
-        let is_over = |incarnation: &IncarnationId| nodes.iter().all(|(_, of)| of != incarnation);
-        let ended: Vec<IncarnationId> = peers.keys().copied().filter(is_over).collect();
-        peers.retain(|incarnation, _| !is_over(incarnation));
-        for incarnation in ended.into_iter().filter(|_| Safeguard::AnnounceFences.is_on()) {
-            for (peer, _) in peers.values() {
-                peer.queue.lock().announce_end(incarnation);
-                peer.wake.notify_one();
-            }
-        }
-        if !nodes.contains(&(self.node, self.incarnation())) {
-            // Other nodes take nothing of a process that the cluster does not know. After a fence this keeps back what
-            // connections of the old incarnation still publish while they end.
-            return;
-        }
-        for &(node, incarnation) in nodes.iter().filter(|(node, _)| *node != self.node) {
-            peers.entry(incarnation).or_insert_with(|| {
-                let peer = Arc::new(ForwardPeer {
-                    node,
-                    queue: Mutex::default(),
-                    wake: Notify::new(),
-                    settled: watch::Sender::default(),
-                });
-                let sender_task = task::spawn_owned(run_forward_peer(Arc::clone(self), Arc::clone(&peer), incarnation));
-                (peer, sender_task)
-            });
+/// The live messages between this node and the others.
+#[derive(Default)]
+pub(super) struct Forwarding {
+    /// The queue for each other process, with the task that sends it.
+    peers: Mutex<HashMap<IncarnationId, (Arc<ForwardPeer>, task::AbortOnDrop)>>,
+    dedup: Mutex<ForwardDedup>,
+}
+
+impl Forwarding {
+    /// Queues a message for the process `to`, or counts it as dropped.
+    pub(super) fn push(&self, to: IncarnationId, message: &Forwarded) {
+        let peer = self.peers.lock().get(&to).map(|(peer, _)| Arc::clone(peer));
+        let queued = peer.is_some_and(|peer| {
+            let queued = peer.queue.lock().push(message);
+            peer.wake.notify_one();
+            queued
+        });
+        if !queued {
+            nightjar_broker::count_dropped();
         }
     }
 
-    /// Delivers the messages of a batch from another process, once.
-    pub(super) fn handle_forwarded(&self, payload: Bytes) -> Result<Bytes, RemoteError> {
-        if self.is_resuming() {
-            // The clients of this process may be connected elsewhere. If it was fenced, the messages are not for it.
-            return Err(RemoteError::new(error_code::STARTING, "this process was paused: ask again"));
-        }
-        let unknown = ForwardDedup::sender(&payload).filter(|sender| self.control.lock().node_of(*sender).is_none());
-        if let Some(sender) = unknown.filter(|_| Safeguard::FenceForwarded.is_on()) {
-            // A refusal would have an older program repeat the batch for ever, ahead of those of its next incarnation.
-            let is_over = ForwardDedup::is_end(&payload) || self.former_node_name(sender).is_some();
-            let not_known = || RemoteError::new(error_code::OTHER_INCARNATION, "from a process that is not known yet");
-            return is_over.then(Bytes::new).ok_or_else(not_known);
-        }
-        let accepted = self.forward_dedup.lock().accept(self.incarnation(), payload);
-        let messages =
-            accepted.ok_or_else(|| RemoteError::new(error_code::OTHER_INCARNATION, "not for this process"))?;
-        if let Some(broker) = self.broker() {
-            let now = self.clock.now();
-            messages.iter().for_each(|message| broker.deliver_forwarded(message, now));
-            nightjar_broker::flush_outboxes();
-        }
-        Ok(Bytes::new())
+    /// Whether a queue is so long that publishers must wait.
+    pub(super) fn is_behind(&self) -> bool {
+        self.peers.lock().values().any(|(peer, _)| peer.queue.lock().is_behind())
+    }
+
+    /// Drops all queues.
+    pub(super) fn clear(&self) {
+        self.peers.lock().clear();
+    }
+
+    /// Forgets a process that has ended.
+    pub(super) fn forget(&self, incarnation: IncarnationId) {
+        self.dedup.lock().forget(incarnation);
     }
 
     /// Returns when all that waits for other processes now has arrived or is dropped. `None` if nothing waits.
-    pub(super) fn wait_until_forwarded(&self) -> Option<BoxFuture<()>> {
+    pub(super) fn settled(&self) -> Option<BoxFuture<()>> {
         let waiting = |(peer, _): &(Arc<ForwardPeer>, _)| {
             let pushed = peer.queue.lock().pushed();
             let waits = *peer.settled.borrow() < pushed;
             waits.then(|| (peer.settled.subscribe(), pushed))
         };
-        let waiting: Vec<_> = self.forward_peers.lock().values().filter_map(waiting).collect();
+        let waiting: Vec<_> = self.peers.lock().values().filter_map(waiting).collect();
         if waiting.is_empty() || !Safeguard::WaitForForwarded.is_on() {
             return None;
         }
@@ -119,9 +98,66 @@ impl Member {
     }
 
     /// The bytes of messages that wait to be sent to other processes.
-    pub(super) fn forward_waiting_bytes(&self) -> u64 {
-        self.forward_peers.lock().values().map(|(peer, _)| peer.queue.lock().waiting_bytes() as u64).sum()
+    pub(super) fn waiting_bytes(&self) -> u64 {
+        self.peers.lock().values().map(|(peer, _)| peer.queue.lock().waiting_bytes() as u64).sum()
     }
+}
+
+/// Creates a forward queue for each new process of another node, and drops those of dead ones. Call it before the next entry of
+/// the control group is applied: that may be a route to a new process.
+pub(super) fn update_peers(member: &Arc<Member>) {
+    let nodes: Vec<(NodeId, IncarnationId)> =
+        member.control.lock().members().filter_map(|node| Some((node.id(), node.incarnation()?))).collect();
+    let mut peers = member.forwarding.peers.lock();
+    let is_over = |incarnation: &IncarnationId| nodes.iter().all(|(_, of)| of != incarnation);
+    let ended: Vec<IncarnationId> = peers.keys().copied().filter(is_over).collect();
+    peers.retain(|incarnation, _| !is_over(incarnation));
+    for incarnation in ended.into_iter().filter(|_| Safeguard::AnnounceFences.is_on()) {
+        for (peer, _) in peers.values() {
+            peer.queue.lock().announce_end(incarnation);
+            peer.wake.notify_one();
+        }
+    }
+    if !nodes.contains(&(member.node, member.incarnation())) {
+        // Other nodes take nothing of a process that the cluster does not know. After a fence this keeps back what
+        // connections of the old incarnation still publish while they end.
+        return;
+    }
+    for &(node, incarnation) in nodes.iter().filter(|(node, _)| *node != member.node) {
+        peers.entry(incarnation).or_insert_with(|| {
+            let peer = Arc::new(ForwardPeer {
+                node,
+                queue: Mutex::default(),
+                wake: Notify::new(),
+                settled: watch::Sender::default(),
+            });
+            let sender_task = task::spawn_owned(run_forward_peer(Arc::clone(member), Arc::clone(&peer), incarnation));
+            (peer, sender_task)
+        });
+    }
+}
+
+/// Delivers the messages of a batch from another process, once.
+pub(super) fn handle(member: &Member, payload: Bytes) -> Result<Bytes, RemoteError> {
+    if member.is_resuming() {
+        // The clients of this process may be connected elsewhere. If it was fenced, the messages are not for it.
+        return Err(RemoteError::new(error_code::STARTING, "this process was paused: ask again"));
+    }
+    let unknown = ForwardDedup::sender(&payload).filter(|sender| member.control.lock().node_of(*sender).is_none());
+    if let Some(sender) = unknown.filter(|_| Safeguard::FenceForwarded.is_on()) {
+        // A refusal would have an older program repeat the batch for ever, ahead of those of its next incarnation.
+        let is_over = ForwardDedup::is_end(&payload) || member.former_node_name(sender).is_some();
+        let not_known = || RemoteError::new(error_code::OTHER_INCARNATION, "from a process that is not known yet");
+        return is_over.then(Bytes::new).ok_or_else(not_known);
+    }
+    let accepted = member.forwarding.dedup.lock().accept(member.incarnation(), payload);
+    let messages = accepted.ok_or_else(|| RemoteError::new(error_code::OTHER_INCARNATION, "not for this process"))?;
+    if let Some(broker) = member.broker() {
+        let now = member.clock.now();
+        messages.iter().for_each(|message| broker.deliver_forwarded(message, now));
+        nightjar_broker::flush_outboxes();
+    }
+    Ok(Bytes::new())
 }
 
 /// Sends the queue of one process, one batch at a time, until the task is dropped.

@@ -14,7 +14,7 @@
 //! | `reconcile` | corrects membership, leaders, bridge owners, and the sessions of dead processes |
 //! | `operator` | commands of operators, and the status that they see |
 //! | [`rpc`] | gRPC between the nodes, and a simulated network for tests |
-//! | `member`, `settings`, `broker_api` | the node's shared state; what it is told at its start; what its broker asks of it |
+//! | `member`, `settings` | the parts of a node, and its interfaces for the broker and the program; its configuration |
 //! | `control_group` | commits control operations, and acts on their effects |
 //! | `local_routes`, `forwarding` | which live messages this node wants; live messages for the clients of other nodes |
 //! | `eviction` | closes a client's connection at another node |
@@ -22,7 +22,6 @@
 //! | `simulation`, `safeguard` | whole nodes under random faults, in tests; the rules that it switches off to prove its checks |
 
 mod bootstrap;
-mod broker_api;
 mod cluster_time;
 mod control_group;
 mod eviction;

@@ -1,9 +1,14 @@
 //! Answers the requests of other nodes.
 
 use crate::bootstrap::discovery;
+use crate::bootstrap::moved_nodes;
 use crate::failure_detector::heartbeats;
+use crate::forwarding;
 use crate::health::report::REPORTED_SINCE_PROTOCOL;
 use crate::member::{Member, RunningCluster};
+use crate::operator::queries;
+use crate::operator::reload;
+use crate::operator::user_connections;
 use crate::reconcile::node_down;
 use crate::requests::{ClusterRequest, RaftRpc, error_code};
 use crate::rpc::{BoxFuture, ConnectionClass, Peer, RemoteError, Request, RpcHandler};
@@ -30,7 +35,7 @@ impl RpcHandler for RequestHandler {
         _: ConnectionClass,
         request: Request,
     ) -> BoxFuture<'static, Result<Bytes, RemoteError>> {
-        Box::pin(Arc::clone(&self.0).answer(from.clone(), request))
+        Box::pin(answer(Arc::clone(&self.0), from.clone(), request))
     }
 
     fn probe(&self, kind: u8, payload: Bytes) -> BoxFuture<'static, Result<Bytes, RemoteError>> {
@@ -44,96 +49,94 @@ impl RpcHandler for RequestHandler {
     }
 }
 
-impl Member {
-    async fn answer(self: Arc<Self>, from: Peer, request: Request) -> Result<Bytes, RemoteError> {
-        let starting = || RemoteError::new(error_code::STARTING, "this node is only starting");
-        let running = self.running.get().ok_or_else(starting)?;
-        let Request { group, kind, payload } = request;
-        let unknown = || RemoteError::new(RemoteError::NOT_UNDERSTOOD, format!("there is no request {kind}"));
-        let (group, request) = (ShardId(group), ClusterRequest::from_number(kind).ok_or_else(unknown)?);
-        // A connection has a limited number of requests in hand, and Raft's own must never wait for the others.
-        if let ClusterRequest::Raft(rpc) = request {
-            return answer_raft(running, &from, rpc, (group, payload)).await;
-        }
-        // Boxed: it takes some kilobytes, which each of Raft's requests would have to allocate.
-        let answer = Box::pin(self.answer_request(running, &from, request, (group, payload)));
-        let not_yet = |_| RemoteError::new(error_code::NOT_YET, "this takes longer: ask again");
-        let limit = match request {
-            ClusterRequest::Propose | ClusterRequest::ProposeControl => MAX_WORK_TIME,
-            ClusterRequest::Reload | ClusterRequest::Query => MAX_WORK_TIME,
-            // An older program does not notice by itself that the connection has ended.
-            ClusterRequest::Evict if self.protocol() < REPORTED_SINCE_PROTOCOL => MAX_WORK_TIME,
-            _ => MAX_WAIT,
-        };
-        task::timeout(limit, answer).await.map_err(not_yet)?
+async fn answer(member: Arc<Member>, from: Peer, request: Request) -> Result<Bytes, RemoteError> {
+    let starting = || RemoteError::new(error_code::STARTING, "this node is only starting");
+    let running = member.running.get().ok_or_else(starting)?;
+    let Request { group, kind, payload } = request;
+    let unknown = || RemoteError::new(RemoteError::NOT_UNDERSTOOD, format!("there is no request {kind}"));
+    let (group, request) = (ShardId(group), ClusterRequest::from_number(kind).ok_or_else(unknown)?);
+    // A connection has a limited number of requests in hand, and Raft's own must never wait for the others.
+    if let ClusterRequest::Raft(rpc) = request {
+        return answer_raft(running, &from, rpc, (group, payload)).await;
     }
+    // Boxed: it takes some kilobytes, which each of Raft's requests would have to allocate.
+    let answer = Box::pin(answer_request(&member, running, &from, request, (group, payload)));
+    let not_yet = |_| RemoteError::new(error_code::NOT_YET, "this takes longer: ask again");
+    let limit = match request {
+        ClusterRequest::Propose | ClusterRequest::ProposeControl => MAX_WORK_TIME,
+        ClusterRequest::Reload | ClusterRequest::Query => MAX_WORK_TIME,
+        // An older program does not notice by itself that the connection has ended.
+        ClusterRequest::Evict if member.protocol() < REPORTED_SINCE_PROTOCOL => MAX_WORK_TIME,
+        _ => MAX_WAIT,
+    };
+    task::timeout(limit, answer).await.map_err(not_yet)?
+}
 
-    async fn answer_request(
-        self: &Arc<Self>,
-        running: &RunningCluster,
-        from: &Peer,
-        request: ClusterRequest,
-        (group, payload): (ShardId, Bytes),
-    ) -> Result<Bytes, RemoteError> {
-        match request {
-            ClusterRequest::Raft(rpc) => answer_raft(running, from, rpc, (group, payload)).await,
-            ClusterRequest::Propose => running.replicator.handle_proposal(group, &payload).await,
-            ClusterRequest::RenewLease => {
-                self.check_not_removed(from.node)?;
-                running.barriers.handle_lease_request(from.node, request, &payload).await
-            }
-            ClusterRequest::LeaseEnded => running.barriers.handle_lease_request(from.node, request, &payload).await,
-            ClusterRequest::WaitApplied => running.barriers.handle_wait_applied(from.node, payload).await,
-            ClusterRequest::ReadIndex => running.barriers.handle_read_index(group).await,
-            ClusterRequest::GroupStates => running.barriers.handle_group_states(payload).await,
-            ClusterRequest::Forward => self.handle_forwarded(payload),
-            ClusterRequest::Evict => self.handle_eviction(payload).await,
-            ClusterRequest::ProposeControl => {
-                self.check_not_removed(from.node)?;
-                let entry = Bytes::copy_from_slice(&payload);
-                ControlOp::decode(&entry).map_err(|error| malformed(error.to_string()))?;
-                let committed = running.replicator.propose_control(entry).await;
-                let point =
-                    committed.map_err(|error| RemoteError::new(error_code::CONTROL_NOT_LEADER, error.to_string()))?;
-                Ok(Bytes::copy_from_slice(&point.index.to_le_bytes()))
-            }
-            ClusterRequest::Heartbeat => {
-                self.note_address(from);
-                heartbeats::handle(self, running, from.node, payload)
-            }
-            ClusterRequest::MarkDown => node_down::handle_request(self, payload).await,
-            ClusterRequest::LeaderContact => running.barriers.handle_leader_contact(from.node, payload),
-            ClusterRequest::ConfirmLeader => running.barriers.handle_confirm_leader(from.node, payload),
-            ClusterRequest::Reload => self.handle_reload().await,
-            ClusterRequest::Query => self.handle_query(payload).await,
-            ClusterRequest::UserConnections => self.handle_user_connections(&payload),
+async fn answer_request(
+    member: &Arc<Member>,
+    running: &RunningCluster,
+    from: &Peer,
+    request: ClusterRequest,
+    (group, payload): (ShardId, Bytes),
+) -> Result<Bytes, RemoteError> {
+    match request {
+        ClusterRequest::Raft(rpc) => answer_raft(running, from, rpc, (group, payload)).await,
+        ClusterRequest::Propose => running.replicator.handle_proposal(group, &payload).await,
+        ClusterRequest::RenewLease => {
+            check_not_removed(member, from.node)?;
+            running.barriers.handle_lease_request(from.node, request, &payload).await
         }
+        ClusterRequest::LeaseEnded => running.barriers.handle_lease_request(from.node, request, &payload).await,
+        ClusterRequest::WaitApplied => running.barriers.handle_wait_applied(from.node, payload).await,
+        ClusterRequest::ReadIndex => running.barriers.handle_read_index(group).await,
+        ClusterRequest::GroupStates => running.barriers.handle_group_states(payload).await,
+        ClusterRequest::Forward => forwarding::handle(member, payload),
+        ClusterRequest::Evict => handle_eviction(member, payload).await,
+        ClusterRequest::ProposeControl => {
+            check_not_removed(member, from.node)?;
+            let entry = Bytes::copy_from_slice(&payload);
+            ControlOp::decode(&entry).map_err(|error| malformed(error.to_string()))?;
+            let committed = running.replicator.propose_control(entry).await;
+            let point =
+                committed.map_err(|error| RemoteError::new(error_code::CONTROL_NOT_LEADER, error.to_string()))?;
+            Ok(Bytes::copy_from_slice(&point.index.to_le_bytes()))
+        }
+        ClusterRequest::Heartbeat => {
+            moved_nodes::note_address(member, from);
+            heartbeats::handle(member, running, from.node, payload)
+        }
+        ClusterRequest::MarkDown => node_down::handle_request(member, payload).await,
+        ClusterRequest::LeaderContact => running.barriers.handle_leader_contact(from.node, payload),
+        ClusterRequest::ConfirmLeader => running.barriers.handle_confirm_leader(from.node, payload),
+        ClusterRequest::Reload => reload::handle(member).await,
+        ClusterRequest::Query => queries::handle(member, payload).await,
+        ClusterRequest::UserConnections => user_connections::handle(member, &payload),
     }
+}
 
-    /// Refuses a node that has left the cluster. Otherwise it would go on as if it were a member, or wait for entries that
-    /// no node sends it.
-    fn check_not_removed(&self, node: NodeId) -> Result<(), RemoteError> {
-        match self.control.lock().node(node).map(nightjar_control::Node::stage) {
-            Some(Stage::Gone) => {
-                Err(RemoteError::new(error_code::REMOVED, "this node has left the cluster or was replaced"))
-            }
-            _ => Ok(()),
+/// Refuses a node that has left the cluster. Otherwise it would go on as if it were a member, or wait for entries that
+/// no node sends it.
+fn check_not_removed(member: &Member, node: NodeId) -> Result<(), RemoteError> {
+    match member.control.lock().node(node).map(nightjar_control::Node::stage) {
+        Some(Stage::Gone) => {
+            Err(RemoteError::new(error_code::REMOVED, "this node has left the cluster or was replaced"))
         }
+        _ => Ok(()),
     }
+}
 
-    async fn handle_eviction(&self, mut payload: Bytes) -> Result<Bytes, RemoteError> {
-        let cut_off = |_| malformed("this cannot be understood");
-        let incarnation = IncarnationId(payload.try_get_u64_le().map_err(cut_off)?);
-        let epoch = payload.try_get_u64_le().map_err(cut_off)?;
-        let client_id = std::str::from_utf8(&payload).map_err(|_| malformed("no client identifier"))?;
-        if incarnation != self.incarnation() {
-            return Err(RemoteError::new(error_code::OTHER_INCARNATION, "this is another process"));
-        }
-        if let Some(broker) = self.broker() {
-            broker.evict_client(client_id, epoch).await;
-        }
-        Ok(Bytes::new())
+async fn handle_eviction(member: &Member, mut payload: Bytes) -> Result<Bytes, RemoteError> {
+    let cut_off = |_| malformed("this cannot be understood");
+    let incarnation = IncarnationId(payload.try_get_u64_le().map_err(cut_off)?);
+    let epoch = payload.try_get_u64_le().map_err(cut_off)?;
+    let client_id = std::str::from_utf8(&payload).map_err(|_| malformed("no client identifier"))?;
+    if incarnation != member.incarnation() {
+        return Err(RemoteError::new(error_code::OTHER_INCARNATION, "this is another process"));
     }
+    if let Some(broker) = member.broker() {
+        broker.evict_client(client_id, epoch).await;
+    }
+    Ok(Bytes::new())
 }
 
 async fn answer_raft(

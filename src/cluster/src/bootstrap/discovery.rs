@@ -6,7 +6,9 @@
 use super::{PROBE_TIMEOUT, RETRY_INTERVAL};
 use crate::bootstrap::identity::ClusterIdentity;
 use crate::bootstrap::rejoin;
+use crate::control_group;
 use crate::member::Member;
+use crate::operator::commands;
 use crate::requests::error_code;
 use crate::rpc::{CallError, Network, RemoteError, registered_version, version_for_older};
 use crate::settings::InitialMembers;
@@ -263,11 +265,11 @@ async fn admit(
     };
     let (id, incarnation) = (registration.id, registration.incarnation);
     let now = member.clock.now();
-    if !member.commit_control_op(&ControlOp::NodeJoined { start: registration, now }).await {
+    if !control_group::commit(member, &ControlOp::NodeJoined { start: registration, now }).await {
         return Err("the cluster cannot agree on it now".to_owned());
     }
     for old in replaced {
-        member.take_slots(old, id).await.map_err(|refused| refused.to_string())?;
+        commands::take_slots(member, old, id).await.map_err(|refused| refused.to_string())?;
     }
     let control = member.control.lock();
     match control.node(id) {

@@ -13,8 +13,11 @@ pub(crate) mod recover;
 pub(crate) mod rejoin;
 
 use crate::bootstrap::identity::ClusterIdentity;
+use crate::cluster_time;
+use crate::control_group;
 use crate::failure_detector::heartbeats;
 use crate::health::stall::Stall;
+use crate::local_routes;
 use crate::member::{Member, RunningCluster};
 use crate::raft::{Groups, GroupsConfig, initial_state};
 use crate::reconcile;
@@ -168,7 +171,7 @@ async fn register_node(member: &Arc<Member>, identity: &ClusterIdentity) -> io::
         };
         // What is committed from here on carries the time. A node that was removed is not told it.
         let is_member = registered.is_some_and(|(stage, _)| stage != Stage::Gone) && admitted.is_ok();
-        if (is_member || !is_formed && identity.founder) && !member.knows_time_soon().await {
+        if (is_member || !is_formed && identity.founder) && !cluster_time::knows_time_soon(member).await {
             if was_removed(member, running, identity).await {
                 return Err(io::Error::other(LEFT));
             }
@@ -209,7 +212,7 @@ async fn register_node(member: &Arc<Member>, identity: &ClusterIdentity) -> io::
             }
         };
         // This node's replica may not know yet that it was removed.
-        if !member.commit_control_op(&op).await && was_removed(member, running, identity).await {
+        if !control_group::commit(member, &op).await && was_removed(member, running, identity).await {
             return Err(io::Error::other(LEFT));
         }
     }
@@ -227,17 +230,14 @@ async fn was_removed(member: &Member, running: &RunningCluster, identity: &Clust
     answers.iter().any(|answer| answer.as_ref().is_err_and(is_removed))
 }
 
-impl Member {
-    /// Sets new certificates for the connections between nodes. Whether connections are encrypted does not change while
-    /// a node runs.
-    pub fn secure(&self, security: Security) {
-        // A node that has not found its cluster yet may need the new certificate to join it.
-        let (current, network) = &mut *self.security.lock();
-        if let (Security::Tls(_), Security::Tls(_)) = (&*current, &security) {
-            *current = security.clone();
-            if let Some(network) = network.as_ref().and_then(Weak::upgrade) {
-                network.secure(security);
-            }
+/// See [`Member::secure`].
+pub(crate) fn secure(member: &Member, security: Security) {
+    // A node that has not found its cluster yet may need the new certificate to join it.
+    let (current, network) = &mut *member.security.lock();
+    if let (Security::Tls(_), Security::Tls(_)) = (&*current, &security) {
+        *current = security.clone();
+        if let Some(network) = network.as_ref().and_then(Weak::upgrade) {
+            network.secure(security);
         }
     }
 }
@@ -246,9 +246,9 @@ impl Member {
 async fn serve(member: &Arc<Member>) -> io::Result<()> {
     let Some(running) = member.running.get() else { return Ok(()) };
     // Only now this node has applied all nodes and times that the cluster has recorded.
-    member.choose_time_again().await;
+    cluster_time::choose_time_again(member).await;
     let _tasks = [
-        task::spawn_owned(Arc::clone(member).publish_local_routes()),
+        task::spawn_owned(local_routes::publish(Arc::clone(member))),
         task::spawn_owned(reconcile::run(Arc::clone(member))),
         task::spawn_owned(drain::run(Arc::clone(member))),
     ];

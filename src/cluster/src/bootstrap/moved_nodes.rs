@@ -51,21 +51,19 @@ impl MovedNodes {
     }
 }
 
-impl Member {
-    /// Notes where a node says that it is.
-    pub(crate) fn note_address(self: &Arc<Self>, peer: &Peer) {
-        if !peer.address.is_empty() {
-            self.note_move(peer.node, &peer.address);
-        }
+/// Notes where a node says that it is.
+pub(crate) fn note_address(member: &Arc<Member>, peer: &Peer) {
+    if !peer.address.is_empty() {
+        note_move(member, peer.node, &peer.address);
     }
+}
 
-    fn note_move(self: &Arc<Self>, node: NodeId, address: &str) {
-        let registered = self.control.lock().node(node).map(|node| Arc::clone(node.address()));
-        let Some(registered) = registered else { return };
-        if self.moved_nodes.lock().record(node, &registered, address) {
-            tracing::info!(%node, from = %registered, to = address, "a node has moved to another address");
-            reconcile::update_peers(self);
-        }
+fn note_move(member: &Arc<Member>, node: NodeId, address: &str) {
+    let registered = member.control.lock().node(node).map(|node| Arc::clone(node.address()));
+    let Some(registered) = registered else { return };
+    if member.moved_nodes.lock().record(node, &registered, address) {
+        tracing::info!(%node, from = %registered, to = address, "a node has moved to another address");
+        reconcile::update_peers(member);
     }
 }
 
@@ -96,7 +94,7 @@ pub(super) async fn search(member: Arc<Member>, network: Arc<dyn Network>) {
                 && reply.cluster == cluster
                 && silent.contains(&NodeId(reply.node))
             {
-                member.note_move(NodeId(reply.node), address);
+                note_move(&member, NodeId(reply.node), address);
             }
         }
     }

@@ -3,6 +3,7 @@
 //! Once a second a heartbeat is padded, and so are all that follow until one is answered. So a link that loses full packets, for
 //! example by a wrong MTU, counts as cut.
 
+use crate::cluster_time;
 use crate::failure_detector::report_codec::{decode, encode, pad};
 use crate::failure_detector::{checks, snapshot};
 use crate::health::report::REPORTED_SINCE_PROTOCOL;
@@ -43,7 +44,7 @@ pub(crate) async fn run(member: Arc<Member>) {
         for node in others.into_iter().filter(|node| sends || suspected.contains(node)) {
             drop(task::spawn(send(Arc::clone(&member), node)));
         }
-        member.synchronize_clock();
+        cluster_time::synchronize(&member);
         checks::check_own_health(&member);
         let current = detector.peers.lock().suspected(member.clock.tick());
         if current != suspected {
@@ -93,7 +94,7 @@ async fn send(member: Arc<Member>, node: NodeId) {
             detector.check_now();
         }
     }
-    member.synchronize_clock();
+    cluster_time::synchronize(&member);
     checks::check_leaders(&member);
 }
 
@@ -107,7 +108,7 @@ pub(crate) fn handle(
     let malformed = || RemoteError::new(error_code::HEARTBEAT_MALFORMED, "malformed health report");
     let report = decode(payload).ok_or_else(malformed)?;
     member.failure_detector.peers.lock().on_request(from, report, member.clock.tick());
-    member.synchronize_clock();
+    cluster_time::synchronize(member);
     checks::check_leaders(member);
     Ok(encode(&snapshot::report(member, running)))
 }

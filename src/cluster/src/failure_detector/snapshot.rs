@@ -1,5 +1,6 @@
 //! Gathers the inputs of the health model from the parts of a [`Member`].
 
+use crate::cluster_time;
 use crate::health::leadership::GroupHealth;
 use crate::health::report::{Condition, HealthReport, REPORTED_SINCE_PROTOCOL, Slowness};
 use crate::health::serving::{LeaseLoss, ServingState};
@@ -86,7 +87,7 @@ pub(super) fn report(member: &Member, running: &RunningCluster) -> HealthReport 
         let (late_ms, awaited) = (timeouts(member, running).late(), running.replicator_state.awaited_shards());
         own.condition.late_shards =
             awaited.into_iter().filter(|(_, waited_ms, _)| *waited_ms >= late_ms).map(|(shard, ..)| shard).collect();
-        own.time = member.shared_time();
+        own.time = cluster_time::shared_time(member);
         own.large_entry_ms = running.replicator_state.large_entries.own_ms(now);
     } else {
         own = HealthReport { unreachable: own.unreachable, ..HealthReport::default() };

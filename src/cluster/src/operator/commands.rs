@@ -8,8 +8,10 @@
 //! ```
 
 use crate::bootstrap::rejoin;
+use crate::control_group;
 use crate::failure_detector::snapshot;
 use crate::member::{Member, RunningCluster};
+use crate::operator::replicas;
 use crate::operator::status::{GroupView, Status, is_drained, stage};
 use crate::settings::InitialMembers;
 use nightjar_base::{NodeId, Tick};
@@ -249,180 +251,174 @@ fn may_replace(old: &Node, new: Option<&Node>) -> Result<(), CommandError> {
     }
 }
 
-impl Member {
-    /// The address and the number of shards of a node that keeps asking to join, and is refused for that number.
-    #[must_use]
-    pub fn refused_for_shards(&self) -> Option<(String, u16)> {
-        /// Far longer than such a node pauses.
-        const REMEMBERED_MS: u64 = 15_000;
-        let (at, address, shards) = self.operator_requests.0.lock().other_shards.clone()?;
-        (self.clock.tick().since(at) < REMEMBERED_MS).then_some((address, shards))
-    }
+/// See [`Member::refused_for_shards`].
+pub(crate) fn refused_for_shards(member: &Member) -> Option<(String, u16)> {
+    /// Far longer than such a node pauses.
+    const REMEMBERED_MS: u64 = 15_000;
+    let (at, address, shards) = member.operator_requests.0.lock().other_shards.clone()?;
+    (member.clock.tick().since(at) < REMEMBERED_MS).then_some((address, shards))
+}
 
-    /// Executes a command, and returns the state of the cluster afterwards.
-    ///
-    /// # Errors
-    /// The reason why it failed.
-    pub async fn command(&self, command: ClusterCommand) -> Result<Status, CommandError> {
-        match command {
-            ClusterCommand::Join(address) => self.join(address).await?,
-            ClusterCommand::Form => self.form().await?,
-            ClusterCommand::Drain(node) => self.drain(&node).await?,
-            ClusterCommand::Resume(node) => self.resume(&node).await?,
-            ClusterCommand::Leave(node) => self.leave(&node).await?,
-            ClusterCommand::Replace { old, new } => self.replace(&old, new.as_deref()).await?,
-            ClusterCommand::Replicas(replicas) => self.set_replicas(replicas).await?,
-        }
-        Ok(self.status())
+/// See [`Member::command`].
+pub(crate) async fn execute(member: &Member, command: ClusterCommand) -> Result<Status, CommandError> {
+    match command {
+        ClusterCommand::Join(address) => join(member, address).await?,
+        ClusterCommand::Form => form(member).await?,
+        ClusterCommand::Drain(node) => drain(member, &node).await?,
+        ClusterCommand::Resume(node) => resume(member, &node).await?,
+        ClusterCommand::Leave(node) => leave(member, &node).await?,
+        ClusterCommand::Replace { old, new } => replace(member, &old, new.as_deref()).await?,
+        ClusterCommand::Replicas(replicas) => replicas::set_replicas(member, replicas).await?,
     }
+    Ok(member.status())
+}
 
-    pub(crate) fn running_cluster(&self) -> Result<&RunningCluster, CommandError> {
-        let running = self.running.get().ok_or(CommandError::NotFormed)?;
-        if self.control.lock().settings().is_some() { Ok(running) } else { Err(CommandError::NotFormed) }
+pub(crate) fn running_cluster(member: &Member) -> Result<&RunningCluster, CommandError> {
+    let running = member.running.get().ok_or(CommandError::NotFormed)?;
+    if member.control.lock().settings().is_some() { Ok(running) } else { Err(CommandError::NotFormed) }
+}
+
+/// Commits `op`. `done` checks in the control state whether it had the wanted effect.
+pub(super) async fn commit_until(
+    member: &Member,
+    op: &ControlOp,
+    done: impl Fn(&Control) -> bool,
+) -> Result<(), CommandError> {
+    if !control_group::commit(member, op).await {
+        return Err(CommandError::NoAgreement);
     }
+    if done(&member.control.lock()) { Ok(()) } else { Err(CommandError::Overtaken) }
+}
 
-    /// Commits `op`. `done` checks in the control state whether it had the wanted effect.
-    pub(super) async fn commit_until(
-        &self,
-        op: &ControlOp,
-        done: impl Fn(&Control) -> bool,
-    ) -> Result<(), CommandError> {
-        if !self.commit_control_op(op).await {
-            return Err(CommandError::NoAgreement);
-        }
-        if done(&self.control.lock()) { Ok(()) } else { Err(CommandError::Overtaken) }
+/// Sets how this node is to find its cluster.
+fn set_bootstrap_request(member: &Member, first: BootstrapRequest) -> Result<(), CommandError> {
+    if let Some(identity) = &*member.identity.lock() {
+        return Err(CommandError::Belongs(identity.name()));
     }
-
-    /// Sets how this node is to find its cluster.
-    fn set_bootstrap_request(&self, first: BootstrapRequest) -> Result<(), CommandError> {
-        if let Some(identity) = &*self.identity.lock() {
-            return Err(CommandError::Belongs(identity.name()));
-        }
-        if self.settings.initial_members != InitialMembers::ByOperator {
-            return Err(CommandError::Configured);
-        }
-        let mut requests = self.operator_requests.0.lock();
-        (requests.bootstrap, requests.refused) = (Some(first), None);
-        Ok(())
+    if member.settings.initial_members != InitialMembers::ByOperator {
+        return Err(CommandError::Configured);
     }
+    let mut requests = member.operator_requests.0.lock();
+    (requests.bootstrap, requests.refused) = (Some(first), None);
+    Ok(())
+}
 
-    async fn join(&self, address: String) -> Result<(), CommandError> {
-        if !is_address(&address) {
-            return Err(CommandError::Address(address));
-        }
-        self.set_bootstrap_request(BootstrapRequest::Join(address.clone()))?;
-        let begin = self.clock.tick();
-        while self.clock.tick().since(begin) < JOIN_TIMEOUT_MS {
-            if self.identity.lock().is_some() {
-                return Ok(());
-            }
-            let refused = self.operator_requests.0.lock().refused.clone();
-            if let Some(why) = refused {
-                return Err(CommandError::NotLetIn(why));
-            }
-            task::sleep(RETRY_INTERVAL).await;
-        }
-        Err(CommandError::Silent(address))
+async fn join(member: &Member, address: String) -> Result<(), CommandError> {
+    if !is_address(&address) {
+        return Err(CommandError::Address(address));
     }
-
-    async fn form(&self) -> Result<(), CommandError> {
-        if let Ok(Some(former)) = rejoin::former_identity(&self.settings.folder) {
-            return Err(CommandError::Belongs(former.name()));
+    set_bootstrap_request(member, BootstrapRequest::Join(address.clone()))?;
+    let begin = member.clock.tick();
+    while member.clock.tick().since(begin) < JOIN_TIMEOUT_MS {
+        if member.identity.lock().is_some() {
+            return Ok(());
         }
-        self.set_bootstrap_request(BootstrapRequest::Form)?;
-        let begin = self.clock.tick();
-        while self.clock.tick().since(begin) < JOIN_TIMEOUT_MS {
-            if self.control.lock().settings().is_some() {
-                return Ok(());
-            }
-            task::sleep(RETRY_INTERVAL).await;
+        let refused = member.operator_requests.0.lock().refused.clone();
+        if let Some(why) = refused {
+            return Err(CommandError::NotLetIn(why));
         }
-        Err(CommandError::NoAgreement)
+        task::sleep(RETRY_INTERVAL).await;
     }
+    Err(CommandError::Silent(address))
+}
 
-    async fn drain(&self, node: &str) -> Result<(), CommandError> {
-        self.running_cluster()?;
-        let id = {
-            let control = self.control.lock();
+async fn form(member: &Member) -> Result<(), CommandError> {
+    if let Ok(Some(former)) = rejoin::former_identity(&member.settings.folder) {
+        return Err(CommandError::Belongs(former.name()));
+    }
+    set_bootstrap_request(member, BootstrapRequest::Form)?;
+    let begin = member.clock.tick();
+    while member.clock.tick().since(begin) < JOIN_TIMEOUT_MS {
+        if member.control.lock().settings().is_some() {
+            return Ok(());
+        }
+        task::sleep(RETRY_INTERVAL).await;
+    }
+    Err(CommandError::NoAgreement)
+}
+
+async fn drain(member: &Member, node: &str) -> Result<(), CommandError> {
+    running_cluster(member)?;
+    let id = {
+        let control = member.control.lock();
+        let node = find(&control, node)?;
+        may_drain(&control, node)?;
+        node.id()
+    };
+    let op = ControlOp::NodeDraining { id, now: member.clock.now() };
+    commit_until(member, &op, |control| control.node(id).is_some_and(|node| node.stage() == Stage::Draining)).await
+}
+
+async fn resume(member: &Member, node: &str) -> Result<(), CommandError> {
+    running_cluster(member)?;
+    let (id, incarnation) = {
+        let control = member.control.lock();
+        let node = find(&control, node)?;
+        if node.stage() == Stage::Joining {
+            return Err(CommandError::Stage(node.id(), stage(node.stage())));
+        }
+        (node.id(), node.incarnation().ok_or(CommandError::Down(node.id()))?)
+    };
+    let op = ControlOp::NodeResumed { id, incarnation, now: member.clock.now() };
+    commit_until(member, &op, |control| control.node(id).is_some_and(|node| node.stage() == Stage::Active)).await
+}
+
+async fn leave(member: &Member, node: &str) -> Result<(), CommandError> {
+    let groups = GroupView::all(running_cluster(member)?);
+    let id = {
+        let control = member.control.lock();
+        let node = find(&control, node)?;
+        may_leave(&control, node, &groups)?;
+        node.id()
+    };
+    if member.status().nodes.iter().any(|node| node.id == id.to_string() && node.up && !node.drained) {
+        return Err(CommandError::NotDrained(id, "it still has clients".to_owned()));
+    }
+    let op = ControlOp::NodeLeft { id, now: member.clock.now() };
+    commit_until(member, &op, |control| control.node(id).is_some_and(|node| node.stage() == Stage::Gone)).await
+}
+
+async fn replace(member: &Member, old: &str, new: Option<&str>) -> Result<(), CommandError> {
+    running_cluster(member)?;
+    wait_until_noted(member, old).await?;
+    let (old, new) = {
+        let control = member.control.lock();
+        let old = find(&control, old)?;
+        let new = new.map(|new| find(&control, new)).transpose()?;
+        may_replace(old, new)?;
+        (old.id(), new.map(Node::id))
+    };
+    match new {
+        Some(new) => take_slots(member, old, new).await,
+        None => {
+            member.operator_requests.0.lock().replaceable.insert(old);
+            Ok(())
+        }
+    }
+}
+
+/// Waits until the cluster has noted that `node` is down, if this node does not hear from it: the status says so before.
+async fn wait_until_noted(member: &Member, node: &str) -> Result<(), CommandError> {
+    let begun = member.clock.tick();
+    loop {
+        let is_noted = {
+            let control = member.control.lock();
             let node = find(&control, node)?;
-            may_drain(&control, node)?;
-            node.id()
+            node.incarnation().is_none() || snapshot::view(member).node(node.id()).is_reached
         };
-        let op = ControlOp::NodeDraining { id, now: self.clock.now() };
-        self.commit_until(&op, |control| control.node(id).is_some_and(|node| node.stage() == Stage::Draining)).await
-    }
-
-    async fn resume(&self, node: &str) -> Result<(), CommandError> {
-        self.running_cluster()?;
-        let (id, incarnation) = {
-            let control = self.control.lock();
-            let node = find(&control, node)?;
-            if node.stage() == Stage::Joining {
-                return Err(CommandError::Stage(node.id(), stage(node.stage())));
-            }
-            (node.id(), node.incarnation().ok_or(CommandError::Down(node.id()))?)
-        };
-        let op = ControlOp::NodeResumed { id, incarnation, now: self.clock.now() };
-        self.commit_until(&op, |control| control.node(id).is_some_and(|node| node.stage() == Stage::Active)).await
-    }
-
-    async fn leave(&self, node: &str) -> Result<(), CommandError> {
-        let groups = GroupView::all(self.running_cluster()?);
-        let id = {
-            let control = self.control.lock();
-            let node = find(&control, node)?;
-            may_leave(&control, node, &groups)?;
-            node.id()
-        };
-        if self.status().nodes.iter().any(|node| node.id == id.to_string() && node.up && !node.drained) {
-            return Err(CommandError::NotDrained(id, "it still has clients".to_owned()));
+        if is_noted || member.clock.tick().since(begun) >= NOTE_TIMEOUT_MS {
+            return Ok(());
         }
-        let op = ControlOp::NodeLeft { id, now: self.clock.now() };
-        self.commit_until(&op, |control| control.node(id).is_some_and(|node| node.stage() == Stage::Gone)).await
+        task::sleep(NOTE_INTERVAL).await;
     }
+}
 
-    async fn replace(&self, old: &str, new: Option<&str>) -> Result<(), CommandError> {
-        self.running_cluster()?;
-        self.wait_until_noted(old).await?;
-        let (old, new) = {
-            let control = self.control.lock();
-            let old = find(&control, old)?;
-            let new = new.map(|new| find(&control, new)).transpose()?;
-            may_replace(old, new)?;
-            (old.id(), new.map(Node::id))
-        };
-        match new {
-            Some(new) => self.take_slots(old, new).await,
-            None => {
-                self.operator_requests.0.lock().replaceable.insert(old);
-                Ok(())
-            }
-        }
-    }
-
-    /// Waits until the cluster has noted that `node` is down, if this node does not hear from it: the status says so before.
-    async fn wait_until_noted(&self, node: &str) -> Result<(), CommandError> {
-        let begun = self.clock.tick();
-        loop {
-            let is_noted = {
-                let control = self.control.lock();
-                let node = find(&control, node)?;
-                node.incarnation().is_none() || snapshot::view(self).node(node.id()).is_reached
-            };
-            if is_noted || self.clock.tick().since(begun) >= NOTE_TIMEOUT_MS {
-                return Ok(());
-            }
-            task::sleep(NOTE_INTERVAL).await;
-        }
-    }
-
-    /// Replaces `old` by `new`, which votes only after it has caught up; see [`reconcile`](crate::reconcile).
-    pub(crate) async fn take_slots(&self, old: NodeId, new: NodeId) -> Result<(), CommandError> {
-        let op = ControlOp::NodeReplaced { old, new, now: self.clock.now() };
-        self.commit_until(&op, |control| control.node(old).is_some_and(|node| node.stage() == Stage::Gone)).await?;
-        self.operator_requests.record_replaced(old);
-        Ok(())
-    }
+/// Replaces `old` by `new`, which votes only after it has caught up; see [`reconcile`](crate::reconcile).
+pub(crate) async fn take_slots(member: &Member, old: NodeId, new: NodeId) -> Result<(), CommandError> {
+    let op = ControlOp::NodeReplaced { old, new, now: member.clock.now() };
+    commit_until(member, &op, |control| control.node(old).is_some_and(|node| node.stage() == Stage::Gone)).await?;
+    member.operator_requests.record_replaced(old);
+    Ok(())
 }
 
 #[cfg(test)]

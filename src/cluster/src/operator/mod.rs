@@ -5,4 +5,4 @@ pub(crate) mod queries;
 pub(crate) mod reload;
 mod replicas;
 pub(crate) mod status;
-mod user_connections;
+pub(crate) mod user_connections;

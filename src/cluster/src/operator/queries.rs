@@ -28,38 +28,33 @@ impl std::fmt::Debug for Queries {
     }
 }
 
-impl Member {
-    /// Sets how this node answers the questions of others.
-    pub fn on_query(&self, handler: QueryHandler) {
-        // Only the node sets it, once.
-        let _ = self.queries.0.set(handler);
-    }
+/// See [`Member::on_query`].
+pub(crate) fn on_query(member: &Member, handler: QueryHandler) {
+    // Only the node sets it, once.
+    let _ = member.queries.0.set(handler);
+}
 
-    /// Asks another node, by its id as [`Status`](crate::Status) has it.
-    ///
-    /// # Errors
-    /// Why there is no answer, as a part of a sentence about that node.
-    pub async fn query(self: Arc<Self>, node: String, question: Bytes) -> Result<Bytes, String> {
-        let found = self.control.lock().nodes().map(nightjar_control::Node::id).find(|id| id.to_string() == node);
-        let id: NodeId = found.ok_or("is not in the cluster")?;
-        let running = self.running.get().ok_or("cannot be asked: this node has no cluster yet")?;
-        let request = ClusterRequest::Query.to_node(question);
-        let answer = running.network.call(id, ConnectionClass::Snapshot, request, QUERY_TIMEOUT).await;
-        answer.map_err(|error| match error {
-            CallError::Unreachable => "does not answer".to_owned(),
-            CallError::TimedOut => format!("has not answered within {} seconds", QUERY_TIMEOUT.as_secs()),
-            CallError::Refused(refusal) if refusal.code == RemoteError::NOT_UNDERSTOOD => {
-                "has a program that is too old to be asked: ask it itself".to_owned()
-            }
-            CallError::Refused(refusal) => format!("did not answer: {}", refusal.text),
-            other => format!("did not answer: {other}"),
-        })
-    }
+/// See [`Member::query`].
+pub(crate) async fn query(member: Arc<Member>, node: String, question: Bytes) -> Result<Bytes, String> {
+    let found = member.control.lock().nodes().map(nightjar_control::Node::id).find(|id| id.to_string() == node);
+    let id: NodeId = found.ok_or("is not in the cluster")?;
+    let running = member.running.get().ok_or("cannot be asked: this node has no cluster yet")?;
+    let request = ClusterRequest::Query.to_node(question);
+    let answer = running.network.call(id, ConnectionClass::Snapshot, request, QUERY_TIMEOUT).await;
+    answer.map_err(|error| match error {
+        CallError::Unreachable => "does not answer".to_owned(),
+        CallError::TimedOut => format!("has not answered within {} seconds", QUERY_TIMEOUT.as_secs()),
+        CallError::Refused(refusal) if refusal.code == RemoteError::NOT_UNDERSTOOD => {
+            "has a program that is too old to be asked: ask it itself".to_owned()
+        }
+        CallError::Refused(refusal) => format!("did not answer: {}", refusal.text),
+        other => format!("did not answer: {other}"),
+    })
+}
 
-    /// Another node asks this one.
-    pub(crate) async fn handle_query(&self, question: Bytes) -> Result<Bytes, RemoteError> {
-        let answer = self.queries.0.get();
-        let answer = answer.ok_or_else(|| RemoteError::new(error_code::STARTING, "this node is only starting"))?;
-        answer(question).await.map_err(|why| RemoteError::new(error_code::NOT_ANSWERED, why))
-    }
+/// Another node asks this one.
+pub(crate) async fn handle(member: &Member, question: Bytes) -> Result<Bytes, RemoteError> {
+    let answer = member.queries.0.get();
+    let answer = answer.ok_or_else(|| RemoteError::new(error_code::STARTING, "this node is only starting"))?;
+    answer(question).await.map_err(|why| RemoteError::new(error_code::NOT_ANSWERED, why))
 }

@@ -43,66 +43,64 @@ pub struct NodeReload {
     pub why: Option<String>,
 }
 
-impl Member {
-    /// Sets how this node is reloaded when another node asks for it.
-    pub fn on_reload(&self, handler: ReloadHandler) {
-        self.on_reload_with_warnings(move || Box::pin(handler().map_ok(|()| Vec::new())));
-    }
+/// See [`Member::on_reload`].
+pub(crate) fn on_reload(member: &Member, handler: ReloadHandler) {
+    member.on_reload_with_warnings(move || Box::pin(handler().map_ok(|()| Vec::new())));
+}
 
-    /// Like [`Self::on_reload`], with a handler that returns warnings for the requesting node.
-    pub fn on_reload_with_warnings(
-        &self,
-        handler: impl Fn() -> BoxFuture<Result<Vec<String>, String>> + Send + Sync + 'static,
-    ) {
-        // Only the node sets it, once.
-        let _ = self.reloader.0.set(Box::new(handler));
-    }
+/// See [`Member::on_reload_with_warnings`].
+pub(crate) fn on_reload_with_warnings(
+    member: &Member,
+    handler: impl Fn() -> BoxFuture<Result<Vec<String>, String>> + Send + Sync + 'static,
+) {
+    // Only the node sets it, once.
+    let _ = member.reloader.0.set(Box::new(handler));
+}
 
-    /// The other nodes of the cluster. With `ask` each is told to reload, and answers.
-    pub async fn reload_others(self: Arc<Self>, ask: bool) -> Vec<NodeReload> {
-        self.reload_others_with_warnings(ask).await.into_iter().map(|(node, _)| node).collect()
-    }
+/// See [`Member::reload_others`].
+pub(crate) async fn reload_others(member: Arc<Member>, ask: bool) -> Vec<NodeReload> {
+    member.reload_others_with_warnings(ask).await.into_iter().map(|(node, _)| node).collect()
+}
 
-    /// Like [`Self::reload_others`], with the warnings of each node.
-    pub async fn reload_others_with_warnings(self: Arc<Self>, ask: bool) -> Vec<(NodeReload, Vec<String>)> {
-        let others: Vec<(NodeId, String)> = {
-            let control = self.control.lock();
-            control.members().filter(|of| of.id() != self.node).map(|of| (of.id(), of.name().to_string())).collect()
-        };
-        join_all(others.into_iter().map(|(id, node)| {
-            let member = Arc::clone(&self);
-            async move {
-                let outcome = if ask { Some(member.reload_other(id).await) } else { None };
-                let why = outcome.clone().and_then(Result::err);
-                let warnings = outcome.and_then(Result::ok);
-                (NodeReload { node, reloaded: warnings.is_some(), why }, warnings.unwrap_or_default())
-            }
-        }))
+/// See [`Member::reload_others_with_warnings`].
+pub(crate) async fn reload_others_with_warnings(member: Arc<Member>, ask: bool) -> Vec<(NodeReload, Vec<String>)> {
+    let others: Vec<(NodeId, String)> = {
+        let control = member.control.lock();
+        control.members().filter(|of| of.id() != member.node).map(|of| (of.id(), of.name().to_string())).collect()
+    };
+    join_all(others.into_iter().map(|(id, node)| {
+        let member = Arc::clone(&member);
+        async move {
+            let outcome = if ask { Some(reload_other(&member, id).await) } else { None };
+            let why = outcome.clone().and_then(Result::err);
+            let warnings = outcome.and_then(Result::ok);
+            (NodeReload { node, reloaded: warnings.is_some(), why }, warnings.unwrap_or_default())
+        }
+    }))
+    .await
+}
+
+async fn reload_other(member: &Member, node: NodeId) -> Result<Vec<String>, String> {
+    let running = member.running.get().ok_or("this node has no cluster yet")?;
+    let request = ClusterRequest::Reload.to_node(Bytes::new());
+    let answer = running.network.call(node, ConnectionClass::Bulk, request, RELOAD_TIMEOUT).await;
+    let warnings = |body: Bytes| String::from_utf8_lossy(&body).lines().map(str::to_owned).collect();
+    answer.map(warnings).map_err(|error| match error {
+        crate::rpc::CallError::Refused(refusal) if refusal.code == RemoteError::NOT_UNDERSTOOD => {
+            "its program is too old to be asked: reload it there".to_owned()
+        }
+        crate::rpc::CallError::Refused(refusal) => refusal.text,
+        other => other.to_string(),
+    })
+}
+
+/// Another node asks this one to reload. The response has one warning per line. It needs no protocol version: older
+/// nodes send an empty response and ignore the one that they receive.
+pub(crate) async fn handle(member: &Member) -> Result<Bytes, RemoteError> {
+    let reload = member.reloader.0.get();
+    let reload = reload.ok_or_else(|| RemoteError::new(error_code::STARTING, "this node is only starting"))?;
+    reload()
         .await
-    }
-
-    async fn reload_other(&self, node: NodeId) -> Result<Vec<String>, String> {
-        let running = self.running.get().ok_or("this node has no cluster yet")?;
-        let request = ClusterRequest::Reload.to_node(Bytes::new());
-        let answer = running.network.call(node, ConnectionClass::Bulk, request, RELOAD_TIMEOUT).await;
-        let warnings = |body: Bytes| String::from_utf8_lossy(&body).lines().map(str::to_owned).collect();
-        answer.map(warnings).map_err(|error| match error {
-            crate::rpc::CallError::Refused(refusal) if refusal.code == RemoteError::NOT_UNDERSTOOD => {
-                "its program is too old to be asked: reload it there".to_owned()
-            }
-            crate::rpc::CallError::Refused(refusal) => refusal.text,
-            other => other.to_string(),
-        })
-    }
-
-    /// Another node asks this one to reload. The response has one warning per line. It needs no protocol version: older
-    /// nodes send an empty response and ignore the one that they receive.
-    pub(crate) async fn handle_reload(&self) -> Result<Bytes, RemoteError> {
-        let reload = self.reloader.0.get();
-        let reload = reload.ok_or_else(|| RemoteError::new(error_code::STARTING, "this node is only starting"))?;
-        reload()
-            .await
-            .map(|warnings| warnings.join("\n").into())
-            .map_err(|why| RemoteError::new(error_code::NOT_RELOADED, why))
-    }
+        .map(|warnings| warnings.join("\n").into())
+        .map_err(|why| RemoteError::new(error_code::NOT_RELOADED, why))
 }

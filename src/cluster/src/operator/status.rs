@@ -278,75 +278,72 @@ impl Status {
     }
 }
 
-impl Member {
-    /// How the cluster is, as this node sees it.
-    #[must_use]
-    pub fn status(&self) -> Status {
-        let groups = self.running.get().map(GroupView::all).unwrap_or_default();
-        let cluster = self.identity.lock().as_ref().map(crate::bootstrap::identity::ClusterIdentity::name);
-        let (view, forward_waiting_bytes) = (snapshot::view(self), self.forward_waiting_bytes());
-        let in_touch = !view.node(self.node).report.condition.lacks_quorum;
-        let is_held_back = self.broker().is_some_and(|broker| Handle::new(Arc::clone(broker)).holds_publishers_back());
-        let control = self.control.lock();
-        let shards = groups.split_last().map_or(&[][..], |(_, shards)| shards);
-        let state = state(&control, self.node, self.incarnation(), cluster.is_some());
-        let waiting_for = match state {
-            "waiting" => self.operator_requests.waiting_for(),
-            "starting" => {
-                control.settings().and_then(|_| control.admits(self.settings.protocol).err()).map(|why| why.to_string())
-            }
-            _ => None,
-        };
-        let up: BTreeSet<NodeId> = control.nodes().filter(|node| is_up(&view, node)).map(Node::id).collect();
-        let nodes: Vec<NodeStatus> = control
-            .members()
-            .map(|node| {
-                let replaceable = self.operator_requests.is_replaceable(node.id());
-                let status = node_status(node, self.node, &groups, replaceable);
-                let (up, drained) = (up.contains(&node.id()), status.drained && is_emptied(self, &view, node));
-                let last_seen = if up { None } else { Some(Time(last_seen(&view, node, self.clock.now()))) };
-                NodeStatus { up, drained, last_seen, ..status }
-            })
-            .collect();
-        let voters = control.placement().shards.first().map_or(1, Vec::len);
-        let following = following_nodes(&view, &up);
-        let lacks_replica =
-            |of: &&GroupView| of.members.voters.iter().filter(|id| following.contains(&NodeId(**id))).count() < voters;
-        let shards_missing_replicas: Vec<u16> = shards.iter().filter(lacks_replica).map(|of| of.id.0).collect();
-        let cannot_acknowledge = obstacle(self, &view, &control, in_touch);
-        let lack_of_room = serving::lack_of_room(&view, &control);
-        let mut advice = advice(
-            &nodes,
-            &impaired_nodes(&view, &control, in_touch),
-            cannot_acknowledge.as_deref(),
-            shards_missing_replicas.len(),
-        );
-        advice.extend(single_voter_advice(&control));
-        advice.extend(lack_of_room.map(|why| format!("this node sends clients to others: {why}")));
-        advice.extend(is_held_back.then(|| HELD_BACK.to_owned()));
-        Status {
-            cluster,
-            node: self.node.to_string(),
-            name: self.settings.name.to_string(),
-            address: self.settings.address.to_string(),
-            state,
-            waiting_for,
-            in_touch,
-            has_quorum: in_touch,
-            control_leader: groups.last().and_then(|control| control.leader).map(|leader| leader.to_string()),
-            replicas: u8::try_from(voters).unwrap_or(u8::MAX),
-            shards: self.store.shard_count(),
-            protocol: control.protocol(),
-            nodes,
-            shards_led: shards.iter().filter(|group| group.leader == Some(self.node)).count(),
-            shards_without_leader: shards_without_leader(self, &view, shards),
-            shards_missing_replicas,
-            advice,
-            behind_entries: groups.iter().map(|group| group.behind).sum(),
-            forward_waiting_bytes,
-            cannot_acknowledge,
-            lack_of_room,
+/// See [`Member::status`].
+pub(crate) fn current(member: &Member) -> Status {
+    let groups = member.running.get().map(GroupView::all).unwrap_or_default();
+    let cluster = member.identity.lock().as_ref().map(crate::bootstrap::identity::ClusterIdentity::name);
+    let (view, forward_waiting_bytes) = (snapshot::view(member), member.forwarding.waiting_bytes());
+    let in_touch = !view.node(member.node).report.condition.lacks_quorum;
+    let is_held_back = member.broker().is_some_and(|broker| Handle::new(Arc::clone(broker)).holds_publishers_back());
+    let control = member.control.lock();
+    let shards = groups.split_last().map_or(&[][..], |(_, shards)| shards);
+    let state = state(&control, member.node, member.incarnation(), cluster.is_some());
+    let waiting_for = match state {
+        "waiting" => member.operator_requests.waiting_for(),
+        "starting" => {
+            control.settings().and_then(|_| control.admits(member.settings.protocol).err()).map(|why| why.to_string())
         }
+        _ => None,
+    };
+    let up: BTreeSet<NodeId> = control.nodes().filter(|node| is_up(&view, node)).map(Node::id).collect();
+    let nodes: Vec<NodeStatus> = control
+        .members()
+        .map(|node| {
+            let replaceable = member.operator_requests.is_replaceable(node.id());
+            let status = node_status(node, member.node, &groups, replaceable);
+            let (up, drained) = (up.contains(&node.id()), status.drained && is_emptied(member, &view, node));
+            let last_seen = if up { None } else { Some(Time(last_seen(&view, node, member.clock.now()))) };
+            NodeStatus { up, drained, last_seen, ..status }
+        })
+        .collect();
+    let voters = control.placement().shards.first().map_or(1, Vec::len);
+    let following = following_nodes(&view, &up);
+    let lacks_replica =
+        |of: &&GroupView| of.members.voters.iter().filter(|id| following.contains(&NodeId(**id))).count() < voters;
+    let shards_missing_replicas: Vec<u16> = shards.iter().filter(lacks_replica).map(|of| of.id.0).collect();
+    let cannot_acknowledge = obstacle(member, &view, &control, in_touch);
+    let lack_of_room = serving::lack_of_room(&view, &control);
+    let mut advice = advice(
+        &nodes,
+        &impaired_nodes(&view, &control, in_touch),
+        cannot_acknowledge.as_deref(),
+        shards_missing_replicas.len(),
+    );
+    advice.extend(single_voter_advice(&control));
+    advice.extend(lack_of_room.map(|why| format!("this node sends clients to others: {why}")));
+    advice.extend(is_held_back.then(|| HELD_BACK.to_owned()));
+    Status {
+        cluster,
+        node: member.node.to_string(),
+        name: member.settings.name.to_string(),
+        address: member.settings.address.to_string(),
+        state,
+        waiting_for,
+        in_touch,
+        has_quorum: in_touch,
+        control_leader: groups.last().and_then(|control| control.leader).map(|leader| leader.to_string()),
+        replicas: u8::try_from(voters).unwrap_or(u8::MAX),
+        shards: member.store.shard_count(),
+        protocol: control.protocol(),
+        nodes,
+        shards_led: shards.iter().filter(|group| group.leader == Some(member.node)).count(),
+        shards_without_leader: shards_without_leader(member, &view, shards),
+        shards_missing_replicas,
+        advice,
+        behind_entries: groups.iter().map(|group| group.behind).sum(),
+        forward_waiting_bytes,
+        cannot_acknowledge,
+        lack_of_room,
     }
 }
 

@@ -11,6 +11,7 @@ pub(crate) mod node_down;
 pub(crate) mod stalled_followers;
 
 use crate::bootstrap::identity::ClusterIdentity;
+use crate::control_group;
 use crate::failure_detector::snapshot;
 use crate::health::absent_nodes::AbsentNodes;
 use crate::member::{Member, RunningCluster};
@@ -58,7 +59,7 @@ pub(crate) async fn run(member: Arc<Member>) {
         let Some(running) = member.running.get() else { continue };
         update_peers(&member);
         mark_self_up(&member).await;
-        member.publish_bridge_state().await;
+        bridge_assignment::publish(&member).await;
         let mut absent = snapshot::view(&member).hung_nodes();
         absent.retain(|_| Safeguard::MoveVotesOfHanging.is_on());
         absent.extend(member.control.lock().down_members().map(Node::id));
@@ -135,12 +136,12 @@ async fn mark_self_up(member: &Arc<Member>) {
         Some((Stage::Gone, ..)) | None => {}
         Some((_, of, is_behind)) if of != Some(incarnation) || is_behind => {
             let start = member.registration();
-            member.commit_control_op(&ControlOp::NodeStarted { start, now }).await;
+            control_group::commit(member, &ControlOp::NodeStarted { start, now }).await;
         }
         Some((Stage::Joining, ..)) => {
             let is_member = |group: &Arc<Group>| group.members().contains(id.0);
             if running.groups.all().all(is_member) && running.barriers.read_barrier_all().await {
-                member.commit_control_op(&ControlOp::NodeUp { id, incarnation, now }).await;
+                control_group::commit(member, &ControlOp::NodeUp { id, incarnation, now }).await;
             }
         }
         _ => {}
@@ -161,10 +162,10 @@ async fn reconcile_nodes(member: &Arc<Member>, away: &BTreeSet<NodeId>) {
         (wanted_placement, control.next_protocol())
     };
     if let Some(placement) = wanted_placement.filter(|wanted_placement| !wanted_placement.control.is_empty()) {
-        member.commit_control_op(&ControlOp::PlacementSet { placement }).await;
+        control_group::commit(member, &ControlOp::PlacementSet { placement }).await;
     }
     if let Some(to) = next_protocol
-        && member.commit_control_op(&ControlOp::ProtocolRaised { to }).await
+        && control_group::commit(member, &ControlOp::ProtocolRaised { to }).await
         && member.control.lock().protocol() == to
     {
         tracing::info!(version = to, "every node has the newer program: the cluster speaks a newer version");
@@ -257,5 +258,5 @@ pub(crate) async fn announce_shutdown(member: &Member, running: &RunningCluster)
     // From the next operation on, no node waits for this one.
     running.barriers.give_up_lease();
     let (id, incarnation, now) = (member.node, member.incarnation(), member.clock.now());
-    member.commit_control_op(&ControlOp::NodeDown { id, incarnation, now }).await;
+    control_group::commit(member, &ControlOp::NodeDown { id, incarnation, now }).await;
 }

@@ -9,6 +9,7 @@
 //! A lost connection alone proves nothing, since a firewall may cause it. A node that cannot renew its lease acknowledges nothing
 //! any more, so its clients are better off elsewhere.
 
+use crate::control_group;
 use crate::failure_detector::snapshot;
 use crate::health::timeouts::Timeouts;
 use crate::member::{Member, RunningCluster};
@@ -76,7 +77,7 @@ pub(crate) async fn handle_request(member: &Member, mut payload: Bytes) -> Resul
     let starting = || RemoteError::new(error_code::STARTING, "this node is only starting");
     let running = member.running.get().ok_or_else(starting)?;
     let begin = member.clock.tick();
-    if !member.can_tell_whether_down(running, incarnation).await {
+    if !can_tell_whether_down(member, running, incarnation).await {
         return Err(starting());
     }
     let is_other = incarnation != member.incarnation();
@@ -101,28 +102,30 @@ pub(crate) async fn handle_request(member: &Member, mut payload: Bytes) -> Resul
 /// last of them.
 pub(crate) type DownRequests = Mutex<HashMap<IncarnationId, WeakShared<BoxFuture<'static, ()>>>>;
 
-impl Member {
-    /// Whether this node can tell if a process is down. One that it does not know may have started a moment ago, so it has
-    /// to apply all that is committed first. That holds for a leader that has just started too.
-    pub(crate) async fn can_tell_whether_down(&self, running: &RunningCluster, incarnation: IncarnationId) -> bool {
-        let is_known = self.control.lock().node_of(incarnation).is_some();
-        is_known || running.barriers.read_barrier(running.groups.control().id()).await
-    }
+/// Whether this node can tell if a process is down. One that it does not know may have started a moment ago, so it has
+/// to apply all that is committed first. That holds for a leader that has just started too.
+pub(crate) async fn can_tell_whether_down(
+    member: &Member,
+    running: &RunningCluster,
+    incarnation: IncarnationId,
+) -> bool {
+    let is_known = member.control.lock().node_of(incarnation).is_some();
+    is_known || running.barriers.read_barrier(running.groups.control().id()).await
+}
 
-    /// Returns when the cluster has marked `incarnation` as down, which must not respond, and this node knows it.
-    pub(crate) async fn wait_until_down(&self, incarnation: IncarnationId) {
-        let request = {
-            let mut requests = self.down_requests.lock();
-            requests.retain(|_, request| request.upgrade().is_some_and(|request| request.peek().is_none()));
-            requests.get(&incarnation).and_then(WeakShared::upgrade).unwrap_or_else(|| {
-                let request: BoxFuture<'static, ()> = Box::pin(ask_until_down(Weak::clone(&self.myself), incarnation));
-                let request = request.shared();
-                requests.extend(request.downgrade().map(|weak| (incarnation, weak)));
-                request
-            })
-        };
-        request.await;
-    }
+/// Returns when the cluster has marked `incarnation` as down, which must not respond, and this node knows it.
+pub(crate) async fn wait_until_down(member: &Member, incarnation: IncarnationId) {
+    let request = {
+        let mut requests = member.down_requests.lock();
+        requests.retain(|_, request| request.upgrade().is_some_and(|request| request.peek().is_none()));
+        requests.get(&incarnation).and_then(WeakShared::upgrade).unwrap_or_else(|| {
+            let request: BoxFuture<'static, ()> = Box::pin(ask_until_down(Weak::clone(&member.myself), incarnation));
+            let request = request.shared();
+            requests.extend(request.downgrade().map(|weak| (incarnation, weak)));
+            request
+        })
+    };
+    request.await;
 }
 
 async fn ask_until_down(member: Weak<Member>, incarnation: IncarnationId) {
@@ -139,7 +142,7 @@ async fn ask_until_down(member: Weak<Member>, incarnation: IncarnationId) {
             None => None,
         };
         if let Some(index) = answer.and_then(|mut answer| answer.try_get_u64_le().ok()) {
-            return member.wait_applied(running, index).await;
+            return control_group::wait_applied(&member, running, index).await;
         }
         if member.control.lock().node_of(incarnation).is_none() {
             return;

@@ -589,7 +589,7 @@ fn a_publisher_waits_for_a_cut_link_only_until_that_counts_as_cut() {
         drop(subscriber);
         task::sleep(4 * SECOND).await;
         Client::connect_soon(&stays, "publisher", without_session, 2 * SECOND).await.is_some()
-            && stays.member.forward_waiting_bytes() == 0
+            && stays.member.forwarding.waiting_bytes() == 0
     }));
 }
 

@@ -6,6 +6,11 @@
 //!    └─ forwarded messages, ──┘ └─ ControlListener: committed control operations
 //!       evictions               └─ RequestHandler: requests of other nodes
 //! ```
+//!
+//! State lives in a part, with its methods. What needs several parts is a function of its module.
+
+mod broker_api;
+mod node_api;
 
 use super::raft::Groups;
 use crate::bootstrap::identity::ClusterIdentity;
@@ -13,8 +18,9 @@ use crate::bootstrap::moved_nodes::MovedNodes;
 use crate::cluster_time::ClusterTime;
 use crate::failure_detector::FailureDetector;
 use crate::failure_detector::snapshot;
-use crate::forwarding::ForwardPeer;
+use crate::forwarding::Forwarding;
 use crate::health::serving::ServingState;
+use crate::local_routes::RoutePublisher;
 use crate::operator::commands::OperatorRequests;
 use crate::operator::queries::Queries;
 use crate::operator::reload::Reloader;
@@ -29,9 +35,7 @@ use nightjar_base::{IncarnationId, NodeId, ShardId};
 use nightjar_broker::{Broker, ClusterHandle as _};
 use nightjar_control::{Control, NodeRegistration};
 use nightjar_platform::clock::Clock;
-use nightjar_platform::collections::HashMap;
 use nightjar_platform::{entropy, task};
-use nightjar_proposals::{ForwardDedup, LocalRoutes};
 use nightjar_shard::Op;
 use nightjar_store::{RecoveredStore, Store, StoreError};
 use parking_lot::Mutex;
@@ -74,13 +78,8 @@ pub struct Member {
     pub(super) identity_file: Mutex<()>,
     pub(super) running: OnceLock<RunningCluster>,
     broker: OnceLock<Arc<Broker>>,
-    pub(super) local_routes: Mutex<LocalRoutes>,
-    pub(super) local_routes_changed: Notify,
-    /// The version of `local_routes` up to which everything is committed.
-    pub(super) published_version: watch::Sender<u64>,
-    /// The forward queues of all processes of other nodes, each with the task that sends it.
-    pub(super) forward_peers: Mutex<HashMap<IncarnationId, (Arc<ForwardPeer>, task::AbortOnDrop)>>,
-    pub(super) forward_dedup: Mutex<ForwardDedup>,
+    pub(super) routes: RoutePublisher,
+    pub(super) forwarding: Forwarding,
     /// Notified when nodes joined, changed or left, or incarnations were fenced.
     pub(super) nodes_changed: Notify,
     /// Whether this node serves clients.
@@ -130,11 +129,8 @@ impl Member {
             identity_file: Mutex::default(),
             running: OnceLock::new(),
             broker: OnceLock::new(),
-            local_routes: Mutex::default(),
-            local_routes_changed: Notify::new(),
-            published_version: watch::Sender::new(0),
-            forward_peers: Mutex::default(),
-            forward_dedup: Mutex::default(),
+            routes: RoutePublisher::default(),
+            forwarding: Forwarding::default(),
             nodes_changed: Notify::new(),
             ready: watch::Sender::new(false),
             bridges: Bridges::default(),
@@ -191,7 +187,7 @@ impl Member {
 
     async fn shut_down(&self) {
         self.ready.send_replace(false);
-        self.forward_peers.lock().clear();
+        self.forwarding.clear();
         if let Some(running) = self.running.get() {
             // This fails without a quorum. The other nodes detect the end of this one then.
             let _ = task::timeout(REQUEST_TIMEOUT, reconcile::announce_shutdown(self, running)).await;

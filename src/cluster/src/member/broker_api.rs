@@ -1,10 +1,12 @@
 //! Implements the broker's [`ClusterHandle`] for [`Member`].
 
 use crate::bootstrap::identity::ClusterIdentity;
+use crate::eviction;
 use crate::failure_detector::snapshot;
 use crate::health::serving::{self, ServingState};
 use crate::member::{Member, RETRY_INTERVAL, SLOW_COMMIT_TIMEOUT};
 use crate::operator::status;
+use crate::operator::user_connections;
 use crate::replication::barrier::BarrierScope;
 use nightjar_base::{ClientId, IncarnationId, ShardId};
 use nightjar_broker::{BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, Forwarded, SubscriptionScope};
@@ -14,21 +16,16 @@ use nightjar_platform::task;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-impl Member {
-    /// Waits until the routes of this node are committed, and then for the barrier.
-    fn barrier(&self, scope: BarrierScope) -> BoxFuture<()> {
-        let Some(running) = self.running.get() else { return Box::pin(std::future::pending()) };
-        let (barriers, mut published) = (Arc::clone(&running.barriers), self.published_version.subscribe());
-        let version = self.local_routes.lock().version();
-        Box::pin(async move {
-            if published.wait_for(|published| *published >= version).await.is_err() {
-                return std::future::pending().await;
-            }
-            while barriers.subscription_barrier_for(scope.clone()).await.is_err() {
-                task::sleep(RETRY_INTERVAL).await;
-            }
-        })
-    }
+/// Waits until the routes of this node are committed, and then for the barrier.
+fn barrier(member: &Member, scope: BarrierScope) -> BoxFuture<()> {
+    let Some(running) = member.running.get() else { return Box::pin(std::future::pending()) };
+    let (barriers, routes_committed) = (Arc::clone(&running.barriers), member.routes.committed());
+    Box::pin(async move {
+        routes_committed.await;
+        while barriers.subscription_barrier_for(scope.clone()).await.is_err() {
+            task::sleep(RETRY_INTERVAL).await;
+        }
+    })
 }
 
 impl ClusterHandle for Member {
@@ -68,23 +65,19 @@ impl ClusterHandle for Member {
     }
 
     fn route_added(&self, filter: &str) {
-        if self.local_routes.lock().added(filter) {
-            self.local_routes_changed.notify_one();
-        }
+        self.routes.add(filter);
     }
 
     fn route_removed(&self, filter: &str) {
-        if self.local_routes.lock().removed(filter) {
-            self.local_routes_changed.notify_one();
-        }
+        self.routes.remove(filter);
     }
 
     fn subscription_barrier(&self) -> BoxFuture<()> {
-        self.barrier(BarrierScope::everything(self.store.shard_count()))
+        barrier(self, BarrierScope::everything(self.store.shard_count()))
     }
 
     fn subscription_barrier_for(&self, scope: SubscriptionScope) -> BoxFuture<()> {
-        self.barrier(BarrierScope::of(scope, self.store.shard_count()))
+        barrier(self, BarrierScope::of(scope, self.store.shard_count()))
     }
 
     fn read_barrier(&self, shard: ShardId) -> BoxFuture<bool> {
@@ -119,19 +112,11 @@ impl ClusterHandle for Member {
     }
 
     fn forward(&self, to: IncarnationId, message: Forwarded) {
-        let peer = self.forward_peers.lock().get(&to).map(|(peer, _)| Arc::clone(peer));
-        let queued = peer.is_some_and(|peer| {
-            let queued = peer.queue.lock().push(&message);
-            peer.wake.notify_one();
-            queued
-        });
-        if !queued {
-            nightjar_broker::count_dropped();
-        }
+        self.forwarding.push(to, &message);
     }
 
     fn forwarded(&self) -> Option<BoxFuture<()>> {
-        let forwarded = self.wait_until_forwarded()?;
+        let forwarded = self.forwarding.settled()?;
         Some(Box::pin(async { task::timeout(SLOW_COMMIT_TIMEOUT, forwarded).await.unwrap_or_default() }))
     }
 
@@ -149,33 +134,33 @@ impl ClusterHandle for Member {
     }
 
     fn is_behind(&self) -> bool {
-        self.forward_peers.lock().values().any(|(peer, _)| peer.queue.lock().is_behind())
+        self.forwarding.is_behind()
     }
 
     fn evict(&self, incarnation: IncarnationId, client_id: ClientId, epoch: u64) -> BoxFuture<bool> {
         match self.myself.upgrade() {
-            Some(member) => Box::pin(member.evict_from(incarnation, client_id, epoch)),
+            Some(member) => Box::pin(eviction::evict(member, incarnation, client_id, epoch)),
             None => Box::pin(std::future::ready(false)),
         }
     }
 
     fn user_connections(&self, users: UserRange) -> BoxFuture<Vec<(String, String)>> {
         match self.myself.upgrade() {
-            Some(member) => Box::pin(async move { member.connections_elsewhere(users).await }),
+            Some(member) => Box::pin(async move { user_connections::connections_elsewhere(&member, users).await }),
             None => Box::pin(std::future::ready(Vec::new())),
         }
     }
 
     fn connected_users(&self) -> BoxFuture<Vec<String>> {
         match self.myself.upgrade() {
-            Some(member) => Box::pin(async move { member.users_elsewhere().await }),
+            Some(member) => Box::pin(async move { user_connections::users_elsewhere(&member).await }),
             None => Box::pin(std::future::ready(Vec::new())),
         }
     }
 
     fn others_follow_users(&self) -> BoxFuture<bool> {
         match self.myself.upgrade() {
-            Some(member) => Box::pin(async move { member.is_followed_elsewhere().await }),
+            Some(member) => Box::pin(async move { user_connections::is_followed_elsewhere(&member).await }),
             None => Box::pin(std::future::ready(false)),
         }
     }
