@@ -1,7 +1,7 @@
 //! Acts on the decisions of the health model, several times a second.
 
 use crate::failure_detector::snapshot;
-use crate::health::report::REPORTED_SINCE_PROTOCOL;
+use crate::health::report::{REPORTED_SINCE_PROTOCOL, Slowness};
 use crate::health::slow_leader::{self, LedLog};
 use crate::health::stall::{self, Stall};
 use crate::health::view::View;
@@ -73,8 +73,11 @@ fn check_own_commits(member: &Member, running: &RunningCluster, view: &View) {
     let mut slow_leader = member.failure_detector.slow_leader.lock();
     let before = slow_leader.slowness(now);
     slow_leader.observe(&logs, timeouts.slow_commit(), now);
+    if view.node(member.node).report.slowness == Some(Slowness::Distant) {
+        slow_leader.record_distant(now);
+    }
     if slow_leader.slowness(now) > before {
-        tracing::warn!("entries take seconds between this node and the others: it leaves it to them to lead");
+        tracing::warn!("replication is slow at this node: other nodes are preferred as leaders");
         member.failure_detector.check_now();
     }
 }
@@ -83,15 +86,17 @@ fn check_own_commits(member: &Member, running: &RunningCluster, view: &View) {
 pub(super) fn check_leaders(member: &Member) {
     let Some(running) = member.running.get() else { return };
     let (view, timeouts, now) = (snapshot::view(member), snapshot::timeouts(member, running), member.clock.tick());
+    let control = member.control.lock();
     for group in running.groups.all() {
-        let health = snapshot::group_health(member, &view, group);
+        let health = snapshot::group_health(&view, &control, group);
         let (id, leadership, mut elections) = (health.id, health.leadership, member.failure_detector.elections.lock());
         let Some(delay_ms) = health.election_delay(timeouts).filter(|_| !group.leads()) else {
             elections.leader_found(id);
             continue;
         };
         if elections.is_due(id, leadership, (delay_ms, timeouts.election), &health.candidates(), member.node, now) {
-            tracing::info!(group = id.0, "reign" = ?leadership, "leader not responding: starting an election");
+            let leader = leadership.leader.and_then(|leader| control.node(leader)).map(|leader| &**leader.name());
+            tracing::info!(group = id.0, term = leadership.term, leader, "leader not responding: starting an election");
             let group = Arc::clone(group);
             // If this fails, the node tries again in its next turn.
             drop(task::spawn(async move { group.campaign(leadership).await }));

@@ -11,7 +11,7 @@ use crate::member::{Member, RunningCluster};
 use crate::raft::Group;
 use nightjar_base::{NodeId, Wall, millis};
 use nightjar_broker::{ClusterHandle as _, Shortage};
-use nightjar_control::Node;
+use nightjar_control::Control;
 
 pub(crate) fn timeouts(member: &Member, running: &RunningCluster) -> Timeouts {
     Timeouts {
@@ -74,10 +74,8 @@ pub(crate) fn view(member: &Member) -> View {
     view
 }
 
-pub(crate) fn group_health<'a>(member: &Member, view: &'a View, group: &Group) -> GroupHealth<'a> {
-    let (id, leadership, members, control) = (group.id(), group.leadership(), group.members(), member.control.lock());
-    let active = control.members().filter(|node| node.is_serving()).map(Node::id).collect();
-    GroupHealth { view, id, leadership, members, preferred: control.placement().of(id).to_vec(), active }
+pub(crate) fn group_health<'a>(view: &'a View, control: &'a Control, group: &Group) -> GroupHealth<'a> {
+    GroupHealth { view, control, id: group.id(), leadership: group.leadership(), members: group.members() }
 }
 
 /// The report of this node for the others.

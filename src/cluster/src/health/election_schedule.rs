@@ -4,7 +4,7 @@
 
 use crate::raft::Leadership;
 use nightjar_base::{NodeId, ShardId, Tick};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// The number of failed elections that double this time.
 const MAX_SLOT_DOUBLINGS: u32 = 3;
@@ -42,7 +42,7 @@ impl ElectionSchedule {
         own: NodeId,
         now: Tick,
     ) -> bool {
-        let new = |vain| LeaderlessGroup { leadership, failed_elections: vain, since: now, campaigned_in: None };
+        let new = |failed| LeaderlessGroup { leadership, failed_elections: failed, since: now, campaigned_in: None };
         let election = self.0.entry(group).or_insert_with(|| new(0));
         if election.leadership != leadership {
             *election = new(election.failed_elections + u32::from(election.leadership.leader.is_none()));
@@ -62,18 +62,6 @@ impl ElectionSchedule {
         }
         is_due
     }
-}
-
-/// The voters that may campaign, in the order of their slots: first the preferred ones. Suspected nodes are left out.
-pub(crate) fn candidates(
-    preferred: &[NodeId],
-    voters: &BTreeSet<NodeId>,
-    leader: Option<NodeId>,
-    suspected: &BTreeSet<NodeId>,
-) -> Vec<NodeId> {
-    let others = voters.iter().filter(|node| !preferred.contains(node));
-    let all = preferred.iter().filter(|node| voters.contains(node)).chain(others);
-    all.filter(|node| Some(**node) != leader && !suspected.contains(node)).copied().collect()
 }
 
 #[cfg(test)]
@@ -121,7 +109,7 @@ mod tests {
         assert!(schedule.is_due(GROUP, leadership(1), (600, TIME_MS), &[B], B, Tick(1_600)));
         assert!(
             !schedule.is_due(GROUP, leadership(2), (600, TIME_MS), &[B], B, Tick(1_700)),
-            "another reign has only begun"
+            "another leadership has only begun"
         );
     }
 
@@ -140,13 +128,5 @@ mod tests {
         schedule.leader_found(GROUP);
         assert!(!schedule.is_due(GROUP, election(7), (0, TIME_MS), &[B], B, Tick(begin)));
         assert!(schedule.is_due(GROUP, election(7), (0, TIME_MS), &[B], B, Tick(begin + TIME_MS)));
-    }
-
-    #[test]
-    fn preferred_voters_campaign_first() {
-        let voters = [A, B, C].into();
-        assert_eq!(candidates(&[C, A], &voters, Some(A), &[].into()), [C, B]);
-        assert_eq!(candidates(&[C, A], &voters, Some(A), &[C].into()), [B]);
-        assert_eq!(candidates(&[NodeId(9), B], &voters, None, &[].into()), [B, A, C]);
     }
 }

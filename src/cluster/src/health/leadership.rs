@@ -1,49 +1,111 @@
-//! Who leads a group.
+//! Who leads a group. One ranking orders the candidates of an election and chooses the target of a transfer.
 
-use crate::health::election_schedule::candidates;
-use crate::health::report::Slowness;
-use crate::health::timeouts::Timeouts;
+use crate::health::report::{REPORTED_SINCE_PROTOCOL, Slowness};
+use crate::health::timeouts::{STABLE_MS, Timeouts, UNREADY_MS};
 use crate::health::view::View;
 use crate::raft::{Leadership, Members};
 use nightjar_base::{NodeId, ShardId};
-use std::collections::BTreeSet;
+use nightjar_control::{Control, Node, Stage};
+
+/// What speaks against a node as leader, the most important first. The smallest rank leads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_draining: bool,
+    is_unready: bool,
+    /// The nodes that it does not reach although a majority does. They would get no entries.
+    missed_nodes: usize,
+    slowness: Option<Slowness>,
+    /// Its position in the placement, which spreads the leaders over the nodes.
+    position: usize,
+}
+
+/// A leadership transfer that a leader should make.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Transfer {
+    pub(crate) to: NodeId,
+    /// Whether the target is healthier. Otherwise only the placement prefers it.
+    pub(crate) is_urgent: bool,
+}
+
+impl Transfer {
+    /// How long the reason must last. On slow disks, an election itself costs the winner its lease for a while.
+    pub(crate) fn delay(self, timeouts: Timeouts) -> u64 {
+        if self.is_urgent { timeouts.transfer } else { STABLE_MS }
+    }
+}
 
 /// A group, and the health of its members.
 pub(crate) struct GroupHealth<'a> {
     pub(crate) view: &'a View,
+    pub(crate) control: &'a Control,
     pub(crate) id: ShardId,
     pub(crate) leadership: Leadership,
     pub(crate) members: Members,
-    /// The voters of the placement, the preferred leader first.
-    pub(crate) preferred: Vec<NodeId>,
-    /// The nodes that are up, and neither join nor drain.
-    pub(crate) active: BTreeSet<NodeId>,
 }
 
 impl GroupHealth<'_> {
+    fn rank(&self, id: NodeId) -> Rank {
+        let (view, node) = (self.view, self.view.node(id));
+        // If the others report nothing, this node must not rank itself by what it knows.
+        let is_reported = self.control.protocol() >= REPORTED_SINCE_PROTOCOL;
+        Rank {
+            is_draining: self.control.node(id).is_some_and(|node| node.stage() == Stage::Draining),
+            is_unready: !node.is_reached || is_reported && (node.report.condition.lacks_quorum || node.has_hung_disk()),
+            missed_nodes: view.missed_by(id).filter(|other| !view.majority_suspects(*other, &self.members)).count(),
+            slowness: node.report.slowness.filter(|_| is_reported),
+            position: self.control.placement().of(self.id).iter().position(|voter| *voter == id).unwrap_or(usize::MAX),
+        }
+    }
+
+    /// The voters that could replace the leader, the best first.
+    pub(crate) fn candidates(&self) -> Vec<NodeId> {
+        let is_candidate = |id: &NodeId| {
+            *id == self.view.own || Some(*id) != self.leadership.leader && !self.view.suspects(self.view.own, *id)
+        };
+        let mut voters: Vec<NodeId> = self.members.voters.iter().copied().map(NodeId).filter(is_candidate).collect();
+        voters.sort_by_cached_key(|id| self.rank(*id));
+        voters
+    }
+
+    /// As the leader: the best other voter that can take over at once. One without a lease may lack entries.
+    pub(crate) fn successor(&self) -> Option<NodeId> {
+        let can_take_over = |id: &NodeId| {
+            let is_active = self.control.node(*id).is_some_and(Node::is_serving);
+            *id != self.view.own && is_active && !self.view.node(*id).report.lacks_lease
+        };
+        self.candidates().into_iter().find(can_take_over).filter(|_| !self.members.is_joint)
+    }
+
+    /// As the leader: the transfer to a better voter, if there is one.
+    pub(crate) fn transfer(&self, timeouts: Timeouts) -> Option<Transfer> {
+        let to = self.successor()?;
+        let (own, other) = (self.rank(self.view.own), self.rank(to));
+        let is_urgent = Rank { position: own.position, ..other } < own;
+        // Balance is not worth an interruption that clients would notice.
+        let is_preferred = other.position == 0 && other.slowness.is_none() && timeouts.election < UNREADY_MS;
+        (is_urgent || other < own && is_preferred).then_some(Transfer { to, is_urgent })
+    }
+
     /// As a follower: the time after which the group needs an election, if it needs one.
     pub(crate) fn election_delay(&self, timeouts: Timeouts) -> Option<u64> {
         let (view, members, own) = (self.view, &self.members, self.view.own);
-        let slowness = |node| view.node(node).report.slowness;
-        match self.leadership.leader {
-            _ if members.voters.len() < 2 || !members.voters.contains(&own.0) => None,
-            // The schedule decides how long to wait for a running election.
-            None => Some(0),
-            Some(leader) if view.majority_suspects(leader, members) => Some(0),
-            // A node that has just begun to lead does not report it yet.
-            Some(leader) if leader == own || view.disclaims_leadership(leader, self.id) => Some(timeouts.suspect()),
-            // A node that was paused suspects all others for a moment.
-            Some(leader)
-                if view.node(leader).is_reached && !view.can_lead(leader, members) && view.can_lead(own, members) =>
-            {
-                Some(timeouts.suspect())
-            }
-            Some(leader) if self.active.contains(&own) && slowness(own) < slowness(leader) => {
-                let is_replaceable = view.can_commit(members, Some(leader)) && !view.reaches_more(leader);
-                self.challenge_delay(leader, timeouts).filter(|_| is_replaceable)
-            }
-            Some(_) => None,
+        if members.voters.len() < 2 || !members.voters.contains(&own.0) {
+            return None;
         }
+        let Some(leader) = self.leadership.leader.filter(|leader| !view.majority_suspects(*leader, members)) else {
+            return Some(0);
+        };
+        let claims_group = leader != own && view.node(leader).report.led_groups.contains(&self.id);
+        let lacks_majority = !view.can_lead(leader, members) && view.can_lead(own, members);
+        if view.node(leader).is_reached && (!claims_group || lacks_majority) {
+            // A new leader does not report its group yet, and a resumed one suspects all nodes for a moment.
+            return Some(timeouts.suspect());
+        }
+        // A slow leader may be unable to transfer its group, and may be why this node is not ready.
+        let (challenger, incumbent) = (self.rank(own), self.rank(leader));
+        let is_better = challenger.slowness < incumbent.slowness
+            && Rank { is_unready: incumbent.is_unready, ..challenger } < incumbent;
+        self.challenge_delay(leader, timeouts).filter(|_| is_better && view.can_commit(members, Some(leader)))
     }
 
     /// The time after which this node campaigns against a slower leader.
@@ -60,13 +122,63 @@ impl GroupHealth<'_> {
         let are_most_faster = view.is_majority(&self.members, |_, node| node.report.slowness < slowness);
         (has_no_voter_a_lease && are_most_faster).then(|| timeouts.suspect() + timeouts.transfer)
     }
+}
 
-    /// The voters that campaign, in order.
-    pub(crate) fn candidates(&self) -> Vec<NodeId> {
-        let (view, voters) = (self.view, self.members.voters.iter().copied().map(NodeId).collect());
-        let leader = self.leadership.leader.filter(|leader| *leader != view.own);
-        let mut nodes = candidates(&self.preferred, &voters, leader, &view.node(view.own).report.unreachable);
-        nodes.sort_by_key(|node| view.node(*node).report.slowness);
-        nodes
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::health::view::NodeHealth;
+    use crate::operator::status::tests::{apply, formed};
+    use nightjar_control::ControlOp;
+
+    const SHARD: ShardId = ShardId(0);
+
+    /// Calls `check` with three healthy nodes in the order of the placement, after `change`. The node at `own` leads.
+    fn with_group(own: usize, change: impl Fn(&mut View, [NodeId; 3]), check: impl Fn(GroupHealth<'_>, [NodeId; 3])) {
+        let mut control = formed(3);
+        let placement = control.plan();
+        let ids: [NodeId; 3] = placement.of(SHARD).try_into().expect("three nodes vote");
+        apply(&mut control, ControlOp::PlacementSet { placement });
+        let mut view =
+            View::new(ids[own], ids.map(|id| (id, NodeHealth { is_reached: true, ..NodeHealth::default() })).into());
+        change(&mut view, ids);
+        let (leadership, members) = (Leadership { term: 1, leader: Some(ids[own]) }, Members::of_voters([1, 2, 3]));
+        check(GroupHealth { view: &view, control: &control, id: SHARD, leadership, members }, ids);
+    }
+
+    fn transfer(group: &GroupHealth<'_>) -> Option<(NodeId, bool)> {
+        group.transfer(Timeouts::default()).map(|transfer| (transfer.to, transfer.is_urgent))
+    }
+
+    #[test]
+    fn the_placement_decides_between_healthy_nodes() {
+        with_group(0, |_, _| {}, |group, ids| assert_eq!((group.candidates(), transfer(&group)), (ids.to_vec(), None)));
+        with_group(2, |_, _| {}, |group, ids| assert_eq!(transfer(&group), Some((ids[0], false))));
+    }
+
+    #[test]
+    fn health_comes_before_the_placement() {
+        let slow = |view: &mut View, ids: [NodeId; 3]| view.node_mut(ids[0]).report.slowness = Some(Slowness::Commits);
+        with_group(1, slow, |group, [a, b, c]| {
+            assert_eq!((group.candidates(), transfer(&group)), (vec![b, c, a], None))
+        });
+        let unready = |view: &mut View, ids: [NodeId; 3]| view.node_mut(ids[0]).report.condition.lacks_quorum = true;
+        with_group(0, unready, |group, ids| assert_eq!(transfer(&group), Some((ids[1], true))));
+    }
+
+    #[test]
+    fn a_missed_node_counts_only_if_a_majority_reaches_it() {
+        let cut = |view: &mut View, [a, b, _]: [NodeId; 3]| view.node_mut(a).report.unreachable = [b].into();
+        with_group(0, cut, |group, ids| assert_eq!(transfer(&group), Some((ids[2], true))));
+        let dead = |view: &mut View, [a, b, c]: [NodeId; 3]| {
+            [a, c].into_iter().for_each(|id| view.node_mut(id).report.unreachable = [b].into());
+        };
+        with_group(0, dead, |group, [a, _, c]| assert_eq!((group.candidates(), transfer(&group)), (vec![a, c], None)));
+    }
+
+    #[test]
+    fn a_node_without_a_lease_is_no_successor() {
+        let lags = |view: &mut View, ids: [NodeId; 3]| view.node_mut(ids[1]).report.lacks_lease = true;
+        with_group(0, lags, |group, ids| assert_eq!(group.successor(), Some(ids[2])));
     }
 }

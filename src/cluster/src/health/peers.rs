@@ -1,8 +1,8 @@
 //! Records the heartbeats of the other nodes.
 
 use crate::cluster_time::PeerClock;
-use crate::health::report::{HealthReport, Slowness};
-use crate::health::timeouts::{DEMOTION_MS, LONG_ROUND_TRIP_MS, SUSTAINED_MS};
+use crate::health::report::HealthReport;
+use crate::health::timeouts::{LONG_ROUND_TRIP_MS, SUSTAINED_MS};
 use crate::health::view::{NodeHealth, View};
 use crate::safeguard::Safeguard;
 use nightjar_base::{NodeId, Tick};
@@ -22,8 +22,6 @@ struct PeerState {
     last_padded_reply: Option<Tick>,
     /// Since when all its answers have come late.
     long_trips_since: Option<Tick>,
-    /// When it last answered that it is distant.
-    last_distant: Option<Tick>,
     /// Whether this node's connection to it is down.
     is_disconnected: bool,
     /// Whether the cluster has marked it as down. It may still have led a group, and it still votes: it counts as soon as it
@@ -83,9 +81,6 @@ impl Peers {
             peer.first_contact.get_or_insert(now);
             (peer.last_reply, peer.is_disconnected, peer.clock) =
                 (Some(now), false, Some(PeerClock::new(node, &report, now)));
-            if report.slowness == Some(Slowness::Distant) {
-                peer.last_distant = Some(now);
-            }
             peer.report = report;
         }
     }
@@ -172,8 +167,6 @@ impl Peers {
                 is_disconnected: peer.is_disconnected,
                 is_marked_down: peer.is_marked_down,
                 has_high_latency: peer.has_high_latency(),
-                has_replied: peer.last_reply.is_some(),
-                was_distant: peer.last_distant.is_some_and(|last| now.since(last) < DEMOTION_MS),
                 silence_ms,
                 report: peer.report.clone(),
             }
@@ -255,9 +248,9 @@ mod tests {
         let (mut peers, at) = (two_peers(), |clock, report| HealthReport { clock: Wall(clock), ..report });
         peers.on_reply(B, at(900, lost(&[C])), Tick(0));
         peers.on_request(B, at(100, lost(&[])), Tick(1));
-        assert!(view(&peers, Tick(1)).reaches_less(B));
+        assert!(view(&peers, Tick(1)).suspects(B, C));
         peers.on_request(B, at(200, lost(&[])), Tick(TIMEOUT));
-        assert!(!view(&peers, Tick(TIMEOUT)).reaches_less(B), "its clock may have been set back");
+        assert!(!view(&peers, Tick(TIMEOUT)).suspects(B, C), "its clock may have been set back");
     }
 
     #[test]
@@ -306,21 +299,6 @@ mod tests {
     }
 
     #[test]
-    fn reachability_is_compared_by_the_nodes_that_are_suspected() {
-        let mut peers = two_peers();
-        let now = Tick(0);
-        hear(&mut peers, B, &HealthReport::default(), now);
-        assert!(!view(&peers, now).reaches_more(B) && !view(&peers, now).reaches_less(B));
-        peers.connection_lost(C);
-        assert!(view(&peers, now).reaches_more(B), "B reaches C, and we do not");
-        hear(&mut peers, B, &lost(&[C]), now);
-        assert!(!view(&peers, now).reaches_more(B), "neither does");
-        hear(&mut peers, B, &lost(&[A]), now);
-        assert!(!view(&peers, now).reaches_more(B) && view(&peers, now).reaches_less(B), "each misses another");
-        assert!(!view(&peers, now).reaches_more(C), "nothing is known of one that is lost");
-    }
-
-    #[test]
     fn two_nodes_are_separated_if_either_says_so() {
         let (mut peers, now) = (two_peers(), Tick(0));
         hear(&mut peers, B, &HealthReport::default(), now);
@@ -330,19 +308,6 @@ mod tests {
         assert_eq!(view(&peers, now).separated_pairs(), [(A, C)].into(), "nothing is known of what C reaches now");
         peers.set_nodes(&three(), &[C].into());
         assert_eq!(view(&peers, now).separated_pairs(), [].into(), "it is down");
-    }
-
-    #[test]
-    fn a_responding_node_can_disclaim_leadership() {
-        let mut peers = two_peers();
-        let leads = HealthReport { led_groups: [ShardId(3)].into(), ..HealthReport::default() };
-        hear(&mut peers, B, &leads, Tick(10));
-        assert!(
-            !view(&peers, Tick(10)).disclaims_leadership(B, ShardId(3))
-                && view(&peers, Tick(10)).disclaims_leadership(B, ShardId(4))
-        );
-        assert!(!view(&peers, Tick(10 + TIMEOUT)).disclaims_leadership(B, ShardId(4)), "nothing is known of it then");
-        assert!(!view(&peers, Tick(10)).disclaims_leadership(A, ShardId(4)));
     }
 
     #[test]
@@ -405,9 +370,7 @@ mod tests {
             view(&peers, now).majority_suspects(C, &Members::of_voters([1, 2, 3])),
             "the groups that it led need a leader"
         );
-        assert!(!view(&peers, now).reaches_less(B) && !view(&peers, now).reaches_more(B));
-        hear(&mut peers, B, &HealthReport::default(), now);
-        assert!(!view(&peers, now).reaches_more(B), "B has started after C was lost");
+        assert_eq!(view(&peers, now).missed_by(B).count(), 0);
         // C responds again, and B dies before the cluster knows that.
         hear(&mut peers, C, &lost(&[B]), now);
         peers.connection_lost(B);

@@ -86,6 +86,11 @@ impl SlowLeader {
         }
     }
 
+    /// Records that this node is distant. Its round trips may be just at the limit, so it keeps the mildest mark afterwards.
+    pub(crate) fn record_distant(&mut self, now: Tick) {
+        self.found_at.insert(Slowness::Awaited, now);
+    }
+
     /// How this node has recently been a slow leader, at worst.
     pub(crate) fn slowness(&self, now: Tick) -> Option<Slowness> {
         self.found_at.iter().filter(|(_, at)| now.since(**at) < DEMOTION_MS).map(|(slowness, _)| *slowness).max()

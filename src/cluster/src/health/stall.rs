@@ -50,9 +50,8 @@ impl CheckpointLag {
 
 /// Whether hung disks keep a group from committing.
 pub(crate) fn is_blocked_by_disks(view: &View, members: &Members) -> bool {
-    let hung = view.hung_nodes();
-    hung.iter().any(|node| members.voters.contains(&node.0))
-        && !view.can_commit(members, hung.get(&view.own).copied())
+    view.hung_nodes().iter().any(|node| members.voters.contains(&node.0))
+        && !view.can_commit(members, None)
         && Safeguard::NoticeHangingMajority.is_on()
 }
 

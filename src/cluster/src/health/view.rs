@@ -3,7 +3,7 @@
 use crate::health::report::{Condition, HealthReport};
 use crate::health::timeouts::HUNG_MS;
 use crate::raft::Members;
-use nightjar_base::{NodeId, ShardId};
+use nightjar_base::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// One node in a [`View`].
@@ -16,8 +16,6 @@ pub(crate) struct NodeHealth {
     pub(crate) is_marked_down: bool,
     /// Whether round trips to it are too long for leases.
     pub(crate) has_high_latency: bool,
-    pub(crate) has_replied: bool,
-    pub(crate) was_distant: bool,
     /// The time since it last sent anything; `None` if it never did, or is this node.
     pub(crate) silence_ms: Option<u64>,
     /// Its last report, which is out of date unless it is reached.
@@ -93,9 +91,7 @@ impl View {
 
     /// Whether a majority is reached and has working disks, not counting `without`.
     pub(crate) fn can_commit(&self, members: &Members, without: Option<NodeId>) -> bool {
-        self.is_majority(members, |id, node| {
-            Some(id) != without && node.is_reached && (id == self.own || !node.has_hung_disk())
-        })
+        self.is_majority(members, |id, node| Some(id) != without && node.is_reached && !node.has_hung_disk())
     }
 
     /// The reached nodes whose disks hang.
@@ -111,22 +107,5 @@ impl View {
     /// All pairs of running nodes of which one suspects the other.
     pub(crate) fn separated_pairs(&self) -> BTreeSet<(NodeId, NodeId)> {
         self.reached().flat_map(|(id, _)| self.missed_by(id).map(move |other| (id.min(other), id.max(other)))).collect()
-    }
-
-    /// Whether `node` reaches every node that this one reaches, and more.
-    pub(crate) fn reaches_more(&self, node: NodeId) -> bool {
-        let misses_fewer = self.missed_by(node).count() < self.missed_by(self.own).count();
-        self.node(node).is_reached && self.node(node).has_replied && misses_fewer && !self.reaches_less(node)
-    }
-
-    /// Whether `node` does not reach some node that this one reaches.
-    pub(crate) fn reaches_less(&self, node: NodeId) -> bool {
-        self.missed_by(node).any(|other| !self.suspects(self.own, other))
-    }
-
-    /// Whether `node` responds and reports that it does not lead `group`.
-    pub(crate) fn disclaims_leadership(&self, node: NodeId, group: ShardId) -> bool {
-        let peer = self.nodes.get(&node).filter(|_| node != self.own && !self.suspects(self.own, node));
-        peer.is_some_and(|peer| !peer.report.led_groups.contains(&group))
     }
 }

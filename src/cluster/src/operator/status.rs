@@ -443,12 +443,12 @@ pub(crate) mod tests {
             name: format!("n{id}").into(),
             address: format!("n{id}:1").into(),
             client_address: None,
-            version: 1,
+            version: crate::PROTOCOL,
         };
         let mut control = Control::new(2);
         let settings = Settings { cluster: 1, shards: 2, replicas: 3 };
         let members = (1..=count).map(start).collect();
-        apply(&mut control, ControlOp::Form { settings, protocol: 1, members, now: Wall(0) });
+        apply(&mut control, ControlOp::Form { settings, protocol: crate::PROTOCOL, members, now: Wall(0) });
         control
     }
 
