@@ -223,6 +223,9 @@ impl Node {
         );
         parts.access.warn_of_unproved_names();
         let (opened, member) = cluster::open_store(store_config(config), parts.cluster, &clock)?;
+        if let Some(member) = &member {
+            member.set_delays(config.cluster.grace_period, config.cluster.drain_delay);
+        }
         private_files::protect(&config.node.data);
         let (store, cluster) = (opened.store().clone(), cluster::cluster_handle(member.as_ref()));
         let broker = Broker::new(store.clone(), clock.clone(), parts.limits, parts.access, cluster);

@@ -1,5 +1,6 @@
 //! Closes the connection that a client has at another node, when it connects to this one.
 
+use crate::health::timeouts::UNREADY_MS;
 use crate::member::{Member, REQUEST_TIMEOUT, RunningCluster, SLOW_COMMIT_TIMEOUT};
 use crate::reconcile::node_down;
 use crate::requests::ClusterRequest;
@@ -27,7 +28,9 @@ pub(super) async fn evict(member: Arc<Member>, incarnation: IncarnationId, clien
     payload.put_u64_le(epoch);
     payload.extend_from_slice(client_id.as_bytes());
     let payload = payload.freeze();
-    while member.clock.tick().since(begin) < EVICTION_TIMEOUT_MS && !member.has_lost_quorum() {
+    // A node that is denied its lease may never reach the holder, but other nodes do.
+    let is_excluded = || running.barriers.denial().is_some() && !running.barriers.had_quorum(UNREADY_MS);
+    while member.clock.tick().since(begin) < EVICTION_TIMEOUT_MS && !member.has_lost_quorum() && !is_excluded() {
         if !node_down::can_tell_whether_down(&member, running, incarnation).await {
             continue;
         }

@@ -5,6 +5,7 @@ use crate::rpc::Security;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The bytes of log entries that all groups together hold in memory. Older entries are read from the journal.
 pub const MAX_CACHED_LOG_BYTES: usize = 64 << 20;
@@ -50,4 +51,17 @@ pub enum InitialMembers {
     },
     /// An operator says which cluster to join, or to form one.
     ByOperator,
+}
+
+/// How long clients stay at a node that cannot or should not serve them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Delays {
+    pub(crate) grace_period: Duration,
+    pub(crate) drain_delay: Duration,
+}
+
+impl Default for Delays {
+    fn default() -> Self {
+        Self { grace_period: Duration::from_secs(15), drain_delay: Duration::from_secs(5) }
+    }
 }

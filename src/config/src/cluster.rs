@@ -61,6 +61,13 @@ section! {
         /// them. A vote may take as long, and comes after a sync: it has to be four times what the disks take for
         /// one. At least two and a half times `heartbeat`, and the same on all nodes. Less than 375ms counts as that.
         election: Duration = 8 * SECOND, Span(100 * MILLISECOND, 60 * SECOND);
+        /// How long a node may be paused, unreachable or behind before its clients are disconnected and their wills are
+        /// published. It does not delay leader failover, the wills after a crash, or a client that reconnects to another
+        /// node. Use the same value on all nodes.
+        grace_period: Duration = 15 * SECOND, Span(5 * SECOND, 300 * SECOND);
+        /// How long a draining node keeps serving after `/readyz` starts to fail. Set it above the time in which the load
+        /// balancer removes a node.
+        drain_delay: Duration = 5 * SECOND, Span(Duration::ZERO, 300 * SECOND);
     }
 }
 

@@ -123,7 +123,7 @@ impl Lease {
     }
 }
 
-/// The time after which a node that has not followed has sent its publishers away, in milliseconds. Nobody is set aside for it then.
+/// How long a node counts after it last followed, in milliseconds. Afterwards no other node is excluded in its favour.
 const SERVES_FOR_MS: u64 = 6_000;
 
 /// The leases that the leader of the control group has granted.

@@ -45,6 +45,12 @@ impl LocalRoutes {
         self.record_change(filter, before)
     }
 
+    /// Whether `filter` has a subscriber.
+    #[must_use]
+    pub fn contains(&self, filter: &str) -> bool {
+        self.filters.contains_key(filter)
+    }
+
     /// Records that the weight of a filter may have changed from `before`. Whether it has.
     fn record_change(&mut self, filter: Arc<str>, before: usize) -> bool {
         let is_news = self.weight(&filter) != before;

@@ -71,6 +71,8 @@ pub(crate) struct Connection {
     store_backpressure: bool,
     /// Something was submitted ahead of the ops of its reads; the next acknowledgements wait for that too.
     waits_for_earlier: bool,
+    /// Some of its messages may have gone to other nodes as live messages.
+    may_have_forwarded: bool,
 
     /// Bytes that were read and not handled: packets that are held back, and the beginning of the next one.
     partial: Vec<u8>,
@@ -176,7 +178,7 @@ impl Connection {
     /// Returns when the client's live messages have reached the other nodes. It keeps its session until then: what it publishes at
     /// another node next, and its will, would overtake them.
     fn forwarded(&self) -> Option<BoxFuture<()>> {
-        if self.client.received() > 0 { self.broker.cluster.forwarded() } else { None }
+        if self.may_have_forwarded { self.broker.cluster.forwarded() } else { None }
     }
 
     /// Whether to leave the client time to read the reason. A socket that is closed with bytes unread, or that gets

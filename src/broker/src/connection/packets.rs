@@ -124,7 +124,13 @@ impl Connection {
                 };
                 verdict = loops::check(&self.broker, &from, publish, &route);
             }
-            self.accept(results, publish, arrival, &route, &verdict)?
+            let accepted = self.accept(results, publish, arrival, &route, &verdict);
+            if !self.may_have_forwarded && !self.broker.cluster.is_standalone() {
+                // A retained message follows the newest route.
+                let was_rerouted = publish.retain && route.version != self.broker.routes.version();
+                self.may_have_forwarded = was_rerouted || route.may_forward(publish.qos);
+            }
+            accepted?
         };
         if trace::is_enabled() {
             trace::routed(results.now, self.client.traced(), &route.topic, publish, reason.code, route.receivers());

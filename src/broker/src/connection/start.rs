@@ -79,6 +79,7 @@ impl Connection {
             queued_jobs: QueuedJobs::default(),
             store_backpressure: false,
             waits_for_earlier: false,
+            may_have_forwarded: false,
             yield_next: false,
             yielded: false,
             ending: false,

@@ -65,6 +65,14 @@ impl Route {
         &self.plan
     }
 
+    /// Whether a message of `qos` may go to another node as a live message.
+    pub(crate) fn may_forward(&self, qos: QoS) -> bool {
+        self.remote_routes.is_some()
+            || !self.plan.groups.is_empty()
+            || qos == QoS::AtMostOnce
+            || self.has_session_at_qos0()
+    }
+
     /// Whether a recipient has a queue in the store.
     pub(crate) fn has_queues(&self) -> bool {
         let has_session = |receiver: &Recipient<Arc<Subscriber>>| receiver.handle.session.is_some();

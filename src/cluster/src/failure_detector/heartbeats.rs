@@ -51,6 +51,10 @@ pub(crate) async fn run(member: Arc<Member>) {
             // The others may suspect the same nodes, so they get this report at once.
             detector.check_now();
             suspected = current;
+            // Shared subscriptions avoid suspected nodes.
+            if let Some(broker) = member.broker() {
+                broker.routes_changed();
+            }
         }
         checks::check_leaders(&member);
     }

@@ -5,17 +5,18 @@ use crate::health::leadership::GroupHealth;
 use crate::health::report::{Condition, HealthReport, REPORTED_SINCE_PROTOCOL, Slowness};
 use crate::health::serving::{LeaseLoss, ServingState};
 use crate::health::slow_leader;
-use crate::health::timeouts::{TAKEOVER_MS, Timeouts};
+use crate::health::timeouts::Timeouts;
 use crate::health::view::View;
 use crate::member::{Member, RunningCluster};
 use crate::raft::Group;
-use nightjar_base::{NodeId, Wall, millis};
+use nightjar_base::{Wall, millis};
 use nightjar_broker::{ClusterHandle as _, Shortage};
 use nightjar_control::Control;
 
 pub(crate) fn timeouts(member: &Member, running: &RunningCluster) -> Timeouts {
     Timeouts {
         heartbeat: millis(member.settings.timing.heartbeat),
+        grace_period: millis(member.delays().grace_period),
         write: millis(running.groups.write_time()),
         election: millis(running.groups.election_time()),
         transfer: millis(running.groups.transfer_time()),
@@ -33,21 +34,9 @@ pub(crate) fn serving_state(member: &Member) -> ServingState {
     let loss = LeaseLoss {
         elapsed_ms: lost_at.map(|lost_at| now.since(lost_at)),
         is_denied: running.barriers.denial().is_some(),
-        is_resuming: state.pause_detector.is_resuming(now),
+        running_ms: state.pause_detector.running_ms(now),
     };
-    // Delivering a large message keeps a node busy after its transfer.
-    let large_entry = state.large_entries.allowance_ms(lost_at.unwrap_or(now));
-    loss.state(Timeouts { large_entry, ..timeouts(member, running) }.redirect(awaits_leader(member, running)))
-}
-
-/// Whether no node grants leases because the control group elects a leader, or has just done so.
-fn awaits_leader(member: &Member, running: &RunningCluster) -> bool {
-    let view = member.failure_detector.peers.lock().view(HealthReport::default(), member.clock.tick());
-    let (leader, members) = (running.groups.control().leader(), running.groups.control().members());
-    let reached = members.voters.iter().filter(|voter| view.node(NodeId(**voter)).is_reached).count();
-    reached * 2 > members.voters.len()
-        && (running.barriers.has_new_leader(TAKEOVER_MS + millis(running.groups.write_time()))
-            || leader.is_none_or(|leader| view.majority_suspects(leader, &members)))
+    loss.state(timeouts(member, running))
 }
 
 /// The health of all nodes. The caller may hold the lock of the control state.

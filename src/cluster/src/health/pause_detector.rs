@@ -36,12 +36,21 @@ impl PauseDetector {
         now.0.saturating_sub(self.last_run.load(Ordering::SeqCst)) >= TAKEOVER_MS
     }
 
-    /// Whether the process has only just continued.
-    pub(crate) fn is_resuming(&self, now: Tick) -> bool {
+    /// The milliseconds since the last pause; `u64::MAX` if this node has had contact since.
+    pub(crate) fn running_ms(&self, now: Tick) -> u64 {
         // In the reverse order of `record_run`, so that a concurrent call cannot hide the pause.
-        let is_paused = self.is_paused(now);
-        let resumed_at = self.resumed_at.load(Ordering::SeqCst);
-        is_paused || (resumed_at != NONE && now.0.saturating_sub(resumed_at) < HUNG_MS)
+        if self.is_paused(now) {
+            return 0;
+        }
+        match self.resumed_at.load(Ordering::SeqCst) {
+            NONE => u64::MAX,
+            resumed_at => now.0.saturating_sub(resumed_at),
+        }
+    }
+
+    /// Whether the process has just continued. That ends after a timeout, because the node may be isolated.
+    pub(crate) fn is_resuming(&self, now: Tick) -> bool {
+        self.running_ms(now) < HUNG_MS
     }
 }
 

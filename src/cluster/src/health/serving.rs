@@ -1,6 +1,6 @@
 //! The serving state of this node, which the broker, the status and `/readyz` all follow.
 
-use crate::health::timeouts::UNREADY_MS;
+use crate::health::timeouts::{Timeouts, UNREADY_MS};
 use crate::health::view::View;
 use crate::safeguard::Safeguard;
 use nightjar_base::NodeId;
@@ -27,15 +27,15 @@ pub(crate) struct LeaseLoss {
     pub(crate) elapsed_ms: Option<u64>,
     /// Whether the control leader has denied the last request.
     pub(crate) is_denied: bool,
-    pub(crate) is_resuming: bool,
+    /// The time since this process was last paused. It could not ask for a lease before.
+    pub(crate) running_ms: u64,
 }
 
 impl LeaseLoss {
-    pub(crate) fn state(self, redirect_ms: u64) -> ServingState {
+    pub(crate) fn state(self, timeouts: Timeouts) -> ServingState {
         match self.elapsed_ms {
             Some(..UNREADY_MS) if !self.is_denied => ServingState::Waiting,
-            Some(elapsed) if elapsed < redirect_ms => ServingState::Unready,
-            _ if self.is_resuming => ServingState::Unready,
+            Some(elapsed) if elapsed.min(self.running_ms) < timeouts.grace() => ServingState::Unready,
             _ => ServingState::Redirecting,
         }
     }
@@ -61,4 +61,27 @@ pub(crate) fn lack_of_room(view: &View, control: &Control) -> Option<&'static st
         Shortage::Connections => "its memory is above limits.memory_high_watermark, and other nodes have more room",
     };
     (!roomier_nodes(view, control).is_empty()).then_some(why)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ServingState::{Redirecting, Unready, Waiting};
+    use super::*;
+
+    fn state(elapsed_ms: u64, is_denied: bool, running_ms: u64) -> ServingState {
+        let timeouts = Timeouts { grace_period: 15_000, ..Timeouts::default() };
+        LeaseLoss { elapsed_ms: Some(elapsed_ms), is_denied, running_ms }.state(timeouts)
+    }
+
+    #[test]
+    fn clients_stay_for_the_grace_period() {
+        let states = [0, 1_499, 1_500, 14_999, 15_000].map(|elapsed| state(elapsed, false, u64::MAX));
+        assert_eq!(states, [Waiting, Waiting, Unready, Unready, Redirecting]);
+        assert_eq!(state(0, true, u64::MAX), Unready);
+    }
+
+    #[test]
+    fn a_pause_does_not_count_as_part_of_the_grace_period() {
+        assert_eq!([0, 14_999, 15_000].map(|running| state(60_000, false, running)), [Unready, Unready, Redirecting]);
+    }
 }

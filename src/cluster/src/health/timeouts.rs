@@ -22,6 +22,8 @@ pub(crate) const LONG_ROUND_TRIP_MS: u64 = LEASE_MS / 3;
 pub(crate) struct Timeouts {
     /// `cluster.heartbeat`.
     pub(crate) heartbeat: u64,
+    /// `cluster.grace_period`.
+    pub(crate) grace_period: u64,
     /// The longest time for a replicated write, an election and a leadership transfer, given the slowest disk.
     pub(crate) write: u64,
     pub(crate) election: u64,
@@ -51,14 +53,14 @@ impl Timeouts {
         self.stalled() / 2
     }
 
-    /// The time without a lease after which a node disconnects its clients.
-    pub(crate) fn redirect(self, awaits_leader: bool) -> u64 {
-        (SUSTAINED_MS + self.large_entry).max(if awaits_leader { HUNG_MS + 2 * self.write } else { 0 })
+    /// The time without a lease after which a node disconnects its clients. Elections on slow disks take longer.
+    pub(crate) fn grace(self) -> u64 {
+        self.grace_period + 2 * self.write
     }
 
-    /// The time without a lease after which a node is fenced.
-    pub(crate) fn fence(self) -> u64 {
-        SUSTAINED_MS + self.large_entry
+    /// The time without a lease after which the others fence a node, and publish the wills of its clients.
+    pub(crate) fn fence(self, has_exited: bool) -> u64 {
+        if has_exited { SUSTAINED_MS } else { self.grace() }
     }
 
     /// The same if one of its clients has connected to another node.
@@ -68,10 +70,41 @@ impl Timeouts {
 
     /// The silence between two nodes after which one of them has disconnected its clients.
     pub(crate) fn partitioned(self) -> u64 {
-        self.suspect() + UNREADY_MS + LEASE_MS + self.redirect(false)
+        self.suspect() + UNREADY_MS + LEASE_MS + self.grace()
+    }
+
+    /// The longest time that a session waits for its live messages to reach other nodes. It only runs out on a very slow link.
+    pub(crate) fn forwarded(self) -> u64 {
+        self.partitioned() + HUNG_MS
     }
 
     fn load(self) -> u64 {
         2 * self.write + self.large_entry
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leadership_moves_before_clients_are_given_up() {
+        for (write, grace_period) in [(0, 5_000), (0, 15_000), (4_000, 5_000), (10_000, 300_000)] {
+            let timeouts = Timeouts { heartbeat: 400, grace_period, write, ..Timeouts::default() };
+            let order = [
+                LEASE_MS,
+                Timeouts::takeover(false),
+                timeouts.suspect(),
+                timeouts.late(),
+                timeouts.slow_commit(),
+                timeouts.stalled(),
+                timeouts.grace(),
+                timeouts.suspect() + timeouts.fence(false),
+                timeouts.partitioned(),
+                timeouts.forwarded(),
+            ];
+            assert!(order.is_sorted_by(|earlier, later| earlier < later), "{order:?}");
+            assert!(Timeouts::takeover(true) < LEASE_MS && timeouts.fence(true) < timeouts.grace());
+        }
     }
 }

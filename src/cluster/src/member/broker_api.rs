@@ -15,6 +15,7 @@ use nightjar_dynsec::UserRange;
 use nightjar_platform::task;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 /// Waits until the routes of this node are committed, and then for the barrier.
 fn barrier(member: &Member, scope: BarrierScope) -> BoxFuture<()> {
@@ -102,7 +103,14 @@ impl ClusterHandle for Member {
         // Each level but the first doubles the weight of a node.
         let members = |(level, nodes): (usize, NodeSet)| incarnations(nodes).repeat(((1 << level) / 2).max(1));
         let groups = groups.into_iter().map(|group| {
-            let incarnations: Vec<IncarnationId> = group.levels.into_iter().enumerate().flat_map(members).collect();
+            let mut incarnations: Vec<IncarnationId> = group.levels.into_iter().enumerate().flat_map(members).collect();
+            // A silent node stays a member for the grace period. Its share of the messages would wait, or be lost with it.
+            let suspected = self.failure_detector.peers.lock().suspected(self.clock.tick());
+            let responds =
+                |process: &IncarnationId| control.node_of(*process).is_some_and(|node| !suspected.contains(&node.id()));
+            if !suspected.is_empty() && (incarnations.iter().any(responds) || self.routes.contains(&group.key)) {
+                incarnations.retain(responds);
+            }
             (group.key, incarnations)
         });
         ClusterRoutes {
@@ -117,7 +125,8 @@ impl ClusterHandle for Member {
 
     fn forwarded(&self) -> Option<BoxFuture<()>> {
         let forwarded = self.forwarding.settled()?;
-        Some(Box::pin(async { task::timeout(SLOW_COMMIT_TIMEOUT, forwarded).await.unwrap_or_default() }))
+        let timeout = Duration::from_millis(snapshot::timeouts(self, self.running.get()?).forwarded());
+        Some(Box::pin(async move { task::timeout(timeout, forwarded).await.unwrap_or_default() }))
     }
 
     fn former_node_name(&self, incarnation: IncarnationId) -> Option<Arc<str>> {

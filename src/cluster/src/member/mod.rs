@@ -25,11 +25,12 @@ use crate::operator::commands::OperatorRequests;
 use crate::operator::queries::Queries;
 use crate::operator::reload::Reloader;
 use crate::reconcile::bridge_assignment::Bridges;
+use crate::reconcile::drain::Drain;
 use crate::reconcile::node_down::DownRequests;
 use crate::replication::barrier::Barriers;
 use crate::replication::replicator::{Replicator, ReplicatorState};
 use crate::rpc::{Network, Peer, Security, registered_version};
-use crate::settings::ClusterSettings;
+use crate::settings::{ClusterSettings, Delays};
 use crate::{bootstrap, reconcile};
 use nightjar_base::{IncarnationId, NodeId, ShardId};
 use nightjar_broker::{Broker, ClusterHandle as _};
@@ -66,6 +67,7 @@ pub(super) struct RunningCluster {
 pub struct Member {
     pub(super) node: NodeId,
     pub(super) settings: ClusterSettings,
+    delays: OnceLock<Delays>,
     pub(super) clock: Clock,
     pub(super) store: Store,
     pub(super) control: Arc<Mutex<Control>>,
@@ -87,6 +89,7 @@ pub struct Member {
     pub(super) stopping: watch::Sender<bool>,
     pub(super) myself: Weak<Self>,
     pub(super) bridges: Bridges,
+    pub(super) drain: Drain,
     /// The first members that this node has found, for the others to compare.
     pub(super) visible_members: Mutex<Vec<NodeId>>,
     /// Processes that this node wants to be marked as down.
@@ -120,6 +123,7 @@ impl Member {
             failure_detector: FailureDetector::new(NodeId(store.node()), settings.timing.heartbeat),
             security: Mutex::new((settings.security.clone(), None)),
             settings,
+            delays: OnceLock::new(),
             clock,
             store,
             control: Arc::new(Mutex::new(control)),
@@ -134,6 +138,7 @@ impl Member {
             nodes_changed: Notify::new(),
             ready: watch::Sender::new(false),
             bridges: Bridges::default(),
+            drain: Drain::default(),
             stopping: watch::Sender::new(false),
             visible_members: Mutex::default(),
             moved_nodes: Mutex::default(),
@@ -143,6 +148,15 @@ impl Member {
             reloader: Reloader::default(),
             queries: Queries::default(),
         }))
+    }
+
+    /// Sets `cluster.grace_period` and `cluster.drain_delay`. Call it once, before [`Self::run`].
+    pub fn set_delays(&self, grace_period: Duration, drain_delay: Duration) {
+        self.delays.get_or_init(|| Delays { grace_period, drain_delay });
+    }
+
+    pub(super) fn delays(&self) -> Delays {
+        self.delays.get().copied().unwrap_or_default()
     }
 
     /// Runs the member on the calling thread, until [`Self::stop`].

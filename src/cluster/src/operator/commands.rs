@@ -10,9 +10,11 @@
 use crate::bootstrap::rejoin;
 use crate::control_group;
 use crate::failure_detector::snapshot;
+use crate::member::SLOW_COMMIT_TIMEOUT;
 use crate::member::{Member, RunningCluster};
 use crate::operator::replicas;
 use crate::operator::status::{GroupView, Status, is_drained, stage};
+use crate::reconcile::node_down;
 use crate::settings::InitialMembers;
 use nightjar_base::{NodeId, Tick};
 use nightjar_control::{Control, ControlOp, Node, Stage};
@@ -24,9 +26,6 @@ use std::time::Duration;
 /// The time after which an operator gets an answer, even if the node has not joined yet.
 const JOIN_TIMEOUT_MS: u64 = 20_000;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the cluster may take to note that a node is down, and how often that is looked at.
-const NOTE_TIMEOUT_MS: u64 = 5_000;
-const NOTE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A command of an operator. Nodes are given by id, name or address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -214,7 +213,12 @@ fn may_drain(control: &Control, node: &Node) -> Result<(), CommandError> {
 }
 
 /// Checks whether `node` can be removed.
-fn may_leave(control: &Control, node: &Node, groups: &[GroupView]) -> Result<(), CommandError> {
+fn may_leave(
+    control: &Control,
+    node: &Node,
+    groups: &[GroupView],
+    responds: impl Fn(NodeId) -> bool,
+) -> Result<(), CommandError> {
     let id = node.id();
     if !control.members().any(|other| other.id() != id && other.is_serving()) {
         return Err(CommandError::Last(id));
@@ -227,8 +231,11 @@ fn may_leave(control: &Control, node: &Node, groups: &[GroupView]) -> Result<(),
         };
         return Err(CommandError::NotDrained(id, why));
     }
-    let is_up =
-        |voter: &&u64| **voter != id.0 && control.node(NodeId(**voter)).is_some_and(|of| of.incarnation().is_some());
+    let is_up = |voter: &&u64| {
+        **voter != id.0
+            && responds(NodeId(**voter))
+            && control.node(NodeId(**voter)).is_some_and(|of| of.incarnation().is_some())
+    };
     for group in groups.iter().filter(|group| group.members.voters.contains(&id.0)) {
         let voters = &group.members.voters;
         if voters.iter().filter(is_up).count() * 2 <= voters.len() {
@@ -364,11 +371,13 @@ async fn resume(member: &Member, node: &str) -> Result<(), CommandError> {
 }
 
 async fn leave(member: &Member, node: &str) -> Result<(), CommandError> {
-    let groups = GroupView::all(running_cluster(member)?);
+    let running = running_cluster(member)?;
+    mark_down_if_silent(member, node).await?;
+    let (groups, view) = (GroupView::all(running), snapshot::view(member));
     let id = {
         let control = member.control.lock();
         let node = find(&control, node)?;
-        may_leave(&control, node, &groups)?;
+        may_leave(&control, node, &groups, |id| !view.suspects(member.node, id))?;
         node.id()
     };
     if member.status().nodes.iter().any(|node| node.id == id.to_string() && node.up && !node.drained) {
@@ -380,7 +389,7 @@ async fn leave(member: &Member, node: &str) -> Result<(), CommandError> {
 
 async fn replace(member: &Member, old: &str, new: Option<&str>) -> Result<(), CommandError> {
     running_cluster(member)?;
-    wait_until_noted(member, old).await?;
+    mark_down_if_silent(member, old).await?;
     let (old, new) = {
         let control = member.control.lock();
         let old = find(&control, old)?;
@@ -397,20 +406,14 @@ async fn replace(member: &Member, old: &str, new: Option<&str>) -> Result<(), Co
     }
 }
 
-/// Waits until the cluster has noted that `node` is down, if this node does not hear from it: the status says so before.
-async fn wait_until_noted(member: &Member, node: &str) -> Result<(), CommandError> {
-    let begun = member.clock.tick();
-    loop {
-        let is_noted = {
-            let control = member.control.lock();
-            let node = find(&control, node)?;
-            node.incarnation().is_none() || snapshot::view(member).node(node.id()).is_reached
-        };
-        if is_noted || member.clock.tick().since(begun) >= NOTE_TIMEOUT_MS {
-            return Ok(());
-        }
-        task::sleep(NOTE_INTERVAL).await;
+/// Has `node` marked as down without the grace period, if it is silent. The status already shows it as down.
+async fn mark_down_if_silent(member: &Member, node: &str) -> Result<(), CommandError> {
+    let (id, incarnation) = find(&member.control.lock(), node).map(|node| (node.id(), node.incarnation()))?;
+    if let Some(incarnation) = incarnation.filter(|_| !snapshot::view(member).node(id).is_reached) {
+        // If other nodes still reach it, the caller finds it up.
+        let _ = task::timeout(SLOW_COMMIT_TIMEOUT / 2, node_down::wait_until_down(member, incarnation)).await;
     }
+    Ok(())
 }
 
 /// Replaces `old` by `new`, which votes only after it has caught up; see [`reconcile`](crate::reconcile).
@@ -433,6 +436,10 @@ mod tests {
 
     fn node<'a>(control: &'a Control, name: &str) -> &'a Node {
         find(control, name).expect("it is there")
+    }
+
+    fn may_leave(control: &Control, node: &Node, groups: &[GroupView]) -> Result<(), CommandError> {
+        super::may_leave(control, node, groups, |_| true)
     }
 
     #[test]

@@ -1,47 +1,52 @@
-//! Drains this node: transfers its leaderships, and sends its clients to other nodes.
+//! Drains this node: `/readyz` fails at once, and clients are moved after `cluster.drain_delay`. Load balancers would otherwise
+//! send them straight back.
 //!
-//! Its votes move by themselves: the placement gives no votes to a draining node, and `reconcile_voters` follows it.
+//! Votes and leaderships need no step here: the placement and the ranking of leaders both avoid a draining node.
 
 use crate::failure_detector::snapshot;
 use crate::health::report::Condition;
 use crate::health::serving;
 use crate::health::view::View;
 use crate::member::Member;
-use crate::reconcile::leader_balancer;
-use nightjar_base::NodeId;
+use nightjar_base::{NodeId, Tick, millis};
 use nightjar_control::{Control, Stage};
 use nightjar_platform::task;
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The interval at which clients are disconnected, and the number for each. A hundred a second do not overload the
-/// other nodes.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval at which clients are disconnected, and their number. A hundred a second do not overload the other nodes.
+const MOVE_INTERVAL: Duration = Duration::from_millis(100);
 const CLIENTS_PER_INTERVAL: usize = 10;
-/// The interval at which a node checks whether it is being drained. New clients are sent elsewhere at once.
-const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Leaderships are transferred in every so many rounds, since each transfer takes a moment.
-const TRANSFER_EVERY: u32 = 10;
+const CHECK_INTERVAL: Duration = Duration::from_millis(400);
 
-/// Moves clients and leaderships to other nodes while this one is being drained, until the task is dropped.
-pub(crate) async fn run(member: Arc<Member>) {
-    let mut round = 0_u32;
-    loop {
-        let is_draining = follow_stage(&member);
-        if is_draining && let Some(broker) = member.broker() {
-            broker.disconnect_clients(CLIENTS_PER_INTERVAL);
-            if round.is_multiple_of(TRANSFER_EVERY)
-                && let Some(running) = member.running.get()
-            {
-                leader_balancer::transfer_all(&member, running).await;
-            }
-        }
-        round = if is_draining { round.wrapping_add(1) } else { 0 };
-        task::sleep(if is_draining { POLL_INTERVAL } else { IDLE_POLL_INTERVAL }).await;
+/// Since when this node is being drained.
+#[derive(Debug, Default)]
+pub(crate) struct Drain(Mutex<Option<Tick>>);
+
+impl Drain {
+    /// Records whether the node is being drained. Returns for how many milliseconds it has been.
+    fn observe(&self, is_draining: bool, now: Tick) -> Option<u64> {
+        let mut since = self.0.lock();
+        *since = is_draining.then(|| since.unwrap_or(now));
+        since.map(|since| now.since(since))
     }
 }
 
-/// Lets clients in or sends them elsewhere, as the stage of this node wants it. Whether it is being drained.
+/// Moves clients to other nodes while this one is being drained, until the task is dropped.
+pub(crate) async fn run(member: Arc<Member>) {
+    loop {
+        if follow_stage(&member)
+            && let Some(broker) = member.broker()
+        {
+            broker.disconnect_clients(CLIENTS_PER_INTERVAL);
+        }
+        let is_draining = member.drain.0.lock().is_some();
+        task::sleep(if is_draining { MOVE_INTERVAL } else { CHECK_INTERVAL }).await;
+    }
+}
+
+/// Tells the broker whether to accept clients, and where else they can go. Returns whether they have to move.
 pub(crate) fn follow_stage(member: &Member) -> bool {
     let view = snapshot::view(member);
     let (is_draining, others) = {
@@ -50,18 +55,18 @@ pub(crate) fn follow_stage(member: &Member) -> bool {
         let (mut others, roomier) =
             (other_client_addresses(&control, member.node), serving::roomier_nodes(&view, &control));
         others.retain(|(node, _)| roomier.is_empty() || roomier.contains(node));
-        (is_draining, others)
+        (is_draining, prefer_healthy(&view, others))
     };
+    let must_move = member.drain.observe(is_draining, member.clock.tick()) >= Some(millis(member.delays().drain_delay));
     if let Some(broker) = member.broker() {
-        let others = prefer_healthy(&view, others);
-        if is_draining {
+        if must_move {
             broker.start_drain(others);
         } else {
             broker.set_other_nodes(others);
             broker.end_drain();
         }
     }
-    is_draining
+    must_move
 }
 
 /// The nodes that may serve the clients of `node`, with their addresses for clients.

@@ -1,13 +1,11 @@
-//! Marks nodes as down that have died.
+//! Marks nodes as down, which fences them and publishes the wills of their clients.
 //!
 //! ```text
-//! silent for two seconds ──────────────────────────────────────┐
-//! refused a lease for two seconds, and has clients ────────────┤
-//! somebody has a client of it, and its connections are lost ───┴─► its lease has ended ─► NodeDown ─► fenced
+//! silent for the grace period ────────────────────────────┐
+//! denied a lease for the grace period, and has clients ───┤
+//! its machine has closed or refuses connections ──────────┤
+//! silent, and one of its clients connects elsewhere ──────┴─► its lease has ended ─► NodeDown ─► fenced
 //! ```
-//!
-//! A lost connection alone proves nothing, since a firewall may cause it. A node that cannot renew its lease acknowledges nothing
-//! any more, so its clients are better off elsewhere.
 
 use crate::control_group;
 use crate::failure_detector::snapshot;
@@ -46,7 +44,7 @@ pub(super) async fn mark_silent_nodes(member: &Member, running: &RunningCluster)
     };
     let timeouts = snapshot::timeouts(member, running);
     for node in nodes {
-        mark_down(member, running, &node, timeouts.fence()).await;
+        mark_down(member, running, &node, timeouts.fence(running.network.has_exited(node.id()))).await;
     }
 }
 
@@ -64,7 +62,7 @@ async fn mark_down(member: &Member, running: &RunningCluster, node: &Node, silen
         let proposed = task::timeout(timeout, running.groups.control().propose(bytes.into())).await;
         // A leader that hands its group over refuses this as often as it is asked.
         if !matches!(proposed, Ok(Err(_))) {
-            tracing::warn!(node = %id, "node is not responding: marked down");
+            tracing::warn!(node = %id, name = &**node.name(), "node is not responding: marked down");
         }
     }
 }

@@ -93,8 +93,6 @@ pub struct Barriers {
     pub(super) denial: Mutex<Option<RemoteError>>,
     /// Why this node [asks for no lease](crate::health::stall), if it does not.
     pub(super) stall: Mutex<Option<Stall>>,
-    /// The leadership of the control group, and since when this node knows of it.
-    pub(super) leadership: Mutex<(Leadership, Tick)>,
     /// When this node last heard from each leader of the control group, or was one.
     pub(super) leader_contacts: Mutex<BTreeMap<NodeId, Tick>>,
     waiters: Mutex<Vec<(BarrierScope, oneshot::Sender<()>)>>,
@@ -113,7 +111,6 @@ impl Barriers {
         clock: Clock,
         replicator_state: Arc<ReplicatorState>,
     ) -> Arc<Self> {
-        let leadership = (groups.control().leadership(), clock.tick());
         Arc::new(Self {
             node,
             store,
@@ -127,7 +124,6 @@ impl Barriers {
             denial: Mutex::default(),
             stall: Mutex::default(),
             confirmed: Mutex::new((Leadership { term: 0, leader: None }, Tick(0))),
-            leadership: Mutex::new(leadership),
             leader_contacts: Mutex::default(),
             waiters: Mutex::default(),
             wake: Notify::new(),

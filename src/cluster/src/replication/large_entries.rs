@@ -1,5 +1,5 @@
 //! Slow is not dead: an entry with a very large message takes seconds to reach a follower and its disk. While one is on its way,
-//! nodes have that much more time to follow, and to get their lease back.
+//! nodes have that much more time to follow.
 //!
 //! The node that proposes it and the leader of the shard know of it first, and tell the others in their health reports.
 
@@ -59,9 +59,9 @@ impl LargeEntries {
         self.own.lock().ms(now)
     }
 
-    /// The time that is added for the entries of all nodes that were in transit at `since` or later, in milliseconds.
-    pub(crate) fn allowance_ms(&self, since: Tick) -> u64 {
-        self.own_ms(since).max(self.reported.lock().ms(since)).into()
+    /// The time that is added for the entries of all nodes that are in transit, in milliseconds.
+    pub(crate) fn allowance_ms(&self, now: Tick) -> u64 {
+        self.own_ms(now).max(self.reported.lock().ms(now)).into()
     }
 }
 

@@ -69,23 +69,11 @@ impl Barriers {
         }
     }
 
-    /// Whether the control group has had its leader for less than `ms` milliseconds.
-    pub(crate) fn has_new_leader(&self, ms: u64) -> bool {
-        let (leadership, since) = *self.leadership.lock();
-        leadership.leader.is_some() && self.clock.tick().since(since) < ms
-    }
-
     /// Renews this node's lease again and again.
     pub(super) async fn renew_lease(&self) {
         let control = self.groups.control();
         loop {
             let leadership = control.leadership();
-            {
-                let mut known = self.leadership.lock();
-                if known.0 != leadership {
-                    *known = (leadership, self.clock.tick());
-                }
-            }
             tokio::select! {
                 () = self.renew_until_lost() => {}
                 // Ask the new leader at once.

@@ -159,6 +159,12 @@ pub trait Network: RpcClient {
     /// Sets the security of new connections. Existing ones stay as they are.
     fn secure(&self, security: Security);
 
+    /// Whether the machine of `node` has closed or refused the last connection, as after the exit of its process. A paused or
+    /// unreachable machine does neither.
+    fn has_exited(&self, _node: NodeId) -> bool {
+        false
+    }
+
     /// Closes all connections in both directions and stops listening. Calls in flight fail.
     fn stop(&self);
 }

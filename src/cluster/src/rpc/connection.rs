@@ -21,6 +21,7 @@ use crate::rpc::handshake::{Handshake, LogOnce};
 use crate::rpc::pending_calls::{Call, PendingCalls};
 use crate::rpc::proto;
 use crate::rpc::send_queue::Writer;
+use crate::rpc::stream::ClosedByPeer;
 use nightjar_base::NodeId;
 use nightjar_platform::clock::Clock;
 use nightjar_platform::{entropy, task};
@@ -57,6 +58,7 @@ pub(crate) struct PeerConnection {
     /// Ends the pause between two attempts.
     retry_now: Notify,
     clock: Clock,
+    pub(crate) closed_by_peer: ClosedByPeer,
 }
 
 #[derive(Debug)]
@@ -70,7 +72,16 @@ impl PeerConnection {
     /// A connection that [`Self::run`] keeps up. Calls that come before it is made wait.
     pub(crate) fn new(to: NodeId, class: ConnectionClass, address: String, shared: Arc<Shared>) -> Arc<Self> {
         let state = Mutex::new(ConnectionState::Open(PendingCalls::new()));
-        Arc::new(Self { to, class, address, shared, state, retry_now: Notify::new(), clock: Clock::machine() })
+        Arc::new(Self {
+            to,
+            class,
+            address,
+            shared,
+            state,
+            retry_now: Notify::new(),
+            clock: Clock::machine(),
+            closed_by_peer: ClosedByPeer::default(),
+        })
     }
 
     /// Queues a request; the returned call receives its answer.
@@ -210,7 +221,7 @@ impl Attempt<'_> {
     async fn connect(&self) -> Result<(Peer, Channel, Streaming<proto::Answers>), DialError> {
         let PeerConnection { to, class, shared, address, .. } = self.connection;
         let security = shared.security.load_full();
-        let channel = dial(address, *class, self.grace, &security).await?;
+        let channel = dial(address, *class, self.grace, &security, self.connection.closed_by_peer.clone()).await?;
         let cluster = shared.cluster.borrow().clone().unwrap_or_default();
         let handshake = Handshake { me: &shared.me, cluster: &cluster };
         let hello = proto::Requests { hello: Some(handshake.hello(*to, *class)), requests: Vec::new() };

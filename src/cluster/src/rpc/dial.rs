@@ -4,7 +4,7 @@ use crate::rpc::api::ConnectionClass;
 use crate::rpc::grpc::MAX_MESSAGE_BYTES;
 use crate::rpc::handshake::HandshakeError;
 use crate::rpc::proto::cluster_client::ClusterClient;
-use crate::rpc::stream::Socket;
+use crate::rpc::stream::{ClosedByPeer, Socket};
 use crate::rpc::tls::Security;
 use hyper_util::rt::TokioIo;
 use nightjar_platform::net;
@@ -92,10 +92,12 @@ pub(crate) async fn dial(
     class: ConnectionClass,
     grace: Duration,
     security: &Security,
+    closed_by_peer: ClosedByPeer,
 ) -> Result<Channel, DialError> {
-    let stream = net::connect(address).await?;
+    let stream = net::connect(address).await.inspect_err(|error| closed_by_peer.record_error(error))?;
+    closed_by_peer.set(false);
     stream.set_nodelay(true)?;
-    let mut socket = Some(Socket::connect(stream, security, host(address)).await?);
+    let mut socket = Some(Socket::connect(stream, security, host(address), closed_by_peer).await?);
     let (interval, timeout) = keep_alive(class);
     let channel = Endpoint::from_static("http://node")
         .initial_stream_window_size(STREAM_WINDOW_BYTES)

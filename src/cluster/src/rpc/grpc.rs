@@ -12,6 +12,7 @@ use crate::rpc::pending_calls::to_call_error;
 use crate::rpc::proto;
 use crate::rpc::proto::probe_answer::Outcome;
 use crate::rpc::server::{InboundConnections, RpcServer};
+use crate::rpc::stream::ClosedByPeer;
 use crate::rpc::tls::Security;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -157,6 +158,10 @@ impl Network for GrpcNetwork {
         self.shared.security.store(Arc::new(security));
     }
 
+    fn has_exited(&self, node: NodeId) -> bool {
+        self.connection(node, ConnectionClass::Heartbeat).is_ok_and(|connection| connection.closed_by_peer.get())
+    }
+
     fn stop(&self) {
         let peers = std::mem::take(&mut *self.peers.write());
         let listener = self.listener.lock().take();
@@ -216,8 +221,9 @@ async fn probe(address: &str, security: &Security, request: proto::ProbeQuestion
         tracing::debug!(address, %error, "a probe had no answer");
         CallError::Unreachable
     };
-    let channel =
-        dial(address, ConnectionClass::Bulk, Duration::ZERO, security).await.map_err(|error| unreachable(&error))?;
+    let channel = dial(address, ConnectionClass::Bulk, Duration::ZERO, security, ClosedByPeer::default())
+        .await
+        .map_err(|error| unreachable(&error))?;
     let answer = client(channel).probe(request).await;
     let answer = answer.map_err(|status| unreachable(&DialError::from(status)))?;
     match answer.into_inner().outcome {

@@ -357,6 +357,11 @@ impl Network for SimEndpoint {
 
     fn secure(&self, _: Security) {}
 
+    fn has_exited(&self, node: NodeId) -> bool {
+        let state = self.network.state.lock();
+        !state.nodes.contains_key(&node) && !state.cut.contains(&(self.node, node))
+    }
+
     fn stop(&self) {
         self.network.leave(self.node);
     }

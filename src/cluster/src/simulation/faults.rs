@@ -1,5 +1,5 @@
 //! Random faults: partitions, delays, lost and repeated requests, crashes with lost writes, changes of leaders, drained nodes,
-//! wrong clocks, other queue limits, checkpoints and compactions.
+//! pauses, CPU throttling, wrong clocks, other queue limits, checkpoints and compactions.
 
 use super::world::World;
 use crate::operator::commands::ClusterCommand;
@@ -24,7 +24,7 @@ pub(super) async fn inject_faults(world: &World, steps: u64, random: &mut Random
 }
 
 async fn inject_one(world: &World, random: &mut Random) {
-    match random.below(26) {
+    match random.below(28) {
         0 => isolate(world, random),
         1 => one_way(world, random),
         2 => split(world, random),
@@ -44,7 +44,8 @@ async fn inject_one(world: &World, random: &mut Random) {
         21 => stop(world, random).await,
         22 if !world.profile.clocks_agree => set_clock(world, random),
         23 | 24 if world.profile.queue_overflow.is_some() => world.change_limits(random),
-        // A pause.
+        25 => world.pause(any_number(world, random), Duration::from_millis(random.below(4_000))).await,
+        26 => world.throttle(any_number(world, random), 0, random.below(20)).await,
         _ => task::sleep(Duration::from_millis(random.below(3_000))).await,
     }
 }

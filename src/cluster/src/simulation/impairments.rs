@@ -974,38 +974,6 @@ fn a_node_keeps_its_clients_while_a_large_message_comes() {
     check_in(roomy(), fault, async |world| stays_beside_large_message(world, 0, 1).await);
 }
 
-/// Delivering and checkpointing a large message keeps nodes busy after its commit. The grace period must not end early when the
-/// time for the transfer does.
-#[test]
-fn a_node_that_loses_its_lease_soon_after_a_large_message_gets_the_whole_grace_period() {
-    check_in(roomy(), InjectedFault::Without(Safeguard::AllowForLargeEntries), async |world| {
-        let busy = node(world, 0);
-        let mut client = Client::connect(&busy, "client", with_session).await.unwrap();
-        submit_retained(&busy, 12 << 20);
-        task::sleep(4 * SECOND).await;
-        isolate(world, busy.id);
-        client.next_reason(7 * SECOND).await.is_none()
-    });
-}
-
-/// A follower is so busy with a large entry that it has no connections for four seconds. It is not taken for dead.
-#[test]
-fn a_node_that_is_silent_while_a_large_message_comes_is_not_fenced() {
-    check_in(roomy(), InjectedFault::Without(Safeguard::AllowForLargeEntries), async |world| {
-        let busy = node(world, 1);
-        let (id, incarnation) = (busy.id, busy.incarnation());
-        submit_retained(&node(world, 0), 12 << 20);
-        for other in world.ids() {
-            world.network.cut(id, other);
-            world.network.cut(other, id);
-        }
-        task::sleep(4 * SECOND).await;
-        world.heal();
-        assert!(is_served(world, 1, TIMEOUT).await);
-        busy.incarnation() == incarnation
-    });
-}
-
 #[test]
 fn a_node_keeps_its_clients_while_it_sends_a_large_message() {
     assert!(

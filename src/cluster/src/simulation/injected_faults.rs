@@ -333,6 +333,10 @@ impl Network for FaultyNetwork {
         self.endpoint.secure(security);
     }
 
+    fn has_exited(&self, node: NodeId) -> bool {
+        self.endpoint.has_exited(node)
+    }
+
     fn stop(&self) {
         if !self.is_stopped.swap(true, Ordering::SeqCst) {
             self.endpoint.stop();

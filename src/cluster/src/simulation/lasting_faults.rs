@@ -3,15 +3,17 @@
 //! Half of all runs have one. `NIGHTJAR_SIM_LASTING=WrongClock,SlowLink` gives one of these to each
 //! run, `all` any, and `none` none.
 
-use super::load;
 use super::quiescence::{self, until};
 use super::service::{Service, is_served};
 use super::steady_publisher::SteadyPublisher;
 use super::world::{DAY_MS, FaultProfile, World};
+use super::{load, routine_events};
 use crate::operator::commands::ClusterCommand;
 use crate::raft::RaftTiming;
 use crate::requests::ClusterRequest;
 use crate::rpc::LinkConditions;
+use crate::settings::Delays;
+use futures_util::future::join_all;
 use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_platform::task;
 use nightjar_store::simulated_disk::Random;
@@ -46,9 +48,15 @@ pub(super) enum LastingFault {
     LateProcess,
     /// The live messages of a node do not get through for some seconds, while everything else does.
     StuckForwarding,
+    /// A node is paused for up to ten seconds. No client may be disconnected.
+    Pause,
+    /// Some or all nodes run for a quarter of the time. No client may be disconnected.
+    Throttling,
+    /// A client of a paused node connects to another one. Its old connection may get no message.
+    PausedTakeover,
 }
 
-const ALL: [LastingFault; 12] = [
+const ALL: [LastingFault; 15] = [
     LastingFault::MissEachOther,
     LastingFault::OneWay,
     LastingFault::LostMinority,
@@ -61,6 +69,9 @@ const ALL: [LastingFault; 12] = [
     LastingFault::LateProcess,
     LastingFault::StuckForwarding,
     LastingFault::LongDelay,
+    LastingFault::Pause,
+    LastingFault::Throttling,
+    LastingFault::PausedTakeover,
 ];
 
 /// The time after which a node counts as down.
@@ -109,9 +120,17 @@ impl LastingFault {
                 profile.timing = RaftTiming { kept_entries: profile.timing.kept_entries, ..RaftTiming::default() };
             }
             Self::WrongClock => profile.clocks_agree = false,
+            Self::Pause | Self::Throttling => {
+                // A random client that connects elsewhere would end the grace period.
+                (profile.clients, profile.delays, profile.queue_overflow) = (0, Delays::default(), None);
+                profile.timing = RaftTiming { kept_entries: profile.timing.kept_entries, ..RaftTiming::default() };
+            }
             _ => {}
         }
-        if matches!(self, Self::SlowLink | Self::SlowUplink | Self::Comeback | Self::SlowDisks) {
+        if matches!(
+            self,
+            Self::SlowLink | Self::SlowUplink | Self::Comeback | Self::SlowDisks | Self::Pause | Self::Throttling
+        ) {
             // A store of a few KB would hold publishers back for each checkpoint.
             (profile.journal_budget, profile.checkpoint_overlay_bytes) = (16 << 20, 16 << 20);
         }
@@ -165,6 +184,21 @@ impl LastingFault {
                     service.check(count - 1).await;
                 }
                 (0..count).for_each(|number| world.set_disk_latency(number, 0));
+            }
+            Self::Pause => {
+                let pause =
+                    world.pause(random.below(count as u64) as usize, Duration::from_millis(random.below(10_001)));
+                routine_events::assert_unnoticed(world, pause).await;
+            }
+            Self::Throttling => {
+                let numbers = shuffled(count, random).into_iter().take(1 + random.below(2 * count as u64) as usize);
+                let throttled: Vec<_> = numbers.map(|number| world.throttle(number, random.below(100), 250)).collect();
+                routine_events::assert_unnoticed(world, join_all(throttled)).await;
+            }
+            Self::PausedTakeover => {
+                let numbers = shuffled(count, random);
+                let extra = Duration::from_millis(random.below(5_000));
+                routine_events::assert_takeover_from_paused(world, (numbers[0], numbers[1]), extra).await;
             }
             Self::LateProcess => late_process(world, random, &mut service).await,
             Self::StuckForwarding => {

@@ -1,20 +1,99 @@
-//! Scripted scenarios of routine events: pauses, short outages and drains.
+//! Routine events: pauses, CPU throttling, short outages and drains. Random runs use the same checks as the scenarios.
 
 use super::injected_faults::InjectedFault;
-use super::scenarios::{TIMEOUT, is_replication, isolate, node, profile, run};
-use super::scripted_client::{Client, with_session, without_session};
-use super::world::World;
+use super::scenarios::{TIMEOUT, is_replication, isolate, node, profile, run, until};
+use super::scripted_client::{Client, with_session, with_will, without_session};
+use super::world::{FaultProfile, World};
+use crate::ClusterCommand;
+use crate::settings::Delays;
+use futures_util::future::join_all;
 use nightjar_base::ShardId;
-use nightjar_mqtt::QoS;
+use nightjar_mqtt::{Connect, QoS, ReasonCode, Will};
 use nightjar_platform::task;
+use nightjar_store::simulated_disk::Random;
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Runs a scenario in the usual cluster.
+/// Each node has a publisher with a will, and a persistent and a transient subscriber. Checks that `event` disconnects none of
+/// them and publishes no will, and that every subscriber gets every message once and in order.
+pub(super) async fn assert_unnoticed(world: &World, event: impl Future) {
+    const TOPIC: &str = "routine";
+    let will = |connect: &mut Connect| {
+        connect.will = Some(Will { topic: TOPIC.to_owned(), payload: b"will".to_vec(), ..Will::default() })
+    };
+    let (mut publishers, mut subscribers) = (Vec::new(), Vec::new());
+    // Earlier faults may have left leaders and votes to move.
+    task::sleep(3 * SECOND).await;
+    for node in world.nodes() {
+        publishers.push(Client::connect_within(&node, &format!("publisher {}", node.id), will, TIMEOUT).await);
+        for (kind, options) in [("persistent", with_session as fn(&mut Connect)), ("transient", without_session)] {
+            let mut subscriber = Client::connect_within(&node, &format!("{kind} {}", node.id), options, TIMEOUT).await;
+            assert!(subscriber.subscribe(TOPIC, TIMEOUT).await);
+            subscribers.push(subscriber);
+        }
+    }
+    let is_over = Cell::new(false);
+    let publish = async |(number, publisher): (usize, &mut Client)| {
+        let mut sent = Vec::new();
+        while !is_over.get() {
+            let payload = format!("{number} {}", sent.len());
+            assert!(
+                publisher.publish(TOPIC, &payload, QoS::ExactlyOnce).await,
+                "message {payload} is not acknowledged"
+            );
+            sent.push(payload);
+            task::sleep(SECOND).await;
+        }
+        sent
+    };
+    let receive = async |subscriber: &mut Client| {
+        while !is_over.get() {
+            tokio::join!(subscriber.receive_for(SECOND), task::sleep(SECOND));
+        }
+    };
+    let run_event = async {
+        event.await;
+        task::sleep(2 * SECOND).await;
+        is_over.set(true);
+    };
+    let (sent, ..) = tokio::join!(
+        join_all(publishers.iter_mut().enumerate().map(publish)),
+        join_all(subscribers.iter_mut().map(receive)),
+        run_event
+    );
+    join_all(subscribers.iter_mut().map(Client::receive_all)).await;
+    for subscriber in &mut subscribers {
+        // The sort is stable, so it keeps the order of each publisher.
+        subscriber.received.sort_by_key(|payload| payload.chars().next());
+        assert_eq!(subscriber.received, sent.concat());
+    }
+    for client in subscribers.iter_mut().chain(&mut publishers) {
+        assert!(client.ping(TIMEOUT).await, "a client was disconnected");
+    }
+}
+
+/// Pauses the node `from`, and connects its client to the node `to`. Checks that the old connection gets no message when its node
+/// resumes, `extra` later.
+pub(super) async fn assert_takeover_from_paused(world: &World, (from, to): (usize, usize), extra: Duration) {
+    task::sleep(3 * SECOND).await;
+    let (paused, other) = (node(world, from), node(world, to));
+    let mut stale = Client::connect_within(&paused, "moves", with_session, TIMEOUT).await;
+    assert!(stale.subscribe("moves", TIMEOUT).await);
+    paused.process.pause();
+    let mut current = Client::connect_within(&other, "moves", with_session, 10 * SECOND).await;
+    assert!(current.publish("moves", "newer", QoS::AtLeastOnce).await);
+    task::sleep(extra).await;
+    paused.process.resume();
+    tokio::join!(stale.receive_all(), current.receive_one(TIMEOUT));
+    assert_eq!(stale.received, [""; 0], "a stale connection got a message");
+}
+
+/// Runs a scenario with the default delays.
 fn scenario(steps: impl AsyncFn(&Arc<World>)) {
-    run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
+    run(FaultProfile { delays: Delays::default(), ..profile() }, InjectedFault::None, &async |world: &Arc<World>| {
         steps(world).await;
         true
     });
@@ -49,4 +128,110 @@ fn a_connection_that_was_taken_over_gets_no_more_messages() {
             assert_eq!(current.received.last().unwrap(), "after");
         });
     }
+}
+
+#[test]
+fn a_pause_of_ten_seconds_goes_unnoticed() {
+    for leader_or_follower in [0, 1] {
+        scenario(async |world| assert_unnoticed(world, world.pause(leader_or_follower, 10 * SECOND)).await);
+    }
+}
+
+#[test]
+fn a_pause_of_all_nodes_may_exceed_the_grace_period() {
+    scenario(async |world| {
+        assert_unnoticed(world, join_all((0..3).map(|number| world.pause(number, 18 * SECOND)))).await
+    });
+}
+
+#[test]
+fn a_network_outage_of_ten_seconds_goes_unnoticed() {
+    for leader_or_follower in [0, 1] {
+        scenario(async |world| {
+            let outage = async {
+                isolate(world, node(world, leader_or_follower).id);
+                task::sleep(10 * SECOND).await;
+                world.heal();
+            };
+            assert_unnoticed(world, outage).await;
+        });
+    }
+}
+
+#[test]
+fn cpu_throttling_goes_unnoticed() {
+    for offsets in [[0, 0, 0], [0, 33, 66], [0, 50, 50], [0, 74, 26]] {
+        scenario(async |world| {
+            assert_unnoticed(world, join_all((0..3).map(|number| world.throttle(number, offsets[number], 250)))).await;
+        });
+    }
+}
+
+#[test]
+fn wills_wait_for_the_grace_period_unless_the_process_has_exited() {
+    for (has_exited, expected_ms) in [(true, 2_000..4_000), (false, 15_000..18_000)] {
+        scenario(async |world| {
+            let mut watcher = Client::connect(&node(world, 0), "watcher", without_session).await.unwrap();
+            assert!(watcher.subscribe("will", TIMEOUT).await);
+            let _device = Client::connect(&node(world, 1), "device", with_will(0)).await.unwrap();
+            let begin = world.elapsed();
+            if has_exited {
+                world.crash(1, &mut Random(1)).await
+            } else {
+                node(world, 1).process.pause()
+            }
+            watcher.receive_one(TIMEOUT).await;
+            assert!(expected_ms.contains(&(world.elapsed() - begin)), "after {} ms", world.elapsed() - begin);
+        });
+    }
+}
+
+/// A client gives up on a paused node and connects to another one. Its first CONNECT is read only after the pause.
+#[test]
+fn a_connect_that_waited_through_a_pause_takes_no_session_over() {
+    scenario(async |world| {
+        let paused = node(world, 1);
+        paused.process.pause();
+        assert!(Client::connect_soon(&paused, "device", with_session, 3 * SECOND).await.is_none());
+        let mut current = Client::connect(&node(world, 0), "device", with_session).await.unwrap();
+        paused.process.resume();
+        task::sleep(3 * SECOND).await;
+        assert!(current.ping(SECOND).await);
+    });
+}
+
+#[test]
+fn a_shared_subscription_avoids_a_silent_node() {
+    scenario(async |world| {
+        let mut members = Vec::new();
+        for number in [0, 1] {
+            members.push(
+                Client::connect(&node(world, number), &format!("member {number}"), without_session).await.unwrap(),
+            );
+            assert!(members[number].subscribe("$share/group/topic", TIMEOUT).await);
+        }
+        node(world, 1).process.pause();
+        task::sleep(2 * SECOND).await;
+        for number in [0, 2] {
+            let mut publisher = Client::connect(&node(world, number), "publisher", without_session).await.unwrap();
+            for _ in 0..4 {
+                assert!(publisher.publish("topic", "message", QoS::AtLeastOnce).await);
+            }
+        }
+        members[0].receive_all().await;
+        assert_eq!(members[0].received.len(), 8);
+    });
+}
+
+#[test]
+fn a_drain_fails_readiness_before_it_moves_clients() {
+    scenario(async |world| {
+        let drained = node(world, 0);
+        let mut client = Client::connect(&drained, "client", with_session).await.unwrap();
+        let status = drained.member.command(ClusterCommand::Drain("n1".to_owned())).await.unwrap();
+        assert!(status.unready().is_some());
+        assert_eq!(client.next_reason(SECOND * 49 / 10).await, None);
+        assert_eq!(client.next_reason(SECOND / 2).await, Some(ReasonCode::UseAnotherServer));
+        until("it is drained", || drained.member.status().nodes.iter().any(|node| node.drained)).await;
+    });
 }

@@ -14,6 +14,7 @@ use crate::raft::RaftTiming;
 use crate::requests::{ClusterRequest, RaftRpc};
 use crate::rpc::{ConnectionClass, LinkConditions, Request};
 use crate::safeguard::{SWITCHED_OFF, Safeguard};
+use crate::settings::Delays;
 use futures_util::FutureExt as _;
 use nightjar_base::{NodeId, ShardId};
 use nightjar_broker::Handle;
@@ -39,6 +40,8 @@ pub(super) fn profile() -> FaultProfile {
         shards: SHARDS,
         clients: 0,
         timing: RaftTiming::default(),
+        // Short, so that the times in a scenario are those for detecting its fault.
+        delays: Delays { grace_period: Duration::from_secs(2), drain_delay: Duration::ZERO },
         max_cached_log_bytes: 1 << 20,
         checkpoint_overlay_bytes: 1 << 20,
         journal_budget: JOURNAL_BUDGET,

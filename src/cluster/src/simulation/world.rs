@@ -9,9 +9,11 @@ use super::node::{NodeSeed, SimulatedNode};
 use super::replicas::ReplicaComparison;
 use crate::raft::RaftTiming;
 use crate::rpc::{LinkConditions, SimNetwork};
+use crate::settings::Delays;
 use nightjar_base::{NodeId, Wall};
 use nightjar_platform::clock::Clock;
 use nightjar_platform::simulation::{self, Observer};
+use nightjar_platform::task;
 use nightjar_shard::{Overflow, QueueLimits};
 use nightjar_store::simulated_disk::{Random, SimDisk, SimTables, open};
 use nightjar_store::{RecoveredStore, StoreConfig};
@@ -34,6 +36,7 @@ pub(super) struct FaultProfile {
     pub(super) shards: u16,
     pub(super) clients: usize,
     pub(super) timing: RaftTiming,
+    pub(super) delays: Delays,
     pub(super) max_cached_log_bytes: usize,
     pub(super) checkpoint_overlay_bytes: usize,
     pub(super) journal_budget: u64,
@@ -66,6 +69,13 @@ impl FaultProfile {
                     _ => RaftTiming::default().election_timeout,
                 },
                 kept_entries: [0, 5, 50][random.below(3) as usize],
+            },
+            delays: match random.below(3) {
+                0 => Delays::default(),
+                _ => Delays {
+                    grace_period: Duration::from_secs(5),
+                    drain_delay: Duration::from_millis(random.below(1_000)),
+                },
             },
             max_cached_log_bytes: [0, 2_000, 1 << 20][random.below(3) as usize],
             checkpoint_overlay_bytes: [2_000, 20_000, 1 << 20][random.below(3) as usize],
@@ -268,6 +278,7 @@ impl World {
             initial_members: (0..self.profile.nodes).map(node_name).collect(),
             replicas: self.profile.replicas,
             timing: self.profile.timing,
+            delays: self.profile.delays,
             max_cached_log_bytes: self.profile.max_cached_log_bytes,
             queue_limits: *self.queue_limits.lock(),
             folder: slot.folder.path().to_owned(),
@@ -317,6 +328,28 @@ impl World {
         self.history.record(|| format!("{} is told to stop", node.id));
         node.stop(&self.network).await;
         self.next_life(number);
+    }
+
+    /// Pauses the process of a node for `duration`.
+    pub(super) async fn pause(&self, number: usize, duration: Duration) {
+        let Some(node) = self.node(number) else { return };
+        self.history.record(|| format!("{} is paused for {duration:?}", node.id));
+        node.process.pause();
+        task::sleep(duration).await;
+        node.process.resume();
+    }
+
+    /// Lets a node run for 25 ms of every 100, as under a CPU limit. The first of these `periods` starts after `offset_ms`.
+    pub(super) async fn throttle(&self, number: usize, offset_ms: u64, periods: u64) {
+        let Some(node) = self.node(number) else { return };
+        self.history.record(|| format!("{} is throttled for {periods} periods, from {offset_ms} ms on", node.id));
+        task::sleep(Duration::from_millis(offset_ms)).await;
+        for _ in 0..periods {
+            node.process.pause();
+            task::sleep(Duration::from_millis(75)).await;
+            node.process.resume();
+            task::sleep(Duration::from_millis(25)).await;
+        }
     }
 
     /// Stops everything.
