@@ -13,6 +13,7 @@
 //! So no clock of a single machine makes anything expire, neither while the node is up nor when it starts.
 
 use crate::health::report::HealthReport;
+use crate::health::timeouts::{POLL_INTERVAL, REQUEST_TIMEOUT};
 use crate::member::Member;
 use crate::safeguard::Safeguard;
 use nightjar_base::{NodeId, Tick, Wall, millis};
@@ -26,11 +27,8 @@ use std::time::Duration;
 
 /// The longest difference between clocks that counts as none, in milliseconds: an answer may take this long.
 const TOLERANCE_MS: u64 = 1_000;
-/// The time for the answers of the other nodes when this one starts. Machines that are off do not even refuse a connection.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time after which nodes that refuse connections are taken for down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The time of the cluster, as a node that has served tells it to others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -185,7 +183,7 @@ pub(crate) fn synchronize(member: &Member) {
         let known: BTreeSet<u64> = peers.iter().map(|peer| peer.node.0).chain([member.node.0]).collect();
         voters.is_empty() || voters.intersection(&known).count() * 2 > voters.len()
     });
-    let all_answered = asked + 1 >= nodes || waited >= millis(ANSWER_TIMEOUT);
+    let all_answered = asked + 1 >= nodes || waited >= millis(REQUEST_TIMEOUT);
     let Some(start_time) = clocks.choose(is_majority && all_answered) else { return };
     member.clock.set_start_time(start_time);
     if let Some(broker) = member.broker() {
@@ -234,7 +232,7 @@ pub(crate) async fn knows_time_soon(member: &Member) -> bool {
             task::sleep(POLL_INTERVAL).await;
         }
     };
-    member.time.is_known() || task::timeout(ANSWER_TIMEOUT * 2, known).await.is_ok()
+    member.time.is_known() || task::timeout(REQUEST_TIMEOUT * 2, known).await.is_ok()
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 
 use crate::cluster_time;
 use crate::forwarding;
-use crate::member::{Member, REQUEST_TIMEOUT, RETRY_INTERVAL, RunningCluster};
+use crate::health::timeouts::{COMMIT_TIMEOUT, REQUEST_TIMEOUT, RETRY_INTERVAL};
+use crate::member::{Member, RunningCluster};
 use crate::reconcile;
 use crate::reconcile::bridge_assignment;
 use crate::replication::replicator::ControlListener;
@@ -10,21 +11,18 @@ use crate::requests::ClusterRequest;
 use crate::rpc::{CallError, ConnectionClass};
 use crate::safeguard::Safeguard;
 use bytes::{Buf as _, Bytes};
-use nightjar_base::IncarnationId;
+use nightjar_base::{IncarnationId, millis};
 use nightjar_control::{ControlEffect, ControlOp};
 use nightjar_platform::task;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-
-/// The time after which a control operation is not proposed again, in milliseconds.
-const COMMIT_TIMEOUT_MS: u64 = 10_000;
 
 /// Commits `op` in the control group, and waits until it is applied on this node. False if that takes too long.
 pub(super) async fn commit(member: &Member, op: &ControlOp) -> bool {
     let (Some(running), Ok(bytes)) = (member.running.get(), op.encode()) else { return false };
     let (bytes, begin) = (Bytes::from(bytes), member.clock.tick());
     let (control, mut timeout) = (running.groups.control(), REQUEST_TIMEOUT + running.groups.write_time());
-    while member.clock.tick().since(begin) < COMMIT_TIMEOUT_MS {
+    while member.clock.tick().since(begin) < millis(COMMIT_TIMEOUT) {
         let leadership = control.leadership();
         if let Some(index) = propose(member, running, &bytes, &mut timeout).await {
             wait_applied(member, running, index).await;

@@ -1,12 +1,12 @@
 //! Closes the connection that a client has at another node, when it connects to this one.
 
-use crate::health::timeouts::UNREADY_MS;
-use crate::member::{Member, REQUEST_TIMEOUT, RunningCluster, SLOW_COMMIT_TIMEOUT};
+use crate::health::timeouts::{COMMIT_TIMEOUT, OPERATION_TIMEOUT, REQUEST_TIMEOUT, UNREADY_MS};
+use crate::member::{Member, RunningCluster};
 use crate::reconcile::node_down;
 use crate::requests::ClusterRequest;
 use crate::rpc::ConnectionClass;
 use bytes::{BufMut as _, BytesMut};
-use nightjar_base::{ClientId, IncarnationId, ShardId};
+use nightjar_base::{ClientId, IncarnationId, ShardId, millis};
 use nightjar_broker::ClusterHandle as _;
 use nightjar_control::Node;
 use nightjar_platform::task;
@@ -14,9 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The time after which a node that was to close a client's connection may be dead.
-const EVICTION_PATIENCE: Duration = Duration::from_millis(50);
-/// The longest wait for another node to close a client's connection, in milliseconds: two slow commits.
-const EVICTION_TIMEOUT_MS: u64 = 20_000;
+const PROMPT_ANSWER_TIME: Duration = Duration::from_millis(50);
 
 /// Has the process `incarnation` close a client's connection. Returns when nothing of the connection can arrive any
 /// more; false if that takes too long, or this node sends its clients to others meanwhile.
@@ -30,19 +28,19 @@ pub(super) async fn evict(member: Arc<Member>, incarnation: IncarnationId, clien
     let payload = payload.freeze();
     // A node that is denied its lease may never reach the holder, but other nodes do.
     let is_excluded = || running.barriers.denial().is_some() && !running.barriers.had_quorum(UNREADY_MS);
-    while member.clock.tick().since(begin) < EVICTION_TIMEOUT_MS && !member.has_lost_quorum() && !is_excluded() {
+    while member.clock.tick().since(begin) < millis(OPERATION_TIMEOUT) && !member.has_lost_quorum() && !is_excluded() {
         if !node_down::can_tell_whether_down(&member, running, incarnation).await {
             continue;
         }
         let Some(node) = member.control.lock().node_of(incarnation).map(Node::id) else {
             let shards = (0..member.store.shard_count()).map(ShardId);
             let fenced = member.fence(incarnation, shards);
-            return task::timeout(SLOW_COMMIT_TIMEOUT, member.store.wait(fenced)).await.is_ok();
+            return task::timeout(COMMIT_TIMEOUT, member.store.wait(fenced)).await.is_ok();
         };
         let request = ClusterRequest::Evict.to_node(payload.clone());
         let mut answer = running.network.call(node, ConnectionClass::Bulk, request, REQUEST_TIMEOUT);
         // A node that lives closes a connection in less time.
-        let early = task::timeout(EVICTION_PATIENCE, &mut answer).await;
+        let early = task::timeout(PROMPT_ANSWER_TIME, &mut answer).await;
         if let Ok(Ok(_)) = early {
             return running.barriers.read_barrier(member.store.shard_of(&client_id)).await;
         }

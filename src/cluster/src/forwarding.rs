@@ -9,7 +9,8 @@
 
 use crate::failure_detector::snapshot;
 use crate::health::report::REPORTED_SINCE_PROTOCOL;
-use crate::member::{Member, RETRY_INTERVAL, RunningCluster};
+use crate::health::timeouts::RETRY_INTERVAL;
+use crate::member::{Member, RunningCluster};
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{ConnectionClass, RemoteError};
 use crate::safeguard::Safeguard;

@@ -1,7 +1,8 @@
 //! Tells the other nodes which filters the transient subscribers of this one have.
 
 use crate::control_group;
-use crate::member::{Member, RETRY_INTERVAL};
+use crate::health::timeouts::RETRY_INTERVAL;
+use crate::member::Member;
 use crate::safeguard::Safeguard;
 use nightjar_broker::ClusterHandle as _;
 use nightjar_platform::task;

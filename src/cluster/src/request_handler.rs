@@ -5,6 +5,7 @@ use crate::bootstrap::moved_nodes;
 use crate::failure_detector::heartbeats;
 use crate::forwarding;
 use crate::health::report::REPORTED_SINCE_PROTOCOL;
+use crate::health::timeouts::ATTEMPT_TIMEOUT;
 use crate::member::{Member, RunningCluster};
 use crate::operator::queries;
 use crate::operator::reload;
@@ -22,8 +23,6 @@ use std::time::Duration;
 
 /// The time after which a request that waits for something is answered with "not yet".
 const MAX_WAIT: Duration = Duration::from_secs(1);
-/// The same for a commit, which takes seconds on slow disks, and for what an operator asks. There are few of these at a time.
-const MAX_WORK_TIME: Duration = Duration::from_secs(5);
 
 /// The node as the RPC layer sees it.
 pub(super) struct RequestHandler(pub(super) Arc<Member>);
@@ -63,10 +62,10 @@ async fn answer(member: Arc<Member>, from: Peer, request: Request) -> Result<Byt
     let answer = Box::pin(answer_request(&member, running, &from, request, (group, payload)));
     let not_yet = |_| RemoteError::new(error_code::NOT_YET, "this takes longer: ask again");
     let limit = match request {
-        ClusterRequest::Propose | ClusterRequest::ProposeControl => MAX_WORK_TIME,
-        ClusterRequest::Reload | ClusterRequest::Query => MAX_WORK_TIME,
+        ClusterRequest::Propose | ClusterRequest::ProposeControl => ATTEMPT_TIMEOUT,
+        ClusterRequest::Reload | ClusterRequest::Query => ATTEMPT_TIMEOUT,
         // An older program does not notice by itself that the connection has ended.
-        ClusterRequest::Evict if member.protocol() < REPORTED_SINCE_PROTOCOL => MAX_WORK_TIME,
+        ClusterRequest::Evict if member.protocol() < REPORTED_SINCE_PROTOCOL => ATTEMPT_TIMEOUT,
         _ => MAX_WAIT,
     };
     task::timeout(limit, answer).await.map_err(not_yet)?

@@ -3,10 +3,11 @@
 //! One node forms the cluster alone and the others join it, so there is only one way in. It is the node with data, else the
 //! one with the lowest id. No other node can do so, because all must see the same members first.
 
-use super::{PROBE_TIMEOUT, RETRY_INTERVAL};
+use super::DISCOVERY_INTERVAL;
 use crate::bootstrap::identity::ClusterIdentity;
 use crate::bootstrap::rejoin;
 use crate::control_group;
+use crate::health::timeouts::{OPERATION_TIMEOUT, REQUEST_TIMEOUT};
 use crate::member::Member;
 use crate::operator::commands;
 use crate::requests::error_code;
@@ -22,15 +23,12 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// Asks for the state of a node and the nodes that it sees.
 const PROBE: u8 = 1;
 /// Asks a member to let this node join its cluster.
 const JOIN: u8 = 2;
 
-/// The time to join.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The longest message of this module.
 const MAX_MESSAGE_BYTES: u64 = 64 << 10;
 
@@ -122,7 +120,7 @@ pub(super) async fn find_cluster(member: &Arc<Member>, network: &dyn Network) ->
                 _ => report(format!("waiting for the first members: {} of {expected} are there", others.len() + 1)),
             }
         }
-        task::sleep(RETRY_INTERVAL).await;
+        task::sleep(DISCOVERY_INTERVAL).await;
     }
 }
 
@@ -149,7 +147,7 @@ pub(super) async fn first_members(member: &Member) -> (Vec<String>, usize) {
 }
 
 pub(super) async fn probe(member: &Member, network: &dyn Network, address: &str) -> Result<ProbeReply, CallError> {
-    let answer = network.probe(address, PROBE, encode(&probe_reply(member)), PROBE_TIMEOUT).await?;
+    let answer = network.probe(address, PROBE, encode(&probe_reply(member)), REQUEST_TIMEOUT).await?;
     decode(&answer).map_err(CallError::Refused)
 }
 
@@ -204,12 +202,12 @@ async fn join(
     let former = former.and_then(|former| former.own).map(|(node, _)| node);
     let registration = member.registration();
     let mut request = JoinRequest { registration, shards: member.store.shard_count(), former };
-    let mut answer = network.probe(address, JOIN, encode(&request), JOIN_TIMEOUT).await;
+    let mut answer = network.probe(address, JOIN, encode(&request), OPERATION_TIMEOUT).await;
     if let Err(CallError::Refused(_)) = answer {
         // A node of an older program does not choose the version by itself. If it refuses for another reason, the first
         // answer says it.
         request.registration.version = version_for_older(member.settings.protocol);
-        let older = network.probe(address, JOIN, encode(&request), JOIN_TIMEOUT).await;
+        let older = network.probe(address, JOIN, encode(&request), OPERATION_TIMEOUT).await;
         answer = older.or(answer);
     }
     let answer = answer.map_err(|error| match error {

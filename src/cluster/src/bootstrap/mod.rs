@@ -17,6 +17,7 @@ use crate::cluster_time;
 use crate::control_group;
 use crate::failure_detector::heartbeats;
 use crate::health::stall::Stall;
+use crate::health::timeouts::{CHECK_INTERVAL, POLL_INTERVAL, REQUEST_TIMEOUT};
 use crate::local_routes;
 use crate::member::{Member, RunningCluster};
 use crate::raft::{Groups, GroupsConfig, initial_state};
@@ -41,12 +42,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The time for the answer to a probe.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// The interval at which it is checked whether this node may serve: until it does, and afterwards.
-const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(400);
+const DISCOVERY_INTERVAL: Duration = Duration::from_millis(200);
 /// The connections of other nodes that wait to be accepted.
 const BACKLOG: i32 = 128;
 const LEFT: &str = "this node has left the cluster or was replaced: an empty data folder makes a new node";
@@ -202,7 +198,7 @@ async fn register_node(member: &Arc<Member>, identity: &ClusterIdentity) -> io::
                 if was_removed(member, running, identity).await {
                     return Err(io::Error::other(LEFT));
                 }
-                task::sleep(RETRY_INTERVAL).await;
+                task::sleep(DISCOVERY_INTERVAL).await;
                 continue;
             }
             None => {
@@ -223,7 +219,7 @@ async fn was_removed(member: &Member, running: &RunningCluster, identity: &Clust
     let incarnation = Bytes::copy_from_slice(&member.incarnation().0.to_le_bytes());
     let asked = identity.nodes.keys().filter(|node| **node != member.node).map(|&node| {
         let request = ClusterRequest::RenewLease.to_group(running.groups.control().id(), incarnation.clone());
-        running.network.call(node, ConnectionClass::Bulk, request, PROBE_TIMEOUT)
+        running.network.call(node, ConnectionClass::Bulk, request, REQUEST_TIMEOUT)
     });
     let answers = join_all(asked).await;
     let is_removed = |error: &CallError| matches!(error, CallError::Refused(why) if why.code == error_code::REMOVED);
@@ -286,6 +282,6 @@ async fn serve(member: &Arc<Member>) -> io::Result<()> {
         if member.control.lock().node(member.node).is_some_and(|node| node.stage() == Stage::Gone) {
             return Err(io::Error::other(LEFT));
         }
-        task::sleep(if has_served { POLL_INTERVAL } else { START_POLL_INTERVAL }).await;
+        task::sleep(if has_served { CHECK_INTERVAL } else { POLL_INTERVAL }).await;
     }
 }

@@ -7,6 +7,7 @@ use crate::cluster_time;
 use crate::failure_detector::report_codec::{decode, encode, pad};
 use crate::failure_detector::{checks, snapshot};
 use crate::health::report::REPORTED_SINCE_PROTOCOL;
+use crate::health::timeouts::CHECK_INTERVAL;
 use crate::member::{Member, RunningCluster};
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{CallError, ConnectionClass, RemoteError};
@@ -19,9 +20,6 @@ use nightjar_platform::task;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// The longest pause between two checks, however rare heartbeats are.
-const CHECK_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Sends heartbeats to all other nodes, until the task is dropped.
 pub(crate) async fn run(member: Arc<Member>) {

@@ -1,6 +1,24 @@
-//! Every deadline of the health model, in milliseconds.
+//! The timeouts of the cluster, except those for the transport and for batching. Plain numbers are milliseconds.
 
 use nightjar_proposals::{LEASE_MS, RENEWAL_INTERVAL_MS};
+use std::time::Duration;
+
+/// The interval for polling something that a client waits for.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The pause before a failed request is repeated.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(25);
+/// The interval of all periodic checks, however rare heartbeats are.
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(400);
+/// The time for an answer that needs no disk.
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_millis(500);
+/// The time for any other answer.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for one attempt to commit or to catch up.
+pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time for a commit on slow disks, with retries.
+pub(crate) const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time for an operation of several steps: a join, an eviction or a reload.
+pub(crate) const OPERATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A node is not ready when it has had no lease, or a shard no leader, for this long. An election takes less.
 pub(crate) const UNREADY_MS: u64 = 1_500;

@@ -4,7 +4,8 @@ use crate::bootstrap::identity::ClusterIdentity;
 use crate::eviction;
 use crate::failure_detector::snapshot;
 use crate::health::serving::{self, ServingState};
-use crate::member::{Member, RETRY_INTERVAL, SLOW_COMMIT_TIMEOUT};
+use crate::health::timeouts::{COMMIT_TIMEOUT, RETRY_INTERVAL};
+use crate::member::Member;
 use crate::operator::status;
 use crate::operator::user_connections;
 use crate::replication::barrier::BarrierScope;
@@ -89,7 +90,7 @@ impl ClusterHandle for Member {
             return Box::pin(std::future::ready(false));
         }
         let barriers = Arc::clone(&running.barriers);
-        Box::pin(async move { task::timeout(SLOW_COMMIT_TIMEOUT, barriers.read_barrier(shard)).await.unwrap_or(false) })
+        Box::pin(async move { task::timeout(COMMIT_TIMEOUT, barriers.read_barrier(shard)).await.unwrap_or(false) })
     }
 
     fn cluster_routes(&self, topic: &str) -> ClusterRoutes {

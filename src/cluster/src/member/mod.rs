@@ -20,6 +20,7 @@ use crate::failure_detector::FailureDetector;
 use crate::failure_detector::snapshot;
 use crate::forwarding::Forwarding;
 use crate::health::serving::ServingState;
+use crate::health::timeouts::REQUEST_TIMEOUT;
 use crate::local_routes::RoutePublisher;
 use crate::operator::commands::OperatorRequests;
 use crate::operator::queries::Queries;
@@ -44,12 +45,6 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
-
-/// The time for an answer of another node.
-pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time to commit something while disks are slow.
-pub(super) const SLOW_COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
-pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The parts that exist once the node knows its cluster.
 pub(super) struct RunningCluster {

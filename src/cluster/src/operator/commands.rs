@@ -10,22 +10,17 @@
 use crate::bootstrap::rejoin;
 use crate::control_group;
 use crate::failure_detector::snapshot;
-use crate::member::SLOW_COMMIT_TIMEOUT;
+use crate::health::timeouts::{ATTEMPT_TIMEOUT, OPERATION_TIMEOUT, RETRY_INTERVAL};
 use crate::member::{Member, RunningCluster};
 use crate::operator::replicas;
 use crate::operator::status::{GroupView, Status, is_drained, stage};
 use crate::reconcile::node_down;
 use crate::settings::InitialMembers;
-use nightjar_base::{NodeId, Tick};
+use nightjar_base::{NodeId, Tick, millis};
 use nightjar_control::{Control, ControlOp, Node, Stage};
 use nightjar_platform::task;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::time::Duration;
-
-/// The time after which an operator gets an answer, even if the node has not joined yet.
-const JOIN_TIMEOUT_MS: u64 = 20_000;
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A command of an operator. Nodes are given by id, name or address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -316,7 +311,7 @@ async fn join(member: &Member, address: String) -> Result<(), CommandError> {
     }
     set_bootstrap_request(member, BootstrapRequest::Join(address.clone()))?;
     let begin = member.clock.tick();
-    while member.clock.tick().since(begin) < JOIN_TIMEOUT_MS {
+    while member.clock.tick().since(begin) < millis(OPERATION_TIMEOUT) {
         if member.identity.lock().is_some() {
             return Ok(());
         }
@@ -335,7 +330,7 @@ async fn form(member: &Member) -> Result<(), CommandError> {
     }
     set_bootstrap_request(member, BootstrapRequest::Form)?;
     let begin = member.clock.tick();
-    while member.clock.tick().since(begin) < JOIN_TIMEOUT_MS {
+    while member.clock.tick().since(begin) < millis(OPERATION_TIMEOUT) {
         if member.control.lock().settings().is_some() {
             return Ok(());
         }
@@ -411,7 +406,7 @@ async fn mark_down_if_silent(member: &Member, node: &str) -> Result<(), CommandE
     let (id, incarnation) = find(&member.control.lock(), node).map(|node| (node.id(), node.incarnation()))?;
     if let Some(incarnation) = incarnation.filter(|_| !snapshot::view(member).node(id).is_reached) {
         // If other nodes still reach it, the caller finds it up.
-        let _ = task::timeout(SLOW_COMMIT_TIMEOUT / 2, node_down::wait_until_down(member, incarnation)).await;
+        let _ = task::timeout(ATTEMPT_TIMEOUT, node_down::wait_until_down(member, incarnation)).await;
     }
     Ok(())
 }

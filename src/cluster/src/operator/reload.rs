@@ -1,5 +1,6 @@
 //! A reload of all nodes: each reads its own configuration, when one of them is asked to have all do so.
 
+use crate::health::timeouts::OPERATION_TIMEOUT;
 use crate::member::Member;
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{ConnectionClass, RemoteError};
@@ -10,10 +11,6 @@ use nightjar_base::NodeId;
 use nightjar_broker::BoxFuture;
 use serde::Serialize;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
-
-/// How long a node may take to read its configuration and all files that it names.
-const RELOAD_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Reloads this node, or says why it stays as it was.
 pub type ReloadHandler = Box<dyn Fn() -> BoxFuture<Result<(), String>> + Send + Sync>;
@@ -83,7 +80,7 @@ pub(crate) async fn reload_others_with_warnings(member: Arc<Member>, ask: bool) 
 async fn reload_other(member: &Member, node: NodeId) -> Result<Vec<String>, String> {
     let running = member.running.get().ok_or("this node has no cluster yet")?;
     let request = ClusterRequest::Reload.to_node(Bytes::new());
-    let answer = running.network.call(node, ConnectionClass::Bulk, request, RELOAD_TIMEOUT).await;
+    let answer = running.network.call(node, ConnectionClass::Bulk, request, OPERATION_TIMEOUT).await;
     let warnings = |body: Bytes| String::from_utf8_lossy(&body).lines().map(str::to_owned).collect();
     answer.map(warnings).map_err(|error| match error {
         crate::rpc::CallError::Refused(refusal) if refusal.code == RemoteError::NOT_UNDERSTOOD => {

@@ -1,6 +1,7 @@
 //! What each node knows of users by itself: where they are connected, and whether its sessions have their newest rights.
 
 use crate::failure_detector::snapshot;
+use crate::health::timeouts::ATTEMPT_TIMEOUT;
 use crate::member::Member;
 use crate::operator::status::is_up;
 use crate::requests::{ClusterRequest, error_code};
@@ -16,8 +17,6 @@ use std::time::Duration;
 
 /// How long a node may take. Tools that ask give up after five seconds.
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// How long [`Member::users_elsewhere`] waits for a node that does not answer.
-const ALL_NODES_TIMEOUT: Duration = TIMEOUT.saturating_mul(5);
 
 #[derive(Serialize, Deserialize)]
 enum Question<'a> {
@@ -44,7 +43,7 @@ pub(crate) async fn users_elsewhere(member: &Member) -> Vec<String> {
     };
     let others: Vec<NodeId> =
         member.control.lock().members().map(|node| node.id()).filter(|id| *id != member.node).collect();
-    let answers = join_all(others.into_iter().map(|node| task::timeout(ALL_NODES_TIMEOUT, ask(node)))).await;
+    let answers = join_all(others.into_iter().map(|node| task::timeout(ATTEMPT_TIMEOUT, ask(node)))).await;
     answers.into_iter().flatten().flatten().map(|(user, _)| user).collect()
 }
 

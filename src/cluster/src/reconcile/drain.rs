@@ -6,6 +6,7 @@
 use crate::failure_detector::snapshot;
 use crate::health::report::Condition;
 use crate::health::serving;
+use crate::health::timeouts::CHECK_INTERVAL;
 use crate::health::view::View;
 use crate::member::Member;
 use nightjar_base::{NodeId, Tick, millis};
@@ -18,7 +19,6 @@ use std::time::Duration;
 /// The interval at which clients are disconnected, and their number. A hundred a second do not overload the other nodes.
 const MOVE_INTERVAL: Duration = Duration::from_millis(100);
 const CLIENTS_PER_INTERVAL: usize = 10;
-const CHECK_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Since when this node is being drained.
 #[derive(Debug, Default)]

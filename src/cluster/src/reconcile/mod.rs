@@ -14,6 +14,7 @@ use crate::bootstrap::identity::ClusterIdentity;
 use crate::control_group;
 use crate::failure_detector::snapshot;
 use crate::health::absent_nodes::AbsentNodes;
+use crate::health::timeouts::{ATTEMPT_TIMEOUT, CHECK_INTERVAL};
 use crate::member::{Member, RunningCluster};
 use crate::raft::{Group, GroupError};
 use crate::reconcile::leader_balancer::LeaderBalancer;
@@ -28,11 +29,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The longest pause between two passes. Known changes start one at once.
-const POLL_INTERVAL: Duration = Duration::from_millis(400);
-/// The time for a new voter to show that it has caught up, where disks are fast. The next pass tries again, if the placement
-/// still wants it.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time for a change of members.
 const RECONCILE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -50,7 +46,7 @@ pub(crate) async fn run(member: Arc<Member>) {
     let in_progress: Arc<Mutex<BTreeSet<ShardId>>> = Arc::default();
     let (mut led_before, mut balancer) = (BTreeSet::new(), LeaderBalancer::default());
     let mut absent_nodes = AbsentNodes::default();
-    let mut poll = task::interval(POLL_INTERVAL);
+    let mut poll = task::interval(CHECK_INTERVAL);
     loop {
         tokio::select! {
             () = member.nodes_changed.notified() => {}
@@ -203,7 +199,7 @@ async fn reconcile_voters(member: &Arc<Member>, group: &Arc<Group>) -> Result<()
     if wanted_voters == voters && removed.is_empty() {
         return Ok(());
     }
-    let timeout = CATCH_UP_TIMEOUT + member.running.get().map_or(Duration::ZERO, |of| 2 * of.groups.write_time());
+    let timeout = ATTEMPT_TIMEOUT + member.running.get().map_or(Duration::ZERO, |of| 2 * of.groups.write_time());
     for node in wanted_voters.difference(&voters) {
         // A voter that lags is no replica: the group would bear one loss less.
         let wait = Safeguard::CatchUpBeforeVoting.is_on();

@@ -9,26 +9,19 @@
 
 use crate::control_group;
 use crate::failure_detector::snapshot;
-use crate::health::timeouts::Timeouts;
+use crate::health::timeouts::{POLL_INTERVAL, READ_TIMEOUT, Timeouts};
 use crate::member::{Member, RunningCluster};
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{BoxFuture, ConnectionClass, RemoteError};
 use bytes::{Buf as _, Bytes};
 use futures_util::future::{FutureExt as _, WeakShared};
-use nightjar_base::IncarnationId;
+use nightjar_base::{IncarnationId, millis};
 use nightjar_broker::ClusterHandle as _;
 use nightjar_control::{ControlOp, Node};
 use nightjar_platform::task;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Weak;
-use std::time::Duration;
-
-/// The time to commit that a node is down.
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The longest wait for the end of a lease, and how often that is checked.
-const LEASE_END_TIMEOUT_MS: u64 = 500;
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// As the leader of the control group: marks all nodes as down that were silent for long, or keep clients that they cannot serve, or
 /// whose lease was revoked by a request that has ended before that was committed.
@@ -58,7 +51,7 @@ async fn mark_down(member: &Member, running: &RunningCluster, node: &Node, silen
     let op = ControlOp::NodeDown { id, incarnation, now: member.clock.now() };
     if let Ok(bytes) = op.encode() {
         // If this fails, the next leader finds the node silent as well.
-        let timeout = COMMIT_TIMEOUT + 2 * running.groups.write_time();
+        let timeout = 2 * READ_TIMEOUT + 2 * running.groups.write_time();
         let proposed = task::timeout(timeout, running.groups.control().propose(bytes.into())).await;
         // A leader that hands its group over refuses this as often as it is asked.
         if !matches!(proposed, Ok(Err(_))) {
@@ -79,7 +72,7 @@ pub(crate) async fn handle_request(member: &Member, mut payload: Bytes) -> Resul
         return Err(starting());
     }
     let is_other = incarnation != member.incarnation();
-    while is_other && running.groups.control().leads() && member.clock.tick().since(begin) < LEASE_END_TIMEOUT_MS {
+    while is_other && running.groups.control().leads() && member.clock.tick().since(begin) < millis(READ_TIMEOUT) {
         let node = {
             let control = member.control.lock();
             match control.node_of(incarnation) {
@@ -135,7 +128,7 @@ async fn ask_until_down(member: Weak<Member>, incarnation: IncarnationId) {
             Some(leader) if leader == member.node => handle_request(&member, question.clone()).await.ok(),
             Some(leader) => {
                 let request = ClusterRequest::MarkDown.to_group(running.groups.control().id(), question.clone());
-                running.network.call(leader, ConnectionClass::Heartbeat, request, COMMIT_TIMEOUT).await.ok()
+                running.network.call(leader, ConnectionClass::Heartbeat, request, 2 * READ_TIMEOUT).await.ok()
             }
             None => None,
         };

@@ -10,6 +10,7 @@
 //! or that has started and is still catching up.
 
 use crate::health::stall::Stall;
+use crate::health::timeouts::{COMMIT_TIMEOUT, READ_TIMEOUT, REQUEST_TIMEOUT, RETRY_INTERVAL};
 use crate::raft::{Groups, Leadership};
 use crate::replication::replicator::ReplicatorState;
 use crate::requests::{ClusterRequest, error_code};
@@ -17,7 +18,7 @@ use crate::rpc::{ConnectionClass, RemoteError, RpcClient};
 use crate::safeguard::Safeguard;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::future::join_all;
-use nightjar_base::{IncarnationId, NodeId, Position, ShardId, Tick};
+use nightjar_base::{IncarnationId, NodeId, Position, ShardId, Tick, millis};
 use nightjar_broker::SubscriptionScope;
 use nightjar_control::Stage;
 use nightjar_platform::clock::Clock;
@@ -30,15 +31,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 
-/// The time for another node to answer.
-pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// The first time for another node to apply a subscription, which takes some milliseconds. The request may be lost with a
 /// connection. A busy node needs longer, so each further one is twice as long.
 const FIRST_APPLY_TIMEOUT: Duration = Duration::from_millis(150);
-const MAX_APPLY_TIMEOUT: Duration = Duration::from_secs(10);
-pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(25);
-/// The longest wait for a leader, in milliseconds.
-const BARRIER_TIMEOUT_MS: u64 = 2_000;
 
 /// An index in the log of each group.
 pub(super) type LogIndexes = BTreeMap<ShardId, u64>;
@@ -148,7 +143,7 @@ impl Barriers {
     /// Waits until this node has applied the read index of `group`. False if no leader has answered in time.
     pub async fn read_barrier(&self, group: ShardId) -> bool {
         let (groups, begin) = ([group].into(), self.clock.tick());
-        while self.clock.tick().since(begin) < BARRIER_TIMEOUT_MS {
+        while self.clock.tick().since(begin) < millis(REQUEST_TIMEOUT) {
             if self.read_barrier_of(&groups).await {
                 return true;
             }
@@ -175,7 +170,7 @@ impl Barriers {
         }
         let remind_leaders = async {
             loop {
-                task::sleep(REQUEST_TIMEOUT).await;
+                task::sleep(READ_TIMEOUT).await;
                 self.request_commit_indexes(&indexes).await;
             }
         };
@@ -283,7 +278,7 @@ impl Barriers {
             let (request, mut timeout) = (ClusterRequest::WaitApplied.to_node(indexes.clone()), FIRST_APPLY_TIMEOUT);
             while self.rpc_client.call(node, ConnectionClass::Bulk, request.clone(), timeout).await.is_err() {
                 task::sleep(RETRY_INTERVAL).await;
-                timeout = (timeout * 2).min(MAX_APPLY_TIMEOUT);
+                timeout = (timeout * 2).min(COMMIT_TIMEOUT);
             }
         };
         let has_no_lease = async {
@@ -293,7 +288,7 @@ impl Barriers {
                 if !self.possible_lease_holders().iter().any(|(of, _)| *of == node) {
                     return;
                 }
-                let answer = self.ask_control(ClusterRequest::LeaseEnded, question.clone(), REQUEST_TIMEOUT).await;
+                let answer = self.ask_control(ClusterRequest::LeaseEnded, question.clone(), READ_TIMEOUT).await;
                 if answer.is_ok_and(|answer| answer[..] == [1]) {
                     return;
                 }

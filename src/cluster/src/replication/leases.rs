@@ -1,8 +1,9 @@
 //! Renews this node's lease, and grants the leases of all nodes while this one leads the control group.
 
 use crate::health::stall::Stall;
+use crate::health::timeouts::{ATTEMPT_TIMEOUT, RETRY_INTERVAL};
 use crate::raft::Leadership;
-use crate::replication::barrier::{Barriers, RETRY_INTERVAL, malformed, not_leader};
+use crate::replication::barrier::{Barriers, malformed, not_leader};
 use crate::replication::read_index::MEMBERS_ASKED_SINCE_PROTOCOL;
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{CallError, ConnectionClass, RemoteError};
@@ -22,12 +23,8 @@ const RENEWAL_INTERVAL: Duration = Duration::from_millis(RENEWAL_INTERVAL_MS);
 const MAX_PROOF_AGE_MS: u64 = LEASE_MS / 3;
 /// The time for one renewal. A later answer grants nothing.
 const RENEW_TIMEOUT: Duration = Duration::from_millis(LEASE_MS);
-/// The time after which it is asked again what there is to catch up with.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for a voter to say when it last heard from an earlier leader.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(100);
-/// The time for a voter to say that it knows of no later leader.
-const CONFIRM_TIMEOUT: Duration = Duration::from_millis(LEASE_MS);
 
 impl Barriers {
     /// Whether this node holds its lease, and so may acknowledge QoS 1 and 2 messages.
@@ -153,7 +150,7 @@ impl Barriers {
 
     /// Whether this node applies all that is committed within some seconds.
     async fn is_caught_up_soon(&self) -> bool {
-        task::timeout(CATCH_UP_TIMEOUT, self.read_barrier_all()).await == Ok(true)
+        task::timeout(ATTEMPT_TIMEOUT, self.read_barrier_all()).await == Ok(true)
     }
 
     /// Applies all that was committed when a lease began, before anything is acknowledged in it.
@@ -254,7 +251,7 @@ impl Barriers {
         let question = Bytes::copy_from_slice(&leadership.term.to_le_bytes());
         let others = members.voters.iter().copied().map(NodeId).filter(|voter| *voter != self.node).map(|voter| {
             let request = ClusterRequest::ConfirmLeader.to_group(control.id(), question.clone());
-            let answer = self.rpc_client.call(voter, ConnectionClass::Heartbeat, request, CONFIRM_TIMEOUT);
+            let answer = self.rpc_client.call(voter, ConnectionClass::Heartbeat, request, RENEW_TIMEOUT);
             async move { answer.await.ok().map(|_| voter.0) }
         });
         let (mut answers, mut confirmed) = (others.collect::<FuturesUnordered<_>>(), vec![self.node.0]);

@@ -9,8 +9,9 @@
 //! most voters know no later term ─────┘
 //! ```
 
+use crate::health::timeouts::READ_TIMEOUT;
 use crate::raft::{Group, GroupState, Members};
-use crate::replication::barrier::{Barriers, LogIndexes, REQUEST_TIMEOUT, malformed};
+use crate::replication::barrier::{Barriers, LogIndexes, malformed};
 use crate::requests::ClusterRequest;
 use crate::rpc::{ConnectionClass, RemoteError};
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -46,10 +47,10 @@ impl Barriers {
         let leader = group.leader()?;
         if leader == self.node {
             // A leader that hands its group over, or reaches no majority, may not answer at all.
-            return task::timeout(REQUEST_TIMEOUT, group.read_index()).await.ok()?.ok();
+            return task::timeout(READ_TIMEOUT, group.read_index()).await.ok()?.ok();
         }
         let request = ClusterRequest::ReadIndex.to_group(group.id(), Bytes::new());
-        let answer = self.rpc_client.call(leader, ConnectionClass::Heartbeat, request, REQUEST_TIMEOUT).await.ok()?;
+        let answer = self.rpc_client.call(leader, ConnectionClass::Heartbeat, request, READ_TIMEOUT).await.ok()?;
         answer.clone().try_get_u64_le().ok()
     }
 
@@ -64,7 +65,7 @@ impl Barriers {
         let question = question.freeze();
         let asked = others.into_iter().map(|node| {
             let request = ClusterRequest::GroupStates.to_node(question.clone());
-            let answer = self.rpc_client.call(node, ConnectionClass::Heartbeat, request, REQUEST_TIMEOUT);
+            let answer = self.rpc_client.call(node, ConnectionClass::Heartbeat, request, READ_TIMEOUT);
             async move { (node, answer.await.ok()) }
         });
         let mut answers: FuturesUnordered<_> = asked.collect();

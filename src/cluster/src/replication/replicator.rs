@@ -10,6 +10,7 @@
 //! Everything but `submit` runs on the thread of the Raft groups.
 
 use crate::health::pause_detector::PauseDetector;
+use crate::health::timeouts::{ATTEMPT_TIMEOUT, CHECK_INTERVAL, RETRY_INTERVAL, STABLE_MS};
 use crate::raft::{ApplyHandler, Group, GroupError, Groups};
 use crate::reconcile::stalled_followers::StalledFollowers;
 use crate::replication::large_entries::LargeEntries;
@@ -32,16 +33,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// The interval at which groups and overdue batches are checked.
-const POLL_INTERVAL: Duration = Duration::from_millis(400);
 /// The interval at which logs are compacted.
 const COMPACT_INTERVAL: Duration = Duration::from_secs(10);
-/// The pause before a refused batch is sent again.
-const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// The time for a leader to commit a batch.
-const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time after which a commit says nothing of the next one, in milliseconds. This node may not lead any more.
-const COMMIT_COUNTS_MS: u64 = 10_000;
 
 /// Is called with committed control operations, on the thread that runs the groups.
 pub trait ControlListener: Send + Sync {
@@ -130,7 +123,7 @@ impl ReplicatorState {
 
     fn recent_commit_ms(&self, now: Tick) -> u64 {
         let (commit_ms, ended) = *self.commit_ms.lock();
-        if now.since(ended) < COMMIT_COUNTS_MS { commit_ms } else { 0 }
+        if now.since(ended) < STABLE_MS { commit_ms } else { 0 }
     }
 
     /// The shards that submissions wait for: since how many milliseconds, and the bytes that are on their way.
@@ -299,7 +292,7 @@ impl Replicator {
     pub async fn run(self: Arc<Self>) {
         let watch = |group: &Arc<Group>| task::spawn_owned(Arc::clone(&self).resend_to_new_leaders(Arc::clone(group)));
         let _watches: Vec<task::AbortOnDrop> = self.groups.shards().map(watch).collect();
-        let (mut poll, mut compaction) = (task::interval(POLL_INTERVAL), task::interval(COMPACT_INTERVAL));
+        let (mut poll, mut compaction) = (task::interval(CHECK_INTERVAL), task::interval(COMPACT_INTERVAL));
         let (mut stalled_followers, mut last_sent) = (StalledFollowers::default(), self.state.clock.tick());
         loop {
             // A batch that was due before and is not sent yet waits for a leader.
@@ -386,7 +379,7 @@ impl Replicator {
         } else {
             self.state.large_entries.record_proposed(batch.len(), self.state.clock.tick());
             let request = ClusterRequest::Propose.to_group(group.id(), batch);
-            match self.rpc_client.call(leader, ConnectionClass::Bulk, request, PROPOSE_TIMEOUT).await {
+            match self.rpc_client.call(leader, ConnectionClass::Bulk, request, ATTEMPT_TIMEOUT).await {
                 Ok(notice) => {
                     group.on_commit_notice(notice).await;
                     true
