@@ -5,17 +5,23 @@ use crate::health::timeouts::RETRY_INTERVAL;
 use crate::member::Member;
 use crate::safeguard::Safeguard;
 use nightjar_broker::ClusterHandle as _;
+use nightjar_mqtt::topic::is_shared;
 use nightjar_platform::task;
 use nightjar_proposals::LocalRoutes;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{Notify, watch};
+
+/// How long the removal of a route waits to share an entry with another change. A stale route only costs traffic.
+const REMOVAL_DELAY: Duration = Duration::from_millis(250);
 
 /// The filters of this node, and how many of their changes are committed.
 #[derive(Default)]
 pub(super) struct RoutePublisher {
     filters: Mutex<LocalRoutes>,
     changed: Notify,
+    removed: Notify,
     /// The version of `filters` up to which everything is committed.
     published: watch::Sender<u64>,
 }
@@ -29,7 +35,8 @@ impl RoutePublisher {
 
     pub(super) fn remove(&self, filter: &str) {
         if self.filters.lock().removed(filter) {
-            self.changed.notify_one();
+            // Messages of a shared subscription would take a detour.
+            if is_shared(filter) { self.changed.notify_one() } else { self.removed.notify_one() }
         }
     }
 
@@ -43,9 +50,23 @@ impl RoutePublisher {
         self.changed.notify_one();
     }
 
+    async fn change_is_due(&self) {
+        let removal_is_due = async {
+            self.removed.notified().await;
+            task::sleep(REMOVAL_DELAY).await;
+        };
+        tokio::select! {
+            () = self.changed.notified() => {}
+            () = removal_is_due => {}
+        }
+    }
+
     /// Completes when all changes until now are committed.
     pub(super) fn committed(&self) -> impl Future<Output = ()> + use<> {
         let (mut published, version) = (self.published.subscribe(), self.filters.lock().version());
+        if *published.borrow() < version {
+            self.changed.notify_one();
+        }
         async move {
             if published.wait_for(|published| *published >= version).await.is_err() {
                 std::future::pending().await
@@ -64,7 +85,7 @@ pub(super) async fn publish(member: Arc<Member>) {
         };
         let Some((op, version)) = op else {
             member.routes.published.send_replace(now);
-            member.routes.changed.notified().await;
+            member.routes.change_is_due().await;
             continue;
         };
         // The control group refuses the routes of a process that it does not know. A fenced process registers its

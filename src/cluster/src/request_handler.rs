@@ -80,7 +80,7 @@ async fn answer_request(
 ) -> Result<Bytes, RemoteError> {
     match request {
         ClusterRequest::Raft(rpc) => answer_raft(running, from, rpc, (group, payload)).await,
-        ClusterRequest::Propose => running.replicator.handle_proposal(group, &payload).await,
+        ClusterRequest::Propose => running.replicator.handle_proposal(from.node, group, &payload).await,
         ClusterRequest::RenewLease => {
             check_not_removed(member, from.node)?;
             running.barriers.handle_lease_request(from.node, request, &payload).await

@@ -35,6 +35,11 @@ impl ProposalQueue {
         Self { shards, open_submissions: VecDeque::new(), first_open: 1 }
     }
 
+    /// Sets the time for a sync in milliseconds, if the disks are so slow that a batch should not wait for the previous one.
+    pub fn set_slow_sync_ms(&mut self, sync_ms: Option<u64>) {
+        self.shards.iter_mut().for_each(|shard_proposals| shard_proposals.slow_sync_ms = sync_ms);
+    }
+
     /// Adds submissions: the number of operations of each, and the operations of all.
     pub fn submit(&mut self, counts: &[usize], ops: &mut VecDeque<(ShardId, Op)>, now: Tick) {
         for &count in counts {
@@ -199,7 +204,7 @@ mod tests {
     use crate::batch::own_ops;
     use crate::shard_proposals::{
         ACK_GROUP_DELAY_MS, BATCH_BYTES, BATCH_OPS, FEW_OPS, FULL_BATCH_BYTES, FULL_BATCH_OPS, MANY_ACKS_DELAY_MS,
-        MAX_BATCH_DELAY_MS, MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES, PATIENCE_MS, RESEND_AFTER_MS, no_op,
+        MAX_BATCH_DELAY_MS, MAX_IN_FLIGHT, MAX_IN_FLIGHT_BYTES, PIPELINE_DELAY_MS, RESEND_AFTER_MS, no_op,
     };
     use nightjar_base::SessionId;
 
@@ -309,7 +314,7 @@ mod tests {
             submit(&mut queue, &[&[0]]);
             sent_at.extend(queue.next_batches(shard, now).iter().map(|_| now.0));
         }
-        assert_eq!(sent_at, [0, 2 * PATIENCE_MS, 6 * PATIENCE_MS, 14 * PATIENCE_MS]);
+        assert_eq!(sent_at, [0, 2 * PIPELINE_DELAY_MS, 6 * PIPELINE_DELAY_MS, 14 * PIPELINE_DELAY_MS]);
         // What took long gets as much time again before it is sent twice.
         queue.applied(shard, Batch { incarnation: 7, sequence: 1 }, BatchOutcome::Applied, Tick(2_000));
         assert_eq!(queue.overdue(Tick(9_999)).count(), 0);

@@ -12,8 +12,8 @@ pub(crate) const BATCH_BYTES: usize = 256 * 1024;
 /// The batches in flight of a shard. Each but the first must be full, or come after a pause.
 pub(crate) const MAX_IN_FLIGHT: usize = 4;
 /// The time after which a small batch no longer waits for the one before, in milliseconds; twice as long for each in flight.
-/// Commits take much less, except on slow disks, which write several batches at once.
-pub(crate) const PATIENCE_MS: u64 = 100;
+/// Commits on fast disks take much less, so their batches stay large.
+pub(crate) const PIPELINE_DELAY_MS: u64 = 100;
 /// The bytes in flight above which no further batch is sent. The queues between nodes hold few large messages, and an
 /// overflow has all batches in flight sent again.
 pub(crate) const MAX_IN_FLIGHT_BYTES: usize = 4 * 1024 * 1024;
@@ -78,6 +78,8 @@ pub(crate) struct ShardProposals {
     taken_ms: u64,
     /// The number of operations to expect if all clients of the last batch send more.
     pub(crate) expected_ops: usize,
+    /// The time for a sync in milliseconds, if the disks are slow.
+    pub(crate) slow_sync_ms: Option<u64>,
 }
 
 /// Whether a client waits for the operation. No client waits for the acknowledgements of subscribers. They are sent
@@ -162,8 +164,10 @@ impl ShardProposals {
     pub(crate) fn due(&self) -> Option<Tick> {
         if let Some(newest) = self.in_flight.back() {
             let has_room = self.in_flight.len() < MAX_IN_FLIGHT && self.in_flight_bytes() < MAX_IN_FLIGHT_BYTES;
-            return (has_room && !self.submissions.is_empty())
-                .then(|| newest.packed_at.plus_millis(PATIENCE_MS << self.in_flight.len()));
+            // A commit takes less than two syncs, so the batches in flight are spread evenly over it.
+            let spread_ms = self.slow_sync_ms.map_or(u64::MAX, |sync_ms| 2 * sync_ms / (MAX_IN_FLIGHT as u64 + 1));
+            let delay_ms = spread_ms.min(PIPELINE_DELAY_MS << self.in_flight.len());
+            return (has_room && !self.submissions.is_empty()).then(|| newest.packed_at.plus_millis(delay_ms));
         }
         let due = match self.gathered.len() {
             count if self.submissions.is_empty() => {

@@ -18,8 +18,8 @@ use openraft::type_config::{TypeConfigExt as _, alias::InstantOf};
 use openraft::{EntryPayload, Instant as _};
 use std::time::Duration;
 
-/// The time after which the next request no longer waits for the answer to the last.
-const PATIENCE: Duration = Duration::from_millis(100);
+/// The longest time that a request waits for the answer to the previous one.
+const MAX_SPACING: Duration = Duration::from_millis(100);
 /// The most requests that wait for an answer.
 const MAX_IN_FLIGHT: usize = 16;
 
@@ -81,7 +81,7 @@ impl<S: Stream<Item = Append> + Unpin> AppendPipeline<'_, S> {
                 self.send(request);
             }
             let has_room = self.in_flight.len() < MAX_IN_FLIGHT && self.bytes_in_flight < max_bytes;
-            let pause = PATIENCE.saturating_sub(self.last_sent.elapsed());
+            let pause = self.spacing().saturating_sub(self.last_sent.elapsed());
             tokio::select! {
                 biased;
                 Some(answer) = self.in_flight.next() => {
@@ -95,6 +95,11 @@ impl<S: Stream<Item = Append> + Unpin> AppendPipeline<'_, S> {
             }
         }
         None
+    }
+
+    /// The time between requests that do not wait for an answer. An answer takes up to two syncs.
+    fn spacing(&self) -> Duration {
+        self.peer.slow_sync().map_or(MAX_SPACING, |sync| (2 * sync / MAX_IN_FLIGHT as u32).min(MAX_SPACING))
     }
 
     fn send(&mut self, request: Append) {

@@ -7,6 +7,7 @@ use super::members::Members;
 use super::network::RaftNetworkClients;
 use super::types::{Proposal, RaftDecodeError, RaftVote, Types, entry_id_of, log_id_of, vote};
 use crate::raft::codec;
+use crate::raft::commit_notices::Proposers;
 use crate::raft::snapshot_receiver::SnapshotReceiver;
 use crate::raft::snapshot_sender::SnapshotOffers;
 use crate::raft::state_machine::GroupStateMachine;
@@ -87,6 +88,7 @@ pub struct Group {
     pub(super) raft: Raft<Types, GroupStateMachine>,
     pub(super) log: GroupLog,
     kept_log: KeptLog,
+    proposers: Arc<Proposers>,
     disk_pace: Arc<DiskPace>,
     snapshot_receiver: SnapshotReceiver,
 }
@@ -101,7 +103,9 @@ impl Group {
         disk_pace: &Arc<DiskPace>,
     ) -> Result<Self, GroupError> {
         let (rpc_client, pace) = (Arc::clone(&config.rpc_client), Arc::clone(disk_pace));
-        let network = RaftNetworkClients { rpc_client, group: id, disk_pace: pace };
+        let (is_shard, proposers) = (id.0 < config.store.shard_count(), Arc::default());
+        let network =
+            RaftNetworkClients { rpc_client, group: id, is_shard, disk_pace: pace, proposers: Arc::clone(&proposers) };
         let log = config.store.group_log(id);
         let (applier, apply_handler) = (Arc::clone(&config.applier), Arc::clone(&config.apply_handler));
         let snapshot_offers = Arc::<SnapshotOffers>::default();
@@ -121,7 +125,7 @@ impl Group {
             snapshot_offers,
             up_nodes: Arc::clone(up_nodes),
         };
-        Ok(Self { id, node, raft, log, kept_log, disk_pace: Arc::clone(disk_pace), snapshot_receiver })
+        Ok(Self { id, node, raft, log, kept_log, proposers, disk_pace: Arc::clone(disk_pace), snapshot_receiver })
     }
 
     fn refused(&self, why: impl std::fmt::Display) -> GroupError {
@@ -177,9 +181,27 @@ impl Group {
         })
     }
 
-    /// Handles the notice of a leader: applies the committed entries that this node has.
+    /// Waits for the `proposal` of the member `from`, and returns the commit notice for the answer. The member gets no other.
+    pub(crate) async fn answer_proposal(
+        &self,
+        from: NodeId,
+        proposal: impl Future<Output = Result<EntryId, GroupError>>,
+    ) -> Result<Bytes, GroupError> {
+        let mut pending = self.proposers.begin(from);
+        let point = proposal.await?;
+        let notice = self.commit_notice(point);
+        pending.told_index = if notice.is_empty() { 0 } else { point.index };
+        Ok(notice)
+    }
+
+    /// Handles the notice of a leader: applies the committed entries.
     pub async fn on_commit_notice(&self, notice: Bytes) {
-        // If this fails, the next entries bring the same commit index.
+        let Ok(request) = codec::decode_append(notice.clone()) else { return };
+        // The entry comes over another connection, and may be later.
+        let (index, mut metrics) = (entry_id_of(request.prev_log_id).index, self.raft.metrics());
+        let has_entry = async { while self.progress().1 < index && metrics.changed().await.is_ok() {} };
+        let _ = task::timeout(self.disk_pace.election_time(), has_entry).await;
+        // If this fails, the proposal is repeated and answered again.
         let _ = self.handle(RaftRpc::Append, notice).await;
     }
 

@@ -70,6 +70,11 @@ impl Groups {
         }
     }
 
+    /// The time for a sync, if the disks are slow.
+    pub(crate) fn slow_sync(&self) -> Option<Duration> {
+        self.disk_pace.slow_sync()
+    }
+
     /// The time in which two members have written something, one after the other.
     pub(crate) fn write_time(&self) -> Duration {
         self.disk_pace.write_time()

@@ -6,7 +6,7 @@
 //! | `log_store` | a group's log, in the journal that all groups share |
 //! | `state_machine` | applies committed entries |
 //! | `snapshot_sender`, `snapshot_receiver` | give a member that is too far behind the whole state |
-//! | `network`, `codec`, `commit_piggyback` | requests between members, and their encoding |
+//! | `network`, `codec`, `commit_notices` | requests between members, and their encoding |
 //! | `append_pipeline`, `append_pace` | entries for a member, as fast as its disk and the link allow |
 //! | `runtime` | openraft's tasks and random numbers |
 //! | `timing` | heartbeats and elections |
@@ -16,7 +16,7 @@
 mod append_pace;
 mod append_pipeline;
 mod codec;
-mod commit_piggyback;
+mod commit_notices;
 mod group;
 mod group_state;
 mod groups;

@@ -4,7 +4,7 @@ use super::types::{RaftDecodeError, RaftSnapshot, RaftVote, Types};
 use crate::raft::append_pace::AppendPace;
 use crate::raft::append_pipeline;
 use crate::raft::codec;
-use crate::raft::commit_piggyback;
+use crate::raft::commit_notices::{self, Proposers};
 use crate::raft::snapshot_sender::SendError;
 use crate::raft::state_machine::SnapshotData;
 use crate::raft::timing::DiskPace;
@@ -35,7 +35,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct RaftNetworkClients {
     pub(super) rpc_client: Arc<dyn RpcClient>,
     pub(super) group: ShardId,
+    pub(super) is_shard: bool,
     pub(super) disk_pace: Arc<DiskPace>,
+    pub(super) proposers: Arc<Proposers>,
 }
 
 impl RaftNetworkClients {
@@ -46,6 +48,8 @@ impl RaftNetworkClients {
             to: NodeId(to),
             class,
             disk_pace: Arc::clone(&self.disk_pace),
+            is_shard: self.is_shard,
+            proposers: Arc::clone(&self.proposers),
             pace: AppendPace::default(),
         }
     }
@@ -77,6 +81,8 @@ pub(super) struct RaftPeer {
     to: NodeId,
     class: ConnectionClass,
     disk_pace: Arc<DiskPace>,
+    is_shard: bool,
+    proposers: Arc<Proposers>,
     pub(super) pace: AppendPace,
 }
 
@@ -126,6 +132,11 @@ impl RaftPeer {
     /// The time for an answer to an append, which also waits for entries that the member is writing.
     fn answer_timeout(&self, option: &RPCOption) -> Duration {
         option.soft_ttl().min(REQUEST_TIMEOUT).max(self.disk_pace.write_time())
+    }
+
+    /// The time for a sync, if the disks are slow and publishers wait for this group.
+    pub(super) fn slow_sync(&self) -> Option<Duration> {
+        self.disk_pace.slow_sync().filter(|_| self.is_shard)
     }
 
     /// Sends an encoded append request.
@@ -181,7 +192,15 @@ impl RaftNetworkV2<Types> for RaftPeer {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
-        let input = commit_piggyback::delay_commit_notices(input);
+        let (client, to, class, group) = (Arc::clone(&self.rpc_client), self.to, self.class, self.group);
+        let send_notice = move |notice| {
+            client.notify(
+                to,
+                class,
+                ClusterRequest::Raft(RaftRpc::Append).to_group(group, codec::encode_append(notice)),
+            );
+        };
+        let input = commit_notices::divert(input, self.proposers.of(to).subscribe(), send_notice);
         let timeout = self.answer_timeout(&option);
         Box::pin(async move { Ok(append_pipeline::send(self, input, timeout)) })
     }

@@ -48,12 +48,19 @@ pub(super) struct DiskPace {
 const MIN_ELECTION_TIME: Duration = Duration::from_millis(500);
 /// The longest time for a write. A disk that takes longer may never answer.
 const MAX_WRITE_TIME: Duration = Duration::from_secs(10);
+/// From this sync time on, waiting for the previous batch costs more than the CPU that larger batches save.
+const SLOW_SYNC: Duration = Duration::from_millis(8);
 /// Two members write one after the other, and each of them may wait for a running sync.
 const SYNCS_PER_WRITE: u32 = 4;
 
 impl DiskPace {
     pub(super) fn set_sync_ms(&self, sync_ms: u32) {
         self.sync_ms.store(sync_ms, Ordering::Relaxed);
+    }
+
+    /// The time for a sync, if the disks are slow.
+    pub(super) fn slow_sync(&self) -> Option<Duration> {
+        Some(Duration::from_millis(self.sync_ms.load(Ordering::Relaxed).into())).filter(|sync| *sync >= SLOW_SYNC)
     }
 
     /// The time in which two members have written something, one after the other.

@@ -19,7 +19,7 @@ use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{CallError, ConnectionClass, RemoteError, RpcClient};
 use crate::safeguard::Safeguard;
 use bytes::Bytes;
-use nightjar_base::{IncarnationId, NodeId, ShardId, Tick};
+use nightjar_base::{IncarnationId, NodeId, ShardId, Tick, millis};
 use nightjar_control::{Control, ControlEffect, ControlOp, Node};
 use nightjar_platform::clock::Clock;
 use nightjar_platform::{entropy, task};
@@ -305,6 +305,7 @@ impl Replicator {
                 _ = poll.tick() => {
                     stalled_followers.wake_stalled(&self.groups, &self.state.control);
                     self.groups.set_up_nodes(self.state.up_nodes());
+                    self.state.proposal_queue.lock().set_slow_sync_ms(self.groups.slow_sync().map(millis));
                     self.compact_for_space();
                     self.check_groups_alive();
                 }
@@ -416,18 +417,21 @@ impl Replicator {
     ///
     /// # Errors
     /// When there is no such shard, or this node does not lead it.
-    pub(crate) async fn handle_proposal(&self, shard: ShardId, batch: &Bytes) -> Result<Bytes, RemoteError> {
+    pub(crate) async fn handle_proposal(
+        &self,
+        from: NodeId,
+        shard: ShardId,
+        batch: &Bytes,
+    ) -> Result<Bytes, RemoteError> {
         let group = self.groups.get(shard).filter(|group| !self.state.is_control(group.id()));
         let group = group.ok_or_else(|| RemoteError::new(error_code::PROPOSE_FAILED, "there is no such shard"))?;
         // The log keeps the batch for long, so it must not keep the whole message that it came in.
-        match self.propose_here(group, Bytes::copy_from_slice(batch)).await {
-            Ok(point) => Ok(group.commit_notice(point)),
-            Err(error) => {
-                let is_elsewhere = matches!(error, GroupError::NotLeader { .. });
-                let code = if is_elsewhere { error_code::PROPOSE_NOT_LEADER } else { error_code::PROPOSE_FAILED };
-                Err(RemoteError::new(code, error.to_string()))
-            }
-        }
+        let proposal = self.propose_here(group, Bytes::copy_from_slice(batch));
+        group.answer_proposal(from, proposal).await.map_err(|error| {
+            let is_elsewhere = matches!(error, GroupError::NotLeader { .. });
+            let code = if is_elsewhere { error_code::PROPOSE_NOT_LEADER } else { error_code::PROPOSE_FAILED };
+            RemoteError::new(code, error.to_string())
+        })
     }
 }
 

@@ -135,6 +135,11 @@ pub trait RpcClient: Send + Sync {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, CallError>>;
 
+    /// Sends a request that needs no answer, in order with the calls. It is dropped if the connection is down or full.
+    fn notify(&self, to: NodeId, class: ConnectionClass, request: Request) {
+        drop(self.call(to, class, request, Duration::ZERO));
+    }
+
     /// Calls the node at `address` without a connection. Either side may not know yet which cluster it belongs to.
     fn probe(
         &self,

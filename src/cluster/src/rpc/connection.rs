@@ -18,7 +18,7 @@ use crate::rpc::api::{CallError, ConnectionClass, Peer, Request};
 use crate::rpc::dial::{DialError, client, dial};
 use crate::rpc::grpc::Shared;
 use crate::rpc::handshake::{Handshake, LogOnce};
-use crate::rpc::pending_calls::{Call, PendingCalls};
+use crate::rpc::pending_calls::{Call, NO_ANSWER, PendingCalls};
 use crate::rpc::proto;
 use crate::rpc::send_queue::Writer;
 use crate::rpc::stream::ClosedByPeer;
@@ -87,6 +87,11 @@ impl PeerConnection {
     /// Queues a request; the returned call receives its answer.
     pub(crate) fn call(&self, request: Request) -> Result<Call, CallError> {
         self.pending_calls()?.call(request, &self.shared.settings)
+    }
+
+    /// Queues a request that gets no answer.
+    pub(crate) fn notify(&self, request: Request) -> Result<(), CallError> {
+        self.pending_calls()?.push(NO_ANSWER, request, &self.shared.settings)
     }
 
     fn pending_calls(&self) -> Result<Arc<PendingCalls>, CallError> {

@@ -195,6 +195,10 @@ impl RpcClient for GrpcNetwork {
         }
     }
 
+    fn notify(&self, to: NodeId, class: ConnectionClass, request: Request) {
+        let _ = self.connection(to, class).and_then(|connection| connection.notify(request));
+    }
+
     fn probe(
         &self,
         address: &str,

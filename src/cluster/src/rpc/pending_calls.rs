@@ -11,6 +11,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
+/// The ID of a request that needs no answer. Older nodes answer anyway, and that answer is dropped.
+pub(crate) const NO_ANSWER: u64 = 0;
+
 type Outcome = Result<Bytes, CallError>;
 
 /// The caller's side of one connection.
@@ -60,7 +63,7 @@ impl PendingCalls {
         Ok(call)
     }
 
-    fn push(&self, id: u64, request: Request, settings: &RpcSettings) -> Result<(), CallError> {
+    pub(crate) fn push(&self, id: u64, request: Request, settings: &RpcSettings) -> Result<(), CallError> {
         let Request { group, kind, payload } = request;
         if payload.len() > MAX_PAYLOAD_BYTES {
             return Err(CallError::TooLarge);

@@ -4,6 +4,7 @@
 use crate::rpc::api::{BoxFuture, ConnectionClass, MAX_PAYLOAD_BYTES, Peer, RemoteError, Request};
 use crate::rpc::grpc::{Peers, Shared};
 use crate::rpc::handshake::{Handshake, HandshakeError, LogOnce, common_version};
+use crate::rpc::pending_calls::NO_ANSWER;
 use crate::rpc::proto;
 use crate::rpc::proto::cluster_server::Cluster;
 use crate::rpc::proto::{answer, probe_answer};
@@ -180,6 +181,9 @@ impl InboundConnection {
 }
 
 fn reply(answers: &SendQueue<Answer>, id: u64, outcome: Result<Bytes, RemoteError>, permit: OwnedSemaphorePermit) {
+    if id == NO_ANSWER {
+        return;
+    }
     // The permits bound the number of answers, and no request is read while many bytes of them wait. The queue is
     // closed only if the caller has gone, too.
     let _ = answers.push(Answer { id, outcome: check_size(outcome), _permit: permit }, usize::MAX);

@@ -342,7 +342,7 @@ fn a_batch_that_comes_again_is_not_proposed_twice() {
         let (_, op) = attach(1);
         nightjar_proposals::encode_batch(Batch { incarnation: 7, sequence: 1 }, &[op], &mut batch);
         let batch = Bytes::from(batch);
-        let propose = || node.replicator.handle_proposal(group.id(), &batch);
+        let propose = || node.replicator.handle_proposal(node.id, group.id(), &batch);
         // Its node asks again before it has an answer, and once more after the first one was lost.
         let (first, second) = tokio::join!(propose(), propose());
         assert!(first.is_ok() && second.is_ok() && propose().await.is_ok());

@@ -47,7 +47,7 @@ impl RpcHandler for TestHandler {
                 }
                 ClusterRequest::LeaderContact => barriers.handle_leader_contact(from, payload),
                 ClusterRequest::ConfirmLeader => barriers.handle_confirm_leader(from, payload),
-                ClusterRequest::Propose => replicator.handle_proposal(group, &payload).await,
+                ClusterRequest::Propose => replicator.handle_proposal(from, group, &payload).await,
                 ClusterRequest::WaitApplied => barriers.handle_wait_applied(from, payload).await,
                 ClusterRequest::ReadIndex => barriers.handle_read_index(group).await,
                 ClusterRequest::GroupStates => barriers.handle_group_states(payload).await,

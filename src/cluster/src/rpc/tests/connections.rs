@@ -23,6 +23,29 @@ async fn every_connection_class_carries_requests_and_answers() {
 }
 
 #[tokio::test]
+async fn a_notification_is_handled_in_order() {
+    let (a, b) = pair().await;
+    a.network.notify(b.id, ConnectionClass::Bulk, request(ECHO, "first"));
+    assert_eq!(a.call_bulk(b.id, ECHO, "second").await, Ok("second".into()));
+    assert!(b.handler.received.lock().iter().map(|(_, _, request)| &request.payload).eq(&["first", "second"]));
+}
+
+#[tokio::test]
+async fn a_closed_port_counts_as_an_exit_and_silence_does_not() {
+    let (a, b) = pair().await;
+    assert!(!a.network.has_exited(b.id));
+    b.network.stop();
+    until("the exit is noticed", || a.network.has_exited(b.id)).await;
+
+    // The kernel accepts connections for a paused process.
+    let paused = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    a.set_peers(&[(NodeId(9), paused.local_addr().unwrap())]);
+    let call = a.network.call(NodeId(9), ConnectionClass::Heartbeat, request(ECHO, ""), TIMEOUT);
+    assert_eq!(call.await, Err(CallError::Unreachable));
+    assert!(!a.network.has_exited(NodeId(9)));
+}
+
+#[tokio::test]
 async fn a_call_times_out() {
     let (a, b) = pair().await;
     let call = a.network.call(b.id, ConnectionClass::Bulk, request(WAIT, "late"), Duration::from_millis(20));
@@ -107,8 +130,15 @@ async fn a_new_connection_of_a_node_replaces_the_old_one() {
     let hello = handshake.hello(b.id, ConnectionClass::Bulk);
     let mut connections = Vec::new();
     for _ in 0..2 {
-        let channel =
-            dial::dial(&b.address.to_string(), ConnectionClass::Bulk, Duration::ZERO, &Security::Plain).await.unwrap();
+        let channel = dial::dial(
+            &b.address.to_string(),
+            ConnectionClass::Bulk,
+            Duration::ZERO,
+            &Security::Plain,
+            Default::default(),
+        )
+        .await
+        .unwrap();
         let first = proto::Requests { hello: Some(hello.clone()), requests: Vec::new() };
         // Keeps the stream open.
         let requests = tokio_stream::once(first).chain(tokio_stream::pending());

@@ -51,8 +51,14 @@ type Change = fn(&mut proto::Hello);
 
 /// Sends a handshake, and returns the answer of `node`.
 async fn send_hello(node: &Node, hello: proto::Hello) -> Result<(), DialError> {
-    let channel =
-        dial::dial(&node.address.to_string(), ConnectionClass::Bulk, Duration::ZERO, &Security::Plain).await?;
+    let channel = dial::dial(
+        &node.address.to_string(),
+        ConnectionClass::Bulk,
+        Duration::ZERO,
+        &Security::Plain,
+        Default::default(),
+    )
+    .await?;
     let first = proto::Requests { hello: Some(hello), requests: Vec::new() };
     dial::client(channel).link(tokio_stream::once(first)).await?;
     Ok(())

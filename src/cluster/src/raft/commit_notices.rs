@@ -1,0 +1,181 @@
+//! Sends commit notices as cheaply as possible.
+//!
+//! openraft follows each entry with an append request that only moves the commit index. Such a notice needs no answer. It is
+//! dropped if the next entries of a burst carry the same index, or if the answer to the member's own proposal does.
+//!
+//! A notice is lost only with its connection. The member then falls behind, and asks for the commit index.
+
+use crate::raft::types::{Types, entry_id_of};
+use futures_util::stream::{BoxStream, Fuse, Stream, StreamExt, unfold};
+use nightjar_base::NodeId;
+use nightjar_platform::task;
+use openraft::Instant as _;
+use openraft::raft::AppendEntriesRequest;
+use openraft::type_config::{TypeConfigExt as _, alias::InstantOf};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// The longest gap between entries of a burst.
+const BURST_GAP: Duration = Duration::from_millis(5);
+/// The longest delay of a commit notice.
+const MAX_COMMIT_DELAY: Duration = Duration::from_millis(2);
+
+type Append = AppendEntriesRequest<Types>;
+
+/// What the leader has told one member in the answers to its proposals.
+#[derive(Debug, Default)]
+pub(super) struct Proposer {
+    unanswered: usize,
+    told_index: u64,
+}
+
+/// The members of a group as proposers.
+#[derive(Debug, Default)]
+pub(super) struct Proposers(Mutex<BTreeMap<NodeId, watch::Sender<Proposer>>>);
+
+impl Proposers {
+    pub(super) fn of(&self, node: NodeId) -> watch::Sender<Proposer> {
+        self.0.lock().entry(node).or_default().clone()
+    }
+
+    /// Records a proposal of `node`. It counts as answered when the result is dropped.
+    pub(super) fn begin(&self, node: NodeId) -> PendingAnswer {
+        let proposer = self.of(node);
+        proposer.send_modify(|proposer| proposer.unanswered += 1);
+        PendingAnswer { proposer, told_index: 0 }
+    }
+}
+
+pub(super) struct PendingAnswer {
+    proposer: watch::Sender<Proposer>,
+    /// The commit index in the answer.
+    pub(super) told_index: u64,
+}
+
+impl Drop for PendingAnswer {
+    fn drop(&mut self) {
+        self.proposer.send_modify(|proposer| {
+            proposer.unanswered -= 1;
+            proposer.told_index = proposer.told_index.max(self.told_index);
+        });
+    }
+}
+
+struct Appends<S, F> {
+    input: Fuse<S>,
+    proposer: watch::Receiver<Proposer>,
+    send_notice: F,
+    /// The time of the last entries, and whether they came soon after those before.
+    last_entries_at: Option<InstantOf<Types>>,
+    is_burst: bool,
+}
+
+/// Passes `input` on without its commit notices. Those that the member needs go to `send_notice`.
+pub(super) fn divert(
+    input: impl Stream<Item = Append> + Send + Unpin + 'static,
+    proposer: watch::Receiver<Proposer>,
+    send_notice: impl Fn(Append) + Send + 'static,
+) -> BoxStream<'static, Append> {
+    let requests = Appends { input: input.fuse(), proposer, send_notice, last_entries_at: None, is_burst: false };
+    Box::pin(unfold(requests, Appends::next))
+}
+
+impl<S: Stream<Item = Append> + Unpin, F: Fn(Append)> Appends<S, F> {
+    async fn next(mut self) -> Option<(Append, Self)> {
+        loop {
+            let mut request = self.input.next().await?;
+            if request.entries.is_empty() {
+                if self.last_entries_at.is_none() {
+                    // It may be a heartbeat or a probe, which needs an answer.
+                    return Some((request, self));
+                }
+                let _ = task::timeout(MAX_COMMIT_DELAY, self.wait_for_carrier(&mut request)).await;
+            }
+            if !request.entries.is_empty() {
+                self.is_burst = self.last_entries_at.is_some_and(|newest| newest.elapsed() < BURST_GAP);
+                self.last_entries_at = Some(Types::now());
+                return Some((request, self));
+            }
+            if self.proposer.borrow().told_index < entry_id_of(request.leader_commit).index {
+                (self.send_notice)(request);
+            }
+        }
+    }
+
+    /// Waits for another message with the same commit index, if one is expected. Later requests replace `notice`.
+    async fn wait_for_carrier(&mut self, notice: &mut Append) {
+        if !self.is_burst {
+            let index = entry_id_of(notice.leader_commit).index;
+            let _ = self.proposer.wait_for(|proposer| proposer.unanswered == 0 || proposer.told_index >= index).await;
+        }
+        while self.is_burst
+            && notice.entries.is_empty()
+            && let Some(next) = self.input.next().await
+        {
+            *notice = next;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::raft::types::{Proposal, RaftEntry, log_id_of, vote};
+    use bytes::Bytes;
+    use nightjar_store::EntryId;
+    use openraft::EntryPayload;
+    use openraft::entry::RaftEntry as _;
+    use tokio::sync::mpsc;
+
+    /// An append with the entry `index`, or only the notice that all entries before it are committed.
+    fn append(index: u64, has_entry: bool) -> Append {
+        let before = log_id_of(EntryId { term: 1, index: index - 1 });
+        let payload = EntryPayload::Normal(Proposal(Bytes::new()));
+        let entry = RaftEntry::new(log_id_of(EntryId { term: 1, index }).unwrap(), payload);
+        let entries = if has_entry { vec![entry] } else { Vec::new() };
+        Append { vote: vote(1, 1, true), prev_log_id: before, entries, leader_commit: before }
+    }
+
+    /// Sends appends, each after a delay in milliseconds. Returns the indexes of those that pass, and of the notices.
+    async fn run(proposers: &Proposers, appends: &[(u64, u64, bool)]) -> (Vec<u64>, Vec<u64>) {
+        let index = |request: Append| entry_id_of(request.prev_log_id).index + 1;
+        let input = futures_util::stream::iter(appends.to_owned()).then(async |(delay, index, has_entry)| {
+            task::sleep(Duration::from_millis(delay)).await;
+            append(index, has_entry)
+        });
+        let (sender, mut notices) = mpsc::channel(16);
+        let send_notice = move |notice| sender.try_send(index(notice)).unwrap();
+        let passed =
+            divert(Box::pin(input), proposers.of(NodeId(2)).subscribe(), send_notice).map(index).collect().await;
+        (passed, std::iter::from_fn(|| notices.try_recv().ok()).collect())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_heartbeat_gets_an_answer_and_a_notice_does_not() {
+        let appends = [(0, 1, false), (9, 1, true), (0, 2, false), (9, 2, true), (0, 3, false)];
+        assert_eq!(run(&Proposers::default(), &appends).await, (vec![1, 1, 2], vec![2, 3]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_next_entries_of_a_burst_carry_the_commit_index() {
+        let appends = [(0, 1, true), (0, 2, true), (0, 3, false), (1, 3, true), (0, 4, false), (9, 4, true)];
+        assert_eq!(run(&Proposers::default(), &appends).await, (vec![1, 2, 3, 4], vec![4]));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_proposer_is_not_told_twice() {
+        for (told_index, notices) in [(1, vec![]), (0, vec![2])] {
+            let proposers = Proposers::default();
+            let mut pending = proposers.begin(NodeId(2));
+            let answer = async {
+                task::sleep(Duration::from_millis(1)).await;
+                pending.told_index = told_index;
+                drop(pending);
+            };
+            assert_eq!(tokio::join!(run(&proposers, &[(0, 1, true), (0, 2, false)]), answer).0, (vec![1], notices));
+        }
+    }
+}
