@@ -201,6 +201,11 @@ fn advice(
     cannot_acknowledge: Option<&str>,
     shards_missing_replicas: usize,
 ) -> Vec<String> {
+    // Commands accept a name only if it is unique.
+    let argument = |node: &NodeStatus| {
+        let is_unique = nodes.iter().filter(|other| other.name == node.name).count() == 1;
+        if is_unique && !node.name.contains(' ') { node.name.clone() } else { node.id.clone() }
+    };
     let mut advice = Vec::new();
     let down: Vec<&NodeStatus> = nodes.iter().filter(|node| !node.up && !impaired.contains_key(&node.id)).collect();
     let are_all_well = down.is_empty() && impaired.values().all(|impairment| *impairment == Impairment::Lags);
@@ -224,7 +229,7 @@ fn advice(
             ),
         });
     }
-    for NodeStatus { name, id, .. } in down {
+    for (name, id) in down.into_iter().map(|node| (&node.name, argument(node))) {
         advice.push(format!(
             "{name} is down: start it, or if it is lost for good, let another one replace it \
              (nightjar ctl cluster replace {id})"
@@ -233,7 +238,7 @@ fn advice(
     if is_copying {
         advice.push("replicas are being copied: wait before you stop a node".to_owned());
     }
-    for NodeStatus { name, id, .. } in nodes.iter().filter(|node| node.drained && node.up) {
+    for (name, id) in nodes.iter().filter(|node| node.drained && node.up).map(|node| (&node.name, argument(node))) {
         advice.push(format!(
             "{name} is drained: take it out (nightjar ctl cluster leave {id}), or let it stay (nightjar ctl cluster resume {id})"
         ));
@@ -509,10 +514,7 @@ pub(crate) mod tests {
         nodes[1].up = false;
         let given = advice(&nodes, Some("it reaches no majority"), 2);
         assert!(given.len() == 2 && given[0].contains("majority"), "{given:?}");
-        assert!(
-            given[1].starts_with("n2 is down") && given[1].contains(&format!("replace {}", nodes[1].id)),
-            "{given:?}"
-        );
+        assert!(given[1].starts_with("n2 is down") && given[1].contains("replace n2"), "{given:?}");
         (nodes[1].up, nodes[2].drained) = (true, true);
         assert!(advice(&nodes, None, 0)[0].starts_with("n3 is drained"));
         assert!(advice(&nodes, None, 1)[0].contains("being copied"));

@@ -69,7 +69,8 @@ impl RpcServer {
     /// Checks the handshake of a node, and returns the answer to it.
     fn identify_peer(&self, hello: Option<proto::Hello>) -> Result<(Peer, ConnectionClass, proto::Hello), Status> {
         let cluster = self.shared.cluster.borrow().clone();
-        let cluster = cluster.ok_or_else(|| Status::unavailable("this node belongs to no cluster yet"))?;
+        let cluster =
+            cluster.ok_or_else(|| Status::unavailable("the node is still starting, or belongs to no cluster yet"))?;
         let handshake = Handshake { me: &self.shared.me, cluster: &cluster };
         let claimed = hello.as_ref().map(|hello| NodeId(hello.node));
         let (peer, class) = handshake.check(hello, None).map_err(|mismatch| {
