@@ -19,6 +19,7 @@ have sqlite3 || need sqlite3
 have ip || need iproute2
 have mosquitto || [ -x /usr/sbin/mosquitto ] || need mosquitto
 have mosquitto_pub || need mosquitto-clients
+have haproxy || [ -x /usr/sbin/haproxy ] || need haproxy
 [ -e /usr/include/MQTTClient.h ] || need libpaho-mqtt-dev
 [ -e "/usr/lib/$(uname -m)-linux-gnu/faketime" ] || need libfaketime
 have node || need nodejs
@@ -55,7 +56,7 @@ if ! sees_paho && [ ! -x target/paho/bin/python ]; then
 fi
 
 for folder in tests/interop tests/page; do
-    if [ ! -e "$folder/node_modules/.package-lock.json" ]; then
+    if [ "$folder/package-lock.json" -nt "$folder/node_modules/.package-lock.json" ]; then
         npm ci --prefix "$folder" --no-audit --no-fund --silent
     fi
 done

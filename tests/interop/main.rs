@@ -4,6 +4,7 @@
 
 mod api;
 mod import;
+mod operations;
 mod readme;
 mod same_meaning;
 mod service;
