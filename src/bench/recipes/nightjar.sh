@@ -2,6 +2,8 @@
 # program: nightjar
 # version: --version
 # setups: tls restart cluster
+# leader-metric: nightjar_cluster_shards_led
+# syncs-metric: nightjar_journal_syncs_total
 #
 # The defaults: what is acknowledged is synced to disk. Variables such as NIGHTJAR_NODE__WORKERS change them.
 

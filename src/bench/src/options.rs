@@ -7,6 +7,7 @@ use std::time::Duration;
 const BROKERS: &str = "\
 A BROKER is one of:
   nightjar, mosquitto, flashmq, rumqttd   the program in NIGHTJAR_BIN, MOSQUITTO_BIN and so on, or else in PATH
+  rabbitmq, nats                          the same, for the cluster rows only
   mosquitto=PROGRAM                       the same recipe with another program
   FILE, FILE=PROGRAM                      a recipe of your own, written like those in src/bench/recipes
   mqtt://HOST:PORT, mqtt://HOST:PORT=PID  a broker that runs already; with its process, CPU and memory are measured

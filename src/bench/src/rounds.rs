@@ -1,8 +1,8 @@
 //! Runs a row against each broker in turn, so that a machine that changes its speed affects all alike.
 
-use crate::broker::{Broker, Setup};
+use crate::broker::{Broker, Setup, slow_disk};
 use crate::fault::Fault;
-use crate::load::{Load, MAX_REFILL_BYTES, Measurement, Storage};
+use crate::load::{Cluster, Load, MAX_REFILL_BYTES, Measurement, Storage};
 use crate::options::Options;
 use crate::report::{Outcome, Results, Series};
 use crate::rows::{ONE_NODE, Row};
@@ -17,6 +17,7 @@ struct Entrant<'b> {
     name: String,
     broker: &'b Broker,
     load: Load,
+    setup: Setup,
 }
 
 /// All rounds of a row. Each run has a new broker with an empty data folder.
@@ -54,27 +55,37 @@ pub(crate) fn run(row: &'static Row, brokers: &[Broker], options: &Options) -> R
 
 /// Who runs a load. The first is compared with the others.
 fn entrants(load: Load, brokers: &[Broker], growth: bool) -> Vec<Entrant<'_>> {
-    let first = |name: &str, load| Entrant { name: name.to_owned(), broker: &brokers[0], load };
+    let setup = load.setup();
+    let first = |name: &str, load| Entrant { name: name.to_owned(), broker: &brokers[0], load, setup };
     if growth {
         return vec![first(&format!("{}, ten times", brokers[0].name), load.grown()), first("once", load)];
     }
-    let mut all: Vec<_> = brokers.iter().map(|broker| Entrant { name: broker.name.clone(), broker, load }).collect();
-    if let Load::Cluster(traffic) = load
-        && brokers[0].supports(Setup::Cluster)
-    {
-        all.insert(1, first(ONE_NODE, Load::Traffic(traffic)));
+    let mut all: Vec<_> =
+        brokers.iter().map(|broker| Entrant { name: broker.name.clone(), broker, load, setup }).collect();
+    if setup == Setup::Cluster && !needs_leader(load) && brokers[0].supports(setup) {
+        all.insert(1, Entrant { setup: Setup::Plain, ..first(ONE_NODE, load) });
     }
     all
+}
+
+fn needs_leader(load: Load) -> bool {
+    matches!(load, Load::Cluster(Cluster::At(..)))
 }
 
 impl Entrant<'_> {
     fn before_first_round(&self, options: &Options) -> Series {
         let is_small = |disk: StatVfs| disk.f_blocks * disk.f_frsize <= MAX_REFILL_BYTES;
-        let (setup, files) = (self.load.setup(), self.load.connections() + OTHER_FILES);
+        let (setup, files) = (self.setup, self.load.connections() + OTHER_FILES);
         let outcome = if !self.broker.supports(setup) {
             Outcome::Skipped(format!("needs a recipe with the setup `{setup}`"))
         } else if matches!(self.load, Load::Storage(Storage::Refill)) && !statvfs(&options.out).is_ok_and(is_small) {
             Outcome::Skipped("fills the disk, so `--out` must be on a volume of at most 1 GiB".to_owned())
+        } else if needs_leader(self.load) && !self.broker.reports_leader() {
+            Outcome::Skipped("needs a recipe with a `leader-metric`".to_owned())
+        } else if self.load.needs_slow_disk() && !self.broker.supports_slow_disk() {
+            Outcome::Skipped("its recipe does not support delayed syncs".to_owned())
+        } else if self.load.needs_slow_disk() && !slow_disk::is_available() {
+            Outcome::Skipped("needs strace (`apt install strace`) and permission to trace".to_owned())
         } else if raise_file_limit() < files {
             Outcome::Skipped(format!("needs {files} open files, more than `ulimit -Hn` allows"))
         } else {
@@ -84,7 +95,7 @@ impl Entrant<'_> {
     }
 
     fn run(&self, options: &Options) -> Result<Vec<Measurement>, Fault> {
-        let mut instance = self.broker.start(self.load.setup(), &options.out)?;
+        let mut instance = self.broker.start(self.setup, self.load.needs_slow_disk(), &options.out)?;
         let outcome = self.load.run(&mut instance, options.seconds, options.settle);
         // That the broker has ended says more than what the clients saw of it.
         instance.check_alive().and(outcome)

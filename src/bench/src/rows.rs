@@ -1,6 +1,7 @@
 //! The rows: each load with its name, and its goal if it has one.
 
-use crate::load::{Handshake, Interruption, Load, Pace, Queues, Shape, Storage, Traffic};
+use crate::broker::Role;
+use crate::load::{Cluster, Handshake, Interruption, Load, Pace, Queues, Shape, Storage, Traffic};
 use Pace::{InFlight, PerSecond};
 
 /// A load that can be asked for by its name or by its group.
@@ -23,6 +24,7 @@ pub(crate) struct Goal {
 pub(crate) const ONE_NODE: &str = "one node";
 const MOSQUITTO: &str = "mosquitto 2.1";
 const FLASHMQ: &str = "FlashMQ";
+const REPLICATING: &[&str] = &["RabbitMQ", "NATS"];
 
 #[rustfmt::skip]
 static ROWS: &[Row] = &[
@@ -73,12 +75,23 @@ static ROWS: &[Row] = &[
     row("storage", "warm-journal", Load::Storage(Storage::Warm(persistent(10, 1, 16_000, InFlight(20))))),
     row("storage", "restart-1m", queues(1_000_000, 1, Interruption::Stop)),
 
-    row("cluster", "cluster-one-at-a-time", Load::Cluster(persistent(1, 1, 256, InFlight(1)))).goal(3.0, &[ONE_NODE]),
-    row("cluster", "cluster-sessions", Load::Cluster(persistent(10, 1, 256, InFlight(50)))).goal(4.0, &[ONE_NODE]),
+    cluster("cluster-one-at-a-time", Cluster::Spread(persistent(1, 1, 256, InFlight(1)))).goal(0.4, REPLICATING),
+    // With ten pairs on three nodes, no publisher shares a node with its subscriber.
+    cluster("cluster-sessions", Cluster::Spread(persistent(10, 1, 256, InFlight(50)))).goal(0.1, REPLICATING),
+    cluster("cluster-light", Cluster::Spread(persistent(10, 1, 256, PerSecond(25)))),
+    cluster("cluster-leader", Cluster::At(Role::Leader, persistent(1, 1, 256, InFlight(1)))),
+    cluster("cluster-follower", Cluster::At(Role::Follower, persistent(1, 1, 256, InFlight(1)))),
+    cluster("cluster-slow-disk", Cluster::SlowDisk(persistent(10, 1, 256, PerSecond(200)))),
+    cluster("cluster-churn", Cluster::Churn { at_once: 1 }),
+    cluster("cluster-downloads", Cluster::Downloads { clients: 10, traffic: persistent(10, 1, 256, PerSecond(100)) }),
 ];
 
 const fn row(group: &'static str, name: &'static str, load: Load) -> Row {
     Row { group, name, load, goal: None }
+}
+
+const fn cluster(name: &'static str, load: Cluster) -> Row {
+    row("cluster", name, Load::Cluster(load))
 }
 
 const fn clean(shape: Shape, publishers: u32, qos: u8, size: usize, pace: Pace) -> Load {

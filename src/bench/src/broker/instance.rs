@@ -2,20 +2,32 @@
 
 use super::node::{Launch, Node, POLL, START_AND_STOP};
 use super::recipe::{Recipe, Setup};
-use super::{DeviceCounters, Usage, disk, port, usage};
+use super::{DeviceCounters, Usage, disk, metrics, port, usage};
 use crate::client::{Certificate, Network, Packet, packet};
 use crate::fault::Fault;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{self, Path};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Instant;
 use std::{fs, io, thread};
 use tempfile::TempDir;
 
 const NODES_OF_A_CLUSTER: usize = 3;
 
+/// The Raft role of a node.
+#[derive(Clone, Copy)]
+pub(crate) enum Role {
+    Leader,
+    Follower,
+}
+
 pub(crate) struct Instance {
-    /// Where the clients connect: in a cluster, the first node.
-    address: SocketAddr,
+    /// Where the clients connect, in turn.
+    addresses: Vec<SocketAddr>,
+    /// The metric that is positive on the leader of a cluster.
+    leader_metric: Option<String>,
+    /// The metric that counts a node's syncs.
+    syncs_metric: Option<String>,
     certificate: Option<Certificate>,
     /// Whose CPU and memory count, with their descendants. None, if that is not known.
     processes: Vec<u32>,
@@ -31,7 +43,9 @@ impl Instance {
     pub(super) fn running(address: SocketAddr, process: Option<u32>) -> Self {
         let processes = process.into_iter().collect();
         Self {
-            address,
+            addresses: vec![address],
+            leader_metric: None,
+            syncs_metric: None,
             certificate: None,
             processes,
             launches: Vec::new(),
@@ -41,14 +55,42 @@ impl Instance {
         }
     }
 
-    pub(super) fn start(recipe: &Recipe, setup: Setup, below: &Path) -> Result<Self, Fault> {
+    pub(super) fn start(recipe: &Recipe, setup: Setup, slow_disk: bool, below: &Path) -> Result<Self, Fault> {
         let folder = tempfile::tempdir_in(path::absolute(below)?)?;
         let certificate = (setup == Setup::Tls).then(Certificate::new).transpose()?;
-        let launches = launches(recipe, setup, certificate.as_ref(), folder.path())?;
+        let launches = launches(recipe, setup, slow_disk, certificate.as_ref(), folder.path())?;
         let address = (Ipv4Addr::LOCALHOST, launches[0].port).into();
         let mut instance = Self { certificate, launches, folder: Some(folder), ..Self::running(address, None) };
+        instance.leader_metric = recipe.fact("leader-metric").filter(|_| setup == Setup::Cluster).map(str::to_owned);
+        instance.syncs_metric = recipe.fact("syncs-metric").map(str::to_owned);
         instance.start_nodes()?;
         Ok(instance)
+    }
+
+    /// Sends new connections to a node with this role, or else to all nodes in turn, beginning with the leader.
+    pub(crate) fn place_clients(&mut self, role: Option<Role>) -> Result<(), Fault> {
+        self.addresses = self.launches.iter().map(|launch| (Ipv4Addr::LOCALHOST, launch.port).into()).collect();
+        let Some(metric) = &self.leader_metric else { return Ok(()) };
+        let leads = |launch: &Launch| metrics::read(launch.admin_port, metric).is_some_and(|value| value > 0.0);
+        let began = Instant::now();
+        let leader = loop {
+            match self.launches.iter().position(leads) {
+                Some(leader) => break leader,
+                None if began.elapsed() < START_AND_STOP => thread::sleep(POLL),
+                None => return Err(Fault::Process { what: "reports no leader", last_words: String::new() }),
+            }
+        };
+        self.addresses.rotate_left(leader);
+        match role {
+            Some(Role::Leader) => self.addresses = vec![self.addresses[0]],
+            Some(Role::Follower) => self.addresses = vec![self.addresses[1]],
+            None => {}
+        }
+        Ok(())
+    }
+
+    pub(crate) fn node_count(&self) -> usize {
+        self.launches.len()
     }
 
     /// Starts the nodes with the data that they have, and waits until each serves clients.
@@ -72,8 +114,10 @@ impl Instance {
 
     /// Connects, subscribes and leaves.
     pub(super) fn probe(&self, address: SocketAddr) -> Result<(), Fault> {
-        let mut network = Network::new(address, self.certificate.as_ref())?;
-        packet::connect(network.open(0)?, "bench-probe", true);
+        let mut network = Network::new(vec![address], self.certificate.as_ref())?;
+        // A new identifier each time, because another node may still be removing the previous session.
+        static PROBES: AtomicU32 = AtomicU32::new(0);
+        packet::connect(network.open(0)?, &format!("bench-probe{}", PROBES.fetch_add(1, Ordering::Relaxed)), true);
         let mut is_served = false;
         while !is_served {
             network.wait(|_, received, reply| {
@@ -111,7 +155,7 @@ impl Instance {
 
     /// A network without connections yet, which all lead to this broker.
     pub(crate) fn network(&self) -> Result<Network, Fault> {
-        Network::new(self.address, self.certificate.as_ref())
+        Network::new(self.addresses.clone(), self.certificate.as_ref())
     }
 
     fn measured_directory(&self) -> Option<&Path> {
@@ -120,6 +164,12 @@ impl Instance {
 
     pub(crate) fn device_counters(&self) -> Option<DeviceCounters> {
         self.measured_directory().and_then(DeviceCounters::of)
+    }
+
+    /// The syncs of all nodes, by their own count.
+    pub(crate) fn syncs(&self) -> Option<f64> {
+        let metric = self.syncs_metric.as_ref().filter(|_| self.measures_disk && !self.nodes.is_empty())?;
+        self.launches.iter().map(|launch| metrics::read(launch.admin_port, metric)).sum()
     }
 
     pub(crate) fn allocated_bytes(&self) -> Option<u64> {
@@ -137,12 +187,14 @@ impl Instance {
 fn launches(
     recipe: &Recipe,
     setup: Setup,
+    slow_disk: bool,
     certificate: Option<&Certificate>,
     folder: &Path,
 ) -> io::Result<Vec<Launch>> {
     let nodes = if setup == Setup::Cluster { NODES_OF_A_CLUSTER } else { 1 };
     let cluster_ports = (0..nodes).map(|_| Ok(port::free()?.to_string())).collect::<io::Result<Vec<_>>>()?;
     let mut common = vec![("SETUP", setup.to_string()), ("CLUSTER_PORTS", cluster_ports.join(" "))];
+    common.push(("SHARED_PORT", port::free()?.to_string()));
     common.extend(recipe.program.iter().map(|program| ("PROGRAM", program.display().to_string())));
     if let Some(certificate) = certificate {
         for (variable, file, pem) in
@@ -153,10 +205,13 @@ fn launches(
         }
     }
     let launch = |cluster_port: String| {
-        let own = [("CLUSTER_PORT", cluster_port.clone()), ("ADMIN_PORT", port::free()?.to_string())];
+        let admin_port = port::free()?;
+        let own = [("CLUSTER_PORT", cluster_port.clone()), ("ADMIN_PORT", admin_port.to_string())];
         Ok(Launch {
             script: recipe.script.clone(),
             port: port::free()?,
+            admin_port,
+            slow_disk,
             folder: folder.join(&cluster_port),
             folder_of_run: folder.to_owned(),
             variables: [common.as_slice(), &own].concat(),

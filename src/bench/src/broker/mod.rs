@@ -2,13 +2,15 @@
 
 mod disk;
 mod instance;
+mod metrics;
 mod node;
 mod port;
 mod recipe;
+pub(crate) mod slow_disk;
 mod usage;
 
 pub(crate) use disk::DeviceCounters;
-pub(crate) use instance::Instance;
+pub(crate) use instance::{Instance, Role};
 pub(crate) use recipe::Setup;
 pub(crate) use usage::Usage;
 
@@ -24,7 +26,7 @@ pub(crate) struct Broker {
     /// With its version, as the results show it.
     pub(crate) name: String,
     source: Source,
-    /// The setups in which it did not come to listen. Each further try would take a minute.
+    /// The setups in which it did not come to listen. Each further try would take two minutes.
     given_up: RefCell<Vec<Setup>>,
 }
 
@@ -91,17 +93,28 @@ impl Broker {
     }
 
     pub(crate) fn supports(&self, setup: Setup) -> bool {
-        setup == Setup::Plain || matches!(&self.source, Source::Recipe(recipe) if recipe.has(setup))
+        match &self.source {
+            Source::Recipe(recipe) => recipe.has(setup),
+            Source::Running { .. } => setup == Setup::Plain,
+        }
+    }
+
+    pub(crate) fn supports_slow_disk(&self) -> bool {
+        matches!(&self.source, Source::Recipe(recipe) if recipe.fact("slow-disk") != Some("no"))
+    }
+
+    pub(crate) fn reports_leader(&self) -> bool {
+        matches!(&self.source, Source::Recipe(recipe) if recipe.fact("leader-metric").is_some())
     }
 
     /// Makes the broker ready for one run, with its data in a new folder below `folder`.
-    pub(crate) fn start(&self, setup: Setup, folder: &Path) -> Result<Instance, Fault> {
+    pub(crate) fn start(&self, setup: Setup, slow_disk: bool, folder: &Path) -> Result<Instance, Fault> {
         match &self.source {
             Source::Recipe(_) if self.given_up.borrow().contains(&setup) => {
                 Err(Fault::Process { what: "did not listen on $PORT in an earlier row", last_words: String::new() })
             }
-            Source::Recipe(recipe) => Instance::start(recipe, setup, folder).inspect_err(|fault| {
-                if matches!(fault, Fault::Process { what: DOES_NOT_LISTEN, .. }) {
+            Source::Recipe(recipe) => Instance::start(recipe, setup, slow_disk, folder).inspect_err(|fault| {
+                if !slow_disk && matches!(fault, Fault::Process { what: DOES_NOT_LISTEN, .. }) {
                     self.given_up.borrow_mut().push(setup);
                 }
             }),

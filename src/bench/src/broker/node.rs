@@ -1,6 +1,6 @@
 //! One run of a recipe: a group of processes that does not outlive the benchmark.
 
-use super::port;
+use super::{port, slow_disk};
 use crate::fault::Fault;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use std::fs::{self, File};
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 /// How long a broker may take to listen or to stop. It may have many sessions to read or to save.
-pub(super) const START_AND_STOP: Duration = Duration::from_secs(60);
+pub(super) const START_AND_STOP: Duration = Duration::from_secs(120);
 /// How often it is looked at meanwhile.
 pub(super) const POLL: Duration = Duration::from_millis(10);
 /// After so long the user is told what the benchmark waits for.
@@ -26,6 +26,8 @@ pub(super) struct Launch {
     pub(super) script: String,
     pub(super) variables: Vec<(&'static str, String)>,
     pub(super) port: u16,
+    pub(super) admin_port: u16,
+    pub(super) slow_disk: bool,
     /// The folder of this node, inside that of the whole run.
     pub(super) folder: PathBuf,
     pub(super) folder_of_run: PathBuf,
@@ -41,19 +43,19 @@ pub(super) struct Node {
 
 impl Node {
     pub(super) fn start(launch: &Launch) -> io::Result<Self> {
-        let shell = |script: &str| {
-            let mut command = Command::new("sh");
+        let shell = |script: &str, is_slow: bool| {
+            let mut command = if is_slow { slow_disk::command("sh") } else { Command::new("sh") };
             command.args(["-c", script, "sh"]).process_group(0);
             command
         };
         fs::create_dir_all(&launch.folder)?;
         let log = launch.folder.join("output.log");
         let output = File::create(&log)?;
-        let mut recipe = shell(&launch.script);
+        let mut recipe = shell(&launch.script, launch.slow_disk);
         recipe.current_dir(&launch.folder).envs(launch.variables.iter().cloned()).env("PORT", launch.port.to_string());
         let mut leader = recipe.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).spawn()?;
 
-        let mut watchdog = shell(WATCHDOG);
+        let mut watchdog = shell(WATCHDOG, false);
         watchdog.arg(leader.id().to_string()).arg(&launch.folder_of_run);
         match watchdog.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn() {
             Ok(watchdog) => Ok(Self { leader, watchdog, port: launch.port, log }),

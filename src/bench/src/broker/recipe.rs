@@ -4,7 +4,7 @@ use super::node::POLL;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
-use std::path::{self, PathBuf};
+use std::path::{self, Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, fmt, fs, thread};
@@ -13,11 +13,13 @@ use tempfile::NamedTempFile;
 /// How long a program may take to print its version. A wrapper that drops the option would run for ever.
 const FOR_THE_VERSION: Duration = Duration::from_secs(5);
 
-const BUILT_IN: [(&str, &str); 4] = [
+const BUILT_IN: [(&str, &str); 6] = [
     ("nightjar", include_str!("../../recipes/nightjar.sh")),
     ("mosquitto", include_str!("../../recipes/mosquitto.sh")),
     ("flashmq", include_str!("../../recipes/flashmq.sh")),
     ("rumqttd", include_str!("../../recipes/rumqttd.sh")),
+    ("rabbitmq", include_str!("../../recipes/rabbitmq.sh")),
+    ("nats", include_str!("../../recipes/nats.sh")),
 ];
 
 /// How a load needs the broker to be configured. A recipe finds it in `$SETUP`.
@@ -54,9 +56,11 @@ pub(super) fn names() -> impl Iterator<Item = &'static str> {
     BUILT_IN.iter().map(|(name, _)| *name)
 }
 
-/// What the user has put in place of the usual program, as in `MOSQUITTO_BIN`.
+/// What the user has put in place of the usual program, as in `MOSQUITTO_BIN`, or `NATS_BIN` for `nats-server`.
 pub(super) fn chosen_program(usual: &str) -> Option<String> {
-    env::var(format!("{}_BIN", usual.to_uppercase())).ok().filter(|program| !program.is_empty())
+    env::var(format!("{}_BIN", usual.trim_end_matches("-server").to_uppercase()))
+        .ok()
+        .filter(|program| !program.is_empty())
 }
 
 impl Recipe {
@@ -74,15 +78,24 @@ impl Recipe {
             let usual = fact(&script, "program")?;
             Some(chosen_program(usual).unwrap_or_else(|| usual.to_owned()))
         });
-        let program = program
-            .map(|program| find(&program).ok_or_else(|| format!("no program `{program}` that may be run was found")));
+        let hint = fact(&script, "install").map(|how| format!("; to install it, run {how}")).unwrap_or_default();
+        let program = program.map(|program| {
+            find(&program).ok_or_else(|| format!("no program `{program}` that may be run was found{hint}"))
+        });
         // A tab would shift the columns of `runs.tsv`.
         let name = fact(&script, "name").unwrap_or(name).replace(char::is_control, " ");
         Ok(Self { name, program: program.transpose()?, script })
     }
 
+    pub(super) fn fact(&self, key: &str) -> Option<&str> {
+        fact(&self.script, key)
+    }
+
     pub(super) fn has(&self, setup: Setup) -> bool {
-        fact(&self.script, "setups").is_some_and(|all| all.split_whitespace().any(|one| one == setup.to_string()))
+        if setup == Setup::Plain {
+            return self.fact("standalone") != Some("no");
+        }
+        self.fact("setups").is_some_and(|all| all.split_whitespace().any(|one| one == setup.to_string()))
     }
 
     pub(super) fn name_and_version(&self) -> String {
@@ -90,9 +103,14 @@ impl Recipe {
     }
 
     fn version(&self) -> Option<String> {
-        let (program, option) = (self.program.as_ref()?, fact(&self.script, "version")?);
-        let (output, began, mut command) = (NamedTempFile::new().ok()?, Instant::now(), Command::new(program));
-        command.arg(option).stdin(Stdio::null()).stdout(output.reopen().ok()?).stderr(Stdio::null());
+        let program = self.program.as_deref()?;
+        let (runner, arguments) = match self.fact("version-command") {
+            Some(line) => (Path::new("sh"), vec!["-c", line]),
+            None => (program, vec![self.fact("version")?]),
+        };
+        let (output, began, mut command) = (NamedTempFile::new().ok()?, Instant::now(), Command::new(runner));
+        command.args(arguments).env("PROGRAM", program);
+        command.stdin(Stdio::null()).stdout(output.reopen().ok()?).stderr(Stdio::null());
         let mut child = command.process_group(0).spawn().ok()?;
         while child.try_wait().ok()?.is_none() {
             if began.elapsed() > FOR_THE_VERSION {
@@ -140,6 +158,15 @@ mod tests {
     fn the_head_of_a_recipe_says_what_it_can_do() {
         let recipe = Recipe::load("mosquitto", Some("sh")).expect("there is a shell");
         assert_eq!([Setup::Tls, Setup::Restart, Setup::Cluster].map(|setup| recipe.has(setup)), [true, true, false]);
+    }
+
+    #[test]
+    fn replicating_peers_run_only_as_clusters_and_say_how_to_install_them() {
+        for name in ["rabbitmq", "nats"] {
+            let recipe = Recipe::load(name, Some("sh")).expect("there is a shell");
+            assert_eq!([Setup::Plain, Setup::Cluster].map(|setup| recipe.has(setup)), [false, true]);
+            assert!(Recipe::load(name, Some("./missing")).is_err_and(|why| why.contains("to install it")));
+        }
     }
 
     #[test]

@@ -26,7 +26,8 @@ const EVENTS_AT_ONCE: usize = 1024;
 const READ_SIZE: usize = 256 * 1024;
 
 pub(crate) struct Network {
-    address: SocketAddr,
+    /// The nodes of the broker, which get connections in turn. The first one is next.
+    addresses: Vec<SocketAddr>,
     tls: Option<Connector>,
     epoll: OwnedFd,
     /// Wakes a turn more precisely than the milliseconds of epoll.
@@ -45,12 +46,12 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    pub(crate) fn new(address: SocketAddr, certificate: Option<&Certificate>) -> Result<Self, Fault> {
+    pub(crate) fn new(addresses: Vec<SocketAddr>, certificate: Option<&Certificate>) -> Result<Self, Fault> {
         let epoll = epoll::create(CreateFlags::CLOEXEC)?;
         let timer = timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC)?;
         epoll::add(&epoll, &timer, EventData::new_u64(TIMER), EventFlags::IN | EventFlags::ET)?;
         Ok(Self {
-            address,
+            addresses,
             tls: certificate.map(Connector::new),
             epoll,
             timer,
@@ -74,7 +75,8 @@ impl Network {
     /// Opens a connection for `client`, and returns its output.
     pub(crate) fn open(&mut self, client: u32) -> Result<&mut Vec<u8>, Fault> {
         let tls = self.tls.as_mut().map(|tls| tls.connect(client)).transpose()?;
-        let connection = Connection::open(self.address, tls)?;
+        let connection = Connection::open(self.addresses[0], tls)?;
+        self.addresses.rotate_left(1);
         let interest = EventFlags::IN | EventFlags::OUT | EventFlags::RDHUP | EventFlags::ET;
         epoll::add(&self.epoll, &connection.socket, EventData::new_u64(client.into()), interest)?;
         self.connections.resize_with(self.connections.len().max(client as usize + 1), || None);

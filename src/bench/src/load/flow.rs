@@ -3,13 +3,16 @@
 use super::in_flight::InFlight;
 use super::latency::Latencies;
 use super::ledger::Ledger;
+use super::meter::Meter;
 use super::schedule::Schedule;
 use super::shape;
 use super::stamp::{self, Stamp};
 use super::traffic::{Pace, Traffic};
+use crate::broker::Instance;
 use crate::client::packet::Publish;
 use crate::client::{Network, Packet};
 use crate::fault::Fault;
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 /// A publisher with a rate does not wait for acknowledgements, but it needs a free packet identifier.
@@ -22,6 +25,8 @@ struct Publisher {
     topic: String,
     sent: u32,
     in_flight: InFlight,
+    /// When the messages in flight were sent, if acknowledgements are timed. These come in order [MQTT-4.6.0-2].
+    sent_at: VecDeque<Duration>,
     /// Copies of its messages that have not arrived.
     undelivered: u64,
 }
@@ -36,6 +41,13 @@ pub(super) struct Flow {
     stirred: Vec<u32>,
     ledger: Ledger,
     pub(super) latencies: Latencies,
+    /// Off by default, because reading the clock for each one slows the clients down at high rates.
+    times_acknowledgements: bool,
+    pub(super) acknowledgements: Latencies,
+    /// When the measurement began.
+    measured_from: Duration,
+    /// How long the clients stood still just before that.
+    pause: Duration,
 }
 
 impl Flow {
@@ -48,7 +60,28 @@ impl Flow {
             stirred: (0..traffic.publishers).collect(),
             ledger: Ledger::default(),
             latencies: Latencies::new(),
+            times_acknowledgements: false,
+            acknowledgements: Latencies::new(),
+            measured_from: Duration::ZERO,
+            pause: Duration::ZERO,
         }
+    }
+
+    pub(super) fn timing_acknowledgements(self) -> Self {
+        Self { times_acknowledgements: true, ..self }
+    }
+
+    /// Ends the warm-up. Starting a meter can take long, which must cause neither a burst nor high latencies.
+    pub(super) fn start_meter(&mut self, broker: &Instance) -> Meter {
+        let began = Instant::now();
+        let meter = Meter::start(broker);
+        self.pause = began.elapsed();
+        if let Some(schedule) = &mut self.schedule {
+            schedule.postpone(self.pause);
+        }
+        (self.latencies, self.acknowledgements) = (Latencies::new(), Latencies::new());
+        self.measured_from = stamp::now();
+        meter
     }
 
     /// Runs for `duration`, and longer if no message has arrived by then.
@@ -108,6 +141,9 @@ impl Flow {
         stamp.publish(network.output(self.traffic.subscribers() + source), head, size);
         publisher.sent += 1;
         publisher.in_flight.add(head);
+        if self.times_acknowledgements {
+            publisher.sent_at.push_back(now);
+        }
         publisher.undelivered += shape.copies();
     }
 
@@ -118,7 +154,11 @@ impl Flow {
             let Traffic { qos, size, .. } = self.traffic;
             let publisher = match (&received, client.checked_sub(self.traffic.subscribers())) {
                 (_, Some(publisher)) => {
-                    self.publishers[publisher as usize].in_flight.remove(&received, qos)?;
+                    let Publisher { in_flight, sent_at, .. } = &mut self.publishers[publisher as usize];
+                    in_flight.remove(&received, qos)?;
+                    if let Some(sent) = sent_at.pop_front().filter(|sent| *sent >= self.measured_from) {
+                        self.acknowledgements.add(stamp::now().saturating_sub(sent));
+                    }
                     publisher
                 }
                 (&Packet::Publish(message), None) => {
@@ -145,7 +185,8 @@ impl Flow {
         let (stream, lane) = shape.stream_and_lane(publishers, stamp.source, subscriber).ok_or(Fault::Stray)?;
         if self.ledger.record_in_order(stream, lane, stamp.number) {
             publisher.undelivered -= 1;
-            self.latencies.add(now.saturating_sub(stamp.sent));
+            let pause = if stamp.sent < self.measured_from { self.pause } else { Duration::ZERO };
+            self.latencies.add(now.saturating_sub(stamp.sent + pause));
         }
         Ok(stamp.source)
     }

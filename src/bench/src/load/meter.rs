@@ -28,28 +28,38 @@ pub(crate) struct Measurement {
     /// Bytes that the block device has written.
     pub(crate) written_each: Option<f64>,
     pub(crate) flushes_each: Option<f64>,
+    /// Syncs of all nodes, if the broker counts them.
+    pub(crate) syncs_each: Option<f64>,
+    /// The time from PUBLISH to PUBACK. Only cluster loads have it.
+    pub(crate) puback_p50: Option<f64>,
+    pub(crate) puback_max: Option<f64>,
 }
 
 impl Measurement {
     pub(super) fn with(self, latencies: &Latencies) -> Self {
         Self { p50: latencies.quantile(0.5), p99: latencies.quantile(0.99), ..self }
     }
+
+    pub(super) fn with_acknowledgements(self, waits: &Latencies) -> Self {
+        Self { puback_p50: waits.quantile(0.5), puback_max: waits.quantile(1.0), ..self }
+    }
 }
 
 pub(super) struct Meter {
     device: Option<DeviceCounters>,
+    syncs: Option<f64>,
     before: Option<Usage>,
     began: Instant,
 }
 
 impl Meter {
     pub(super) fn start(broker: &Instance) -> Self {
-        Self { device: broker.device_counters(), before: broker.usage(), began: Instant::now() }
+        Self { device: broker.device_counters(), syncs: broker.syncs(), before: broker.usage(), began: Instant::now() }
     }
 
     /// For a broker that is about to be started.
     pub(super) fn start_from_nothing(broker: &Instance) -> Self {
-        Self { device: broker.device_counters(), before: Some(Usage::default()), began: Instant::now() }
+        Self { device: broker.device_counters(), syncs: None, before: Some(Usage::default()), began: Instant::now() }
     }
 
     /// After a steady load, in which `count` units were done.
@@ -79,6 +89,7 @@ impl Meter {
     pub(super) fn stop_kept(self, broker: &Instance, unit: &'static str, count: f64) -> Measurement {
         let took = self.began.elapsed().as_secs_f64();
         let usages = self.before.zip(broker.usage());
+        let syncs = self.syncs.zip(broker.syncs());
         let device = self.device.zip(broker.device_counters());
         // A broker that has run before uses again what it has freed, and would seem to need nothing.
         let is_new = !broker.outlives_the_run();
@@ -98,6 +109,7 @@ impl Meter {
             disk: broker.allocated_bytes().map(|bytes| bytes as f64),
             written_each: device.map(|(before, after)| (after.written_bytes - before.written_bytes) as f64 / count),
             flushes_each: device.map(|(before, after)| (after.flushes - before.flushes) as f64 / count),
+            syncs_each: syncs.map(|(before, after)| (after - before) / count),
             ..Measurement::default()
         }
     }

@@ -3,6 +3,8 @@
 mod batch;
 mod churn;
 mod clients;
+mod cluster;
+mod downloads;
 mod filters;
 mod flow;
 mod in_flight;
@@ -20,6 +22,7 @@ mod traffic;
 mod visits;
 
 pub(crate) use churn::Handshake;
+pub(crate) use cluster::Cluster;
 pub(crate) use meter::Measurement;
 pub(crate) use queues::{Interruption, Queues};
 pub(crate) use shape::Shape;
@@ -40,23 +43,13 @@ const WARM_UP: Duration = Duration::from_millis(300);
 pub(crate) enum Load {
     Idle,
     Traffic(Traffic),
-    /// Traffic at the first node of a cluster.
-    Cluster(Traffic),
-    Churn {
-        at_once: u32,
-        handshake: Handshake,
-    },
-    Pings {
-        clients: u32,
-    },
+    Cluster(Cluster),
+    Churn { at_once: u32, handshake: Handshake },
+    Pings { clients: u32 },
     Queues(Queues),
     Storage(Storage),
-    Retained {
-        topics: u32,
-    },
-    Filters {
-        clients: u32,
-    },
+    Retained { topics: u32 },
+    Filters { clients: u32 },
 }
 
 impl Load {
@@ -69,7 +62,8 @@ impl Load {
     ) -> Result<Vec<Measurement>, Fault> {
         match self {
             Self::Idle => Ok(vec![idle(broker, duration)]),
-            Self::Traffic(traffic) | Self::Cluster(traffic) => Ok(vec![traffic.run(broker, duration)?]),
+            Self::Traffic(traffic) => Ok(vec![traffic.run(broker, duration)?]),
+            Self::Cluster(cluster) => Ok(vec![cluster.run(broker, duration)?]),
             Self::Churn { at_once, handshake } => Ok(vec![churn::run(broker, at_once, handshake, duration)?]),
             Self::Pings { clients } => pings::run(broker, clients, duration),
             Self::Queues(queues) => queues.run(broker, settle),
@@ -85,7 +79,7 @@ impl Load {
         match self {
             Self::Idle => Self::Idle,
             Self::Traffic(traffic) => Self::Traffic(traffic.scaled(times)),
-            Self::Cluster(traffic) => Self::Cluster(traffic.scaled(times)),
+            Self::Cluster(cluster) => Self::Cluster(cluster.scaled(times)),
             Self::Churn { at_once, handshake } => Self::Churn { at_once: times(at_once), handshake },
             Self::Pings { clients } => Self::Pings { clients: times(clients) },
             Self::Queues(queues) => Self::Queues(Queues { sessions: times(queues.sessions), ..queues }),
@@ -99,6 +93,12 @@ impl Load {
     pub(crate) fn grown(self) -> Self {
         match (self, self.scaled(10.0)) {
             (Self::Traffic(once), Self::Traffic(grown)) => Self::Traffic(Traffic { pace: once.pace, ..grown }),
+            (Self::Cluster(Cluster::Spread(once) | Cluster::SlowDisk(once)), Self::Cluster(mut grown)) => {
+                if let Cluster::Spread(traffic) | Cluster::SlowDisk(traffic) = &mut grown {
+                    traffic.pace = once.pace;
+                }
+                Self::Cluster(grown)
+            }
             (_, grown) => grown,
         }
     }
@@ -114,12 +114,15 @@ impl Load {
         }
     }
 
+    pub(crate) fn needs_slow_disk(self) -> bool {
+        matches!(self, Self::Cluster(Cluster::SlowDisk(_)))
+    }
+
     /// About how many are open at once.
     pub(crate) fn connections(self) -> u64 {
         u64::from(match self {
-            Self::Traffic(traffic) | Self::Cluster(traffic) | Self::Storage(Storage::Warm(traffic)) => {
-                traffic.publishers + traffic.subscribers()
-            }
+            Self::Cluster(cluster) => cluster.connections(),
+            Self::Traffic(traffic) | Self::Storage(Storage::Warm(traffic)) => traffic.connections(),
             Self::Churn { at_once: clients, .. } | Self::Pings { clients } | Self::Filters { clients } => clients,
             Self::Queues(_) => clients::AT_ONCE,
             Self::Idle | Self::Retained { .. } | Self::Storage(_) => 0,
@@ -132,7 +135,7 @@ impl fmt::Display for Load {
         match *self {
             Self::Idle => write!(formatter, "no clients"),
             Self::Traffic(traffic) => write!(formatter, "{traffic}"),
-            Self::Cluster(traffic) => write!(formatter, "three nodes: {traffic}"),
+            Self::Cluster(cluster) => write!(formatter, "three nodes: {cluster}"),
             Self::Churn { at_once, handshake } => {
                 write!(formatter, "connect, subscribe, publish, leave; {} at once{handshake}", count(at_once))
             }

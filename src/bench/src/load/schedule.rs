@@ -13,6 +13,10 @@ impl Schedule {
         Self { began: Instant::now(), per_second, taken: 0 }
     }
 
+    pub(super) fn postpone(&mut self, by: Duration) {
+        self.began += by;
+    }
+
     /// When the next event is due.
     pub(super) fn next(&self) -> Instant {
         self.began + Duration::from_secs_f64(self.taken as f64 / self.per_second)

@@ -1,11 +1,11 @@
 //! A steady stream of messages between clients that stay connected.
 
 use super::flow::Flow;
-use super::latency::Latencies;
-use super::meter::{Measurement, Meter};
+use super::meter::Measurement;
 use super::shape::Shape;
 use super::{WARM_UP, clients, visits};
 use crate::broker::Instance;
+use crate::client::Network;
 use crate::fault::Fault;
 use crate::units::count;
 use std::fmt;
@@ -42,6 +42,10 @@ impl Traffic {
         self.shape.subscribers(self.publishers)
     }
 
+    pub(super) fn connections(self) -> u32 {
+        self.publishers + self.subscribers()
+    }
+
     pub(super) fn scaled(self, times: impl Fn(u32) -> u32) -> Self {
         let (shape, publishers) = match self.shape {
             Shape::FanOut { subscribers } => (Shape::FanOut { subscribers: times(subscribers) }, self.publishers),
@@ -55,24 +59,34 @@ impl Traffic {
     pub(super) fn run(self, broker: &Instance, duration: Duration) -> Result<Measurement, Fault> {
         let sessions = if self.persistent { self.subscribers() } else { 0 };
         visits::forget_sessions(broker, sessions)?;
-        let outcome = self.measure(broker, duration);
+        let outcome =
+            self.connect(broker).and_then(|(network, flow)| self.measure(broker, network, flow, WARM_UP, duration));
         let forgotten = visits::forget_sessions(broker, sessions);
         outcome.and_then(|measurement| forgotten.map(|()| measurement))
     }
 
-    fn measure(self, broker: &Instance, duration: Duration) -> Result<Measurement, Fault> {
+    pub(super) fn connect(self, broker: &Instance) -> Result<(Network, Flow), Fault> {
         let (mut network, subscribers) = (broker.network()?, self.subscribers());
         let filters = |subscriber| vec![self.shape.filter(self.publishers, subscriber)];
         clients::subscribe(&mut network, subscribers, self.persistent, self.qos, filters)?;
         clients::connect(&mut network, subscribers..subscribers + self.publishers)?;
+        Ok((network, Flow::new(self)))
+    }
 
-        let mut flow = Flow::new(self);
-        flow.run_for(&mut network, WARM_UP)?;
-        flow.latencies = Latencies::new();
-        let meter = Meter::start(broker);
+    pub(super) fn measure(
+        self,
+        broker: &Instance,
+        mut network: Network,
+        mut flow: Flow,
+        warm_up: Duration,
+        duration: Duration,
+    ) -> Result<Measurement, Fault> {
+        flow.run_for(&mut network, warm_up)?;
+        let meter = flow.start_meter(broker);
         flow.run_for(&mut network, duration)?;
         let delivered = flow.latencies.count();
         let measurement = meter.stop(broker, "message", delivered as f64).with(&flow.latencies);
+        let measurement = measurement.with_acknowledgements(&flow.acknowledgements);
         flow.settle(&mut network)?;
         if delivered < self.least_delivered(duration) { Err(Fault::Behind) } else { Ok(measurement) }
     }

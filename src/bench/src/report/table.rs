@@ -9,9 +9,11 @@ const LEGEND: &str = "**CPU** is the broker's user and system time. The **ratio*
                       by that of this one, with its range over the rounds. Missed goals are bold. **Memory** is \
                       resident at the end.";
 
-const DISK_HEAD: [&str; 7] = ["row", "for each", "broker", "count", "written", "flushes", "disk"];
+const DISK_HEAD: [&str; 9] =
+    ["row", "for each", "broker", "count", "written", "flushes", "syncs", "disk", "PUBACK p50, max"];
 
 const DISK_LEGEND: &str = "**Written** and **flushes** are counted at the block device, so they include other programs. \
+                           **Syncs** are counted by the broker, on all nodes together. \
                            **Disk** is the space of the broker's directory at the end.";
 
 pub(super) fn markdown(caption: &str, rows: &[Results]) -> String {
@@ -38,6 +40,7 @@ fn disk_table(rows: &[Results]) -> String {
     for row in rows {
         for (part, unit) in row.units().into_iter().enumerate() {
             lines.extend(row.series.iter().filter_map(|series| {
+                let puback = series.median(part, |run| run.puback_p50).zip(series.median(part, |run| run.puback_max));
                 Some([
                     format!("`{}`", row.row),
                     unit.to_owned(),
@@ -45,7 +48,9 @@ fn disk_table(rows: &[Results]) -> String {
                     series.median(part, |run| run.count).map(|number| count(number as u32))?,
                     series.median(part, |run| run.written_each).map(bytes).unwrap_or_default(),
                     series.median(part, |run| run.flushes_each).map(rounded).unwrap_or_default(),
+                    series.median(part, |run| run.syncs_each).map(rounded).unwrap_or_default(),
                     series.median(part, |run| run.disk).map(bytes)?,
+                    puback.map(|(p50, max)| format!("{}, {}", time(p50), time(max))).unwrap_or_default(),
                 ])
             }));
         }

@@ -67,6 +67,19 @@ fn each_kind_of_load_measures_nightjar() {
 }
 
 #[test]
+fn cluster_rows_count_syncs_and_time_acknowledgements() {
+    let folder = TempDir::new().unwrap();
+    let (code, printed) = finish(bench(&folder, &["cluster-follower", "--seconds", "1", "--broker", &nightjar()]));
+    assert_eq!(code, 0, "{printed}");
+    let runs = fs::read_to_string(folder.path().join("runs.tsv")).unwrap();
+    let (head, run) = runs.trim_end().split_once('\n').unwrap();
+    for column in ["syncs_each", "puback_p50_seconds", "puback_max_seconds"] {
+        let (_, value) = head.split('\t').zip(run.split('\t')).find(|(name, _)| *name == column).expect(column);
+        assert!(value.parse::<f64>().unwrap() > 0.0, "{runs}");
+    }
+}
+
+#[test]
 fn storage_rows_report_disk_space_and_do_not_fill_a_large_disk() {
     let folder = TempDir::new().unwrap();
     let (code, printed) = finish(bench(&folder, &["abandoned", "refill", "--broker", &nightjar()]));

@@ -1,0 +1,82 @@
+//! The loads for three nodes. They also count syncs and time acknowledgements.
+
+use super::churn::{self, Handshake};
+use super::meter::Measurement;
+use super::traffic::{Pace, Traffic};
+use super::{Load, downloads};
+use crate::broker::{Instance, Role, slow_disk};
+use crate::fault::Fault;
+use crate::units::count;
+use std::fmt;
+use std::time::Duration;
+
+/// The warm-up at full load, as a multiple of the measured time, so that a short trial run stays short.
+const FULL_LOAD_WARM_UP: u32 = 16;
+const MAX_WARM_UP: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy)]
+pub(crate) enum Cluster {
+    /// Traffic with clients on all nodes.
+    Spread(Traffic),
+    /// Traffic with all clients on one node.
+    At(Role, Traffic),
+    /// Like `Spread`, with delayed syncs.
+    SlowDisk(Traffic),
+    /// Clean sessions that connect, subscribe, publish and disconnect.
+    Churn { at_once: u32 },
+    /// Like `Spread`, while other clients fetch a large message.
+    Downloads { clients: u32, traffic: Traffic },
+}
+
+impl Cluster {
+    pub(super) fn run(self, broker: &mut Instance, duration: Duration) -> Result<Measurement, Fault> {
+        broker.measures_disk = true;
+        broker.place_clients(if let Self::At(role, _) = self { Some(role) } else { None })?;
+        match self {
+            Self::Spread(traffic) | Self::At(_, traffic) | Self::SlowDisk(traffic) => {
+                // Only a full load makes the journal grow.
+                let factor = if matches!(traffic.pace, Pace::InFlight(2..)) { FULL_LOAD_WARM_UP } else { 1 };
+                let (network, flow) = traffic.connect(broker)?;
+                let warm_up = MAX_WARM_UP.min(duration * factor);
+                traffic.measure(broker, network, flow.timing_acknowledgements(), warm_up, duration)
+            }
+            Self::Churn { at_once } => churn::run(broker, at_once, Handshake::None, duration),
+            Self::Downloads { clients, traffic } => downloads::run(broker, clients, traffic),
+        }
+    }
+
+    pub(super) fn scaled(self, times: impl Fn(u32) -> u32) -> Self {
+        match self {
+            Self::Spread(traffic) => Self::Spread(traffic.scaled(times)),
+            Self::At(role, traffic) => Self::At(role, traffic.scaled(times)),
+            Self::SlowDisk(traffic) => Self::SlowDisk(traffic.scaled(times)),
+            Self::Churn { at_once } => Self::Churn { at_once: times(at_once) },
+            Self::Downloads { clients, traffic } => Self::Downloads { clients: times(clients), traffic },
+        }
+    }
+
+    pub(super) fn connections(self) -> u32 {
+        match self {
+            Self::Spread(traffic) | Self::At(_, traffic) | Self::SlowDisk(traffic) => traffic.connections(),
+            Self::Churn { at_once } => at_once,
+            Self::Downloads { clients, traffic } => clients + traffic.connections(),
+        }
+    }
+}
+
+impl fmt::Display for Cluster {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Spread(traffic) => write!(formatter, "{traffic}"),
+            Self::At(Role::Leader, traffic) => write!(formatter, "{traffic}; at the leader"),
+            Self::At(Role::Follower, traffic) => write!(formatter, "{traffic}; at a follower"),
+            Self::SlowDisk(traffic) => {
+                write!(formatter, "{traffic}; syncs delayed by {} ms", slow_disk::SYNC_DELAY.as_millis())
+            }
+            Self::Churn { at_once } => write!(formatter, "{}", Load::Churn { at_once, handshake: Handshake::None }),
+            Self::Downloads { clients, traffic } => {
+                write!(formatter, "{traffic}; {} others fetch {} MB each", count(clients), downloads::SIZE / 1_000_000)
+            }
+        }
+    }
+}
