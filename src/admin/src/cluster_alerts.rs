@@ -5,6 +5,7 @@
 
 use crate::alerts::{Alert, Other, alert, sort, word};
 use crate::peers::Missing;
+use crate::refusal_advice;
 use nightjar_base::Wall;
 use nightjar_broker::BRIDGE_PREFIX;
 use nightjar_broker::inspect::{FullQueue, Trouble, Troubled, messages, named, queue_settings};
@@ -191,18 +192,9 @@ fn trouble_alert(all: &[Troubled]) -> Option<Alert> {
     let (kind, what, next) = match trouble {
         Trouble::Publish => ("client_refused", format!("was refused {count} times to publish, last{on}"), mend),
         Trouble::Subscribe => ("client_refused", format!("was refused {count} times to subscribe, last{on}"), mend),
-        Trouble::Connect => (
-            "client_refused",
-            format!("was not let in {count} times, last"),
-            // These are the words of rustls for an alert that the other side has sent.
-            if reason.contains("received fatal alert") {
-                "It is the client that refuses: look at the listener's certificate, and at whom the client trusts."
-            } else if reason.contains("certificate expired") {
-                "Its certificate has ended: give it a new one."
-            } else {
-                "Look at its credentials and at what is configured for it."
-            },
-        ),
+        Trouble::Connect => {
+            ("client_refused", format!("was not let in {count} times, last"), refusal_advice::for_reason(reason))
+        }
         Trouble::ThrownOut => {
             ("client_refused", format!("was thrown out {count} times, last"), "Mend the client, or change the setting.")
         }

@@ -49,6 +49,7 @@ pub mod page;
 mod peers;
 mod publish;
 mod rates;
+mod refusal_advice;
 mod response;
 mod retained;
 mod routes;
