@@ -25,11 +25,11 @@ use axum::routing::MethodRouter;
 use std::sync::Arc;
 #[cfg(feature = "openapi")]
 use {
-    crate::openapi::{AtNode, Binary, Document, Lines, MetricsText},
+    crate::openapi::{AtNode, Binary, Document, Lines, MetricsText, TraceEvent},
     crate::{BridgeStatus, ListenerStatus, health::HealthReport, login::LoggedIn, peers::Merged},
     meanings::*,
+    nightjar_broker::Handle,
     nightjar_broker::inspect::{ClientDetail, ClientSummary, SubscriptionSummary},
-    nightjar_broker::{Event, Handle},
     nightjar_dynsec::{GroupView, RoleView, UserView},
 };
 
@@ -600,9 +600,12 @@ operations! {
     }
     "/api/v1/trace" in watch {
         /// What happens at this node, as it happens. An event must meet all conditions that are given.
+        /// With `nodes=all` or `node=`, each event also has the name of its node in `node`, and the events `tracing` and
+        /// `not_tracing` report which nodes are covered.
         get trace = trace::trace {
-            200: Lines<Event> => "One JSON object a line, until the time is over. Empty lines keep the connection alive.",
-            422 => "None of `client`, `topic` and `address` is given, or `topic` is no filter, or `address` no IP address.",
+            200: Lines<TraceEvent> => "One JSON object a line, until the time is over. Empty lines keep the connection alive.",
+            404 => "`node` is not a node of the cluster.",
+            422 => "None of `client`, `topic` and `address` is given, or `topic`, `address` or `nodes` is invalid.",
             503 => "As many traces are running as may: one has to end first.",
         }
     }

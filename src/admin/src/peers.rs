@@ -32,6 +32,8 @@ const MAX_AT_A_TIME: usize = 8;
 const MAX_ANSWER: usize = 4 << 20;
 /// What a node says in place of a larger one.
 pub(super) const TOO_LARGE: &str = "the answer is too large: ask for less at a time";
+/// How the error for an unknown path ends. Older releases are recognized by this text, so it must not change.
+pub(super) const UNKNOWN_PATH: &str = "path: this node's program may be older";
 
 const DOWN: &str = "does not answer";
 
@@ -123,7 +125,7 @@ pub(super) fn is_answered(method: &Method, path: &str) -> bool {
     let of_client = ["/api/v1/clients/", "/api/v1/sessions/"].iter().any(|begin| path.starts_with(begin));
     (*method == Method::DELETE && of_client)
         || (*method == Method::PUT && path == "/api/v1/log")
-        || (*method == Method::POST && path == "/api/v1/store/compact")
+        || (*method == Method::POST && ["/api/v1/store/compact", "/api/v1/reload"].contains(&path))
 }
 
 /// This node's own answer.
@@ -156,6 +158,23 @@ impl AdminState {
         let (status, body) = answer.split_at_checked(2).ok_or("answered with nothing")?;
         let status = StatusCode::from_u16(u16::from_le_bytes([status[0], status[1]])).map_err(|e| e.to_string())?;
         Ok((status, answer.slice_ref(body)))
+    }
+
+    /// Asks one node for the JSON at `path`.
+    pub(super) async fn ask_one(self: &Arc<Self>, node: &NodeStatus, path: String) -> Result<Value, String> {
+        read(self.ask_node(node, Question { method: "GET".into(), path, body: None }).await)
+    }
+
+    /// The node with this name or ID. The error lists the valid names.
+    pub(super) fn find_node(&self, name: &str) -> Result<NodeStatus, ApiError> {
+        let nodes = self.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default();
+        nodes.iter().find(|node| node.name == name || node.id == name).cloned().ok_or_else(|| {
+            let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
+            match names.is_empty() {
+                true => ApiError::not_found("node"),
+                false => ApiError::not_found(&format!("node; the nodes are {}", names.join(", "))),
+            }
+        })
     }
 
     /// Asks every node for the JSON at `path`, this one too. Nodes that are known to be down are not waited for.
@@ -209,9 +228,7 @@ impl AdminState {
         path: &str,
         body: Option<String>,
     ) -> Result<Response, ApiError> {
-        let nodes = self.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default();
-        let is_meant = |node: &&NodeStatus| node.name == name || node.id == name;
-        let node = nodes.iter().find(is_meant).ok_or_else(|| ApiError::not_found("node"))?;
+        let node = &self.find_node(name)?;
         let question = Question { method: method.to_string(), path: path.to_owned(), body };
         let answer = self.ask_node(node, question).await;
         let (status, body) =
@@ -263,10 +280,15 @@ pub(super) async fn to_named_node(State(state): State<Arc<AdminState>>, request:
     let Some(name) = query.and_then(|query| query.0.node).filter(|name| !name.is_empty()) else {
         return next.run(request).await;
     };
+    // A stream cannot be forwarded: the handler polls the named node instead.
+    if request.uri().path() == "/api/v1/trace" {
+        return next.run(request).await;
+    }
     let method = request.method().clone();
     let path = request.uri().path_and_query().map_or_else(String::new, ToString::to_string);
     if !is_answered(&method, &path) || path.starts_with("/peer/") {
-        return ApiError::invalid("node: this has to be asked of the node itself").into_response();
+        let text = format!("node: this request cannot be forwarded; omit the node, or send it directly to {name}");
+        return ApiError::invalid(text).into_response();
     }
     let limit = state.settings.load().max_body;
     let Ok(body) = to_bytes(request.into_body(), limit).await else {

@@ -7,8 +7,9 @@ use super::token::Token;
 use super::{NodeApi, ReloadableSettings};
 use crate::attention::LastAlerts;
 use crate::history::History;
-use crate::peers::to_named_node;
+use crate::peers::{UNKNOWN_PATH, to_named_node};
 use crate::response::{ApiError, Json};
+use crate::trace::polled::{self, PolledTraces};
 use crate::{assets, attention, console, explain, history, nodes, operations, topics};
 use arc_swap::ArcSwap;
 use axum::Router;
@@ -47,6 +48,7 @@ pub(super) struct AdminState {
     pub(super) samples: Mutex<Samples>,
     pub(super) history: Mutex<History>,
     pub(super) alerts: Mutex<LastAlerts>,
+    pub(super) traces: Mutex<PolledTraces>,
     /// When the node started.
     pub(super) started_at: Time,
     pub(super) started_tick: Tick,
@@ -68,6 +70,7 @@ impl AdminState {
             samples: Mutex::default(),
             history: Mutex::default(),
             alerts: Mutex::default(),
+            traces: Mutex::default(),
             loopback,
             uid: nightjar_platform::net::own_uid(),
             handle,
@@ -113,8 +116,9 @@ pub(super) fn peer_router(state: Arc<AdminState>) -> Router {
         .route("/peer/story", get(explain::story))
         .route("/peer/matched", get(explain::matched))
         .route("/peer/topics", get(topics::own_levels))
+        .route("/peer/trace", get(polled::poll))
         .route("/peer/receivers", get(topics::own_receivers))
-        .fallback(|| async { ApiError::not_found("path: this node's program may be older") })
+        .fallback(|| async { ApiError::not_found(UNKNOWN_PATH) })
         .layer(from_fn(limit_time))
         .with_state(state)
 }

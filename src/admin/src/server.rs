@@ -176,6 +176,7 @@ async fn sample_rates(state: Arc<AdminState>) {
             state.history.lock().add(&snapshot, state.handle.stored_drops(), clock::processor_time());
         }
         state.look_at_counters();
+        state.traces.lock().expire(now);
         state.handle.rest_from_topics();
         seconds.tick().await;
     }

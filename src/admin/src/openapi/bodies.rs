@@ -56,6 +56,16 @@ pub(crate) struct AtNode<T> {
     node: Option<String>,
 }
 
+/// An event of a trace.
+#[derive(JsonSchema)]
+pub(crate) struct TraceEvent {
+    #[schemars(flatten)]
+    event: nightjar_broker::Event,
+    /// The name of the node where it happened. Only with `nodes=all` or `node=`.
+    #[schemars(skip_serializing_if = "Option::is_none")]
+    node: Option<String>,
+}
+
 /// Commands of mosquitto's dynamic security.
 #[derive(JsonSchema)]
 #[schemars(inline)]

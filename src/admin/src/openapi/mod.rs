@@ -6,7 +6,7 @@ mod bodies;
 mod handlers;
 mod schemas;
 
-pub(crate) use bodies::{AtNode, Binary, Commands, Lines, MetricsText};
+pub(crate) use bodies::{AtNode, Binary, Commands, Lines, MetricsText, TraceEvent};
 
 use crate::access::PUBLIC_PATHS;
 use crate::operations::{self, meanings::PATH_PARAMETERS};
