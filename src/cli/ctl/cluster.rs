@@ -27,7 +27,6 @@ Examples:
 Only for a node that is down: what it had is on the others. Its data folder is refused from then on.";
 
 const COLUMNS: &[(&str, &str)] = &[
-    ("ID", "/id"),
     ("NAME", "/name"),
     ("ADDRESS", "/address"),
     ("CLIENTS", "/clients"),
@@ -35,7 +34,7 @@ const COLUMNS: &[(&str, &str)] = &[
     ("UP", "/up"),
     ("SINCE", "/since"),
     ("LAST SEEN", "/last_seen"),
-    ("VERSION", "/version"),
+    ("PROTOCOL", "/version"),
     ("CONTROL", "/control"),
     ("LEADS", "/leads"),
     ("VOTES", "/votes"),
@@ -171,7 +170,28 @@ fn find<'a>(answer: &'a Value, text: &str) -> Option<&'a Value> {
 
 fn node_table(answer: &Value) -> String {
     let nodes = answer["nodes"].as_array().map_or(&[][..], Vec::as_slice);
-    if nodes.is_empty() { String::new() } else { table::table(COLUMNS, nodes) }
+    // Commands need the ID only to distinguish nodes with the same name.
+    let id = nodes.iter().any(|node| !has_unique_name(nodes, node)).then_some(("ID", "/id"));
+    if nodes.is_empty() { String::new() } else { table::table(&[COLUMNS, id.as_slice()].concat(), nodes) }
+}
+
+fn has_unique_name(nodes: &[Value], node: &Value) -> bool {
+    nodes.iter().filter(|other| other["name"] == node["name"]).count() == 1
+}
+
+/// The name of the node with this ID, or the ID if no name identifies the node.
+fn node_name<'a>(answer: &'a Value, id: &'a Value) -> &'a Value {
+    let nodes = answer["nodes"].as_array().map_or(&[][..], Vec::as_slice);
+    nodes.iter().find(|node| node["id"] == *id && has_unique_name(nodes, node)).map_or(id, |node| &node["name"])
+}
+
+/// Puts the count first, because a bare shard number reads as a count.
+fn format_shards(shards: &Value, total: &Value) -> String {
+    match shards.as_array().map_or(0, Vec::len) {
+        0 => "none".to_owned(),
+        1 => format!("1 of {total} (shard {})", table::cell(shards)),
+        count => format!("{count} of {total} (shards {})", table::cell(shards)),
+    }
 }
 
 /// The state of the node that was asked, then a table of all nodes.
@@ -179,6 +199,12 @@ fn format_status(answer: &Value) -> String {
     let mut status = answer.clone();
     if let Some(status) = status.as_object_mut() {
         status.remove("nodes");
+        for key in ["node", "control_leader"] {
+            status.insert(key.to_owned(), node_name(answer, &answer[key]).clone());
+        }
+        for key in ["shards_missing_replicas", "shards_without_leader"] {
+            status.insert(key.to_owned(), format_shards(&answer[key], &answer["shards"]).into());
+        }
     }
     let (status, nodes) = (table::lines(&status), node_table(answer));
     if nodes.is_empty() { status } else { format!("{status}\n{nodes}") }
@@ -187,6 +213,15 @@ fn format_status(answer: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ids_are_shown_only_if_names_are_ambiguous() {
+        let status = |second: &str| {
+            let nodes = json!([{"id": "f00d", "name": "a"}, {"id": "beef", "name": second}]);
+            format_status(&json!({"node": "f00d", "control_leader": "f00d", "nodes": nodes}))
+        };
+        assert_eq!((status("b").matches("f00d").count(), status("a").matches("f00d").count()), (0, 3));
+    }
 
     #[test]
     fn a_node_is_found_by_whatever_the_broker_takes_for_it() {
