@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
+mod any_node;
 mod cluster_wide_status;
 mod nodes;
 

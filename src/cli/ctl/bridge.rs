@@ -1,12 +1,13 @@
 //! `nightjar ctl bridge`: bridges to other brokers, seen and changed.
 
+use super::client::NOT_FOUND;
 use super::{AdminSession, table};
 use crate::cli::Failure;
 use clap::Subcommand;
 use hyper::Method;
 use nightjar_config::parse_argument;
 use nightjar_telemetry::percent_encode;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 const ADD_EXAMPLES: &str = "\
 Examples:
@@ -40,11 +41,18 @@ const COLUMNS: &[(&str, &str)] = &[
 #[derive(Debug, Subcommand)]
 pub(super) enum Bridge {
     /// List them
-    List,
+    List {
+        /// Ask all nodes even with --json; fail if one does not answer
+        #[arg(long)]
+        all: bool,
+    },
     /// All about one
     Show {
         /// Its name
         name: String,
+        /// Ask the node that runs it even with --json
+        #[arg(long)]
+        all: bool,
     },
     /// Add one; it stays, beside those of the config file
     #[command(after_help = ADD_EXAMPLES)]
@@ -120,50 +128,81 @@ fn parse_setting(text: &str) -> Result<(String, Value), String> {
 impl AdminSession {
     pub(super) fn bridge(&self, command: Bridge) -> Result<(), Failure> {
         match command {
-            Bridge::List => self.list("/api/v1/bridges", COLUMNS),
-            Bridge::Show { name } => self.show(&bridge_path(&name)),
+            Bridge::List { all } => self.list_bridges(all),
+            Bridge::Show { name, all } => self.show_bridge(&name, all),
             Bridge::Add { name, address, topic, settings } => {
                 let mut all = Map::from_iter(settings);
                 all.insert("address".to_owned(), address.into());
                 all.insert("topics".to_owned(), topic.into());
-                self.change_bridge(Method::PUT, &bridge_path(&name), Some(&Value::Object(all)))
+                self.change_bridge(Method::PUT, &name, "", Some(&Value::Object(all)))
             }
             Bridge::Set { name, settings } => {
-                self.change_bridge(Method::PATCH, &bridge_path(&name), Some(&Value::Object(Map::from_iter(settings))))
+                self.change_bridge(Method::PATCH, &name, "", Some(&Value::Object(Map::from_iter(settings))))
             }
             Bridge::Reset { name, keys } if keys.is_empty() => {
-                self.change_bridge(Method::DELETE, &format!("{}/settings", bridge_path(&name)), None)
+                self.change_bridge(Method::DELETE, &name, "/settings", None)
             }
             // In one request, since some settings can only be reset together.
             Bridge::Reset { name, keys } => {
                 let nothing = Map::from_iter(keys.into_iter().map(|key| (key, Value::Null)));
-                self.change_bridge(Method::PATCH, &bridge_path(&name), Some(&Value::Object(nothing)))
+                self.change_bridge(Method::PATCH, &name, "", Some(&Value::Object(nothing)))
             }
-            Bridge::Pause { name } => self.change_bridge(Method::POST, &format!("{}/pause", bridge_path(&name)), None),
-            Bridge::Resume { name } => {
-                self.change_bridge(Method::POST, &format!("{}/resume", bridge_path(&name)), None)
-            }
-            Bridge::Drain { name } => self.change_bridge(Method::POST, &format!("{}/drain", bridge_path(&name)), None),
+            Bridge::Pause { name } => self.change_bridge(Method::POST, &name, "/pause", None),
+            Bridge::Resume { name } => self.change_bridge(Method::POST, &name, "/resume", None),
+            Bridge::Drain { name } => self.change_bridge(Method::POST, &name, "/drain", None),
             Bridge::Remove { name, yes } => self.remove_bridge(&name, yes),
-            Bridge::Map { name, topic } => {
-                let answer = self.client.call(
-                    Method::GET,
-                    &format!("{}/map?topic={}", bridge_path(&name), percent_encode(&topic)),
-                    None,
-                )?;
-                self.print(&answer, format_mapping)
-            }
+            Bridge::Map { name, topic } => self.map_topic(&name, &topic),
         }
     }
 
-    fn change_bridge(&self, method: Method, path: &str, body: Option<&Value>) -> Result<(), Failure> {
-        let answer = self.client.call(method, path, body)?;
-        self.print(&answer, |answer| table::table(COLUMNS, std::slice::from_ref(answer)))
+    fn list_bridges(&self, all: bool) -> Result<(), Failure> {
+        let bridges = self.node_items("/api/v1/bridges", all)?;
+        self.print(&bridges, |bridges| table::table_with_nodes(COLUMNS, bridges))?;
+        bridges.as_array().into_iter().flatten().for_each(|bridge| self.note_bridge_owner(bridge));
+        self.report_silent_nodes(all)
+    }
+
+    fn show_bridge(&self, name: &str, all: bool) -> Result<(), Failure> {
+        let asks_owner = (all || !self.json) && self.client.node.is_none();
+        if asks_owner && let Some(status) = self.bridge_at_owner(name) {
+            return self.print(&status, table::lines);
+        }
+        // The owner may be among the nodes that do not answer.
+        self.report_silent_nodes(all)?;
+        let status = self.call_bridge(Method::GET, name, "", None)?;
+        self.print(&status, table::lines)?;
+        self.note_bridge_owner(&status);
+        Ok(())
+    }
+
+    fn map_topic(&self, name: &str, topic: &str) -> Result<(), Failure> {
+        let path = format!("{}/map?topic={}", bridge_path(name), percent_encode(topic));
+        let answer = match self.client.call(Method::GET, &path, None) {
+            Err(unknown) if unknown.code() == NOT_FOUND && self.client.node.is_none() => {
+                self.client.get_at(self.bridge_at_owner(name).ok_or(unknown)?["node"].as_str(), &path)?
+            }
+            answer => answer?,
+        };
+        self.print(&answer, format_mapping)
+    }
+
+    fn call_bridge(&self, method: Method, name: &str, suffix: &str, body: Option<&Value>) -> Result<Value, Failure> {
+        let answer = self.client.call(method, &(bridge_path(name) + suffix), body);
+        answer.map_err(|failure| self.refer_to_bridge_owner(name, failure))
+    }
+
+    fn change_bridge(&self, method: Method, name: &str, suffix: &str, body: Option<&Value>) -> Result<(), Failure> {
+        let mut status = self.call_bridge(method, name, suffix, body)?;
+        if !self.json && status["state"] == "elsewhere" {
+            status = self.bridge_after_change(name, &status).unwrap_or(status);
+        }
+        self.print(&status, |status| table::table_with_nodes(COLUMNS, &json!([status])))?;
+        self.note_bridge_owner(&status);
+        Ok(())
     }
 
     fn remove_bridge(&self, name: &str, yes: bool) -> Result<(), Failure> {
-        let waiting =
-            self.client.call(Method::GET, &bridge_path(name), None)?["queue"]["messages"].as_u64().unwrap_or(0);
+        let waiting = self.call_bridge(Method::GET, name, "", None)?["queue"]["messages"].as_u64().unwrap_or(0);
         if waiting > 0 && !yes {
             let text = format!(
                 "what waits for the remote would be lost (messages: {waiting}): `drain` sends it first, --yes removes it \
@@ -197,7 +236,6 @@ fn format_mapping(answer: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     #[test]
     fn settings_are_keys_and_values() {

@@ -74,9 +74,12 @@ impl Client {
 
     /// Like [`call`](Self::call), with a body that is already JSON text.
     pub(super) fn call_raw(&self, method: Method, path: &str, body: Option<Bytes>) -> Result<Value, Failure> {
-        let (status, bytes) = self.exchange_raw(method, path, body)?;
-        let value = serde_json::from_slice(&bytes).unwrap_or(Value::Null);
-        if status.is_success() { Ok(value) } else { Err(error_answer(status, &value)) }
+        read_json(self.exchange_raw(method, &at_node(self.node.as_deref(), path), body)?)
+    }
+
+    /// Fetches JSON from `node`, or from the node at the address, regardless of `--node`.
+    pub(super) fn get_at(&self, node: Option<&str>, path: &str) -> Result<Value, Failure> {
+        read_json(self.exchange_raw(Method::GET, &at_node(node, path), None)?)
     }
 
     /// Sends a request and returns the answer's status and body, even if it is an error.
@@ -86,7 +89,7 @@ impl Client {
         path: &str,
         body: Option<&Value>,
     ) -> Result<(StatusCode, Bytes), Failure> {
-        self.exchange_raw(method, path, body.map(|body| body.to_string().into()))
+        self.exchange_raw(method, &at_node(self.node.as_deref(), path), body.map(|body| body.to_string().into()))
     }
 
     fn exchange_raw(&self, method: Method, path: &str, body: Option<Bytes>) -> Result<(StatusCode, Bytes), Failure> {
@@ -153,7 +156,7 @@ impl Client {
 
     /// Sends a request and returns the answer if it is no error.
     async fn begin_stream(&self, method: Method, path: &str) -> Result<Response<Incoming>, Failure> {
-        let response = self.send(method, path, None).await?;
+        let response = self.send(method, &at_node(self.node.as_deref(), path), None).await?;
         if response.status().is_success() {
             return Ok(response);
         }
@@ -163,9 +166,7 @@ impl Client {
     }
 
     async fn send(&self, method: Method, path: &str, body: Option<Bytes>) -> Result<Response<Incoming>, Failure> {
-        let joint = if path.contains('?') { '&' } else { '?' };
-        let node = self.node.as_deref().map(|node| format!("{joint}node={}", percent_encode(node)));
-        let mut request = Request::builder().method(method).uri(format!("{path}{}", node.unwrap_or_default()));
+        let mut request = Request::builder().method(method).uri(path);
         match &self.address {
             AdminAddress::Unix(_) => request = request.header("Host", "localhost"),
             AdminAddress::Tcp { authority, token } => {
@@ -222,6 +223,17 @@ impl Client {
     fn incomplete_answer(&self, error: &dyn std::error::Error) -> Failure {
         failure(UNREACHABLE, format!("the broker gave no whole answer: {error}"))
     }
+}
+
+/// Adds the parameter that makes `node` answer.
+fn at_node(node: Option<&str>, path: &str) -> String {
+    let joint = if path.contains('?') { '&' } else { '?' };
+    node.map_or_else(|| path.to_owned(), |node| format!("{path}{joint}node={}", percent_encode(node)))
+}
+
+fn read_json((status, bytes): (StatusCode, Bytes)) -> Result<Value, Failure> {
+    let value = serde_json::from_slice(&bytes).unwrap_or(Value::Null);
+    if status.is_success() { Ok(value) } else { Err(error_answer(status, &value)) }
 }
 
 /// The failure for an answer that is an error.

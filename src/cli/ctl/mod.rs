@@ -2,8 +2,10 @@
 
 mod backup;
 mod bridge;
+mod bridge_owner;
 pub(super) mod client;
 mod cluster;
+mod scope;
 mod status;
 mod store;
 mod table;
@@ -144,7 +146,11 @@ enum Command {
         command: Option<Retained>,
     },
     /// The listeners, where clients connect
-    Listeners,
+    Listeners {
+        /// Ask all nodes even with --json; fail if one does not answer
+        #[arg(long)]
+        all: bool,
+    },
     /// Bridges to other brokers; a list of them, without a command
     #[command(after_help = BRIDGE_EXAMPLES)]
     Bridge {
@@ -397,7 +403,17 @@ fn reload_by_signal(sources: &Sources, process: i32) -> Result<(), Failure> {
 fn ask(ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Result<(), Failure> {
     let mut session = AdminSession { client: ctl.broker.connect(environment)?, json: ctl.json };
     session.client.node = ctl.at_node;
-    match ctl.command {
+    let scope = scope::Scope::of(&ctl.command).filter(|_| !ctl.json);
+    let result = execute(&session, ctl.command);
+    let has_answered = !result.as_ref().is_err_and(|failure| failure.code() == client::UNREACHABLE);
+    if let Some(scope) = scope.filter(|_| has_answered) {
+        session.note_scope(scope);
+    }
+    result
+}
+
+fn execute(session: &AdminSession, command: Command) -> Result<(), Failure> {
+    match command {
         Command::Status { figures } => session.status(figures),
         Command::Nodes => session.nodes(),
         Command::Topics { under } => session.topics(under),
@@ -421,19 +437,8 @@ fn ask(ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Result<(), Failure> 
         Command::Retained { command } => {
             session.retained(command.unwrap_or_else(|| Retained::List { filter: "#".to_owned() }))
         }
-        Command::Listeners => session.list(
-            "/api/v1/listeners",
-            &[
-                ("NAME", "/name"),
-                ("ADDRESS", "/address"),
-                ("TRANSPORTS", "/transports"),
-                ("TLS", "/tls"),
-                ("ANONYMOUS", "/anonymous"),
-                ("CONNECTIONS", "/connections"),
-                ("CERTIFICATE EXPIRES", "/certificate_expires"),
-            ],
-        ),
-        Command::Bridge { command } => session.bridge(command.unwrap_or(bridge::Bridge::List)),
+        Command::Listeners { all } => session.listeners(all),
+        Command::Bridge { command } => session.bridge(command.unwrap_or(bridge::Bridge::List { all: false })),
         Command::Cluster(command) => session.cluster(command),
         Command::User { command } => session.user(command.unwrap_or(users::User::List)),
         Command::Group { command } => session.group(command.unwrap_or(users::Group::List)),
@@ -449,7 +454,7 @@ fn ask(ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Result<(), Failure> 
             }
         }
         Command::Acl(test) => session.test_acl(test),
-        Command::Trace(trace) => watch::trace(&session.client, &trace, session.json),
+        Command::Trace(trace) => watch::trace(session, &trace),
         Command::Explain { about, topic: Some(topic) } => {
             let path = query("/api/v1/explain", &[("client", Some(about)), ("topic", Some(topic))]);
             let answer = session.client.call(Method::GET, &path, None)?;
@@ -593,6 +598,20 @@ impl AdminSession {
             let joint = if path.contains('?') { '&' } else { '?' };
             page = format!("{path}{joint}cursor={}", percent_encode(next));
         }
+    }
+
+    fn listeners(&self, all: bool) -> Result<(), Failure> {
+        let columns = &[
+            ("NAME", "/name"),
+            ("ADDRESS", "/address"),
+            ("TRANSPORTS", "/transports"),
+            ("TLS", "/tls"),
+            ("ANONYMOUS", "/anonymous"),
+            ("CONNECTIONS", "/connections"),
+            ("CERTIFICATE EXPIRES", "/certificate_expires"),
+        ];
+        self.print(&self.node_items("/api/v1/listeners", all)?, |items| table::table_with_nodes(columns, items))?;
+        self.report_silent_nodes(all)
     }
 
     fn clients(&self, command: Clients) -> Result<(), Failure> {

@@ -58,6 +58,13 @@ pub(super) fn table(columns: &[(&str, &str)], items: &[Value]) -> String {
     text
 }
 
+/// Like [`table`], with a last column `NODE` if the items name their nodes.
+pub(super) fn table_with_nodes(columns: &[(&str, &str)], items: &Value) -> String {
+    let items = items.as_array().map_or(&[][..], Vec::as_slice);
+    let node = items.iter().any(|item| item["node"].is_string()).then_some(("NODE", "/node"));
+    table(&[columns, node.as_slice()].concat(), items)
+}
+
 /// Every value of an object on a line of its own; nested values are named `outer.inner`.
 pub(super) fn lines(value: &Value) -> String {
     let mut flat = Vec::new();

@@ -1,16 +1,17 @@
 //! Looking at what happens: `trace` as it happens, `explain` before it does.
 
-use super::client::Client;
+use super::AdminSession;
+use super::client::UNREACHABLE;
 use super::table::cell;
 use crate::cli::Failure;
-use clap::Args;
+use clap::{ArgGroup, Args};
 use nightjar_telemetry::percent_encode;
 use serde_json::Value;
 use std::time::Duration;
 
 /// The events to show.
 #[derive(Debug, Args)]
-#[group(id = "selection", required = true, multiple = true)]
+#[command(group = ArgGroup::new("selection").required(true).multiple(true))]
 pub(super) struct Trace {
     /// This client
     #[arg(long, group = "selection")]
@@ -24,6 +25,9 @@ pub(super) struct Trace {
     /// For how long, as 30s, 10m or 2h; without it, until it is interrupted
     #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration)]
     span: Option<Duration>,
+    /// Trace all nodes even with --json; fail if one does not answer
+    #[arg(long)]
+    all: bool,
 }
 
 fn parse_duration(text: &str) -> Result<Duration, String> {
@@ -40,23 +44,48 @@ fn parse_duration(text: &str) -> Result<Duration, String> {
 }
 
 /// Prints events as they happen.
-pub(super) fn trace(client: &Client, trace: &Trace, json: bool) -> Result<(), Failure> {
+pub(super) fn trace(session: &AdminSession, trace: &Trace) -> Result<(), Failure> {
     let mut path = format!("/api/v1/trace?seconds={}", trace.span.unwrap_or(Duration::from_secs(86_400)).as_secs());
     for (name, value) in [("client", &trace.client), ("topic", &trace.topic), ("address", &trace.address)] {
         if let Some(value) = value {
             path += &format!("&{name}={}", percent_encode(value));
         }
     }
-    client.read_lines(&path, |line| {
-        if json {
-            return crate::cli::print(&format!("{line}\n"));
+    let has_named_node = session.client.node.is_some();
+    let cluster = if has_named_node { None } else { session.cluster_status() };
+    let mut asked_node = cluster.map(|status| cell(&status["name"]));
+    if let Some(name) = asked_node.take_if(|_| session.json && !trace.all) {
+        eprintln!("note: tracing on node {name} only; use --all for all nodes");
+    } else if asked_node.is_some() {
+        path += "&nodes=all";
+    }
+    let mut is_complete = true;
+    session.client.read_lines(&path, |line| {
+        let event: Value = serde_json::from_str(line).unwrap_or_default();
+        // An older release ignores `nodes=all`, which shows in the first line.
+        if let Some(name) = asked_node.take().filter(|_| event["node"].is_null()) {
+            eprintln!("warning: node {name} runs an older release and traces only its own clients");
+            is_complete = false;
         }
-        match serde_json::from_str::<Value>(line) {
-            Ok(event) if event.is_object() => crate::cli::print(&format_event(&event)),
-            // An empty line keeps the connection alive.
-            _ => Ok(()),
-        }
-    })
+        is_complete &= event["event"] != "not_tracing";
+        if session.json { crate::cli::print(&format!("{line}\n")) } else { print_event(&event) }
+    })?;
+    if !is_complete && (trace.all || has_named_node) {
+        return Err(Failure::Answered { code: UNREACHABLE, text: "the trace is incomplete".into() });
+    }
+    Ok(())
+}
+
+fn print_event(event: &Value) -> Result<(), Failure> {
+    let node = cell(&event["node"]);
+    match event["event"].as_str() {
+        Some("tracing") => eprintln!("note: tracing on node {node}"),
+        Some("not_tracing") => eprintln!("warning: not tracing on node {node}, which {}", printable(&event["detail"])),
+        Some(_) => return crate::cli::print(&format_event(event)),
+        // An empty line keeps the connection alive.
+        None => {}
+    }
+    Ok(())
 }
 
 fn format_event(event: &Value) -> String {
@@ -64,7 +93,9 @@ fn format_event(event: &Value) -> String {
     let day = at / 1000 % 86_400;
     let mut line = format!("{:02}:{:02}:{:02}.{:03}", day / 3600, day / 60 % 60, day % 60, at % 1000);
     line += &format!(" {:<12}", event["event"].as_str().unwrap_or_default());
-    for key in ["client", "address", "packet", "topic", "qos", "packet_id", "bytes", "receivers", "detail", "missed"] {
+    for key in
+        ["node", "client", "address", "packet", "topic", "qos", "packet_id", "bytes", "receivers", "detail", "missed"]
+    {
         if !event[key].is_null() {
             line += &format!(" {key}={}", cell(&event[key]));
         }

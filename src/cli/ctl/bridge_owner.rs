@@ -1,0 +1,61 @@
+//! Finds the node that runs a bridge. Only that node knows the bridge's state, errors and counters.
+
+use super::client::NOT_FOUND;
+use super::{AdminSession, table};
+use crate::cli::Failure;
+use nightjar_platform::clock::Clock;
+use serde_json::Value;
+use std::time::Duration;
+
+/// How often, and for how long, to check whether the owner has applied a change.
+const SETTLE_INTERVAL: Duration = Duration::from_millis(100);
+const SETTLE_MS: u64 = 3_000;
+
+impl AdminSession {
+    /// The status of a bridge at the node that runs it, with that node's name in `node`.
+    pub(super) fn bridge_at_owner(&self, name: &str) -> Option<Value> {
+        let all = self.client.get_at(None, "/api/v1/bridges?nodes=all").ok()?;
+        all.as_array()?.iter().find(|bridge| bridge["name"] == name && bridge["node"].is_string()).cloned()
+    }
+
+    /// The owner's status after a change that another node has answered with `changed`.
+    pub(super) fn bridge_after_change(&self, name: &str, changed: &Value) -> Option<Value> {
+        let clock = Clock::machine();
+        let start = clock.tick();
+        while clock.tick().since(start) < SETTLE_MS {
+            match self.bridge_at_owner(name) {
+                Some(status) if has_applied(&status, changed) => return Some(status),
+                _ => std::thread::sleep(SETTLE_INTERVAL),
+            }
+        }
+        self.bridge_at_owner(name)
+    }
+
+    /// Explains the state `elsewhere`.
+    pub(super) fn note_bridge_owner(&self, bridge: &Value) {
+        let Some(name) = bridge["name"].as_str().filter(|_| !self.json && bridge["state"] == "elsewhere") else {
+            return;
+        };
+        match self.bridge_at_owner(name) {
+            Some(status) => eprintln!("note: bridge {name} runs on node {}", table::cell(&status["node"])),
+            None => eprintln!("note: no node that answers runs bridge {name}; see nightjar ctl nodes"),
+        }
+    }
+
+    /// Adds the node to ask to the error for a bridge that only other nodes have in their configuration.
+    pub(super) fn refer_to_bridge_owner(&self, name: &str, failure: Failure) -> Failure {
+        let Failure::Answered { code: NOT_FOUND, text } = &failure else { return failure };
+        let Some(status) = self.bridge_at_owner(name) else { return failure };
+        let text = format!("{text} on this node: run the command on node {}", table::cell(&status["node"]));
+        Failure::Answered { code: NOT_FOUND, text }
+    }
+}
+
+fn has_applied(status: &Value, changed: &Value) -> bool {
+    let follows_mode = match status["mode"].as_str() {
+        Some("paused") => status["state"] == "paused",
+        Some("running") => !matches!(status["state"].as_str(), Some("paused" | "draining" | "drained")),
+        _ => true,
+    };
+    follows_mode && ["mode", "addresses", "changed"].iter().all(|key| status[key] == changed[key])
+}

@@ -1,0 +1,86 @@
+//! Which nodes an answer covers. Notes about this go to standard error, so that standard output can still be piped.
+
+use super::{AdminSession, Command, query, table, tell_missing, users};
+use crate::cli::Failure;
+use hyper::Method;
+use serde_json::{Value, json};
+
+/// Where the answer to a command comes from.
+#[derive(Clone, Copy)]
+pub(super) enum Scope {
+    /// One node. The text names what is specific to it.
+    Node(&'static str),
+    /// The node's copy of replicated state.
+    Replica,
+    /// The same, with connections from the nodes that are up.
+    ReplicaAndConnections,
+}
+
+impl Scope {
+    /// Returns `None` for commands whose own output says which nodes it covers.
+    pub(super) fn of(command: &Command) -> Option<Self> {
+        Some(match command {
+            Command::Status { figures: true } => Self::Node("statistics"),
+            Command::Acl(_) => Self::Node("access rules"),
+            Command::Log(_) => Self::Node("log level"),
+            Command::Config | Command::Reload { all: false } => Self::Node("configuration"),
+            Command::Store { .. } => Self::Node("store"),
+            Command::User { command: None | Some(users::User::List | users::User::Show { .. }) } => {
+                Self::ReplicaAndConnections
+            }
+            Command::Sessions { .. }
+            | Command::Retained { .. }
+            | Command::User { .. }
+            | Command::Group { .. }
+            | Command::Role { .. } => Self::Replica,
+            _ => return None,
+        })
+    }
+}
+
+impl AdminSession {
+    /// The cluster status of the node that answers, or `None` if there are no other nodes.
+    pub(super) fn cluster_status(&self) -> Option<Value> {
+        let status = self.client.call(Method::GET, "/api/v1/cluster", None).ok()?;
+        (status["nodes"].as_array()?.len() > 1).then_some(status)
+    }
+
+    /// Names the node that answered, if another node might answer differently.
+    pub(super) fn note_scope(&self, scope: Scope) {
+        let Some(status) = self.cluster_status() else { return };
+        let name = table::cell(&status["name"]);
+        match scope {
+            Scope::Node(what) => eprintln!("note: {what} of node {name} only; use --node NAME for another node"),
+            _ if status["in_touch"] == false => {
+                eprintln!("warning: node {name} has no quorum, so its data may be out of date");
+            }
+            Scope::ReplicaAndConnections => {
+                for node in status["nodes"].as_array().into_iter().flatten().filter(|node| node["up"] == false) {
+                    eprintln!("note: node {} is down; its connections are not included", table::cell(&node["name"]));
+                }
+            }
+            Scope::Replica => {}
+        }
+    }
+
+    /// Fetches the listeners or the bridges, from the nodes that [`Self::of_nodes`] selects.
+    pub(super) fn node_items(&self, path: &str, all: bool) -> Result<Value, Failure> {
+        self.client.call(Method::GET, &query(path, &[self.of_nodes(all)]), None)
+    }
+
+    /// Names the nodes that do not answer, and fails if `all` are required. The lists of [`Self::node_items`] are plain
+    /// arrays, which cannot carry this information.
+    pub(super) fn report_silent_nodes(&self, all: bool) -> Result<(), Failure> {
+        if (self.json && !all) || self.cluster_status().is_none() {
+            return Ok(());
+        }
+        let nodes = match self.client.call(Method::GET, "/api/v1/nodes", None) {
+            // Older releases lack this path, and the list has been printed already.
+            Err(_) if !all => return Ok(()),
+            nodes => nodes?,
+        };
+        let silent = nodes.as_array().into_iter().flatten().filter(|node| node["why"].is_string());
+        let missing: Vec<Value> = silent.map(|node| json!({"node": node["name"], "why": node["why"]})).collect();
+        tell_missing(&json!({"missing": missing}), all)
+    }
+}

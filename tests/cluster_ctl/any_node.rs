@@ -1,0 +1,148 @@
+//! `nightjar ctl` on a node that does not own the client or bridge in question.
+
+use crate::nodes::{CLUSTER_TIMEOUT, Node, node, text, three};
+use crate::support::broker::{free_port, program};
+use crate::support::{Connect, wait_until};
+use serde_json::Value;
+use std::process::{Child, Command, Output};
+use tempfile::NamedTempFile;
+
+fn run(node: &Node, command: &str) -> Output {
+    node.run(&["ctl"].into_iter().chain(command.split(' ')).collect::<Vec<_>>())
+}
+
+#[track_caller]
+fn ctl(node: &Node, command: &str) -> String {
+    let output = run(node, command);
+    assert!(output.status.success(), "{command}: {}", text(&output));
+    text(&output)
+}
+
+/// Also checks that nothing is written to standard error.
+#[track_caller]
+fn json(node: &Node, command: &str) -> Value {
+    serde_json::from_str(&ctl(node, &format!("--json {command}"))).unwrap()
+}
+
+fn has_line(text: &str, parts: &[&str]) -> bool {
+    text.lines().any(|line| parts.iter().all(|part| line.contains(part)))
+}
+
+#[track_caller]
+fn assert_line(text: &str, parts: &[&str]) {
+    assert!(has_line(text, parts), "no line with {parts:?} in:\n{text}");
+}
+
+/// A running `ctl trace`.
+struct Trace {
+    child: Child,
+    file: NamedTempFile,
+}
+
+impl Trace {
+    fn start(node: &Node, arguments: &str) -> Self {
+        let file = NamedTempFile::new().unwrap();
+        let output = || file.as_file().try_clone().unwrap();
+        let mut command = Command::new(program());
+        command.args(["ctl", "trace"]).args(arguments.split(' ')).arg("--data").arg(node.data());
+        Self { child: command.stdout(output()).stderr(output()).spawn().unwrap(), file }
+    }
+
+    fn output(&self) -> String {
+        std::fs::read_to_string(self.file.path()).unwrap()
+    }
+
+    #[track_caller]
+    fn wait_line(&self, parts: &[&str]) {
+        wait_until(&format!("the trace has {parts:?}"), CLUSTER_TIMEOUT, || has_line(&self.output(), parts));
+    }
+}
+
+impl Drop for Trace {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+#[test]
+fn a_trace_follows_a_client_across_nodes() {
+    let [one, two, mut three] = three();
+    let (all, only) = (Trace::start(&one, "--client a&b"), Trace::start(&one, "--client a&b --node n2 --json"));
+    all.wait_line(&["tracing on node n2"]);
+    all.wait_line(&["tracing on node n3"]);
+    only.wait_line(&["tracing", "n2"]);
+    three.client(&Connect::v5("other")).publish("unrelated", "x", 1);
+    three.client(&Connect::v5("a&b")).publish("first", "x", 1);
+    all.wait_line(&["node=n3", "topic=first"]);
+    two.client(&Connect::v5("a&b")).publish("second", "x", 1);
+    all.wait_line(&["node=n2", "topic=second"]);
+    only.wait_line(&[r#""node":"n2""#, r#""topic":"second""#]);
+    assert!(!all.output().contains("unrelated") && !only.output().contains("first"));
+
+    three.kill();
+    all.wait_line(&["not tracing on node n3"]);
+    for (option, code, expected) in [
+        ("--topic a", 0, "not tracing on node n3"),
+        ("--all", 7, "not tracing on node n3"),
+        ("--node n3", 7, "not tracing on node n3"),
+        ("--node n4", 5, "n2"),
+        ("--json", 0, "node n1 only"),
+    ] {
+        let output = run(&one, &format!("trace --client a --for 1s {option}"));
+        assert_eq!(output.status.code(), Some(code), "{option}: {}", text(&output));
+        assert_line(&text(&output), &[expected]);
+    }
+    three.launch();
+    wait_until("the trace resumes", CLUSTER_TIMEOUT, || all.output().matches("note: tracing on node n3").count() > 1);
+}
+
+#[test]
+fn every_node_shows_a_bridge_as_its_owner_sees_it() {
+    let nodes = three();
+    ctl(&nodes[0], &format!("bridge add hub --address mqtt://127.0.0.1:{} --topic a", free_port()));
+    for node in &nodes {
+        wait_until("the error is listed", CLUSTER_TIMEOUT, || ctl(node, "bridge").contains("refused"));
+    }
+    let status = json(&nodes[0], "bridge show hub --all");
+    let owner = status["node"].as_str().unwrap();
+    let other = nodes.iter().find(|node| node.name != owner).unwrap();
+    assert_line(&ctl(other, "bridge"), &["hub", owner]);
+    assert_line(&ctl(other, "bridge show hub"), &["last_error", "refused"]);
+    assert_line(&ctl(other, &format!("bridge show hub --node {}", other.name)), &["runs on node", owner]);
+    assert_eq!(json(other, "bridge")[0]["state"], "elsewhere");
+    assert_eq!(json(other, "bridge list --all")[0]["node"], owner);
+    assert_line(&ctl(other, "bridge pause hub"), &["paused", owner]);
+}
+
+#[test]
+fn answers_name_the_nodes_that_they_cover() {
+    let [one, mut two, mut three] = three();
+    for node in [&one, &two] {
+        wait_until("it is ready", CLUSTER_TIMEOUT, || node.run(&["health"]).status.success());
+    }
+    for command in
+        ["log get", "log set info", "config", "store", "status --figures", "acl test - c publish a", "reload"]
+    {
+        assert_line(&ctl(&one, command), &["of node n1 only"]);
+        assert_line(&ctl(&one, &format!("{command} --node n2")), &["of node n2 only"]);
+    }
+    assert_eq!(run(&one, "log get").stdout, b"info\n");
+    assert_line(&ctl(&one, "listeners"), &["n2", &two.mqtt.to_string()]);
+    assert_eq!(json(&one, "listeners").as_array().unwrap().len(), 1);
+
+    three.kill();
+    one.wait_status("n3 down", |seen| node(seen, "n3")["up"] == false);
+    wait_until("leader and shards are readable", CLUSTER_TIMEOUT, || {
+        let status = ctl(&one, "cluster status");
+        has_line(&status, &["control_leader", " n"]) && has_line(&status, &["missing_replicas", "1 of 1 (shard 0)"])
+    });
+    assert_line(&ctl(&one, "listeners"), &["n3, which does not answer"]);
+    assert_eq!(run(&one, "bridge list --all").status.code(), Some(7));
+
+    two.kill();
+    one.wait_status("no quorum", |seen| seen["has_quorum"] == false);
+    for command in ["sessions", "retained"] {
+        assert_line(&ctl(&one, command), &["node n1 has no quorum"]);
+    }
+}
