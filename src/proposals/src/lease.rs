@@ -38,6 +38,11 @@ fn end_after_ms(version: u16) -> u64 {
     if version < 2 { VERSION_1_LEASE_END_MS } else { LEASE_MS + LEASE_MARGIN_MS }
 }
 
+/// Identifies grants between which the grantor never considered the lease ended: its term, and the time of the first grant.
+///
+/// Other nodes have waited for the holder throughout. So it need not catch up after a renewal that only arrived late.
+pub type Streak = (u64, u64);
+
 /// The lease of this node.
 #[derive(Debug, Default)]
 pub struct Lease {
@@ -49,6 +54,7 @@ pub struct Lease {
     /// The end of the last lease in which this node was allowed to acknowledge.
     held_until: Option<Tick>,
     is_given_up: bool,
+    streak: Option<Streak>,
 }
 
 impl Lease {
@@ -56,11 +62,17 @@ impl Lease {
     /// milliseconds before. Returns the generation if nothing may be acknowledged in it yet. This node then has to
     /// apply all that is committed by now, and call [`caught_up`](Self::caught_up).
     pub fn granted(&mut self, asked: Tick, age: u64, now: Tick) -> Option<u64> {
+        self.granted_in(None, asked, age, now)
+    }
+
+    /// Like [`granted`](Self::granted), with the streak of the grant. Older grantors name none.
+    pub fn granted_in(&mut self, streak: Option<Streak>, asked: Tick, age: u64, now: Tick) -> Option<u64> {
         let until = asked.plus_millis(LEASE_MS.saturating_sub(age));
         if until <= now || self.is_given_up {
             return None;
         }
-        if !self.is_running(now) {
+        let continues = std::mem::replace(&mut self.streak, streak).is_some_and(|before| Some(before) == streak);
+        if !self.is_running(now) && !continues {
             self.generation += 1;
         }
         self.until = self.until.max(Some(until));
@@ -90,7 +102,7 @@ impl Lease {
 
     /// Ends the lease, because this node has fallen behind and others wait for it.
     pub fn lapse(&mut self) {
-        self.until = None;
+        (self.until, self.streak) = (None, None);
     }
 
     /// Ends the lease for good, because this process ends.
@@ -138,6 +150,8 @@ pub struct LeaseGrantor {
     first_seen: BTreeMap<NodeId, (IncarnationId, Tick)>,
     /// The incarnation of each node that gets no more leases.
     revoked: BTreeMap<NodeId, IncarnationId>,
+    /// The time of the first grant in the current [`Streak`] of each node.
+    streak_starts: BTreeMap<NodeId, Tick>,
     commit_history: CommitHistory,
     /// The number of clients of each node that has asked for a lease while it followed, and when it last did.
     clients: BTreeMap<NodeId, u32>,
@@ -155,6 +169,7 @@ impl LeaseGrantor {
             granted: BTreeMap::new(),
             first_seen: BTreeMap::new(),
             revoked: BTreeMap::new(),
+            streak_starts: BTreeMap::new(),
             commit_history: CommitHistory::default(),
             clients: BTreeMap::new(),
             followed_at: BTreeMap::new(),
@@ -186,6 +201,9 @@ impl LeaseGrantor {
         } else if separation.set_aside(grantor, &self.clients, now).contains(&node) {
             Err(Denial::SetAside)
         } else {
+            if self.granted.get(&node).is_none_or(|last| now.since(*last) >= LEASE_MS + LEASE_MARGIN_MS) {
+                self.streak_starts.insert(node, now);
+            }
             self.grant(node, renewal.incarnation, proved).then_some(()).ok_or(Denial::Fenced)
         };
         if renewed.is_err() && renewal.clients > 0 {
@@ -194,6 +212,12 @@ impl LeaseGrantor {
             self.stranded.remove(&node);
         }
         renewed
+    }
+
+    /// The time of the first grant in the current [`Streak`] of `node`.
+    #[must_use]
+    pub fn streak_start(&self, node: NodeId) -> Option<Tick> {
+        self.streak_starts.get(&node).copied()
     }
 
     /// Whether this incarnation was refused a lease and has clients all the same. If that lasts, it is better declared dead:
@@ -261,6 +285,32 @@ mod tests {
 
     const NODE: NodeId = NodeId(7);
     const VERSION: u16 = 2;
+
+    #[test]
+    fn a_late_renewal_needs_no_catch_up_within_a_streak() {
+        let mut lease = Lease::default();
+        assert_eq!(lease.granted_in(Some((1, 0)), Tick(0), 0, Tick(200)), Some(1));
+        lease.caught_up(1);
+        assert!(!lease.is_held(Tick(300)));
+        assert_eq!(lease.granted_in(Some((1, 0)), Tick(150), 0, Tick(350)), None);
+        assert!(lease.is_held(Tick(350)));
+        assert_eq!(lease.granted_in(Some((2, 0)), Tick(400), 0, Tick(500)), Some(2), "another grantor");
+        lease.caught_up(2);
+        lease.lapse();
+        assert_eq!(lease.granted_in(Some((2, 0)), Tick(500), 0, Tick(510)), Some(3), "the holder has ended it");
+    }
+
+    #[test]
+    fn a_streak_ends_as_soon_as_the_lease_may_be_reported_as_ended() {
+        let (node, mut grantor) = (NodeId(1), LeaseGrantor::new(Tick(0)));
+        let renewal = Renewal { incarnation: IncarnationId(1), clients: 0, commit_ms: 0, applied: Vec::new() };
+        let seen = [10, 359, 709].map(Tick).map(|now| {
+            let has_ended = grantor.has_ended(node, 3, now);
+            assert_eq!(grantor.renew((node, &renewal), (node, &mut Separation::default()), now, now), Ok(()));
+            (has_ended, grantor.streak_start(node))
+        });
+        assert_eq!(seen, [(false, Some(Tick(10))), (false, Some(Tick(10))), (true, Some(Tick(709)))]);
+    }
 
     #[test]
     fn a_lease_begins_when_it_was_requested() {

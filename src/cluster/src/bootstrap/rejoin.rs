@@ -199,7 +199,7 @@ mod tests {
             name: "n1".into(),
             address: at.into(),
             client_address: None,
-            version: 1,
+            version: crate::PROTOCOL,
         };
         let requests = OperatorRequests::default();
         let (fresh, was) = (registration(9, "n1:1"), Some(NodeId(1)));

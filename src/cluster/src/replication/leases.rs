@@ -92,7 +92,8 @@ impl Barriers {
         loop {
             tokio::select! {
                 _ = renewal.tick() => {
-                    if self.is_stalled() || !self.may_acknowledge() && self.clock.tick().since(begin) >= LEASE_MS {
+                    // Under a CPU limit, a grant and the catch-up after it can each take most of a lease.
+                    if self.is_stalled() || !self.had_quorum(LEASE_MS) && self.clock.tick().since(begin) >= 2 * LEASE_MS {
                         return;
                     }
                     renewals.push(self.ask_for_lease());
@@ -131,11 +132,19 @@ impl Barriers {
                     answer.ok()
                 }
             };
-            let Some(age) = answer.and_then(|mut answer| answer.try_get_u64_le().ok()) else {
+            let mut answer = answer.unwrap_or_default();
+            let [age, term, streak_start] = [(); 3].map(|()| answer.try_get_u64_le().ok());
+            let Some(age) = age else {
                 task::sleep(RETRY_INTERVAL).await;
                 continue;
             };
-            if self.replicator_state.lease.lock().granted(asked, age, self.clock.tick()).is_some() {
+            if self
+                .replicator_state
+                .lease
+                .lock()
+                .granted_in(term.zip(streak_start), asked, age, self.clock.tick())
+                .is_some()
+            {
                 // Others have given up what they asked before, and may name the same entries for later messages.
                 self.routed_before.lock().clear();
                 self.lease_begun.notify_one();
@@ -351,11 +360,9 @@ impl Barriers {
         self.record_leader_contact(self.node);
         let mut lease_grantor = self.lease_grantor.lock();
         // In another term, other nodes may have granted leases in between.
-        let lease_grantor = lease_grantor
-            .as_mut()
-            .filter(|(leadership, _)| *leadership == control.leadership())
-            .map(|(_, lease_grantor)| lease_grantor);
-        let lease_grantor = lease_grantor.ok_or_else(|| not_leader("this node has only begun to lead"))?;
+        let lease_grantor = lease_grantor.as_mut().filter(|(leadership, _)| *leadership == control.leadership());
+        let (leadership, lease_grantor) =
+            lease_grantor.ok_or_else(|| not_leader("this node has only begun to lead"))?;
         if !is_renewal {
             // Since the question, another leader may have granted leases.
             return Ok(Bytes::copy_from_slice(&[lease_grantor.has_ended(id, version, asked).into()]));
@@ -369,7 +376,9 @@ impl Barriers {
         } else {
             Err(Denial::Fenced)
         };
-        granted.map(|()| Bytes::copy_from_slice(&age.to_le_bytes())).map_err(|denial| {
+        // Older nodes read only the age.
+        let answer = [age, leadership.term, lease_grantor.streak_start(from).unwrap_or(now).0];
+        granted.map(|()| answer.into_iter().flat_map(u64::to_le_bytes).collect()).map_err(|denial| {
             let code = if denial == Denial::Fenced { error_code::LEASE_FENCED } else { error_code::LEASE_DENIED };
             RemoteError::new(code, denial.to_string())
         })

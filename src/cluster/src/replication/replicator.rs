@@ -10,7 +10,7 @@
 //! Everything but `submit` runs on the thread of the Raft groups.
 
 use crate::health::pause_detector::PauseDetector;
-use crate::health::timeouts::{ATTEMPT_TIMEOUT, CHECK_INTERVAL, RETRY_INTERVAL, STABLE_MS};
+use crate::health::timeouts::{CHECK_INTERVAL, OPERATION_TIMEOUT, RETRY_INTERVAL, STABLE_MS};
 use crate::raft::{ApplyHandler, Group, GroupError, Groups};
 use crate::reconcile::stalled_followers::StalledFollowers;
 use crate::replication::large_entries::LargeEntries;
@@ -380,7 +380,8 @@ impl Replicator {
         } else {
             self.state.large_entries.record_proposed(batch.len(), self.state.clock.tick());
             let request = ClusterRequest::Propose.to_group(group.id(), batch);
-            match self.rpc_client.call(leader, ConnectionClass::Bulk, request, ATTEMPT_TIMEOUT).await {
+            // The answer is the only commit notice, so it counts even if a slow link has delayed the request.
+            match self.rpc_client.call(leader, ConnectionClass::Bulk, request, 3 * OPERATION_TIMEOUT).await {
                 Ok(notice) => {
                     group.on_commit_notice(notice).await;
                     true
