@@ -1,7 +1,7 @@
 //! Renews this node's lease, and grants the leases of all nodes while this one leads the control group.
 
 use crate::health::stall::Stall;
-use crate::health::timeouts::{ATTEMPT_TIMEOUT, RETRY_INTERVAL};
+use crate::health::timeouts::{ATTEMPT_TIMEOUT, POLL_INTERVAL, RETRY_INTERVAL};
 use crate::raft::Leadership;
 use crate::replication::barrier::{Barriers, malformed, not_leader};
 use crate::replication::read_index::MEMBERS_ASKED_SINCE_PROTOCOL;
@@ -170,18 +170,22 @@ impl Barriers {
                 let generation = self.replicator_state.lease.lock().to_catch_up(self.clock.tick());
                 let Some(generation) = generation else { break };
                 if self.is_caught_up_soon().await {
-                    let mut lease = self.replicator_state.lease.lock();
-                    // One that has ended meanwhile was never held, and must not make this node look ready.
-                    if lease.is_running(self.clock.tick()) {
-                        lease.caught_up(generation);
-                    }
-                    drop(lease);
                     self.replicator_state.pause_detector.record_contact();
+                    let _ = task::timeout(RENEW_TIMEOUT, self.record_caught_up(generation)).await;
                 } else {
                     task::sleep(RETRY_INTERVAL).await;
                 }
             }
         }
+    }
+
+    /// Records a catch-up while the lease runs; its renewal may be late. A lease that is never held must not make this node look
+    /// ready.
+    async fn record_caught_up(&self, generation: u64) {
+        while !self.replicator_state.lease.lock().is_running(self.clock.tick()) {
+            task::sleep(POLL_INTERVAL).await;
+        }
+        self.replicator_state.lease.lock().caught_up(generation);
     }
 
     /// Grants leases while this node leads the control group.

@@ -16,7 +16,9 @@ pub(super) async fn run(world: Arc<World>, mut random: Random) {
     while !world.clients_must_stop() {
         task::sleep(Duration::from_millis(5 + random.below(60))).await;
         let Some(node) = world.any_node(&mut random) else { continue };
-        let Some(mut client) = Client::connect(&node, "live", without_session).await else { continue };
+        // Runs without random clients check the grace period, which a takeover would end.
+        let id = if world.profile.clients == 0 { "" } else { "live" };
+        let Some(mut client) = Client::connect(&node, id, without_session).await else { continue };
         if client.subscribe("common/+", SUBACK_TIMEOUT).await {
             for _ in (0..random.below(15)).take_while(|_| !world.clients_must_stop()) {
                 client.receive_for(Duration::from_secs(1)).await;
