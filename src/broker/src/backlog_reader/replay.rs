@@ -20,6 +20,9 @@ const FOUND: usize = 256;
 /// A page of so many bytes is put into a queue only while the store keeps up: the journal gets a copy for each session.
 const LARGE_PAGE: usize = 64 * 1024;
 
+/// In a cluster, pages of so many bytes are paced: the acknowledgements of all nodes wait behind each of them.
+const PACED_PAGE: usize = 2 << 20;
+
 /// The result of one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
@@ -101,10 +104,15 @@ impl RetainedReplay {
                 return Step::Finished;
             }
         };
-        if lane != Lane::Store && self.queues_much(&page) && broker.store.congested() {
+        let bytes = self.queued_bytes(&page);
+        let is_paced = bytes >= PACED_PAGE && !broker.cluster.is_standalone();
+        if lane != Lane::Store && (is_paced || bytes >= LARGE_PAGE && broker.store.congested()) {
             return Step::Move(Lane::Store);
         }
         let complete = self.send_page(broker, client, &page, now);
+        if is_paced {
+            broker.backlog_reader.pace_by(self.position);
+        }
         if !complete {
             return Step::Wait;
         }
@@ -123,11 +131,11 @@ impl RetainedReplay {
         Step::More
     }
 
-    /// Whether much of `page` goes through the session's queue.
-    fn queues_much(&self, page: &[RetainedMessage]) -> bool {
+    /// The bytes of `page` that go through the session's queue.
+    fn queued_bytes(&self, page: &[RetainedMessage]) -> usize {
         let queued = page.iter().filter(|found| found.message.qos.min(self.options.qos) > QoS::AtMostOnce);
         let has_queue = self.durable && self.part != Part::Unacknowledged;
-        has_queue && queued.map(|found| found.message.size()).sum::<usize>() >= LARGE_PAGE
+        if has_queue { queued.map(|found| found.message.size()).sum() } else { 0 }
     }
 
     /// Sends a page. Returns false if the client could not take all of it; the cursor then stands behind the last one

@@ -4,12 +4,13 @@ use crate::outbound::client::ClientHandle;
 use crate::outbound::local_group::LocalGroup;
 use crate::outbound::send_state::{Reading, SendState};
 use crate::outbound::waiting::WaitingMemory;
-use nightjar_base::ShardId;
+use nightjar_base::{Position, ShardId};
 use nightjar_shard::{Shard, Tables, TablesError};
 use nightjar_store::Store;
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// How long a step is held back while the store is behind, at a time and in all: the client may be the one to make room on a
@@ -62,6 +63,8 @@ struct LaneQueue {
 pub(crate) struct BacklogReader {
     /// By [`Lane`].
     lanes: [LaneQueue; 3],
+    /// The position of the last page that the store lane paces itself by.
+    paced_page: AtomicU64,
     pub(crate) waiting_memory: WaitingMemory,
 }
 
@@ -90,14 +93,23 @@ impl BacklogReader {
         }
     }
 
+    /// Makes the store lane wait until `position` is applied, and then as long again, so that publishers get their turn.
+    pub(crate) fn pace_by(&self, position: Position) {
+        self.paced_page.store(position.0, Ordering::Relaxed);
+    }
+
     /// The next client or group; `None` when the broker stops.
     pub(crate) fn next(&self, lane: Lane, store: &Store) -> Option<Waiting> {
         let LaneQueue { queue, wake } = &self.lanes[lane as usize];
-        let (mut queue, mut pauses) = (queue.lock(), 0);
+        let (mut queue, mut pauses, mut paced_pauses) = (queue.lock(), 0, 0);
         while !queue.1 {
+            if lane == Lane::Store && store.applied().0 < self.paced_page.load(Ordering::Relaxed) {
+                paced_pauses = 2 * (pauses + 1);
+            }
             if queue.0.is_empty() {
                 wake.wait(&mut queue);
-            } else if lane == Lane::Store && pauses < CONGESTION_PAUSES && store.congested() {
+            } else if lane == Lane::Store && pauses < CONGESTION_PAUSES && (pauses < paced_pauses || store.congested())
+            {
                 pauses += u32::from(wake.wait_for(&mut queue, CONGESTION_PAUSE).timed_out());
             } else {
                 return queue.0.pop_front();
