@@ -2,7 +2,7 @@
 //!
 //! No client waits for such a detach, and nothing is lost with it: fencing detaches all sessions of a process.
 
-use nightjar_base::{ClientId, ShardId};
+use nightjar_base::ShardId;
 use nightjar_platform::task;
 use nightjar_shard::Op;
 use nightjar_store::Store;
@@ -16,32 +16,28 @@ const MAX_DEFERRED: usize = 64;
 
 #[derive(Default)]
 pub(crate) struct DeferredDetaches {
-    ops: Mutex<Vec<(ClientId, (ShardId, Op))>>,
+    ops: Mutex<Vec<(ShardId, Op)>>,
     added: Notify,
 }
 
 impl DeferredDetaches {
     /// Defers `detach`. All earlier operations of the client must be applied.
-    pub(crate) fn push(&self, store: &Store, client_id: ClientId, detach: (ShardId, Op)) {
+    pub(crate) fn push(&self, store: &Store, detach: (ShardId, Op)) {
         let mut ops = self.ops.lock();
-        ops.push((client_id, detach));
+        ops.push(detach);
         let is_full = ops.len() >= MAX_DEFERRED;
         drop(ops);
         if is_full { self.submit(store) } else { self.added.notify_one() }
     }
 
-    pub(crate) fn contains(&self, client_id: &str) -> bool {
-        self.ops.lock().iter().any(|(deferred, _)| **deferred == *client_id)
-    }
-
     /// Removes the detaches in `shard`, for the caller to submit.
     pub(crate) fn take(&self, shard: ShardId) -> Vec<(ShardId, Op)> {
-        self.ops.lock().extract_if(.., |(_, op)| op.0 == shard).map(|(_, op)| op).collect()
+        self.ops.lock().extract_if(.., |op| op.0 == shard).collect()
     }
 
     /// Submits all detaches now.
     pub(crate) fn submit(&self, store: &Store) {
-        let mut ops: Vec<_> = self.ops.lock().drain(..).map(|(_, op)| op).collect();
+        let mut ops = std::mem::take(&mut *self.ops.lock());
         if !ops.is_empty() {
             store.submit(&mut ops, None);
         }

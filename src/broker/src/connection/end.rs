@@ -58,7 +58,7 @@ impl Connection {
         let may_defer =
             is_stateless && matches!(end, DisconnectCause::Disconnected) && !self.broker.cluster.is_standalone();
         if let Some(detach) = last.pop_if(|_| may_defer && is_settled(&self.broker, &ops)) {
-            self.broker.cluster.deferred_detaches.push(&self.broker.store, Arc::clone(&self.client.client_id), detach);
+            self.broker.cluster.deferred_detaches.push(&self.broker.store, detach);
         }
         submit_after_pending(&self.broker, ops, last);
         self.broker.registry.disconnected(&self.client);

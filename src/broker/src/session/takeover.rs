@@ -179,18 +179,16 @@ async fn apply_deferred_detach(broker: &Broker, shard: ShardId, client_id: &Clie
     /// The epoch of no connection: an eviction with it only submits the deferred detaches.
     const NO_EPOCH: u64 = 0;
     let cluster = &broker.cluster;
-    if cluster.deferred_detaches.contains(client_id) {
-        cluster.deferred_detaches.submit(&broker.store);
-        return cluster.is_applied_in_time(broker.store.wait_idle()).await;
-    }
-    let holder = {
-        let store = broker.store.lock(shard);
-        let stateless =
-            store.session_by_client(client_id).filter(|session| !is_persistent(session) && session.will().is_none());
-        stateless.and_then(|session| cluster.elsewhere(session))
-    };
+    let may_be_deferred =
+        |session: &&Session| session.attached() && !is_persistent(session) && session.will().is_none();
+    let holder =
+        broker.store.lock(shard).session_by_client(client_id).filter(may_be_deferred).map(Session::incarnation);
     match holder {
-        Some(incarnation) => cluster.evict(incarnation, Arc::clone(client_id), NO_EPOCH).await,
+        Some(holder) if holder == cluster.incarnation() => {
+            cluster.deferred_detaches.submit(&broker.store);
+            cluster.is_applied_in_time(broker.store.wait_idle()).await
+        }
+        Some(holder) => cluster.evict(IncarnationId(holder), Arc::clone(client_id), NO_EPOCH).await,
         None => true,
     }
 }

@@ -235,3 +235,29 @@ fn a_drain_fails_readiness_before_it_moves_clients() {
         until("it is drained", || drained.member.status().nodes.iter().any(|node| node.drained)).await;
     });
 }
+
+#[test]
+fn clean_connections_share_log_entries() {
+    run(FaultProfile { shards: 1, ..profile() }, InjectedFault::None, &async |world: &Arc<World>| {
+        let entries = || node(world, 0).groups().unwrap().all().map(|group| group.progress().1).sum::<u64>();
+        let visit = async |number: usize, id: &str| {
+            let mut client = Client::connect(&node(world, number), id, without_session).await.unwrap();
+            assert!(client.subscribe(id, TIMEOUT).await && client.publish(id, "message", QoS::AtLeastOnce).await);
+            client.disconnect().await;
+        };
+        task::sleep(SECOND).await;
+        let before = entries();
+        for number in 0..10 {
+            visit(1, &format!("visitor {number}")).await;
+        }
+        assert_eq!(entries() - before, 2 * 10);
+        task::sleep(SECOND).await;
+        assert_eq!(entries() - before, 2 * 10 + 2, "the last detach and the last route follow");
+        let begin = world.elapsed();
+        for number in [0, 1, 1, 2] {
+            visit(number, "returns").await;
+        }
+        assert!(world.elapsed() - begin < 250, "a client has waited for its deferred detach");
+        true
+    });
+}

@@ -4,7 +4,8 @@ use super::client::SESSION_EXPIRY_SECONDS;
 use super::mqtt_client::{MqttConnection, Received};
 use super::node::SimulatedNode;
 use nightjar_mqtt::{
-    Ack, Connect, Packet, Publish, QoS, ReasonCode, Subscribe, SubscriptionOptions, Unsubscribe, Version, Will,
+    Ack, Connect, Disconnect, Packet, Publish, QoS, ReasonCode, Subscribe, SubscriptionOptions, Unsubscribe, Version,
+    Will,
 };
 use nightjar_platform::task;
 use std::collections::BTreeSet;
@@ -183,6 +184,13 @@ impl Client {
             Received::Packet(Packet::Disconnect(disconnect)) => Some(disconnect.reason),
             _ => None,
         }
+    }
+
+    /// Sends DISCONNECT, and waits until the node closes the connection.
+    pub(super) async fn disconnect(mut self) {
+        let disconnect = Disconnect { reason: ReasonCode::Success, properties: Default::default() };
+        self.connection.send(&Packet::Disconnect(disconnect));
+        self.receive_all().await;
     }
 
     /// Whether the node answers PINGREQ in time.
