@@ -6,20 +6,26 @@ use crate::response::{ApiError, ApiResult, Json};
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use nightjar_cluster::{ClusterCommand, CommandError, Status};
+use nightjar_cluster::{ClusterCommand, CommandError, NodeStatus, Status};
 use serde::Deserialize;
 use std::sync::Arc;
 
 impl From<CommandError> for ApiError {
-    fn from(refused: CommandError) -> Self {
-        let status = match refused {
-            CommandError::Unknown(_) | CommandError::Gone(_) => StatusCode::NOT_FOUND,
-            CommandError::Address(_) | CommandError::Replicas(_) => StatusCode::UNPROCESSABLE_ENTITY,
-            CommandError::NoAgreement | CommandError::Silent(_) => StatusCode::SERVICE_UNAVAILABLE,
-            _ => StatusCode::CONFLICT,
-        };
-        Self::new(status, refused.to_string())
+    fn from(error: CommandError) -> Self {
+        command_error(&error, &[])
     }
+}
+
+/// The response for `error`, with the names of `nodes` in place of their IDs. A name that several nodes have is not used.
+fn command_error(error: &CommandError, nodes: &[NodeStatus]) -> ApiError {
+    let status = match error {
+        CommandError::Unknown(_) | CommandError::Gone(_) => StatusCode::NOT_FOUND,
+        CommandError::Address(_) | CommandError::Replicas(_) => StatusCode::UNPROCESSABLE_ENTITY,
+        CommandError::NoAgreement | CommandError::Silent(_) => StatusCode::SERVICE_UNAVAILABLE,
+        _ => StatusCode::CONFLICT,
+    };
+    let named = nodes.iter().filter(|node| nodes.iter().filter(|other| other.name == node.name).count() == 1);
+    ApiError::new(status, named.fold(error.to_string(), |text, node| text.replace(&node.id, &node.name)))
 }
 
 fn standalone_error() -> ApiError {
@@ -64,7 +70,8 @@ async fn run_command(
     command: ClusterCommand,
 ) -> ApiResult<Status> {
     let Some(result) = state.node.run_cluster_command(command) else { return Err(standalone_error()) };
-    let status = result.await?;
+    let nodes = || state.node.cluster().map(|status| status.nodes).unwrap_or_default();
+    let status = result.await.map_err(|error| command_error(&error, &nodes()))?;
     caller.audit(audit.0, audit.1);
     Ok(Json(status))
 }
