@@ -134,7 +134,7 @@ fn takeover_ping_pong() {
                 taken += 1;
                 last = Some(client);
             }
-            Read::Packet(Packet::Connack { code: 0x89, .. }) => refused += 1,
+            Read::Closed => refused += 1,
             other => panic!("{other:?}"),
         }
     }

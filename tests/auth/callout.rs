@@ -128,7 +128,7 @@ fn https_uses_the_system_trust_store() {
     let authority = Authority::new();
     let service = HttpServer::start(Some(&authority.sign("localhost", 1)));
     service.respond("/", 200, ALLOW);
-    for (trusted, code) in [(&authority, 0), (&Authority::new(), 0x88)] {
+    for (trusted, code) in [(&authority, 0), (&Authority::new(), Connect::CLOSED)] {
         let mut broker = Broker::prepare(&[&format!("auth.http_url={}/", service.origin)]);
         broker.write("ca", &trusted.certificate());
         let export = format!("export SSL_CERT_FILE='{}/ca'", broker.scratch().display());

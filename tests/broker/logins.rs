@@ -350,7 +350,12 @@ fn an_http_service_authenticates_clients() {
     Connect::v5("dev").user("ann", Some(b"other")).open(&broker).ping();
     assert_eq!(service.asked.lock().unwrap().len(), 2);
 
-    for (user, v5, before) in [("eve", 0x86, 5), ("down", 0x88, 3), ("broken", 0x88, 3), ("silent", 0x88, 3)] {
+    for (user, v5, before) in [
+        ("eve", 0x86, 5),
+        ("down", Connect::CLOSED, Connect::CLOSED),
+        ("broken", Connect::CLOSED, Connect::CLOSED),
+        ("silent", Connect::CLOSED, Connect::CLOSED),
+    ] {
         assert_eq!(with(V5, user).open_any(&broker).1, v5, "{user}");
         assert_eq!(with(V311, user).open_any(&broker).1, before, "{user}");
     }

@@ -29,11 +29,11 @@ fn expect_refused(mut client: Client) {
     assert_eq!(client.expect_closed(), []);
 }
 
-/// The client is told that there are too many.
+/// The connection is closed, because there are too many.
 #[track_caller]
 fn expect_too_many(stream: Stream) {
     let (mut client, code) = Connect::v5("late").open_any_over(stream);
-    assert_eq!(code, 0x97);
+    assert_eq!(code, Connect::CLOSED);
     client.expect_closed();
 }
 
@@ -91,9 +91,9 @@ fn connections_of_the_node() {
         second = Some(client);
         code == 0
     });
-    for (version, code) in [(V5, 0x89), (V311, 3)] {
+    for version in [V5, V311] {
         let (mut third, found) = Connect::of(version, "3").open_any(&broker);
-        assert_eq!(found, code);
+        assert_eq!(found, Connect::CLOSED);
         third.expect_closed();
     }
     first.ping();
@@ -181,9 +181,9 @@ fn connections_of_a_user() {
     let broker = with_users("[limits]\nconnections_per_user = 2\n");
     let mut first = connect_as(V5, "ann", "1").open(&broker);
     let mut second = connect_as(V311, "ann", "2").open(&broker);
-    for (version, code) in [(V5, 0x97), (V311, 3)] {
+    for version in [V5, V311] {
         let (mut third, found) = connect_as(version, "ann", "3").open_any(&broker);
-        assert_eq!(found, code);
+        assert_eq!(found, Connect::CLOSED);
         third.expect_closed();
     }
     connect_as(V5, "bob", "4").open(&broker).ping();
@@ -386,8 +386,8 @@ fn above_the_memory_mark_new_work_is_rejected() {
     broker.configure(&config);
     broker.reload();
     broker.wait_log(&["WARN", "memory is above limits.memory_high_watermark"]);
-    for (version, code) in [(V5, 0x89), (V311, 3)] {
-        assert_eq!(Connect::of(version, "new").open_any(&broker).1, code);
+    for version in [V5, V311] {
+        assert_eq!(Connect::of(version, "new").open_any(&broker).1, Connect::CLOSED);
     }
     assert_eq!((client.subscribe("b", 1), client.subscribe("a", 0)), (0x97, 0));
     assert_eq!((client.retain("r/new", "x", 1), client.retain("r/old", "y", 1)), (0x97, 0));
@@ -429,7 +429,7 @@ fn repeated_takeovers_are_stopped() {
     for version in [V311, V5, V311, V5, V311, V5] {
         let (client, code) = Connect::of(version, "one").open_any(&broker);
         if code != 0 {
-            assert_eq!(code, if version == V5 { 0x89 } else { 3 });
+            assert_eq!(code, Connect::CLOSED);
             continue;
         }
         taken += 1;
@@ -473,4 +473,16 @@ fn what_a_listener_overrides() {
         client.expect_disconnect(&[0x95]);
     }
     assert_eq!(publisher.subscribe("a/b/c/d", 1), 1);
+}
+
+#[test]
+fn a_setting_restores_the_reason_codes_of_temporary_refusals() {
+    for (limit, code) in [("limits.max_connections=1", 0x89), ("limits.connections_per_address=1", 0x97)] {
+        let broker = Broker::with(&[limit, "mqtt.temporary_refusal=reason_code"]);
+        let _first = broker.v5("first");
+        for (version, code) in [(V5, code), (V311, 3)] {
+            // The socket of the previous attempt may still count.
+            wait_until("it gets the code", secs(10), || Connect::of(version, "second").open_any(&broker).1 == code);
+        }
+    }
 }

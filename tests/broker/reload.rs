@@ -201,7 +201,7 @@ fn limits_and_the_log_level_change_immediately() {
     assert_eq!(before.subscribe("b", 1), 0x97, "of a client that was there before");
     assert_eq!(before.subscribe("a", 0), 0);
     let after = broker.v5("after");
-    assert_eq!(Connect::v5("third").open_any(&broker).1, 0x89);
+    assert_eq!(Connect::v5("third").open_any(&broker).1, Connect::CLOSED);
     drop(after);
     // Rejected connections are only logged at debug.
     broker.configure(&changed.replace("anonymous = true", "anonymous = true\nconnection_rate = 1"));
@@ -386,7 +386,7 @@ fn a_listener_that_moves_holds_its_clients_to_its_new_rules() {
     });
     broker.configure(&closed);
     broker.reload();
-    assert_eq!(ann("second").open_any(&broker).1, 0x97, "the first still counts");
+    assert_eq!(ann("second").open_any(&broker).1, Connect::CLOSED, "the first still counts");
     first.unwrap().0.ping();
 }
 

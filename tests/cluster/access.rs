@@ -9,8 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 const SECRET: &str = "a secret that signs tokens";
-/// What a node answers while the cluster elects a leader or a client identifier is in use: the client tries again.
-const NOT_NOW: [u8; 3] = [0x88, 0x89, 0x9C];
 
 fn write(folder: &Path, name: &str, text: &str) -> String {
     let path = folder.join(name);
@@ -38,6 +36,19 @@ fn a_session_stays_its_users_at_every_node() {
     }
 }
 
+/// The detach of a clean session is deferred, which the next connection must not notice.
+#[test]
+fn a_client_id_is_free_after_a_clean_disconnect() {
+    let folder = tempfile::tempdir().unwrap();
+    let users = write(folder.path(), "passwords", &(password_line("ann", "a") + &password_line("bob", "b")));
+    let cluster = Cluster::with(3, &[&format!("auth.password_file={users}")]);
+    for user in ["ann", "bob"].repeat(4) {
+        let mut client = Connect::v5("shared").user(user, Some(&user.as_bytes()[..1])).open(&cluster[1]);
+        client.send(&[0xe0, 0]);
+        client.expect_closed();
+    }
+}
+
 #[test]
 fn a_kick_invalidates_the_cached_login_on_every_node() {
     let service = HttpServer::start(None);
@@ -62,7 +73,7 @@ fn takeovers_are_limited_over_all_nodes() {
     for takeover in 1..=3 {
         clients.push(connect.open(&cluster[takeover % 2]));
     }
-    assert_eq!(connect.open_any(&cluster[0]).1, 0x89);
+    assert_eq!(connect.open_any(&cluster[0]).1, Connect::CLOSED);
     clients.pop().unwrap().ping();
 }
 
@@ -231,7 +242,7 @@ impl World {
             } else {
                 Stream::tcp(self.cluster.port(node))
             };
-            outcome = Some(connect.open_any_over(stream)).filter(|(_, code)| !NOT_NOW.contains(code));
+            outcome = Some(connect.open_any_over(stream)).filter(|(_, code)| *code != Connect::CLOSED);
             outcome.is_some()
         });
         outcome.expect("the condition held")

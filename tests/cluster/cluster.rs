@@ -15,6 +15,9 @@ use std::time::Duration;
 /// How long a node may take until it is ready. All nodes start at the same time on a busy machine.
 const START_TIMEOUT: Duration = secs(60);
 
+/// The setting for tests that wait until a silent node is marked as down.
+pub(crate) const SHORT_GRACE_PERIOD: &str = "cluster.grace_period=5s";
+
 /// The nodes of a cluster; `cluster[n]` is the `n`th.
 #[derive(Debug)]
 pub(crate) struct Cluster {
@@ -201,7 +204,10 @@ impl Cluster {
     fn of(count: usize, net: impl FnOnce(&[u16]) -> Net, settings: &[&str]) -> Self {
         let listen_ports: Vec<u16> = (0..count).map(|_| free_port()).collect();
         let net = net(&listen_ports);
-        let mut nodes: Vec<_> = (0..count).map(|_| Broker::prepare_with_config("", settings)).collect();
+        // Tests that cut links wait for the end of the grace period.
+        let grace_period = (!matches!(net, Net::Plain)).then_some(SHORT_GRACE_PERIOD);
+        let settings: Vec<&str> = grace_period.into_iter().chain(settings.iter().copied()).collect();
+        let mut nodes: Vec<_> = (0..count).map(|_| Broker::prepare_with_config("", &settings)).collect();
         let advertised = match &net {
             Net::Plain => listen_ports.clone(),
             Net::Links(links) => links.ports(),

@@ -1,5 +1,6 @@
 //! A node that cannot reach the others acknowledges nothing, and has everything when it can again.
 
+use crate::cluster::SHORT_GRACE_PERIOD;
 use crate::links::LinkMode;
 use crate::load::{Load, finish};
 use crate::support::wire::PUBACK;
@@ -26,7 +27,7 @@ fn refusal(cluster: &Cluster, node: usize, connect: &Connect) -> u8 {
 }
 
 fn cut_off(mode: LinkMode) {
-    let cluster = Cluster::with_links(3);
+    let cluster = Cluster::with_links_and(3, &["mqtt.temporary_refusal=reason_code"]);
     let kept = Connect::v5("kept").persistent();
     let mut reader = subscriber(&cluster, 0, &kept, "m/#");
     let mut five = [1, 2].map(|qos| (qos, cluster[2].v5(&format!("five {qos}"))));
@@ -177,7 +178,7 @@ fn nothing_is_lost_or_duplicated_when_a_node_is_paused_under_load() {
     for node in 0..2 {
         load.wait_more();
         cluster.pause(node);
-        // A little longer than the others need to declare it down.
+        // Long enough for the others to take over its groups and clients.
         std::thread::sleep(secs(5));
         load.wait_more();
         cluster.resume(node);
@@ -191,7 +192,7 @@ fn nothing_is_lost_or_duplicated_when_a_node_is_paused_under_load() {
 #[test]
 fn a_node_that_was_down_replaces_a_leader_that_dies() {
     const DOWN: &str = "node process ended";
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::with(3, &[SHORT_GRACE_PERIOD]);
     for is_killed in [false, true] {
         let leader = cluster.leader(0).expect("a leader");
         let (back, third) = ((leader + 1) % 3, (leader + 2) % 3);

@@ -2,12 +2,9 @@
 
 use crate::links::LinkMode;
 use crate::support::broker::program;
-use crate::support::{Connect, Packet, Publish, ms, secs, wait_until};
+use crate::support::{Connect, Publish, ms, secs, wait_until};
 use crate::{Cluster, RetryingPublisher, WAIT_TIMEOUT, payloads, subscriber};
 use std::process::Command;
-
-/// The reason code that sends a client to another server.
-const USE_ANOTHER_SERVER: u8 = 0x9c;
 
 /// Whether `nightjar health` says that this node serves.
 fn is_ready(cluster: &Cluster, node: usize) -> bool {
@@ -22,8 +19,7 @@ fn clients_are_served_elsewhere(cut: impl Fn(&Cluster)) {
     let moves = Connect::v5("moves").persistent();
     let mut client = subscriber(&cluster, 2, &moves, "t");
     cut(&cluster);
-    let seen = client.expect_closed();
-    assert!(matches!(&seen[..], [Packet::Disconnect { code: USE_ANOTHER_SERVER, .. }]), "{seen:?}");
+    assert_eq!(client.expect_closed(), [], "some clients never reconnect after a DISCONNECT");
     wait_until("the node says that it does not serve", WAIT_TIMEOUT, || !is_ready(&cluster, 2));
     assert_eq!(stays[0].subscribe("t", 1), 1, "nobody waits for that node");
     let mut client = cluster.connect_client(0, &moves);

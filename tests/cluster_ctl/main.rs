@@ -35,7 +35,7 @@ fn a_node_can_be_drained_resumed_and_removed() {
     kept.subscribe("a/#", 1);
     let mut old = three.client(&Connect::v311("old"));
     old.subscribe("b", 0);
-    one.ctl_fails(&["leave", "n3"], 1);
+    assert!(one.ctl_fails(&["leave", "n3"], 1).contains("node n3 is not drained"));
     let told = one.ctl(&["drain", "n3"]);
     assert!(told.contains("each shard has one voter"), "{told}");
     let disconnect = kept.expect_closed_within(CLUSTER_TIMEOUT).pop();
@@ -46,7 +46,7 @@ fn a_node_can_be_drained_resumed_and_removed() {
     let mut refused = Connect::v5("late").send_to_port(three.mqtt);
     assert!(matches!(refused.recv(), Packet::Connack { code: 0x9c, .. }));
     let mut refused = Connect::v311("late").send_to_port(three.mqtt);
-    assert!(matches!(refused.recv(), Packet::Connack { code: 3, .. }));
+    assert_eq!(refused.expect_closed(), []);
     let unready = text(&three.run(&["health"]));
     assert!(unready.contains("being drained"), "{unready}");
     one.ctl(&["drain", "n3", "--wait"]);

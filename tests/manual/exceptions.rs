@@ -51,6 +51,7 @@ const EXCEPTIONS: &[(&str, &str, Tested, &str)] = &[
     ("docs/transports.md", "text listen mqtt", Elsewhere, PACKAGE),
     ("docs/transports.md", "text     option httpchk", Elsewhere, PACKAGE),
     ("docs/dev/architecture.md", "text ", Drawing, "of the code"),
+    ("docs/failover.md", "text ", Drawing, "of the serving states"),
     ("docs/dev/releasing.md", "console $ sudo ", Not, "installs compilers on the machine"),
     ("docs/dev/testing.md", "sh sudo apt", Not, "installs Docker on the machine"),
     ("docs/dev/testing.md", "sh node tests/page/screens", Not, "replaces the pictures; tests/page.rs runs the scripts"),

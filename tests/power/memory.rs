@@ -130,7 +130,7 @@ fn filters_wills_and_aliases_are_refused_in_time() {
     let wills = |broker: &Broker| {
         let connect =
             |number| Connect::v5(&format!("{number}")).persistent().will(Will::new("w", long(number)).delay(300));
-        (0..10_000).any(|number| connect(number).open_any(broker).1 == 0x89)
+        (0..10_000).any(|number| connect(number).open_any(broker).1 == Connect::CLOSED)
     };
     let aliases = |broker: &Broker| {
         let mut clients = Vec::new();
@@ -169,7 +169,7 @@ fn what_stays_in_memory_is_refused_while_old_clients_still_get_in() {
     let reader = absent_subscriber(&broker, "reader", "t");
     let mut publisher = broker.v5("p");
     assert!((0..5_000).any(|_| publisher.publish("t", [7; 50_000], 1) == 0x97));
-    assert_eq!(Connect::v5("new").persistent().open_any(&broker).1, 0x89);
+    assert_eq!(Connect::v5("new").persistent().open_any(&broker).1, Connect::CLOSED);
     assert_eq!(reader.open(&broker).expect_publish().payload.len(), 50_000);
 }
 

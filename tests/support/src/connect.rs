@@ -178,6 +178,9 @@ impl Connect {
         client
     }
 
+    /// Stands for the reason code if the broker closes the connection without a CONNACK.
+    pub const CLOSED: u8 = 0xff;
+
     /// Opens a connection. Returns the reason code of the CONNACK too.
     #[track_caller]
     pub fn open_any(&self, broker: &Broker) -> (Client, u8) {
@@ -209,6 +212,7 @@ impl Connect {
                 client.connack = props;
                 (client, code)
             }
+            Read::Closed => (client, Self::CLOSED),
             other => panic!("the first packet must be CONNACK [MQTT-3.2.0-1], got {other:?}"),
         }
     }
