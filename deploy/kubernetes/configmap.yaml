@@ -21,6 +21,8 @@ data:
     advertise = "${POD_NAME}.nightjar-nodes:7883"
     name = "${POD_NAME}"
     nodes = ["nightjar-0.nightjar-nodes:7883", "nightjar-1.nightjar-nodes:7883", "nightjar-2.nightjar-nodes:7883"]
+    # The readiness probe takes up to 10 s to remove a pod from the service.
+    drain_delay = "12s"
     ca = "/run/secrets/nightjar-cluster/cluster-ca.pem"
     certificate = "/run/secrets/nightjar-cluster/${POD_NAME}.nightjar-nodes.pem"
     key = "/run/secrets/nightjar-cluster/${POD_NAME}.nightjar-nodes.key"

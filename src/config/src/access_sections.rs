@@ -186,7 +186,7 @@ section! {
         http_token: Option<Secret> = None, Or("none", Hidden(1));
         /// Threads that check passwords. Each uses one core while it works, and 19 MiB for a hash of `nightjar passwd`.
         hash_threads: usize = 2, Count(1..=64);
-        /// How many password checks may wait for a thread. Further clients are refused with 0x89.
+        /// How many password checks may wait for a thread. Further clients are refused.
         hash_queue: usize = 256, Count(1..=1_000_000);
         /// How long a correct password is not checked again, so that many clients can reconnect at once. What is kept
         /// cannot be used outside this process.

@@ -51,8 +51,8 @@ section! {
         half_open: usize = 10_000, OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));
         /// How many new connections the system keeps for a listener until the broker accepts them.
         backlog: u16 = 4_096, Count(1..=65_535);
-        /// The largest number of clients of one address, or of one IPv6 network of 64 bits. Further ones are refused
-        /// with 0x97 (0x03 before MQTT 5). As many sockets again may be open without a CONNECT.
+        /// The largest number of clients of one address, or of one IPv6 network of 64 bits. Further ones are refused.
+        /// As many sockets again may be open without a CONNECT.
         connections_per_address: usize = usize::MAX, OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));
         /// The largest number of clients of one user. Further ones are refused with 0x97 (0x03 before MQTT 5).
         connections_per_user: usize = usize::MAX, OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));
@@ -83,7 +83,7 @@ section! {
         queued_messages_total: u64 = u64::MAX, OrUnlimited(u64::MAX, Count(1..=u64::MAX - 1));
         /// The largest size of all queues together.
         queued_bytes_total: u64 = u64::MAX, OrUnlimited(u64::MAX, Size(1 << 10..=1 << 50));
-        /// Memory of the process above which new connections are refused with 0x89. New retained topics and subscriptions
+        /// Memory of the process above which new connections are refused. New retained topics and subscriptions
         /// are refused a little earlier, with 0x97. Incomplete packets may take a quarter of it, and so may the messages
         /// that wait for connected clients. `"auto"` is four fifths of the machine's memory, or of the limit of the
         /// service or container (MemoryMax, MemoryHigh).
@@ -91,8 +91,8 @@ section! {
         /// Free disk space below which messages that must be stored are refused with 0x97 (before MQTT 5 by closing the
         /// publisher's connection). With `"0B"` they wait, unacknowledged, until there is space.
         disk_mark: u64 = 0, Size(0..=1 << 50);
-        /// How often in a minute a client identifier may take over its connection. Further attempts are refused with
-        /// 0x89 for a while, since two devices with one identifier would disconnect each other for ever.
+        /// How often in a minute a client identifier may take over its connection. Further attempts are refused
+        /// for a while, since two devices with one identifier would disconnect each other for ever.
         takeovers_per_minute: u64 = 600, Count(1..=1_000_000);
     }
 }
