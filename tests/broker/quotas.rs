@@ -479,7 +479,11 @@ fn what_a_listener_overrides() {
 fn a_setting_restores_the_reason_codes_of_temporary_refusals() {
     for (limit, code) in [("limits.max_connections=1", 0x89), ("limits.connections_per_address=1", 0x97)] {
         let broker = Broker::with(&[limit, "mqtt.temporary_refusal=reason_code"]);
-        let _first = broker.v5("first");
+        // The connection of the readiness check may still count.
+        let mut first = None;
+        wait_until("the first client is accepted", secs(10), || {
+            first.insert(Connect::v5("first").open_any(&broker)).1 == 0
+        });
         for (version, code) in [(V5, code), (V311, 3)] {
             // The socket of the previous attempt may still count.
             wait_until("it gets the code", secs(10), || Connect::of(version, "second").open_any(&broker).1 == code);
