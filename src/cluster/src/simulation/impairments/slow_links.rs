@@ -1,0 +1,376 @@
+//! Slow, distant and lossy links, and the choice of leaders across them.
+
+use super::{REDIRECTED, SECOND, is_ready, roles, roomy, submit_retained, voters};
+use crate::operator::commands::ClusterCommand;
+use crate::raft::RaftTiming;
+use crate::requests::ClusterRequest;
+use crate::rpc::{ConnectionClass, LinkConditions};
+use crate::safeguard::{SWITCHED_OFF, Safeguard};
+use crate::simulation::injected_faults::InjectedFault;
+use crate::simulation::scenarios::{TIMEOUT, check, check_in, is_replication, node, profile, run, transfer, until};
+use crate::simulation::scripted_client::{Client, with_session, without_session};
+use crate::simulation::service::is_served;
+use crate::simulation::world::{FaultProfile, World};
+use nightjar_base::{NodeId, ShardId};
+use nightjar_broker::ClusterHandle as _;
+use nightjar_mqtt::ReasonCode;
+use nightjar_platform::task;
+use nightjar_store::simulated_disk::Random;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Bytes a second.
+const SLOW_UPLINK: u64 = 8_000;
+
+/// All that a follower sends is very slow. Its heartbeats pass, its messages do not. The others answer SUBSCRIBE and take its
+/// clients.
+#[test]
+fn a_node_with_a_very_slow_uplink_holds_nobody_up() {
+    check(InjectedFault::Without(Safeguard::GiveUpWhenStalled), async |world| {
+        let (leader, slow) = (node(world, 0), node(world, 1));
+        let mut publisher = Client::connect(&slow, "publisher", with_session).await.unwrap();
+        let mut subscriber = Client::connect(&leader, "subscriber", with_session).await.unwrap();
+        world.slow_down_uplink(slow.id, SLOW_UPLINK);
+        publisher.send_retained("large", &"x".repeat(150_000));
+        task::sleep(SECOND).await;
+        if !subscriber.subscribe("topic", 4 * SECOND).await {
+            return false;
+        }
+        assert_eq!(publisher.next_reason(4 * SECOND).await, REDIRECTED);
+        assert!(slow.member.status().unready().is_some_and(|why| why.contains("does not get through")));
+        assert!(Client::connect_soon(&leader, "publisher", with_session, 5 * SECOND).await.is_some());
+        world.heal();
+        is_served(world, 1, TIMEOUT).await
+    });
+}
+
+/// All that the preferred leader sends is very slow. Another node takes over before any client is redirected, and keeps the shard.
+#[test]
+fn a_leader_with_a_very_slow_uplink_is_replaced() {
+    check_in(
+        FaultProfile { shards: 1, ..roomy() },
+        InjectedFault::Without(Safeguard::ReplaceSlowLeader),
+        async |world| {
+            let (leader, followers, _) = roles(world).await;
+            let (slow, other) = (node(world, leader), node(world, followers[0]));
+            let mut publisher = Client::connect(&other, "publisher", with_session).await.unwrap();
+            world.slow_down_uplink(slow.id, SLOW_UPLINK);
+            for timeout in [4 * SECOND, SECOND] {
+                publisher.send_retained("large", &"x".repeat(150_000));
+                if publisher.next_reason(timeout).await.is_none_or(ReasonCode::is_error) {
+                    return false;
+                }
+                task::sleep(20 * SECOND).await;
+            }
+            true
+        },
+    );
+}
+
+/// The leader of the control group sends so slowly that its heartbeats queue up, and it misses all others. They hear that in its
+/// answers, and replace it before it takes them for dead.
+#[test]
+fn a_leader_whose_heartbeats_queue_up_is_replaced() {
+    check(InjectedFault::Without(Safeguard::IgnoreOldReports), async |world| {
+        let incarnations = || [1, 2].map(|number| node(world, number).incarnation());
+        let before = incarnations();
+        // Its padded heartbeats still come so often that the others do not miss it.
+        world.slow_down_uplink(node(world, 0).id, 1_800);
+        task::sleep(5 * SECOND).await;
+        is_served(world, 1, SECOND).await && incarnations() == before
+    });
+}
+
+/// No entry of the leader gets through, and for a moment now and then it misses one of the voters, as behind a link that is nearly
+/// choked. The voters replace it.
+#[test]
+fn a_slow_leader_that_keeps_missing_a_voter_is_replaced() {
+    assert!(run(FaultProfile { shards: 1, ..roomy() }, InjectedFault::None, &async |world: &Arc<World>| {
+        let (leader, followers, _) = roles(world).await;
+        let (slow, missed, other) = (node(world, leader).id, node(world, followers[0]).id, node(world, followers[1]));
+        let group = other.groups().unwrap().get(ShardId(0)).unwrap();
+        for is_missed in [true, false].into_iter().cycle().take(8) {
+            world.lost_requests.set(move |from, to, class, request| {
+                let is_heartbeat = request.kind == ClusterRequest::Heartbeat.number();
+                from == slow && if is_heartbeat { is_missed && to == missed } else { class == ConnectionClass::Bulk }
+            });
+            submit_retained(&other, 10);
+            task::sleep(if is_missed { 3 * SECOND / 2 } else { SECOND / 2 }).await;
+        }
+        group.leader().is_some_and(|leader| leader != slow)
+    }));
+}
+
+/// A slow leader of all groups renews no lease either. The other voters replace it all the same.
+#[test]
+fn a_slow_leader_that_has_left_all_without_a_lease_is_replaced() {
+    assert!(run(FaultProfile { shards: 1, ..roomy() }, InjectedFault::None, &async |world: &Arc<World>| {
+        let (leader, followers, _) = roles(world).await;
+        let slow = node(world, leader).id;
+        transfer(world, ShardId(1), leader).await;
+        world.lost_requests.set(move |from, to, class, request| {
+            let is_renewal = request.kind == ClusterRequest::RenewLease.number();
+            from == slow && class == ConnectionClass::Bulk || to == slow && is_renewal
+        });
+        submit_retained(&node(world, leader), 10);
+        task::sleep(10 * SECOND).await;
+        is_served(world, followers[0], SECOND).await
+    }));
+}
+
+/// All links are so slow that each leader is. They do not replace each other for ever.
+#[test]
+fn the_last_slow_leader_stays() {
+    assert!(run(FaultProfile { shards: 1, ..roomy() }, InjectedFault::None, &async |world: &Arc<World>| {
+        let (sender, ids) = (node(world, 0), world.ids());
+        for (from, to) in ids.iter().flat_map(|from| ids.iter().map(move |to| (*from, *to))) {
+            world.set_conditions(from, to, LinkConditions { bytes_per_second: 20_000, ..LinkConditions::default() });
+        }
+        let mut terms = Vec::new();
+        for _ in 0..3 {
+            submit_retained(&sender, 100_000);
+            task::timeout(4 * TIMEOUT, sender.store.wait_idle()).await.expect("it is committed");
+            terms.push(sender.groups().unwrap().get(ShardId(0)).unwrap().leadership().term);
+        }
+        terms[0] > 1 && terms[1] == terms[2]
+    }));
+}
+
+/// 1. A slow leader was replaced, and its successor stops in order.
+/// 2. The third node gets the shard, though the slow one is preferred: without the second, nobody could replace it.
+#[test]
+fn a_slow_leader_is_the_last_choice_of_one_that_stops() {
+    assert!(run(FaultProfile { shards: 1, ..roomy() }, InjectedFault::None, &async |world: &Arc<World>| {
+        let (slow, followers, _) = roles(world).await;
+        world.slow_down_uplink(world.ids()[slow], SLOW_UPLINK);
+        submit_retained(&node(world, followers[0]), 150_000);
+        task::sleep(2 * TIMEOUT).await;
+        let leads = |number: &usize| node(world, *number).member.leads(ShardId(0));
+        let (second, third): (Vec<usize>, Vec<usize>) = followers.into_iter().partition(leads);
+        assert!(node(world, slow).member.may_acknowledge());
+        world.stop(second[0]).await;
+        leads(&third[0])
+    }));
+}
+
+/// 1. The leader of the shard takes four seconds for one commit, and then leads no more.
+/// 2. A while later another node gets no entries. It has no more time for that than ever.
+#[test]
+fn a_slow_commit_of_a_former_leader_keeps_no_lease_alive() {
+    assert!(run(FaultProfile { shards: 1, ..profile() }, InjectedFault::None, &async |world: &Arc<World>| {
+        let (former, followers, _) = roles(world).await;
+        let from_node = world.ids()[former];
+        world.lost_requests.set(move |from, _, class, _| from == from_node && class == ConnectionClass::Bulk);
+        SWITCHED_OFF.set(vec![Safeguard::ReplaceSlowLeader]);
+        submit_retained(&node(world, former), 10);
+        task::sleep(3 * SECOND).await;
+        world.lost_requests.clear();
+        node(world, former).store.wait_idle().await;
+        task::sleep(6 * SECOND).await;
+        transfer(world, ShardId(0), followers[0]).await;
+        task::sleep(6 * SECOND).await;
+        let lagging = node(world, followers[1]);
+        let to_node = lagging.id;
+        world.lost_requests.set(move |_, to, class, _| to == to_node && class == ConnectionClass::Bulk);
+        submit_retained(&node(world, followers[0]), 10);
+        task::sleep(2 * SECOND).await;
+        !lagging.member.may_acknowledge()
+    }));
+}
+
+/// 1. Of four nodes, the one without a vote gets no entries of the shard. A voter is drained.
+/// 2. The vote moves only when that node has the entries. Until then the shard tolerates the loss of any voter.
+#[test]
+fn no_vote_moves_to_a_node_that_lags() {
+    let four = FaultProfile { nodes: 4, shards: 1, ..profile() };
+    check_in(four, InjectedFault::Without(Safeguard::CatchUpBeforeVoting), async |world| {
+        let (leader, followers, learners) = roles(world).await;
+        let (leader, drained, lagging) = (node(world, leader), world.ids()[followers[0]], world.ids()[learners[0]]);
+        world.lost_requests.set(move |_, to, class, request| {
+            to == lagging && class != ConnectionClass::Heartbeat && request.group == 0
+        });
+        leader.member.command(ClusterCommand::Drain(drained.to_string())).await.unwrap();
+        task::sleep(10 * SECOND).await;
+        let is_kept = !voters(&leader, 0).contains(&lagging.0);
+        let (advice, name) = (leader.member.status().advice.join("; "), format!("n{}", learners[0] + 1));
+        assert!(!is_kept || advice.contains(&format!("{name} is behind")), "{advice}");
+        world.lost_requests.clear();
+        until("the vote moves", || !voters(&leader, 0).contains(&drained.0)).await;
+        is_kept
+    });
+}
+
+/// What all nodes send to the leader is very slow. Their clients stay, since they would wait just as long elsewhere, and another
+/// node takes over.
+#[test]
+fn a_leader_that_is_slow_to_receive_is_replaced() {
+    let fault = InjectedFault::Without(Safeguard::ReplaceAwaitedLeader);
+    check_in(FaultProfile { shards: 1, ..roomy() }, fault, async |world| {
+        let (leader, followers, _) = roles(world).await;
+        let mut publishers = Vec::new();
+        for late in followers.into_iter().map(|number| node(world, number)) {
+            publishers.push(Client::connect(&late, &late.id.to_string(), with_session).await.unwrap());
+            let conditions = LinkConditions { bytes_per_second: 20_000, ..LinkConditions::default() };
+            world.set_conditions(late.id, world.ids()[leader], conditions);
+        }
+        let begin = world.elapsed();
+        publishers.iter_mut().for_each(|publisher| publisher.send_retained("large", &"x".repeat(150_000)));
+        for publisher in &mut publishers {
+            assert!(publisher.next_reason(TIMEOUT).await.is_some_and(|reason| !reason.is_error()));
+        }
+        world.elapsed() - begin < 5_000
+    });
+}
+
+/// Two of five nodes have very slow uplinks. They send their clients away, and the leader stays.
+#[test]
+fn a_slow_minority_does_not_replace_the_leader() {
+    let five = FaultProfile { nodes: 5, shards: 1, ..roomy() };
+    assert!(run(five, InjectedFault::None, &async |world: &Arc<World>| {
+        let (leader, followers, _) = roles(world).await;
+        transfer(world, ShardId(1), leader).await;
+        let mut publishers = Vec::new();
+        for slow in followers.into_iter().map(|number| node(world, number)) {
+            publishers.push(Client::connect(&slow, &slow.id.to_string(), with_session).await.unwrap());
+            world.slow_down_uplink(slow.id, SLOW_UPLINK);
+        }
+        publishers.iter_mut().for_each(|publisher| publisher.send_retained("large", &"x".repeat(150_000)));
+        for publisher in &mut publishers {
+            assert_eq!(publisher.next_reason(8 * SECOND).await, REDIRECTED);
+        }
+        node(world, leader).member.leads(ShardId(0)) && is_served(world, leader, SECOND).await
+    }));
+}
+
+/// One follower gets no entries of the shard, and the other one dies. The leader is not ready, and sends its publisher away.
+#[test]
+fn a_leader_whose_last_voter_is_behind_is_not_ready() {
+    check_in(
+        FaultProfile { shards: 1, ..profile() },
+        InjectedFault::Without(Safeguard::GiveUpWhenStalled),
+        async |world| {
+            let (number, followers, _) = roles(world).await;
+            transfer(world, ShardId(1), number).await;
+            let (leader, lagging) = (node(world, number), world.ids()[followers[0]]);
+            world
+                .lost_requests
+                .set(move |_, to, class, request| to == lagging && is_replication(request, class, ShardId(0)));
+            let mut publisher = Client::connect(&leader, "publisher", with_session).await.unwrap();
+            task::sleep(2 * SECOND).await;
+            world.crash(followers[1], &mut Random(1)).await;
+            publisher.send_retained("topic", "waits");
+            publisher.next_reason(8 * SECOND).await == REDIRECTED && !is_ready(&leader)
+        },
+    );
+}
+
+/// Both followers have very slow uplinks, so they take their leader for slow. Each tries to lead, and the shard goes back.
+#[test]
+fn a_leader_that_was_blamed_for_the_links_of_others_comes_back() {
+    assert!(run(FaultProfile { shards: 1, ..roomy() }, InjectedFault::None, &async |world: &Arc<World>| {
+        let (leader, followers, _) = roles(world).await;
+        followers.iter().for_each(|number| world.slow_down_uplink(world.ids()[*number], 20_000));
+        for _ in 0..3 {
+            followers.iter().for_each(|number| submit_retained(&node(world, *number), 150_000));
+            task::sleep(2 * TIMEOUT).await;
+        }
+        let group = Arc::clone(node(world, leader).groups().unwrap().get(ShardId(0)).unwrap());
+        group.leads() && group.leadership().term > 2
+    }));
+}
+
+/// Loses the full packets of node `of`. As with TCP, all behind such a packet waits until the connection is reopened.
+fn lose_full_packets(world: &Arc<World>, of: NodeId) {
+    const MTU: usize = 1_400;
+    const RECONNECT_MS: u64 = 5_000;
+    let stuck_until = Mutex::<BTreeMap<(NodeId, ConnectionClass), u64>>::default();
+    world.lost_requests.set(move |from, to, class, request| {
+        if from != of {
+            return false;
+        }
+        let (mut stuck_until, now) = (stuck_until.lock(), crate::simulation::history::elapsed());
+        let until = stuck_until.entry((to, class)).or_default();
+        if request.payload.len() > MTU && now >= *until {
+            *until = now + RECONNECT_MS;
+        }
+        now < *until
+    });
+}
+
+/// The leader of all groups has a wrong MTU. It stops serving, and the others store messages of any size.
+#[test]
+fn a_node_whose_full_packets_are_lost_counts_as_cut_off() {
+    check(InjectedFault::Without(Safeguard::PadHeartbeats), async |world| {
+        let (wrong, other) = (node(world, 0), node(world, 1));
+        lose_full_packets(world, wrong.id);
+        task::sleep(8 * SECOND).await;
+        for _ in 0..4 {
+            let Some(mut client) = Client::connect(&other, "client", with_session).await else { return false };
+            if is_ready(&wrong) || !client.retain("large", &"x".repeat(5_000)).await {
+                return false;
+            }
+            assert!(client.subscribe("topic", 2 * SECOND).await);
+            task::sleep(3 * SECOND).await;
+        }
+        world.lost_requests.clear();
+        is_served(world, 0, TIMEOUT).await
+    });
+}
+
+/// The links of the node that leads all groups have a delay at which heartbeats pass, and leases hardly or not at all. The other
+/// two serve.
+#[test]
+fn a_distant_leader_is_replaced() {
+    for delay in [100, 200, 300].map(Duration::from_millis) {
+        check(InjectedFault::Without(Safeguard::ReplaceDistantLeader), async |world| {
+            world.delay_links(node(world, 0).id, delay);
+            task::sleep(6 * SECOND).await;
+            is_served(world, 1, SECOND).await && is_served(world, 2, SECOND).await
+        });
+    }
+}
+
+/// Round trips to the preferred leader are now too long for leases, now not. It does not get its group back again and again.
+#[test]
+fn a_leader_that_is_distant_now_and_then_stays_replaced() {
+    assert!(run(FaultProfile { shards: 1, ..profile() }, InjectedFault::None, &async |world: &Arc<World>| {
+        let (leader, followers, _) = roles(world).await;
+        let term = || node(world, followers[0]).groups().unwrap().get(ShardId(0)).unwrap().leadership().term;
+        let mut terms = Vec::new();
+        for _ in 0..2 {
+            world.delay_links(node(world, leader).id, Duration::from_millis(60));
+            task::sleep(5 * SECOND).await;
+            terms.push(term());
+            world.heal();
+            task::sleep(15 * SECOND).await;
+        }
+        terms == [term(); 2]
+    }));
+}
+
+/// Round trips take longer than `cluster.heartbeat`, and are short enough for leases. The control group still takes a route after
+/// it has been idle for long.
+#[test]
+fn a_heartbeat_may_be_shorter_than_a_round_trip() {
+    let timing = RaftTiming { heartbeat: Duration::from_millis(50), ..RaftTiming::default() };
+    assert!(run(FaultProfile { timing, ..profile() }, InjectedFault::None, &async |world: &Arc<World>| {
+        world.ids().into_iter().for_each(|id| world.delay_links(id, Duration::from_millis(30)));
+        task::sleep(30 * SECOND).await;
+        let mut subscriber = Client::connect(&node(world, 1), "subscriber", without_session).await.unwrap();
+        subscriber.subscribe("topic", 5 * SECOND).await
+    }));
+}
+
+/// The links of a follower have a delay at which its leases end soon after they begin. It serves, or says that it is not ready.
+#[test]
+fn a_distant_follower_is_ready_only_if_it_serves() {
+    for delay in [60, 100, 125].map(Duration::from_millis) {
+        assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
+            world.delay_links(node(world, 1).id, delay);
+            task::sleep(6 * SECOND).await;
+            is_served(world, 2, SECOND).await && (!is_ready(&node(world, 1)) || is_served(world, 1, 5 * SECOND).await)
+        }));
+    }
+}

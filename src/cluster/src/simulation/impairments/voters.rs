@@ -1,0 +1,117 @@
+//! Voters that are missing, lack the data or have a hung disk.
+
+use super::{REDIRECTED, SECOND, is_ready, roles, voters};
+use crate::rpc::ConnectionClass;
+use crate::safeguard::Safeguard;
+use crate::simulation::injected_faults::InjectedFault;
+use crate::simulation::scenarios::{TIMEOUT, check, check_in, node, profile, run, transfer, until};
+use crate::simulation::scripted_client::{Client, without_session};
+use crate::simulation::service::is_served;
+use crate::simulation::world::{FaultProfile, World};
+use nightjar_base::ShardId;
+use nightjar_broker::ClusterHandle as _;
+use nightjar_platform::task;
+use nightjar_store::simulated_disk::Random;
+use std::sync::Arc;
+
+/// 1. Two of the three voters of a shard die, of five nodes. Its leader is one of them, or is left. The control group goes on.
+/// 2. A node takes a message for that shard, and then that of another client.
+/// 3. Both publishers are told to use another node, and no node is ready. The node serves again when most voters are back.
+#[test]
+fn nobody_waits_for_ever_behind_a_shard_without_a_majority() {
+    let five = FaultProfile { nodes: 5, shards: 1, ..profile() };
+    for does_leader_die in [true, false] {
+        check_in(five, InjectedFault::Without(Safeguard::GiveUpWhenStalled), async |world| {
+            let (leader, followers, learners) = roles(world).await;
+            let dead = [followers[0], if does_leader_die { leader } else { followers[1] }];
+            let stalled = node(world, if does_leader_die { learners[0] } else { leader });
+            let other = node(world, learners[1]);
+            // A new leader would grant no leases, since no node could catch up with the shard.
+            transfer(world, ShardId(1), learners[1]).await;
+            let mut first = Client::connect_within(&stalled, "first", without_session, TIMEOUT).await;
+            let mut second = Client::connect_within(&stalled, "second", without_session, TIMEOUT).await;
+            task::sleep(SECOND).await;
+            for number in dead {
+                world.crash(number, &mut Random(1)).await;
+            }
+            first.send_retained("first", "value");
+            task::sleep(SECOND).await;
+            second.send_retained("second", "value");
+            if [first.next_reason(10 * SECOND).await, second.next_reason(SECOND).await] != [REDIRECTED; 2] {
+                return false;
+            }
+            for status in world.nodes().iter().map(|node| node.member.status()) {
+                assert!(status.unready().is_some_and(|why| why.contains("leader of a shard")), "{status:?}");
+                assert_eq!(status.shards_without_leader, [0]);
+            }
+            assert!(other.member.may_acknowledge(), "it has nothing for that shard");
+            world.start(dead[1]);
+            is_served(world, learners[0], TIMEOUT).await
+        });
+    }
+}
+
+/// 1. The disk of a voter hangs, of four nodes. The status says that a replica is missing.
+/// 2. Its vote moves to the fourth node, so the cluster tolerates the loss of another voter.
+#[test]
+fn the_vote_of_a_node_whose_disk_hangs_moves() {
+    let four = FaultProfile { nodes: 4, shards: 1, ..profile() };
+    for does_leader_hang in [false, true] {
+        check_in(four, InjectedFault::Without(Safeguard::MoveVotesOfHanging), async |world| {
+            let (leader, followers, learners) = roles(world).await;
+            let (hanging, spare) = (if does_leader_hang { leader } else { followers[0] }, node(world, learners[0]));
+            world.set_disk_latency(hanging, 1_000_000);
+            assert!(is_served(world, learners[0], TIMEOUT).await);
+            task::sleep(6 * SECOND).await;
+            assert_eq!(spare.member.status().shards_missing_replicas, [0]);
+            task::sleep(14 * SECOND).await;
+            if voters(&spare, 0).contains(&world.ids()[hanging].0) {
+                return false;
+            }
+            world.crash(followers[1], &mut Random(1)).await;
+            is_served(world, learners[0], TIMEOUT).await
+        });
+    }
+}
+
+/// The disks of both followers hang. Nothing can be committed: no node is ready, each names the disks, and publishers are told.
+#[test]
+fn nobody_is_ready_while_most_disks_hang() {
+    check(InjectedFault::Without(Safeguard::NoticeHangingMajority), async |world| {
+        let mut publisher = Client::connect(&node(world, 0), "publisher", without_session).await.unwrap();
+        [1, 2].into_iter().for_each(|number| world.set_disk_latency(number, 1_000_000));
+        publisher.send_retained("topic", "value");
+        if publisher.next_reason(12 * SECOND).await != REDIRECTED {
+            return false;
+        }
+        for node in world.nodes() {
+            let advice = node.member.status().advice;
+            assert!(!is_ready(&node) && advice.iter().any(|of| of.contains("the disk of n2 hangs")), "{advice:?}");
+        }
+        [1, 2].into_iter().for_each(|number| world.set_disk_latency(number, 0));
+        is_served(world, 0, TIMEOUT).await
+    });
+}
+
+/// A voter has started and gets no entries of the shards, as while it waits for a snapshot. All nodes say that the shards lack a
+/// replica, though it is up.
+#[test]
+fn a_voter_that_lacks_the_data_is_no_replica() {
+    assert!(run(profile(), InjectedFault::None, &async |world: &Arc<World>| {
+        let (lagging, shards) = (node(world, 1).id, world.profile.shards);
+        let missing =
+            || world.nodes().iter().map(|node| node.member.status().shards_missing_replicas.len()).collect::<Vec<_>>();
+        world.stop(1).await;
+        assert!(is_served(world, 0, TIMEOUT).await);
+        world.lost_requests.set(move |_, to, class, request| {
+            to == lagging && class != ConnectionClass::Heartbeat && request.group < shards
+        });
+        world.start(1);
+        until("it is up", || node(world, 0).member.status().nodes_up() == 3).await;
+        task::sleep(SECOND).await;
+        let is_told = missing() == [usize::from(shards); 3];
+        world.lost_requests.clear();
+        until("it has caught up", || missing() == [0; 3]).await;
+        is_told
+    }));
+}
