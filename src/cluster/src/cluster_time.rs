@@ -177,7 +177,7 @@ pub(crate) fn synchronize(member: &Member) {
     let nodes = member.control.lock().members().count();
     let recorded = Wall(note_recorded_time(member).0.saturating_sub(now.0));
     let clocks = Clocks { machine, shared: has_served.then(in_use), peers: &peers, nodes, recorded };
-    // Whoever can commit anything has heard from most voters.
+    // A node that can commit has heard from most voters.
     let is_majority = member.running.get().is_none_or(|running| {
         let voters = running.groups.control().members().voters;
         let known: BTreeSet<u64> = peers.iter().map(|peer| peer.node.0).chain([member.node.0]).collect();

@@ -1,6 +1,6 @@
 //! Closes the connection that a client has at another node, when it connects to this one.
 
-use crate::health::timeouts::{COMMIT_TIMEOUT, OPERATION_TIMEOUT, REQUEST_TIMEOUT, UNREADY_MS};
+use crate::health::timeouts::{COMMIT_TIMEOUT, OPERATION_TIMEOUT, REQUEST_TIMEOUT, RETRY_INTERVAL, UNREADY_MS};
 use crate::member::{Member, RunningCluster};
 use crate::reconcile::node_down;
 use crate::requests::ClusterRequest;
@@ -11,10 +11,6 @@ use nightjar_broker::ClusterHandle as _;
 use nightjar_control::Node;
 use nightjar_platform::task;
 use std::sync::Arc;
-use std::time::Duration;
-
-/// The time after which a node that was to close a client's connection may be dead.
-const PROMPT_ANSWER_TIME: Duration = Duration::from_millis(50);
 
 /// Has the process `incarnation` close a client's connection. Returns when nothing of the connection can arrive any
 /// more; false if that takes too long, or this node sends its clients to others meanwhile.
@@ -39,8 +35,8 @@ pub(super) async fn evict(member: Arc<Member>, incarnation: IncarnationId, clien
         };
         let request = ClusterRequest::Evict.to_node(payload.clone());
         let mut answer = running.network.call(node, ConnectionClass::Bulk, request, REQUEST_TIMEOUT);
-        // A node that lives closes a connection in less time.
-        let early = task::timeout(PROMPT_ANSWER_TIME, &mut answer).await;
+        // A healthy node answers promptly, which saves the request to fence it.
+        let early = task::timeout(2 * RETRY_INTERVAL, &mut answer).await;
         if let Ok(Ok(_)) = early {
             return running.barriers.read_barrier(member.store.shard_of(&client_id)).await;
         }

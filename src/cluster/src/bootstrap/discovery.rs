@@ -3,11 +3,10 @@
 //! One node forms the cluster alone and the others join it, so there is only one way in. It is the node with data, else the
 //! one with the lowest id. No other node can do so, because all must see the same members first.
 
-use super::DISCOVERY_INTERVAL;
 use crate::bootstrap::identity::ClusterIdentity;
 use crate::bootstrap::rejoin;
 use crate::control_group;
-use crate::health::timeouts::{OPERATION_TIMEOUT, REQUEST_TIMEOUT};
+use crate::health::timeouts::{CHECK_INTERVAL, OPERATION_TIMEOUT, REQUEST_TIMEOUT};
 use crate::member::Member;
 use crate::operator::commands;
 use crate::requests::error_code;
@@ -120,7 +119,7 @@ pub(super) async fn find_cluster(member: &Arc<Member>, network: &dyn Network) ->
                 _ => report(format!("waiting for the first members: {} of {expected} are there", others.len() + 1)),
             }
         }
-        task::sleep(DISCOVERY_INTERVAL).await;
+        task::sleep(CHECK_INTERVAL / 2).await;
     }
 }
 

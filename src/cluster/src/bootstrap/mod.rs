@@ -39,10 +39,8 @@ use nightjar_store::{RecoveredStore, Replication};
 use parking_lot::Mutex;
 use std::io;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 use tokio::sync::Notify;
 
-const DISCOVERY_INTERVAL: Duration = Duration::from_millis(200);
 /// The connections of other nodes that wait to be accepted.
 const BACKLOG: i32 = 128;
 const LEFT: &str = "this node has left the cluster or was replaced: an empty data folder makes a new node";
@@ -198,7 +196,7 @@ async fn register_node(member: &Arc<Member>, identity: &ClusterIdentity) -> io::
                 if was_removed(member, running, identity).await {
                     return Err(io::Error::other(LEFT));
                 }
-                task::sleep(DISCOVERY_INTERVAL).await;
+                task::sleep(CHECK_INTERVAL / 2).await;
                 continue;
             }
             None => {

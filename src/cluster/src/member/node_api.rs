@@ -1,10 +1,7 @@
 //! What the program and its admin API ask of a [`Member`].
 
 use crate::bootstrap;
-use crate::operator::commands;
-use crate::operator::queries;
-use crate::operator::reload;
-use crate::operator::status;
+use crate::operator::{commands, queries, reload, status};
 use crate::reconcile::bridge_assignment;
 use crate::{
     BridgeAssignment, ClusterCommand, CommandError, Member, NodeReload, QueryHandler, ReloadHandler, Security, Status,

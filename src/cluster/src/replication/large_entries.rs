@@ -1,4 +1,4 @@
-//! Slow is not dead: an entry with a very large message takes seconds to reach a follower and its disk. While one is on its way,
+//! An entry with a very large message takes seconds to reach a follower and its disk. While one is on its way,
 //! nodes have that much more time to follow.
 //!
 //! The node that proposes it and the leader of the shard know of it first, and tell the others in their health reports.
