@@ -111,7 +111,7 @@ fn refusals_are_counted_whatever_the_identifier_and_the_topic() {
     for id in ["", "", "", "new-1", "new-2", "new-3"] {
         assert_ne!(Connect::v5(id).user("gate", Some(b"wrong")).open_any(&admin.broker).1, 0);
     }
-    let alert = told(&admin, "client_refused", "Somebody at 127.0.0.1, as gate, was not let in 6 times");
+    let alert = told(&admin, "client_refused", "A client at 127.0.0.1, as gate, failed to connect 6 times");
     assert_eq!(alert["command"], "nightjar ctl explain 127.0.0.1");
     let mut gateway = Connect::v5("gateway").user("gate", Some(b"right")).open(&admin.broker);
     for number in 0..60 {
@@ -141,7 +141,7 @@ fn a_device_with_an_expired_certificate_is_told() {
         let answer = stream.write_all(&Connect::v5("scale").encode()).and_then(|()| stream.read(&mut [0]));
         assert!(!matches!(answer, Ok(1)));
     }
-    let alert = told(&admin, "client_refused", "Somebody at 127.0.0.1, as scale, was not let in 5 times");
+    let alert = told(&admin, "client_refused", "A client at 127.0.0.1, as scale, failed to connect 5 times");
     assert!(alert["text"].as_str().unwrap().ends_with("certificate expired."), "{alert}");
     assert_eq!(sentences(&explain(&admin, "127.0.0.1"), "refused_connect").len(), 1);
 }

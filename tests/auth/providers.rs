@@ -2,7 +2,7 @@
 
 use crate::support::http_server::HttpServer;
 use crate::support::secrets::Authority;
-use crate::support::{Broker, WAIT_TIMEOUT, wait_until};
+use crate::support::{Broker, Connect, WAIT_TIMEOUT, wait_until};
 use crate::{LISTENER, claims, connect, login, nightjar, start, writable};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
@@ -149,7 +149,7 @@ fn the_last_good_keys_survive_an_outage_and_a_crash() {
     for (status, body) in [(503, ""), (200, "<html>"), (200, r#"{"keys": []}"#)] {
         provider.respond("/keys", status, body);
         broker.crash();
-        assert_eq!(login(&broker, "c", "jwt", &new.token()), crate::support::Connect::CLOSED, "{status} {body}");
+        assert_eq!(login(&broker, "c", "jwt", &new.token()), Connect::CLOSED, "{status} {body}");
         broker.reload();
         connect(&broker, "c", &old.token());
     }
@@ -157,11 +157,7 @@ fn the_last_good_keys_survive_an_outage_and_a_crash() {
     wait_until("the new key works", WAIT_TIMEOUT, || login(&broker, "c", "jwt", &new.token()) == 0);
     broker.configure(&format!("{LISTENER}[auth]\njwt_jwks = \"{}/other\"", provider.origin));
     broker.crash();
-    assert_eq!(
-        login(&broker, "c", "jwt", &new.token()),
-        crate::support::Connect::CLOSED,
-        "the cached keys belong to another URL"
-    );
+    assert_eq!(login(&broker, "c", "jwt", &new.token()), Connect::CLOSED, "the cached keys belong to another URL");
 }
 
 #[test]
@@ -172,7 +168,7 @@ fn discovery_requires_the_configured_issuer() {
     provider.respond("/.well-known/openid-configuration", 200, discovery);
     provider.respond("/keys", 200, json!({"keys": [key.jwk]}));
     let broker = start(&format!("jwt_discovery = true\njwt_issuer = \"{origin}\""), &[]);
-    assert_eq!(login(&broker, "c", "jwt", &key.sign("JWT", &json!({"iss": origin}))), crate::support::Connect::CLOSED);
+    assert_eq!(login(&broker, "c", "jwt", &key.sign("JWT", &json!({"iss": origin}))), Connect::CLOSED);
     broker.wait_log(&["WARN", "auth.jwt_issuer must equal"]);
     wait_until("the status has an alert", WAIT_TIMEOUT, || {
         nightjar(&broker, &["ctl", "status"]).contains("[auth] cannot be refreshed")

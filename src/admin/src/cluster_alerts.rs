@@ -22,7 +22,7 @@ const LISTED: usize = 20;
 const NAMED: usize = 3;
 /// Refusals from which on a client is in trouble.
 const AGAIN_AND_AGAIN: u64 = 3;
-/// The same for connections that were taken over or not let in: now and then that is usual.
+/// The same for connections that were taken over or refused. An occasional one is normal.
 const OFTEN: u64 = 5;
 
 /// What one node knows.
@@ -193,7 +193,7 @@ fn trouble_alert(all: &[Troubled]) -> Option<Alert> {
         Trouble::Publish => ("client_refused", format!("was refused {count} times to publish, last{on}"), mend),
         Trouble::Subscribe => ("client_refused", format!("was refused {count} times to subscribe, last{on}"), mend),
         Trouble::Connect => {
-            ("client_refused", format!("was not let in {count} times, last"), refusal_advice::for_reason(reason))
+            ("client_refused", format!("failed to connect {count} times, last"), refusal_advice::for_reason(reason))
         }
         Trouble::ThrownOut => {
             ("client_refused", format!("was thrown out {count} times, last"), "Mend the client, or change the setting.")
@@ -246,8 +246,8 @@ impl<'a> Subject<'a> {
                 None if is_shared(name) => format!("the shared subscription {}", named(name)),
                 None => named(name),
             },
-            Self::From(address, None) => format!("somebody at {address}"),
-            Self::From(address, Some(user)) => format!("somebody at {address}, as {},", named(user)),
+            Self::From(address, None) => format!("a client at {address}"),
+            Self::From(address, Some(user)) => format!("a client at {address}, as {},", named(user)),
             Self::Unknown => "a subscriber".to_owned(),
         }
     }
@@ -332,7 +332,10 @@ mod tests {
     #[test]
     fn who_has_a_new_identifier_each_time_is_known_by_its_address() {
         let each = |trouble| vec![(0..5).map(|id| troubled(trouble, Some(&id.to_string()), 1)).collect()];
-        assert_eq!(texts(each(Trouble::Connect), 0), ["Somebody at 10.0.0.1 was not let in 5 times, last at T: why."]);
+        assert_eq!(
+            texts(each(Trouble::Connect), 0),
+            ["A client at 10.0.0.1 failed to connect 5 times, last at T: why."]
+        );
         assert_eq!(texts(each(Trouble::TakenOver), 0), [""; 0], "devices behind one address come back now and then");
     }
 

@@ -26,8 +26,8 @@ use std::time::Duration;
 
 /// The client has closed its connection while it waited.
 pub(super) const LEFT: ConnectError =
-    ConnectError::new(ReasonCode::ServerUnavailable, "it left while it waited to be let in");
-/// The time for a sync, in milliseconds, from which on clients may give up and try again sooner than they are let in.
+    ConnectError::new(ReasonCode::ServerUnavailable, "the client disconnected before CONNACK");
+/// The sync time, in milliseconds, above which a client may time out and reconnect before its CONNACK.
 const SLOW_SYNC_MS: u64 = 200;
 /// The same for the time that a client has waited.
 const LONG_WAIT_MS: u64 = 1_000;
