@@ -49,12 +49,7 @@ fn a_client_that_comes_back_takes_over_its_place() {
         let config = format!("{MAIN}{limit}\n[auth]\npassword_file = \"{{folder}}/passwords\"\n");
         let broker = Broker::configured(&config, &[("passwords", &password_line("ann", "pw"))]);
         let enter = |id: &str| connect_as(V5, "ann", id).open_any(&broker);
-        let mut held = Vec::new();
-        // The connection that has checked whether the broker is ready may still be counted.
-        wait_until("three are in", secs(10), || {
-            held.extend(Some(enter(&held.len().to_string())).filter(|(_, code)| *code == 0));
-            held.len() == 3
-        });
+        let _held = ["0", "1", "2"].map(|id| connect_as(V5, "ann", id).open(&broker));
         let (mut again, code) = enter("0");
         assert_eq!(code, 0, "{limit}");
         assert!(enter("3").1 >= 0x80, "{limit}: a fourth client");
@@ -83,14 +78,8 @@ fn the_limit_on_open_files_leaves_some_for_administrators() {
 #[test]
 fn connections_of_the_node() {
     let broker = Broker::with(&["limits.max_connections=2"]);
-    // The connection that has checked whether the broker is ready may still be counted.
     let mut first = broker.v5("1");
-    let mut second = None;
-    wait_until("room for a second", secs(10), || {
-        let (client, code) = Connect::v5("2").open_any(&broker);
-        second = Some(client);
-        code == 0
-    });
+    let second = broker.v5("2");
     for version in [V5, V311] {
         let (mut third, found) = Connect::of(version, "3").open_any(&broker);
         assert_eq!(found, Connect::CLOSED);
@@ -478,15 +467,18 @@ fn what_a_listener_overrides() {
 #[test]
 fn a_setting_restores_the_reason_codes_of_temporary_refusals() {
     for (limit, code) in [("limits.max_connections=1", 0x89), ("limits.connections_per_address=1", 0x97)] {
-        let broker = Broker::with(&[limit, "mqtt.temporary_refusal=reason_code"]);
-        // The connection of the readiness check may still count.
-        let mut first = None;
-        wait_until("the first client is accepted", secs(10), || {
-            first.insert(Connect::v5("first").open_any(&broker)).1 == 0
-        });
         for (version, code) in [(V5, code), (V311, 3)] {
-            // The socket of the previous attempt may still count.
-            wait_until("it gets the code", secs(10), || Connect::of(version, "second").open_any(&broker).1 == code);
+            let broker = Broker::with(&[limit, "mqtt.temporary_refusal=reason_code"]);
+            let _first = broker.v5("first");
+            assert_eq!(Connect::of(version, "second").open_any(&broker).1, code);
         }
+    }
+}
+
+#[test]
+fn a_connection_no_longer_counts_when_the_broker_has_closed_it() {
+    let broker = Broker::with(&["limits.max_connections=1", "limits.connections_per_address=1"]);
+    for number in 0..500 {
+        broker.v5(&number.to_string()).disconnect();
     }
 }

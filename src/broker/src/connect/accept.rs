@@ -62,7 +62,7 @@ pub(crate) fn admit(broker: &Arc<Broker>, event_loop: &Arc<EventLoop>, listener:
 
 /// The whole life of one socket.
 async fn serve<F: Future<Output = Option<(Box<Connection>, Places)>>>(opening: Pin<Box<F>>) {
-    let Some((mut connection, _places)) = opening.await else { return };
+    let Some((mut connection, places)) = opening.await else { return };
     let closing = {
         let end = match connection.begin().err() {
             Some(end) => end,
@@ -72,6 +72,9 @@ async fn serve<F: Future<Output = Option<(Box<Connection>, Places)>>>(opening: P
         Box::pin(connection.close(end))
     };
     closing.await;
+    // A client that sees its socket close may reconnect at once, and must not count twice against a limit.
+    drop(places);
+    drop(connection);
 }
 
 /// From the new socket to a connection; `None` if it was refused.

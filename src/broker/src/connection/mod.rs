@@ -129,6 +129,8 @@ impl Drop for Connection {
             tracing::warn!(client = %escape(&self.client.client_id), reason = end.describe(), "cut off");
             self.finish(&end);
         }
+        // Released before the client can see the socket close.
+        self.user_quota = None;
         self.client.shut();
     }
 }
@@ -150,7 +152,7 @@ enum Event {
 
 impl Connection {
     /// Does all that follows from the end of the connection.
-    pub(crate) async fn close(mut self: Box<Self>, end: End) {
+    pub(crate) async fn close(&mut self, end: End) {
         let end = match end {
             End::Now(end) => end,
             End::AfterRest(told) => self.read_rest(told).await,
@@ -158,6 +160,10 @@ impl Connection {
         self.send_disconnect(&end).await;
         self.note_end(&end);
         if let Some(forwarded) = self.forwarded() {
+            if matches!(end, DisconnectCause::Told(_)) {
+                // This wait can be long, and most clients get no DISCONNECT that would make them reconnect.
+                self.client.stream.shutdown();
+            }
             forwarded.await;
         }
         self.finish(&end);

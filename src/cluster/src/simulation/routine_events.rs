@@ -261,3 +261,17 @@ fn clean_connections_share_log_entries() {
         true
     });
 }
+
+#[test]
+fn a_publisher_is_disconnected_although_its_live_messages_are_stuck() {
+    scenario(async |world| {
+        let isolated = node(world, 1);
+        let mut subscriber = Client::connect(&node(world, 0), "subscriber", without_session).await.unwrap();
+        assert!(subscriber.subscribe("topic", TIMEOUT).await);
+        let mut publisher = Client::connect(&isolated, "publisher", with_session).await.unwrap();
+        isolate(world, isolated.id);
+        publisher.send_publish("topic", "stuck", QoS::AtMostOnce, false);
+        let deadline = Delays::default().grace_period + 2 * SECOND;
+        assert!(task::timeout(deadline, publisher.wait_closed()).await.is_ok());
+    });
+}

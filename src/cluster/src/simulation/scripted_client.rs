@@ -186,6 +186,11 @@ impl Client {
         }
     }
 
+    /// Discards packets until the node closes the connection.
+    pub(super) async fn wait_closed(&mut self) {
+        while !matches!(self.connection.receive_within(Duration::from_secs(1)).await, Received::Closed) {}
+    }
+
     /// Sends DISCONNECT, and waits until the node closes the connection.
     pub(super) async fn disconnect(mut self) {
         let disconnect = Disconnect { reason: ReasonCode::Success, properties: Default::default() };
