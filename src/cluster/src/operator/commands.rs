@@ -10,7 +10,7 @@
 use crate::bootstrap::rejoin;
 use crate::control_group;
 use crate::failure_detector::snapshot;
-use crate::health::timeouts::{ATTEMPT_TIMEOUT, OPERATION_TIMEOUT, RETRY_INTERVAL};
+use crate::health::timeouts::{ATTEMPT_TIMEOUT, COMMIT_TIMEOUT, OPERATION_TIMEOUT, RETRY_INTERVAL};
 use crate::member::{Member, RunningCluster};
 use crate::operator::replicas;
 use crate::operator::status::{GroupView, Status, is_drained, stage};
@@ -103,7 +103,10 @@ pub enum CommandError {
     #[error("expected from 1 to 7 nodes that vote on each shard, found {0}")]
     Replicas(u8),
     /// The cluster did not commit it in time. It may still do so.
-    #[error("the cluster cannot agree on it now: it may still be done; `nightjar ctl cluster status` tells")]
+    #[error(
+        "no majority of the nodes confirmed the change; if they failed during this command, it may still take effect: \
+         see `nightjar ctl cluster status`"
+    )]
     NoAgreement,
     /// Another change was committed first.
     #[error("the cluster has not done it: something else has changed meanwhile; `nightjar ctl cluster status` tells")]
@@ -280,15 +283,28 @@ pub(crate) fn running_cluster(member: &Member) -> Result<&RunningCluster, Comman
     if member.control.lock().settings().is_some() { Ok(running) } else { Err(CommandError::NotFormed) }
 }
 
+/// Commits an operator's change within a timeout.
+pub(crate) async fn commit(member: &Member, op: &ControlOp) -> Result<(), CommandError> {
+    let running = running_cluster(member)?;
+    // A leader without a majority would keep the change in its log, and apply it whenever the other nodes return.
+    let majority_answers = async { while !running.barriers.read_barrier(running.groups.control().id()).await {} };
+    let is_committed = async {
+        task::timeout(COMMIT_TIMEOUT, majority_answers).await.is_ok() && control_group::commit(member, op).await
+    };
+    if task::timeout(OPERATION_TIMEOUT, is_committed).await == Ok(true) {
+        Ok(())
+    } else {
+        Err(CommandError::NoAgreement)
+    }
+}
+
 /// Commits `op`. `done` checks in the control state whether it had the wanted effect.
 pub(super) async fn commit_until(
     member: &Member,
     op: &ControlOp,
     done: impl Fn(&Control) -> bool,
 ) -> Result<(), CommandError> {
-    if !control_group::commit(member, op).await {
-        return Err(CommandError::NoAgreement);
-    }
+    commit(member, op).await?;
     if done(&member.control.lock()) { Ok(()) } else { Err(CommandError::Overtaken) }
 }
 

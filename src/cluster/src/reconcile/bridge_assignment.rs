@@ -83,11 +83,8 @@ pub(crate) fn bridge_override_changes(member: &Member) -> watch::Receiver<u64> {
 
 /// See [`Member::set_bridge_overrides`].
 pub(crate) async fn set_bridge_overrides(member: &Member, after: u64, text: Arc<str>) -> Result<bool, CommandError> {
-    commands::running_cluster(member)?;
     let op = ControlOp::OverlaySet { after, text: Arc::clone(&text) };
-    if !control_group::commit(member, &op).await {
-        return Err(CommandError::NoAgreement);
-    }
+    commands::commit(member, &op).await?;
     let now = member.bridge_overrides();
     if now.number > after + 1 { Err(CommandError::Overtaken) } else { Ok(now.text == text) }
 }
