@@ -50,7 +50,9 @@ pub(super) fn log_warnings(warnings: &[String]) {
 pub(super) fn for_other_node(shared: Weak<NodeShared>) -> BoxFuture<Result<Vec<String>, String>> {
     let reload = move || shared.upgrade().ok_or("this node stops".to_owned())?.reload().map_err(|why| why.to_string());
     Box::pin(async {
-        task::blocking("reload", reload).await.map_err(|error| error.to_string())?.map(|outcome| outcome.warnings)
+        let outcome = task::blocking("reload", reload).await.map_err(|error| error.to_string())??;
+        let pending = outcome.changes.needs_restart.iter().map(|key| format!("{key} takes effect at a restart"));
+        Ok(outcome.warnings.into_iter().chain(pending).collect())
     })
 }
 

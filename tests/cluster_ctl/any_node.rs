@@ -127,6 +127,9 @@ fn answers_name_the_nodes_that_they_cover() {
         assert_line(&ctl(&one, command), &["of node n1 only"]);
         assert_line(&ctl(&one, &format!("{command} --node n2")), &["of node n2 only"]);
     }
+    let config = two.data().with_file_name("nightjar.toml");
+    std::fs::write(&config, std::fs::read_to_string(&config).unwrap() + "grace_period = \"20s\"\n").unwrap();
+    assert_line(&ctl(&one, "reload --all"), &["node n2: cluster.grace_period takes effect at a restart"]);
     assert_eq!(run(&one, "log get").stdout, b"info\n");
     assert_line(&ctl(&one, "listeners"), &["n2", &two.mqtt.to_string()]);
     assert_eq!(json(&one, "listeners").as_array().unwrap().len(), 1);
@@ -145,4 +148,43 @@ fn answers_name_the_nodes_that_they_cover() {
     for command in ["sessions", "retained"] {
         assert_line(&ctl(&one, command), &["node n1 has no quorum"]);
     }
+}
+
+#[test]
+fn a_change_that_fails_without_a_majority_is_not_applied_later() {
+    let mut nodes = three();
+    let status = nodes[0].wait_status("a leader", |seen| seen["control_leader"].is_string());
+    nodes.sort_by_key(|candidate| node(&status, &candidate.name)["control"] != "leader");
+    let [leader, followers @ ..] = &mut nodes;
+    followers.iter_mut().for_each(Node::kill);
+    assert_line(&text(&run(leader, "cluster drain n2")), &["no majority"]);
+    followers.iter_mut().for_each(Node::launch);
+    followers[0].client(&Connect::v5("client")).ping();
+    assert_eq!(node(&followers[0].status(), "n2")["stage"], "active");
+}
+
+#[test]
+fn a_drained_node_restarts_without_a_critical_alert() {
+    let [one, _two, mut three] = three();
+    ctl(&one, "cluster drain n3 --wait");
+    three.kill();
+    three.launch();
+    three.wait_status("it has rejoined", |seen| seen["state"] == "draining");
+    let status = text(&run(&three, "status"));
+    assert!(status.contains("n3") && !status.contains("no listener is open"), "{status}");
+}
+
+#[test]
+fn explain_names_a_silent_node_and_a_lost_quorum() {
+    let [one, two, three] = three();
+    let _remote = three.client(&Connect::v5("remote"));
+    let mut local = one.client(&Connect::v5("local"));
+    local.subscribe("topic", 0);
+    // Without a majority no node is fenced, however long the test takes.
+    two.pause();
+    three.pause();
+    one.wait_status("it is alone", |seen| seen["has_quorum"] == false && node(seen, "n3")["up"] == false);
+    assert_line(&text(&run(&one, "explain remote")), &["remote", "connected to n3"]);
+    assert_line(&text(&run(&one, "explain remote topic")), &["connected to node n3, which does not answer"]);
+    assert_line(&text(&run(&one, "explain local topic")), &["node n1 has no quorum"]);
 }

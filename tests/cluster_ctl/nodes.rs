@@ -85,6 +85,11 @@ impl Node {
         self.child = Some(command.spawn().expect("start the node"));
     }
 
+    pub(crate) fn pause(&self) {
+        let pid = self.child.as_ref().expect("the node runs").id().to_string();
+        assert!(Command::new("kill").args(["-STOP", &pid]).status().expect("run kill").success());
+    }
+
     pub(crate) fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             child.kill().expect("kill the node");

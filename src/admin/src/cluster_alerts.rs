@@ -102,8 +102,7 @@ fn unheard(Missing { node, why }: &Missing) -> Alert {
 fn bridges_nowhere(reports: &[Report]) -> Vec<Alert> {
     let all: BTreeSet<&String> = reports.iter().flat_map(|report| report.bridges.keys()).collect();
     let is_run = |name: &String| reports.iter().any(|report| report.bridges.get(name) == Some(&true));
-    let next =
-        "Each leaves it to another. The one that should may have just died, or its configuration may lack the bridge.";
+    let next = "If its node is silent, it moves after cluster.grace_period. Otherwise, configure it on every node.";
     let alert = |name: &String| {
         alert("bridge_nowhere", format!("No node runs the bridge {}.", named(name)), next).of_bridge(name)
     };

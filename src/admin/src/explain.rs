@@ -186,11 +186,23 @@ async fn ask(state: &Arc<AdminState>, kind: &'static str, name: &str) -> (Option
     stories.sort_by_key(|(node, _)| *node != own);
     let told = stories.iter().find(|(_, story)| story.is_here).or(stories.first());
     let filters = told.map(|(_, story)| story.filters.clone()).unwrap_or_default();
+    let silent_node = silent_node_of(state, name, &missing).filter(|_| kind == "client");
+    stories.iter_mut().for_each(|(_, story)| story.is_known |= silent_node.is_some());
     let Some(mut answer) = join(kind, name, stories) else { return (None, missing) };
+    if let Some(Missing { node, why }) = silent_node.filter(|_| answer.node.is_none()) {
+        (answer.node, answer.connected) = (Some(node.clone()), Some(true));
+        answer.sentences.push(Sentence::new("connection", false, format!("Its node {node} {why}.")));
+    }
     answer.sentences.extend(last_matched(state, &filters, &missing).await);
     add_bridge_alerts(state, &mut answer).await;
     sort(&mut answer.sentences);
     (Some(answer), missing)
+}
+
+/// The node that has the connection of `client`, if it has not answered.
+fn silent_node_of<'a>(state: &AdminState, client: &str, missing: &'a [Missing]) -> Option<&'a Missing> {
+    let node = state.handle.node_of(client)?;
+    missing.iter().find(|silent| silent.node == *node)
 }
 
 /// For each filter the last message at any node, as far as that is known.
@@ -291,6 +303,13 @@ pub(super) struct Pair {
     drops: Value,
 }
 
+impl Pair {
+    fn blame_node(&mut self, detail: String) {
+        (self.receives, self.summary) = (false, detail.clone());
+        self.steps.push(PairStep { what: "node".into(), ok: Some(false), detail });
+    }
+}
+
 /// A step of it.
 #[derive(Serialize, Deserialize)]
 struct PairStep {
@@ -308,6 +327,11 @@ async fn explain_pair(state: &Arc<AdminState>, caller: Caller, client: &str, nam
     // Only its node knows how its connection stands.
     let elsewhere = async { ask_node(state, &state.handle.node_of(client)?, client, name).await };
     let (elsewhere, (answer, missing)) = join_two(elsewhere, ask(state, "topic", name)).await;
+    if let Some(Missing { node, why }) = silent_node_of(state, client, &missing).filter(|_| elsewhere.is_none()) {
+        let mut pair = Pair { receives: false, summary: String::new(), steps: Vec::new(), drops: json!([]) };
+        pair.blame_node(format!("the client is connected to node {node}, which {why}"));
+        return Ok(pair);
+    }
     let pair = if elsewhere.is_some() { elsewhere } else { own_explanation(state, client, name)? };
     let Some(mut pair) = pair else {
         return Err(match state.handle.node_of(client) {
@@ -328,7 +352,13 @@ async fn explain_pair(state: &Arc<AdminState>, caller: Caller, client: &str, nam
 
 fn own_explanation(state: &AdminState, client: &str, name: &str) -> Result<Option<Pair>, ApiError> {
     let pair = serde_json::to_value(state.handle.explain(client, name)).and_then(serde_json::from_value);
-    pair.map_err(|error| ApiError::internal(&error))
+    let mut pair: Option<Pair> = pair.map_err(|error| ApiError::internal(&error))?;
+    if let Some(pair) = pair.as_mut().filter(|pair| pair.receives)
+        && let Some(cluster) = state.node.cluster().filter(|cluster| !cluster.has_quorum)
+    {
+        pair.blame_node(format!("node {} has no quorum, so only its own QoS 0 messages are delivered", cluster.name));
+    }
+    Ok(pair)
 }
 
 /// The explanation of the node that the client is connected to.

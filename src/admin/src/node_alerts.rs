@@ -138,16 +138,19 @@ fn store(facts: &Facts, found: &mut Vec<Alert>) {
 }
 
 fn clients_served(facts: &Facts, found: &mut Vec<Alert>) {
+    // A node that starts while it is drained opens its listeners when it is resumed.
+    let is_draining = facts.cluster.as_ref().is_some_and(|cluster| cluster.state == "draining");
     if !facts.loops_run {
         let next = "Its log says more. A service manager restarts it when it does not recover.";
         found.push(alert("not_serving", "No client is served: the event loops stand still.", next).command(FIGURES));
-    } else if facts.listeners.is_empty() && !facts.is_stopping {
+    } else if facts.listeners.is_empty() && !facts.is_stopping && !is_draining {
         let next = "A node of a cluster opens its listeners once it reaches a majority of the nodes.";
         found.push(alert("not_serving", "No client is let in: no listener is open.", next).command(FIGURES));
     }
-    if let Some(why) = facts.cluster.as_ref().filter(|of| of.state != "draining").and_then(Status::unready) {
+    if let Some(why) = facts.cluster.as_ref().filter(|_| !is_draining).and_then(Status::unready) {
         let text = format!("This node acknowledges nothing: {}.", plain(&why));
-        let next = "Its clients are sent to other nodes. Start the nodes that are missing, or mend the network.";
+        let next =
+            "Its clients are disconnected after cluster.grace_period. Start the missing nodes, or repair the network.";
         found.push(alert("not_acknowledging", text, next).command("nightjar ctl cluster status").link("#/nodes"));
     }
 }

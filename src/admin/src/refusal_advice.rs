@@ -19,7 +19,7 @@ const ADVICE: &[(&[&str], &str)] = &[
     (&["being drained", "the broker stops"], "Direct clients to another node until this one is back in service."),
     (
         &["cannot acknowledge", "rest of the cluster", "quorum"],
-        "Start the nodes that are down, or repair the network; see nightjar ctl cluster status.",
+        "The node had no quorum. Check that it has recovered: nightjar ctl cluster status.",
     ),
     (&["to check at once"], "The node is busy with other logins: make clients retry with a backoff."),
     (&["too many failures"], "Correct its credentials, then wait until the throttling ends."),

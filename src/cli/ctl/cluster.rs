@@ -29,7 +29,7 @@ Only for a node that is down: what it had is on the others. Its data folder is r
 const COLUMNS: &[(&str, &str)] = &[
     ("NAME", "/name"),
     ("ADDRESS", "/address"),
-    ("CLIENTS", "/clients"),
+    ("CLIENT ADDRESS", "/clients"),
     ("STAGE", "/stage"),
     ("UP", "/up"),
     ("SINCE", "/since"),
