@@ -22,6 +22,7 @@ use nightjar_store::{EntryId, GroupLog};
 use openraft::errors::{ClientWriteError, Fatal, InitializeError, LinearizableReadError, RaftError};
 use openraft::raft::{AppendEntriesRequest, ReadPolicy, TransferLeaderRequest, VoteRequest, VoteResponse};
 use openraft::type_config::TypeConfigExt as _;
+use openraft::type_config::alias::InstantOf;
 use openraft::type_config::async_runtime::WatchReceiver as _;
 use openraft::{ChangeMembers, Config, EmptyNode, Instant as _, Raft};
 use parking_lot::Mutex;
@@ -91,6 +92,8 @@ pub struct Group {
     proposers: Arc<Proposers>,
     disk_pace: Arc<DiskPace>,
     snapshot_receiver: SnapshotReceiver,
+    /// When this node last campaigned in place of a candidate with an older log.
+    replaced_candidate_at: Mutex<Option<InstantOf<Types>>>,
 }
 
 impl Group {
@@ -125,7 +128,8 @@ impl Group {
             snapshot_offers,
             up_nodes: Arc::clone(up_nodes),
         };
-        Ok(Self { id, node, raft, log, kept_log, proposers, disk_pace: Arc::clone(disk_pace), snapshot_receiver })
+        let (disk_pace, replaced_candidate_at) = (Arc::clone(disk_pace), Mutex::default());
+        Ok(Self { id, node, raft, log, kept_log, proposers, disk_pace, snapshot_receiver, replaced_candidate_at })
     }
 
     fn refused(&self, why: impl std::fmt::Display) -> GroupError {
@@ -551,11 +555,27 @@ impl Group {
         let (is_sure, term, last) = (request.leadership_transfer, request.vote.leader_id.term, request.last_log_id);
         let answer = self.raft.vote(request).await?;
         let has_less = is_sure && !answer.vote_granted && last < answer.last_log_id;
-        if has_less && !self.leads() && self.leadership().term < term && self.members().voters.contains(&self.node.0) {
+        if has_less
+            && !self.leads()
+            && self.leadership().term < term
+            && self.members().voters.contains(&self.node.0)
+            && self.try_replace_candidate()
+        {
             // If this fails, the next candidate tries.
             let _ = self.campaign_after(term).await;
         }
         Ok(answer)
+    }
+
+    /// Allows one such campaign per election time. With five voters the candidate may win anyway, and then has the newest log.
+    /// Three nodes could otherwise depose each other in turn, without end.
+    fn try_replace_candidate(&self) -> bool {
+        let mut last = self.replaced_candidate_at.lock();
+        let is_allowed = last.is_none_or(|last| last.elapsed() >= self.disk_pace.election_time());
+        if is_allowed {
+            *last = Some(Types::now());
+        }
+        is_allowed
     }
 }
 

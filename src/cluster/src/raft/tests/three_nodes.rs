@@ -2,6 +2,7 @@
 
 use super::super::{ApplyHandler, Group, Groups, GroupsConfig, RaftTiming};
 use super::retained_value;
+use crate::raft::{codec, types};
 use crate::requests::{ClusterRequest, RaftRpc};
 use crate::rpc::{
     BoxFuture, ConnectionClass, LinkConditions, PROTOCOL, Peer, RemoteError, Request, RpcHandler, SimEndpoint,
@@ -14,6 +15,7 @@ use nightjar_mqtt::Message;
 use nightjar_platform::task;
 use nightjar_shard::{Op, Shard};
 use nightjar_store::{Applier, Batch, LogEntry, Replication, StateMachine, Store, StoreConfig};
+use openraft::raft::VoteRequest;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::io;
@@ -448,5 +450,26 @@ fn a_voter_with_a_longer_log_campaigns_instead() {
         for node in [b, c] {
             node.stop(&network).await;
         }
+    });
+}
+
+#[test]
+fn a_voter_replaces_only_one_candidate_per_election_time() {
+    run(async {
+        let (network, folders) = (SimNetwork::new(5), folders(1));
+        let voter = Node::start(&network, folders[0].path()).await;
+        // Slow disks make the election time much longer than this test.
+        voter.groups.set_sync_ms(10_000);
+        voter.shard().initialize(&[voter.id, NodeId(1), NodeId(2)].into()).await.unwrap();
+        until("it is a voter", || voter.shard().members().voters.len() == 3).await;
+        let mut own_term = 0;
+        for term in [1_000, 2_000, 3_000] {
+            let mut request = VoteRequest::new(types::vote(term, 1, false), None);
+            request.leadership_transfer = true;
+            let answer = voter.shard().handle(RaftRpc::Vote, codec::encode_vote_request(&request)).await.unwrap();
+            own_term = codec::decode_vote_response(answer).unwrap().vote.leader_id.term;
+        }
+        assert!((1_000..2_000).contains(&own_term), "{own_term}");
+        voter.stop(&network).await;
     });
 }
