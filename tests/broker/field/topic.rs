@@ -81,7 +81,8 @@ fn f31_overlapping_filters_give_one_copy_at_the_highest_qos() {
             retained_copy(&mut late_subscriber, qos);
         }
         late_subscriber.expect_nothing();
-        p.retain("test/bla/status", "", 0);
+        // QoS 1, so that the message is deleted before the next round subscribes.
+        p.retain("test/bla/status", "", 1);
     }
 }
 
