@@ -17,7 +17,11 @@ use nightjar_platform::task;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// Commits `op` in the control group, and waits until it is applied on this node. False if that takes too long.
+/// Commits `op` in the control group, and waits until it is applied on this node. Returns false if every attempt within
+/// `COMMIT_TIMEOUT` failed.
+///
+/// An entry in this node's own log is awaited without a timeout, because a retry would only append a duplicate behind it. A
+/// caller with a deadline applies its own timeout.
 pub(super) async fn commit(member: &Member, op: &ControlOp) -> bool {
     let (Some(running), Ok(bytes)) = (member.running.get(), op.encode()) else { return false };
     let (bytes, begin) = (Bytes::from(bytes), member.clock.tick());

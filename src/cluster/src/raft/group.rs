@@ -92,8 +92,8 @@ pub struct Group {
     proposers: Arc<Proposers>,
     disk_pace: Arc<DiskPace>,
     snapshot_receiver: SnapshotReceiver,
-    /// When this node last campaigned in place of a candidate with an older log.
-    replaced_candidate_at: Mutex<Option<InstantOf<Types>>>,
+    /// When this node last campaigned against a candidate with an older log.
+    last_campaign_permit: Mutex<Option<InstantOf<Types>>>,
 }
 
 impl Group {
@@ -128,8 +128,8 @@ impl Group {
             snapshot_offers,
             up_nodes: Arc::clone(up_nodes),
         };
-        let (disk_pace, replaced_candidate_at) = (Arc::clone(disk_pace), Mutex::default());
-        Ok(Self { id, node, raft, log, kept_log, proposers, disk_pace, snapshot_receiver, replaced_candidate_at })
+        let (disk_pace, last_campaign_permit) = (Arc::clone(disk_pace), Mutex::default());
+        Ok(Self { id, node, raft, log, kept_log, proposers, disk_pace, snapshot_receiver, last_campaign_permit })
     }
 
     fn refused(&self, why: impl std::fmt::Display) -> GroupError {
@@ -559,7 +559,7 @@ impl Group {
             && !self.leads()
             && self.leadership().term < term
             && self.members().voters.contains(&self.node.0)
-            && self.try_replace_candidate()
+            && self.try_acquire_campaign_permit()
         {
             // If this fails, the next candidate tries.
             let _ = self.campaign_after(term).await;
@@ -567,10 +567,12 @@ impl Group {
         Ok(answer)
     }
 
-    /// Allows one such campaign per election time. With five voters the candidate may win anyway, and then has the newest log.
-    /// Three nodes could otherwise depose each other in turn, without end.
-    fn try_replace_candidate(&self) -> bool {
-        let mut last = self.replaced_candidate_at.lock();
+    /// Rate-limits campaigns against a candidate with an older log to one per election time.
+    ///
+    /// With five voters that candidate can still win, so three nodes could depose each other in a loop. `ElectionSchedule`
+    /// cannot prevent this: it resets whenever the group has a leader, and each of these elections has a winner.
+    fn try_acquire_campaign_permit(&self) -> bool {
+        let mut last = self.last_campaign_permit.lock();
         let is_allowed = last.is_none_or(|last| last.elapsed() >= self.disk_pace.election_time());
         if is_allowed {
             *last = Some(Types::now());
