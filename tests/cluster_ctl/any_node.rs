@@ -170,8 +170,9 @@ fn a_drained_node_restarts_without_a_critical_alert() {
     three.kill();
     three.launch();
     three.wait_status("it has rejoined", |seen| seen["state"] == "draining");
-    let status = text(&run(&three, "status"));
-    assert!(status.contains("n3") && !status.contains("no listener is open"), "{status}");
+    let alerts = three.alerts();
+    let has_alert = |kind: &str| alerts.iter().any(|alert| alert["kind"] == kind);
+    assert!(has_alert("node_drained") && !has_alert("not_serving"), "{alerts:?}");
 }
 
 #[test]

@@ -143,6 +143,15 @@ impl Node {
         serde_json::from_slice(&output.stdout).unwrap_or(Value::Null)
     }
 
+    /// The alerts from the admin API. `ctl status` prints their text, but not their kind.
+    pub(crate) fn alerts(&self) -> Vec<Value> {
+        let mut curl = Command::new("curl");
+        curl.args(["-sS", "http://localhost/api/v1/alerts", "--unix-socket"]).arg(self.data().join("admin.sock"));
+        let output = curl.output().expect("run curl");
+        let answer: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", text(&output)));
+        answer["alerts"].as_array().expect("a list of alerts").clone()
+    }
+
     /// Waits until the state is as expected.
     #[track_caller]
     pub(crate) fn wait_status(&self, what: &str, expected: impl Fn(&Value) -> bool) -> Value {
