@@ -26,17 +26,23 @@ grow() { cargo_test --test growth -- --ignored; }
 model_queues() {
     NIGHTJAR_MODEL_SEEDS="$NIGHTJAR_SEED..$((NIGHTJAR_SEED + 200))" cargo_test --test broker whatever_clients_do --
 }
-# The faults are those of a release, which is built from the history unless NIGHTJAR_OLD_BIN names its program.
-find_old_faults() {
-    local old=${CARGO_TARGET_DIR:-target}/5e8adba
+# Runs tests against the release at commit $1. It is built from the history, unless NIGHTJAR_OLD_BIN names its binary.
+test_with_release() {
+    local commit=$1 old=${CARGO_TARGET_DIR:-target}/$1
+    shift
     if [ -z "${NIGHTJAR_OLD_BIN:-}" ]; then
         mkdir -p "$old/source"
-        git archive 5e8adba | tar -x -C "$old/source"
+        git archive "$commit" | tar -x -C "$old/source"
         "${CARGO:-cargo}" build --locked --manifest-path "$old/source/Cargo.toml" --target-dir "$old" --bin nightjar
     fi
-    NIGHTJAR_OLD_BIN=$(realpath "${NIGHTJAR_OLD_BIN:-$old/debug/nightjar}") \
-        cargo_test --test broker each_old_fault -- --ignored
+    NIGHTJAR_OLD_BIN=$(realpath "${NIGHTJAR_OLD_BIN:-$old/debug/nightjar}") cargo_test "$@" -- --ignored
 }
+find_old_faults() { test_with_release 5e8adba --test broker each_old_fault; }
+upgrade() {
+    test_with_release 5e8adba --test cluster newer_program
+    test_with_release 99f6467 --test cluster newer_program
+}
+roll_back() { test_with_release 99f6467 --test cluster rolled_back; }
 kill_at_start() { NIGHTJAR_CRASH_STARTUP_KILLS=150 cargo_test --test power startup --; }
 fill_the_disk() { NIGHTJAR_CRASH_FULL_ROUNDS=6 cargo_test --test power full_disk --; }
 kill_bridges() { NIGHTJAR_BRIDGE_ROUNDS=60 cargo_test --test bridge crash --; }
@@ -63,7 +69,7 @@ find_injected_faults() { simulate every_injected; }
 
 parts=(build_clients kill_a_process cut_the_power fail_disks spare_neighbours grow kill_at_start fill_the_disk kill_bridges kill_nodes keep_leaders
     kill_two_of_five part_networks break_machines attack simulate_nodes simulate_lasting_faults repeat_seeds
-    find_injected_faults back_up model_queues find_old_faults interrupt_compactions soak)
+    find_injected_faults back_up model_queues find_old_faults upgrade roll_back interrupt_compactions soak)
 [ $# -gt 0 ] || set -- "${parts[@]}"
 for part in "$@"; do
     if [[ " ${parts[*]} " != *" $part "* ]]; then
