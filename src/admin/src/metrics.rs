@@ -180,30 +180,30 @@ macro_rules! metrics {
 }
 
 metrics! {
-    "nightjar_build_info" Info "" "version, node, durability" "The program, the node and what an acknowledgement means."
+    "nightjar_build_info" Info "" "version, node, durability" "Broker version, broker ID and durability mode."
         |f| Values::Labels(vec![
             ("version", env!("CARGO_PKG_VERSION").to_owned()),
             ("node", f.node_id.clone()),
             ("durability", f.durability.to_owned()),
         ]);
-    "nightjar_uptime_seconds" Gauge "seconds" "" "How long the broker runs." |f| number(f.uptime_seconds);
-    "nightjar_ready" Gauge "" "" "1 if clients can be served as was promised (`/readyz`), else 0." |f| flag(f.ready);
-    "nightjar_alerts" Gauge "" "alert" "What needs attention at this node and what it sees of its cluster, as `nightjar ctl status` and the dashboard show it. The labels are those of the [manual](alerts.md)." |f| alerts(f);
+    "nightjar_uptime_seconds" Gauge "seconds" "" "Time since the broker started." |f| number(f.uptime_seconds);
+    "nightjar_ready" Gauge "" "" "1 if the readiness check (`/readyz`) passes, else 0." |f| flag(f.ready);
+    "nightjar_alerts" Gauge "" "alert" "Active alerts of this node and cluster-wide alerts that it detects, by [kind](alerts.md)." |f| alerts(f);
 
-    "nightjar_clients_connected" Gauge "" "" "Connections now." |f| size(f.snapshot.clients.connected);
-    "nightjar_sessions" Gauge "" "" "Persistent sessions, connected or not; also transient ones that are connected, if they have a will, and in a cluster all." |f| size(f.snapshot.clients.sessions);
-    "nightjar_sessions_disconnected" Gauge "" "" "Persistent sessions without a connection." |f| size(f.snapshot.clients.disconnected);
-    "nightjar_sessions_expired_total" Counter "" "" "Persistent sessions that ended because their time was over." |f| number(f.snapshot.totals.sessions_expired);
-    "nightjar_connections_half_open" Gauge "" "" "Sockets that have not been let in yet." |f| size(f.snapshot.clients.half_open);
-    "nightjar_sockets_accepted_total" Counter "" "" "Sockets accepted at listeners." |f| number(f.snapshot.totals.sockets_opened);
+    "nightjar_clients_connected" Gauge "" "" "Connected clients." |f| size(f.snapshot.clients.connected);
+    "nightjar_sessions" Gauge "" "" "Persistent sessions, online or offline, plus connected transient sessions that have a last will. In a cluster, all transient sessions are included." |f| size(f.snapshot.clients.sessions);
+    "nightjar_sessions_disconnected" Gauge "" "" "Persistent sessions whose client is offline." |f| size(f.snapshot.clients.disconnected);
+    "nightjar_sessions_expired_total" Counter "" "" "Persistent sessions that expired." |f| number(f.snapshot.totals.sessions_expired);
+    "nightjar_connections_half_open" Gauge "" "" "Open sockets that have not completed the MQTT handshake." |f| size(f.snapshot.clients.half_open);
+    "nightjar_sockets_accepted_total" Counter "" "" "Sockets accepted by listeners." |f| number(f.snapshot.totals.sockets_opened);
     "nightjar_connects_total" Counter "" "" "CONNECT packets accepted." |f| number(f.snapshot.totals.connections);
-    "nightjar_disconnects_total" Counter "" "" "Connections that ended." |f| number(f.snapshot.totals.disconnections);
-    "nightjar_refused_total" Counter "" "reason" "What was refused: connections, and what clients asked for that is limited." |f| each(f.snapshot.totals.refused());
-    "nightjar_denied_total" Counter "" "action" "What clients had no right to." |f| each(f.snapshot.totals.denied());
-    "nightjar_throttled_total" Counter "" "" "Times that a client was not read because it published too much." |f| number(f.snapshot.totals.throttled);
-    "nightjar_listener_connections" Gauge "" "listener" "Connections that came in by this listener."
+    "nightjar_disconnects_total" Counter "" "" "Client connections closed." |f| number(f.snapshot.totals.disconnections);
+    "nightjar_refused_total" Counter "" "reason" "Rejected connections, and messages and subscriptions rejected by a limit." |f| each(f.snapshot.totals.refused());
+    "nightjar_denied_total" Counter "" "action" "Publishes and subscriptions denied by authorization." |f| each(f.snapshot.totals.denied());
+    "nightjar_throttled_total" Counter "" "" "Times the broker paused reading from a client that exceeded a publish rate limit." |f| number(f.snapshot.totals.throttled);
+    "nightjar_listener_connections" Gauge "" "listener" "Open connections on the listener."
         |f| by_listener(f, |listener| Some(listener.connections as u64));
-    "nightjar_certificate_expiry_timestamp_seconds" Gauge "seconds" "listener" "When the first certificate of this listener expires, in seconds since 1970."
+    "nightjar_certificate_expiry_timestamp_seconds" Gauge "seconds" "listener" "Earliest expiry of the listener's certificates, as a Unix timestamp."
         |f| by_listener(f, |listener| Some(listener.certificate_expires?.0.0 / 1000));
 
     "nightjar_received_bytes_total" Counter "bytes" "" "Bytes read from clients." |f| number(f.snapshot.totals.bytes_received);
@@ -214,85 +214,85 @@ metrics! {
     "nightjar_messages_sent_total" Counter "" "" "PUBLISH packets sent." |f| number(f.snapshot.totals.publish_sent);
     "nightjar_payload_received_bytes_total" Counter "bytes" "" "Payload bytes of the PUBLISH packets received." |f| number(f.snapshot.totals.publish_bytes_received);
     "nightjar_payload_sent_bytes_total" Counter "bytes" "" "Payload bytes of the PUBLISH packets sent." |f| number(f.snapshot.totals.publish_bytes_sent);
-    "nightjar_messages_dropped_total" Counter "" "reason" "Messages that a receiver did not get." |f| each(f.snapshot.totals.dropped());
-    "nightjar_messages_unmatched_total" Counter "" "" "Messages that clients published and nobody had subscribed to." |f| number(f.snapshot.totals.unmatched);
+    "nightjar_messages_dropped_total" Counter "" "reason" "Messages dropped instead of being delivered to a subscriber." |f| each(f.snapshot.totals.dropped());
+    "nightjar_messages_unmatched_total" Counter "" "" "Messages published by clients that matched no subscription." |f| number(f.snapshot.totals.unmatched);
 
-    "nightjar_subscriptions" Gauge "" "" "Subscriptions, shared ones included." |f| size(f.snapshot.subscriptions);
+    "nightjar_subscriptions" Gauge "" "" "Subscriptions, including shared subscriptions." |f| size(f.snapshot.subscriptions);
     "nightjar_subscriptions_shared" Gauge "" "" "Shared subscriptions." |f| size(f.snapshot.shared_subscriptions);
     "nightjar_retained_messages" Gauge "" "" "Retained messages." |f| size(f.snapshot.retained.messages);
-    "nightjar_retained_bytes" Gauge "bytes" "" "Their bytes." |f| number(f.snapshot.retained.bytes);
+    "nightjar_retained_bytes" Gauge "bytes" "" "Total size of retained messages." |f| number(f.snapshot.retained.bytes);
     "nightjar_queue_messages" Gauge "" "" "Messages in the queues of persistent sessions." |f| number(f.snapshot.queued.messages);
-    "nightjar_queue_bytes" Gauge "bytes" "" "Their bytes." |f| number(f.snapshot.queued.bytes);
+    "nightjar_queue_bytes" Gauge "bytes" "" "Total size of the messages in the queues of persistent sessions." |f| number(f.snapshot.queued.bytes);
 
-    "nightjar_dynsec_users" Gauge "" "" "Users that are [changed at run time](dynamic-security.md)." |f| size(f.users.users);
-    "nightjar_dynsec_groups" Gauge "" "" "Their groups." |f| size(f.users.groups);
-    "nightjar_dynsec_roles" Gauge "" "" "Their roles." |f| size(f.users.roles);
-    "nightjar_dynsec_changes_total" Counter "" "" "Commands that have changed any of them, at any node and before restarts too." |f| number(f.users.changes);
-    "nightjar_dynsec_changes_failed_total" Counter "" "" "Commands at this node that were to change them and were refused." |f| number(f.snapshot.totals.user_changes_failed);
+    "nightjar_dynsec_users" Gauge "" "" "Users in [dynamic security](dynamic-security.md)." |f| size(f.users.users);
+    "nightjar_dynsec_groups" Gauge "" "" "Groups in dynamic security." |f| size(f.users.groups);
+    "nightjar_dynsec_roles" Gauge "" "" "Roles in dynamic security." |f| size(f.users.roles);
+    "nightjar_dynsec_changes_total" Counter "" "" "Dynamic security changes applied across the cluster. This counter survives restarts." |f| number(f.users.changes);
+    "nightjar_dynsec_changes_failed_total" Counter "" "" "Dynamic security changes rejected on this node." |f| number(f.snapshot.totals.user_changes_failed);
 
-    "nightjar_bridge_connected" Gauge "" "bridge" "1 if the bridge is connected to its remote, else 0."
+    "nightjar_bridge_connected" Gauge "" "bridge" "1 if the bridge is connected to the remote broker, else 0."
         |f| by_bridge(f, |bridge| u64::from(bridge.is_connected()));
-    "nightjar_bridge_state" Gauge "" "bridge, state" "1 for the state that the bridge is in, else 0." bridge_states;
-    "nightjar_bridge_queue_messages" Gauge "" "bridge" "Messages that wait for the remote, those in flight included."
+    "nightjar_bridge_state" Gauge "" "bridge, state" "1 for the current state of the bridge, 0 for the other states." bridge_states;
+    "nightjar_bridge_queue_messages" Gauge "" "bridge" "Messages queued for the remote broker (the backlog), including in-flight messages."
         |f| by_bridge(f, |bridge| bridge.queue.messages);
-    "nightjar_bridge_queue_bytes" Gauge "bytes" "bridge" "Their bytes." |f| by_bridge(f, |bridge| bridge.queue.bytes);
-    "nightjar_bridge_oldest_waiting_seconds" Gauge "seconds" "bridge" "How long the oldest of them has waited, to a second; 0 if none waits. It is counted anew from a restart, and from when another node takes the bridge over."
+    "nightjar_bridge_queue_bytes" Gauge "bytes" "bridge" "Total size of the messages queued for the remote broker." |f| by_bridge(f, |bridge| bridge.queue.bytes);
+    "nightjar_bridge_oldest_waiting_seconds" Gauge "seconds" "bridge" "Age of the oldest queued message in whole seconds, or 0 if the queue is empty. The age resets when the broker restarts or the bridge moves to another node."
         |f| by_bridge(f, |bridge| bridge.queue.oldest_ms.unwrap_or(0) / 1000);
-    "nightjar_bridge_inflight_messages" Gauge "" "bridge" "Messages that were sent to the remote and are not acknowledged yet." |f| by_bridge(f, |bridge| bridge.queue.under_way as u64);
+    "nightjar_bridge_inflight_messages" Gauge "" "bridge" "Messages sent to the remote broker and not yet acknowledged." |f| by_bridge(f, |bridge| bridge.queue.under_way as u64);
     "nightjar_bridge_under_way" Gauge "" "bridge" "Older name of `nightjar_bridge_inflight_messages`." |f| by_bridge(f, |bridge| bridge.queue.under_way as u64);
-    "nightjar_bridge_messages_total" Counter "" "bridge, rule, direction" "Messages sent to the remote (`out`) and taken from it (`in`) by this rule, counted from 1 as in the configuration; repetitions included."
+    "nightjar_bridge_messages_total" Counter "" "bridge, rule, direction" "Messages sent to (`out`) or received from (`in`) the remote broker, including retransmissions. Rules are numbered from 1 in configuration order."
         |f| by_rule(f, |carried| carried.messages);
-    "nightjar_bridge_payload_bytes_total" Counter "bytes" "bridge, rule, direction" "Bytes of their payloads." |f| by_rule(f, |carried| carried.bytes);
-    "nightjar_bridge_acknowledged_total" Counter "" "bridge" "Messages of QoS 1 and 2 that the remote has acknowledged." |f| by_bridge(f, |bridge| bridge.acknowledged);
-    "nightjar_bridge_dropped_total" Counter "" "bridge, reason" "Messages that were dropped because the queue was full (`queue_full`)."
+    "nightjar_bridge_payload_bytes_total" Counter "bytes" "bridge, rule, direction" "Payload bytes sent to (`out`) or received from (`in`) the remote broker." |f| by_rule(f, |carried| carried.bytes);
+    "nightjar_bridge_acknowledged_total" Counter "" "bridge" "QoS 1 and 2 messages acknowledged by the remote broker." |f| by_bridge(f, |bridge| bridge.acknowledged);
+    "nightjar_bridge_dropped_total" Counter "" "bridge, reason" "Messages dropped because the bridge queue was full (`queue_full`)."
         |f| by_reason(f, |bridge| vec![("queue_full", bridge.queue.dropped)]);
-    "nightjar_bridge_dead_letters_total" Counter "" "bridge, reason" "Messages that the remote never accepts: `too_large`, `refused`, or it closed the connection at them repeatedly (`closed_at`)."
+    "nightjar_bridge_dead_letters_total" Counter "" "bridge, reason" "Undeliverable outgoing messages: too large for the remote broker (`too_large`), rejected (`refused`), or repeatedly followed by a disconnect (`closed_at`)."
         dead_letters;
     "nightjar_bridge_set_aside_total" Counter "" "bridge, reason" "Older name of `nightjar_bridge_dead_letters_total`."
         dead_letters;
-    "nightjar_bridge_not_taken_total" Counter "" "bridge, reason" "Messages of the remote that were not taken here: `too_large`, `refused`."
+    "nightjar_bridge_not_taken_total" Counter "" "bridge, reason" "Incoming messages that this broker rejected (`too_large` or `refused`)."
         |f| by_reason(f, |bridge| vec![("too_large", bridge.not_taken.too_large), ("refused", bridge.not_taken.refused)]);
-    "nightjar_bridge_unmatched_total" Counter "" "bridge" "Messages that no rule carries any more." |f| by_bridge(f, |bridge| bridge.unmatched);
-    "nightjar_bridge_echoes_total" Counter "" "bridge" "Messages that the remote sent back." |f| by_bridge(f, |bridge| bridge.echoes);
-    "nightjar_bridge_loops_total" Counter "" "bridge" "Messages of the remote that had come by another way before, and were dropped." |f| by_bridge(f, |bridge| bridge.loops);
-    "nightjar_bridge_connects_total" Counter "" "bridge" "Connections to the remote that came to be." |f| by_bridge(f, |bridge| bridge.connects);
-    "nightjar_bridge_failures_total" Counter "" "bridge" "Connections to the remote that were lost, or never came to be." |f| by_bridge(f, |bridge| bridge.failures);
+    "nightjar_bridge_unmatched_total" Counter "" "bridge" "Messages not forwarded because they no longer match a bridge rule." |f| by_bridge(f, |bridge| bridge.unmatched);
+    "nightjar_bridge_echoes_total" Counter "" "bridge" "Forwarded messages that the remote broker sent back." |f| by_bridge(f, |bridge| bridge.echoes);
+    "nightjar_bridge_loops_total" Counter "" "bridge" "Incoming messages dropped because they had already arrived by another route." |f| by_bridge(f, |bridge| bridge.loops);
+    "nightjar_bridge_connects_total" Counter "" "bridge" "Successful connections to the remote broker." |f| by_bridge(f, |bridge| bridge.connects);
+    "nightjar_bridge_failures_total" Counter "" "bridge" "Failed connection attempts and lost connections to the remote broker." |f| by_bridge(f, |bridge| bridge.failures);
 
-    "nightjar_cluster_nodes" Gauge "" "" "Nodes of the cluster. This and what follows is there in a cluster alone." |f| cluster_number(f, |cluster| cluster.nodes.len() as u64);
-    "nightjar_cluster_nodes_up" Gauge "" "" "Those of them that are up, as far as this node knows." |f| cluster_number(f, |cluster| cluster.nodes_up() as u64);
-    "nightjar_cluster_has_quorum" Gauge "" "" "1 if a majority answers this node, so that it may acknowledge, else 0." |f| cluster_number(f, |cluster| u64::from(cluster.in_touch));
+    "nightjar_cluster_nodes" Gauge "" "" "Nodes in the cluster." |f| cluster_number(f, |cluster| cluster.nodes.len() as u64);
+    "nightjar_cluster_nodes_up" Gauge "" "" "Cluster nodes that this node considers up." |f| cluster_number(f, |cluster| cluster.nodes_up() as u64);
+    "nightjar_cluster_has_quorum" Gauge "" "" "1 if this node has quorum and may acknowledge messages, else 0." |f| cluster_number(f, |cluster| u64::from(cluster.in_touch));
     "nightjar_cluster_in_touch" Gauge "" "" "Older name of `nightjar_cluster_has_quorum`." |f| cluster_number(f, |cluster| u64::from(cluster.in_touch));
     "nightjar_cluster_shards_led" Gauge "" "" "Shards that this node leads." |f| cluster_number(f, |cluster| cluster.shards_led as u64);
-    "nightjar_cluster_shards_without_leader" Gauge "" "" "Shards of which this node knows no leader that reaches most of their voters." |f| cluster_number(f, |cluster| cluster.shards_without_leader.len() as u64);
+    "nightjar_cluster_shards_without_leader" Gauge "" "" "Shards that have no leader with quorum, as seen by this node." |f| cluster_number(f, |cluster| cluster.shards_without_leader.len() as u64);
     "nightjar_cluster_apply_lag_entries" Gauge "" "" "Committed entries that this node has not applied yet." |f| cluster_number(f, |cluster| cluster.behind_entries);
     "nightjar_cluster_behind_entries" Gauge "" "" "Older name of `nightjar_cluster_apply_lag_entries`." |f| cluster_number(f, |cluster| cluster.behind_entries);
-    "nightjar_cluster_forward_waiting_bytes" Gauge "bytes" "" "Bytes of messages that wait to be sent to other nodes." |f| cluster_number(f, |cluster| cluster.forward_waiting_bytes);
+    "nightjar_cluster_forward_waiting_bytes" Gauge "bytes" "" "Total size of the messages queued for forwarding to other nodes." |f| cluster_number(f, |cluster| cluster.forward_waiting_bytes);
 
-    "nightjar_ack_latency_seconds" Histogram "seconds" "" "For each batch of the journal, how long its first submission waited until it was durable: the longest that any acknowledgement waited." |f| Values::Times(f.snapshot.store.ack_times);
-    "nightjar_journal_sync_seconds" Histogram "seconds" "" "How long writing and syncing a batch took." |f| Values::Times(f.snapshot.store.sync_times);
-    "nightjar_journal_syncs_total" Counter "" "" "Syncs of the journal." |f| number(f.snapshot.store.syncs);
-    "nightjar_journal_batches_total" Counter "" "" "Batches applied." |f| number(f.snapshot.store.batches);
-    "nightjar_journal_ops_total" Counter "" "" "Changes applied." |f| number(f.snapshot.store.ops);
+    "nightjar_ack_latency_seconds" Histogram "seconds" "" "Longest acknowledgement delay in each journal batch: the time from the first submission until the batch is durable." |f| Values::Times(f.snapshot.store.ack_times);
+    "nightjar_journal_sync_seconds" Histogram "seconds" "" "Time to write and sync a journal batch." |f| Values::Times(f.snapshot.store.sync_times);
+    "nightjar_journal_syncs_total" Counter "" "" "Disk syncs of the journal (write-ahead log)." |f| number(f.snapshot.store.syncs);
+    "nightjar_journal_batches_total" Counter "" "" "Journal batches applied." |f| number(f.snapshot.store.batches);
+    "nightjar_journal_ops_total" Counter "" "" "Journal operations applied." |f| number(f.snapshot.store.ops);
     "nightjar_journal_written_bytes_total" Counter "bytes" "" "Bytes written to the journal." |f| number(f.snapshot.store.bytes);
-    "nightjar_journal_bytes" Gauge "bytes" "" "Bytes of journal that a restart would read." |f| number(f.snapshot.store.journal_bytes);
-    "nightjar_journal_budget_bytes" Gauge "bytes" "" "The same above which publishers are slowed down (`store.journal_budget`)." |f| number(f.snapshot.store.journal_budget);
-    "nightjar_journal_allocated_bytes" Gauge "bytes" "" "Disk space of the journal, including preallocated files." |f| number(f.disk.journal_allocated_bytes);
-    "nightjar_journal_waiting_bytes" Gauge "bytes" "" "Bytes that wait to be written to the journal." |f| number(f.snapshot.store.pending_bytes);
-    "nightjar_journal_writable" Gauge "" "" "1 if acknowledgements can be given, else 0." |f| flag(f.snapshot.health == Health::Writable);
-    "nightjar_store_overlay_bytes" Gauge "bytes" "" "Memory of what is durable and not yet in the tables." |f| number(f.snapshot.store.overlay_bytes);
-    "nightjar_store_live_bytes" Gauge "bytes" "" "An estimate of the bytes in the database that are still needed." |f| number(f.disk.live_bytes);
-    "nightjar_store_allocated_bytes" Gauge "bytes" "" "Disk space of the database." |f| number(f.disk.allocated_bytes);
+    "nightjar_journal_bytes" Gauge "bytes" "" "Size of the journal that a restart would replay." |f| number(f.snapshot.store.journal_bytes);
+    "nightjar_journal_budget_bytes" Gauge "bytes" "" "Journal size above which the broker applies backpressure to publishers (`store.journal_budget`)." |f| number(f.snapshot.store.journal_budget);
+    "nightjar_journal_allocated_bytes" Gauge "bytes" "" "Disk space used by the journal, including preallocated files." |f| number(f.disk.journal_allocated_bytes);
+    "nightjar_journal_waiting_bytes" Gauge "bytes" "" "Bytes queued for writing to the journal." |f| number(f.snapshot.store.pending_bytes);
+    "nightjar_journal_writable" Gauge "" "" "1 if the journal is writable, so that messages can be acknowledged, else 0." |f| flag(f.snapshot.health == Health::Writable);
+    "nightjar_store_overlay_bytes" Gauge "bytes" "" "Memory used by durable changes that are not yet checkpointed to the database." |f| number(f.snapshot.store.overlay_bytes);
+    "nightjar_store_live_bytes" Gauge "bytes" "" "Estimated size of the live data in the database." |f| number(f.disk.live_bytes);
+    "nightjar_store_allocated_bytes" Gauge "bytes" "" "Disk space used by the database." |f| number(f.disk.allocated_bytes);
     "nightjar_store_compactions_total" Counter "" "" "Completed compactions of the database." |f| number(f.disk.compactions);
     "nightjar_store_compaction_failed" Gauge "" "" "1 if the most recent compaction failed, else 0." |f| flag(f.disk.compaction_error.is_some());
-    "nightjar_store_checkpoints_total" Counter "" "" "Checkpoints of a shard that were completed." |f| number(f.snapshot.store.checkpoints);
-    "nightjar_store_checkpoint_held" Gauge "" "" "1 if checkpoints wait for disk space, else 0." |f| flag(f.snapshot.store.checkpoint_held);
-    "nightjar_store_errors_total" Counter "" "" "Errors of the tables that were overcome, or are being." |f| number(f.snapshot.store.tables_errors);
-    "nightjar_backup_failed" Gauge "" "" "1 if the last backup that the broker had to make by itself (`backup.every`) has failed, else 0." |f| flag(f.backup.failed_at.is_some());
-    "nightjar_backup_last_success_timestamp_seconds" Gauge "seconds" "" "When the newest whole backup was begun, in seconds since 1970; 0 if none is known." |f| number(f.backup.last_at.map_or(0, |at| at.0.0 / 1000));
-    "nightjar_disk_free_bytes" Gauge "bytes" "" "Free bytes of the disk that the data folder is on." |f| number(f.snapshot.disk_free.unwrap_or(0));
+    "nightjar_store_checkpoints_total" Counter "" "" "Completed shard checkpoints." |f| number(f.snapshot.store.checkpoints);
+    "nightjar_store_checkpoint_held" Gauge "" "" "1 if checkpoints are waiting for disk space, else 0." |f| flag(f.snapshot.store.checkpoint_held);
+    "nightjar_store_errors_total" Counter "" "" "Database errors from which the broker has recovered or is recovering." |f| number(f.snapshot.store.tables_errors);
+    "nightjar_backup_failed" Gauge "" "" "1 if the most recent scheduled backup (`backup.every`) failed, else 0." |f| flag(f.backup.failed_at.is_some());
+    "nightjar_backup_last_success_timestamp_seconds" Gauge "seconds" "" "Start of the most recent successful backup as a Unix timestamp, or 0 if none is known." |f| number(f.backup.last_at.map_or(0, |at| at.0.0 / 1000));
+    "nightjar_disk_free_bytes" Gauge "bytes" "" "Free space on the file system of the data directory." |f| number(f.snapshot.disk_free.unwrap_or(0));
     "nightjar_memory_resident_bytes" Gauge "bytes" "" "Resident memory of the process." |f| number(f.snapshot.memory.resident_bytes);
-    "nightjar_memory_resident_maximum_bytes" Gauge "bytes" "" "The most resident memory that there ever was." |f| number(f.snapshot.memory.maximum_bytes);
-    "nightjar_memory_mark_bytes" Gauge "bytes" "" "Resident memory above which new work is refused (`limits.memory_high_watermark`)." |f| number(f.snapshot.memory.mark_bytes);
+    "nightjar_memory_resident_maximum_bytes" Gauge "bytes" "" "Peak resident memory of the process." |f| number(f.snapshot.memory.maximum_bytes);
+    "nightjar_memory_mark_bytes" Gauge "bytes" "" "Resident memory above which the broker rejects new work (`limits.memory_high_watermark`)." |f| number(f.snapshot.memory.mark_bytes);
 }
 
 /// The manual's page about metrics.
@@ -303,14 +303,16 @@ pub fn manual() -> String {
         let labels: Vec<String> = label.split(", ").filter(|l| !l.is_empty()).map(|l| format!("`{l}`")).collect();
         let _ = writeln!(text, "| `{name}` | {} | {unit} | {} | {help} |", kind.name(), labels.join(", "));
     }
-    text.push_str("\n## Reasons for dropped messages\n\nThe label `reason` of `nightjar_messages_dropped_total` is one of these.\n\n");
+    text.push_str(
+        "\n## Reasons for dropped messages\n\nValues of the `reason` label of `nightjar_messages_dropped_total`:\n\n",
+    );
     for reason in DropReason::ALL {
         let _ = writeln!(text, "- `{}`: {}", reason.name(), reason.meaning());
     }
     for (heading, label, group) in
         [("Reasons for refusals", "reason", "refused_"), ("Actions that are denied", "action", "denied_")]
     {
-        let _ = writeln!(text, "\n## {heading}\n\nThe label `{label}` of `nightjar_{group}total` is one of these.\n");
+        let _ = writeln!(text, "\n## {heading}\n\nValues of the `{label}` label of `nightjar_{group}total`:\n");
         for (name, meaning) in Totals::MEANINGS {
             if let Some(value) = name.strip_prefix(group) {
                 let _ = writeln!(text, "- `{value}`: {meaning}");
