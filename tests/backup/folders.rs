@@ -61,7 +61,7 @@ fn no_file_of_somebody_else_is_removed() {
     for (command, input) in [("restore", &file), ("import", &lines)] {
         assert!(failed(1, &[&"store", &command, input, &"--data", &foreign]).contains("has \"cluster\" in it"));
     }
-    assert!(failed(1, &[&"store", &"set-aside", &"--data", &foreign]).contains("not a data folder"));
+    assert!(failed(1, &[&"store", &"set-aside", &"--data", &foreign]).contains("not a data directory"));
     assert_eq!(entries(&foreign), before);
 
     // A broker that was only started has a folder too.
@@ -82,7 +82,7 @@ fn the_folder_of_a_node_names_the_way_for_clusters() {
     fs::create_dir(&node).unwrap();
     ["lock", "cluster"].into_iter().for_each(|name| fs::write(node.join(name), "").unwrap());
     assert!(failed(1, &[&"store", &"restore", &file, &"--data", &node]).contains("ctl cluster replace"));
-    assert!(failed(1, &[&"store", &"import", &lines, &"--data", &node]).contains("begin a new cluster"));
+    assert!(failed(1, &[&"store", &"import", &lines, &"--data", &node]).contains("start a new cluster"));
 }
 
 #[test]

@@ -45,7 +45,7 @@ fn a_failure_is_told() {
     wait_until("it has failed", secs(30), || status(&broker)["error"].is_string());
     let status = status(&broker);
     assert!(status["error"].as_str().unwrap().contains("/dev/null/backups"), "{status}");
-    broker.wait_log(&["ERROR", "the backup that was due has failed", "/dev/null/backups"]);
+    broker.wait_log(&["ERROR", "the scheduled backup failed", "/dev/null/backups"]);
 }
 
 #[test]
@@ -67,6 +67,6 @@ fn backups_leave_the_store_its_free_space() {
     wait_until("it has failed", secs(30), || status(&broker)["error"].is_string());
     assert!(status(&broker)["last_at"].is_null() && files_of(&broker.data().join("backups")).is_empty());
     let said = String::from_utf8(crate::run(&[&"ctl", &"--data", &broker.data(), &"status"]).stdout).unwrap();
-    assert!(said.contains("backups: it would leave less than store.free_space_floor"), "{said}");
+    assert!(said.contains("backups: the backup would leave less than store.free_space_floor"), "{said}");
     broker.kill();
 }

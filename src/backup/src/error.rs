@@ -16,7 +16,7 @@ pub enum BackupError {
         source: io::Error,
     },
     /// The file is something else.
-    #[error("{} is no backup of Nightjar", .0.display())]
+    #[error("{} is not a Nightjar backup", .0.display())]
     NoBackup(PathBuf),
     /// The file is not what was written.
     #[error("{} is damaged or cut off at offset {offset}: {what}", path.display())]
@@ -29,7 +29,7 @@ pub enum BackupError {
         what: String,
     },
     /// The broker could not write all of it.
-    #[error("{} is not whole, since the broker could not go on: {why}", path.display())]
+    #[error("{} is incomplete because the broker aborted the backup: {why}", path.display())]
     Unfinished {
         /// The file.
         path: PathBuf,
@@ -38,7 +38,7 @@ pub enum BackupError {
     },
     /// A newer version has written the file.
     #[error(
-        "{} was written by Nightjar {version}, and this is {}, which does not know {what}: use {version} or a later one",
+        "{} was written by Nightjar {version}, and this is {}, which does not support {what}: use {version} or later",
         path.display(), env!("CARGO_PKG_VERSION")
     )]
     Newer {
@@ -56,10 +56,10 @@ pub enum BackupError {
     #[error("the backup failed: {0}")]
     Copy(io::Error),
     /// Another backup is under way.
-    #[error("a backup is being made already: try again when it is done")]
+    #[error("a backup is already running: try again when it has finished")]
     Busy,
     /// The node does not know whether it has the cluster's newest state.
-    #[error("this node has no quorum, so it may lack what others have acknowledged: try again, or ask another node")]
+    #[error("this node has no quorum, so its data may be out of date: try again, or ask another node")]
     NoQuorum,
 }
 

@@ -199,7 +199,7 @@ impl Reader {
         let file = File::open(path).map_err(failed)?;
         let found = file.metadata().map_err(failed)?;
         if !found.is_file() {
-            let why = "this is no plain file, and a backup is read twice: save it to a file first";
+            let why = "a backup is read twice, so it must be a regular file: save it to a file first";
             return Err(failed(io::Error::new(io::ErrorKind::InvalidInput, why)));
         }
         let length = found.len();
@@ -219,7 +219,7 @@ impl Reader {
         }
         reader.offset = MAGIC.len() as u64;
         if reader.next()? != Kind::Begin {
-            return Err(reader.damaged(MAGIC.len() as u64, "it does not begin with its beginning"));
+            return Err(reader.damaged(MAGIC.len() as u64, "the header is missing"));
         }
         reader.begin = reader.json()?;
         if reader.begin.format > FORMAT {
@@ -243,14 +243,14 @@ impl Reader {
             return Err(self.damaged(at, &format!("a part of {size} bytes begins there, and {left} are left")));
         }
         if length > MAX_PART_BYTES {
-            return Err(self.damaged(at, "no part is that long"));
+            return Err(self.damaged(at, "the part exceeds the maximum length"));
         }
         self.content.resize(length as usize, 0);
         let mut crc = [0; 4];
         let read = self.input.read_exact(&mut self.content).and_then(|()| self.input.read_exact(&mut crc));
         read.map_err(|source| BackupError::io(&self.path, source))?;
         if u32::from_le_bytes(crc) != checksum(self.parts, &head, &[&self.content]) {
-            return Err(self.damaged(at, "the checksum of the part there is wrong"));
+            return Err(self.damaged(at, "the part has an invalid checksum"));
         }
         self.parts += 1;
         self.offset += size;
@@ -260,10 +260,10 @@ impl Reader {
                 Err(BackupError::Unfinished { path: self.path.clone(), why })
             }
             Some(Kind::End) if self.offset != self.length => {
-                Err(self.damaged(self.offset, "more follows the last part"))
+                Err(self.damaged(self.offset, "unexpected data follows the last part"))
             }
             Some(kind) => Ok(kind),
-            None => Err(self.damaged(at, &format!("there are no parts of kind {}", head[0]))),
+            None => Err(self.damaged(at, &format!("unknown part kind {}", head[0]))),
         }
     }
 
@@ -277,14 +277,14 @@ impl Reader {
     pub(crate) fn rows(&self) -> Result<(u16, &[u8]), BackupError> {
         let rows = self.content.split_first_chunk().map(|(shard, rows)| (u16::from_le_bytes(*shard), rows));
         let rows = rows.filter(|(shard, _)| *shard < self.begin.shards);
-        rows.ok_or_else(|| self.damaged(self.offset, "the rows before it are of no shard"))
+        rows.ok_or_else(|| self.damaged(self.offset, "the preceding rows belong to no shard"))
     }
 
     /// Name and content of the file in the last part.
     pub(crate) fn file(&self) -> Result<(&str, &[u8]), BackupError> {
         let name = self.content.iter().position(|byte| *byte == 0).map(|end| self.content.split_at(end));
         let name = name.and_then(|(name, content)| Some((std::str::from_utf8(name).ok()?, &content[1..])));
-        name.ok_or_else(|| self.damaged(self.offset, "the file before it has no name"))
+        name.ok_or_else(|| self.damaged(self.offset, "the preceding file has no name"))
     }
 
     /// How much of the file was read.
@@ -333,7 +333,7 @@ mod tests {
             write(&path, format, &[(Kind::File, named), (Kind::End, &end)]);
             let error = read().unwrap_err();
             assert!(matches!(&error, BackupError::Newer { version, .. } if version == "7.8.9"), "{error}");
-            assert!(error.to_string().contains("use 7.8.9 or a later one"), "{error}");
+            assert!(error.to_string().contains("use 7.8.9 or later"), "{error}");
         }
         write(&path, FORMAT, &[(Kind::Failed, b"the disk is full")]);
         assert!(matches!(read(), Err(BackupError::Unfinished { why, .. }) if why == "the disk is full"));

@@ -47,14 +47,14 @@ fn read_parts(
                     shards += 1;
                     Part::Shard(end)
                 }
-                _ => return Err(reader.damaged(reader.position(), "the part before it ends another shard")),
+                _ => return Err(reader.damaged(reader.position(), "the preceding part ends a different shard")),
             },
             Kind::File => match reader.file()? {
                 (name, content) if KNOWN_FILES.contains(&name) => Part::File(name, content),
                 (name, _) => return Err(reader.newer(format!("the part {name:?} of it"))),
             },
             Kind::End if shards == reader.begin.shards => return reader.json(),
-            _ => return Err(reader.damaged(reader.position(), "the part before it is in the wrong place")),
+            _ => return Err(reader.damaged(reader.position(), "the preceding part is out of order")),
         };
         take(part, reader)?;
         progress(reader.position(), reader.length());

@@ -111,7 +111,7 @@ impl Backups {
                 (status.failed_at, status.error) = (None, None);
             }
             Err(error) => {
-                tracing::error!(%error, "the backup that was due has failed");
+                tracing::error!(%error, "the scheduled backup failed");
                 (status.failed_at, status.error) = (Some(Time(begun)), Some(error.to_string()));
             }
         }
@@ -122,7 +122,7 @@ fn with_remedy(error: io::Error) -> io::Error {
     if error.kind() != io::ErrorKind::ReadOnlyFilesystem {
         return error;
     }
-    io::Error::new(error.kind(), format!("{error}: under systemd, ReadWritePaths= of the service has to name it"))
+    io::Error::new(error.kind(), format!("{error}: under systemd, add the directory to the service's ReadWritePaths="))
 }
 
 /// `nightjar-2026-12-23T07-00-00Z-5f3a9c01d2e4b768.backup`: names in the order of their dates.

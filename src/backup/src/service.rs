@@ -193,7 +193,7 @@ impl AboveFloor<'_> {
         if self.floor == 0 || self.store.free_space().is_none_or(|free| free >= self.floor.saturating_add(bytes)) {
             return Ok(());
         }
-        let what = "it would leave less than store.free_space_floor on the disk of the data: set backup.folder to another \
+        let what = "the backup would leave less than store.free_space_floor on the data disk: set backup.folder to another \
             disk, or lower backup.keep";
         Err(io::Error::new(io::ErrorKind::StorageFull, what))
     }

@@ -54,13 +54,15 @@ pub enum Refusal {
     #[error("node {0} is not in the cluster")]
     UnknownNode(NodeId),
     /// The node has left or was replaced.
-    #[error("node {0} has left the cluster or was replaced; a fresh data folder makes a new node")]
+    #[error(
+        "node {0} has left the cluster or was replaced; start it with an empty data directory to join as a new node"
+    )]
     GoneNode(NodeId),
     /// The incarnation has ended or belongs to another node.
     #[error("incarnation {0} has ended")]
     DeadIncarnation(IncarnationId),
     /// The maximum number of nodes is reached.
-    #[error("the cluster has as many nodes as it can have")]
+    #[error("the cluster has reached the maximum number of nodes")]
     Full,
     /// The protocol versions are incompatible.
     #[error("protocol version {requested} is not compatible with version {current} of the cluster and its nodes")]
@@ -77,7 +79,7 @@ pub enum Refusal {
     #[error("a node cannot replace itself")]
     Itself,
     /// The overrides were changed in the meantime.
-    #[error("the settings have been changed since")]
+    #[error("the settings were changed concurrently")]
     Overtaken,
     /// The placement contains an unknown node or has the wrong number of shards.
     #[error("the placement does not fit the cluster")]

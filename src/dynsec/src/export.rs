@@ -146,7 +146,7 @@ impl Users {
                 notes.add(format!("{what}:{names}"));
             }
         };
-        note("mosquitto knows no end, and lets these in after theirs", &|user| {
+        note("mosquitto does not support expiry, and will accept these users after they expire", &|user| {
             !user.disabled && user.expires.is_some_and(|end| self.now < end)
         });
         match self.edition {

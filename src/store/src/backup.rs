@@ -103,7 +103,7 @@ impl BackupFeed {
         self.bytes += changes.iter().map(|(key, value)| key.len() + value.map_or(0, <[u8]>::len)).sum::<usize>();
         written.push(changes);
         if self.bytes > MAX_WAITING_BYTES && written.len() > 1 {
-            self.fail("it is taken more slowly than the messages change");
+            self.fail("the data changes faster than the backup is downloaded");
         }
     }
 
@@ -115,7 +115,7 @@ impl BackupFeed {
 
     pub(crate) fn take(&mut self, number: u64) -> io::Result<Vec<FrozenRows>> {
         if number != self.begun {
-            return Err(io::Error::other("another backup was begun"));
+            return Err(io::Error::other("another backup was started"));
         }
         self.bytes = 0;
         let failure = self.failure.unwrap_or("it has ended");

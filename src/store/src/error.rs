@@ -7,7 +7,7 @@ use std::path::PathBuf;
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// Another process uses this folder.
-    #[error("the data folder {} is in use by another process{}", folder.display(), pid_text(*pid))]
+    #[error("the data directory {} is in use by another process{}", folder.display(), pid_text(*pid))]
     Locked {
         /// The folder.
         folder: PathBuf,

@@ -90,10 +90,10 @@ pub fn set_aside_within(folder: &Path, free_space_floor: u64) -> Result<PathBuf,
     let aside = folder.join(SET_ASIDE_FOLDER);
     let refused = |kind, why: &str| Err(StoreError::io("cannot move data to", &aside, io::Error::new(kind, why)));
     if aside.exists() {
-        return refused(io::ErrorKind::AlreadyExists, "data of an earlier damage is still there");
+        return refused(io::ErrorKind::AlreadyExists, "files that were set aside earlier are still present");
     }
     // A full disk can look like damage, and the new data needs as much space again.
-    if files.free_space().map_err(|source| StoreError::io("cannot look at", folder, source))? < free_space_floor {
+    if files.free_space().map_err(|source| StoreError::io("cannot inspect", folder, source))? < free_space_floor {
         return refused(io::ErrorKind::StorageFull, "there is less free space than store.free_space_floor");
     }
     make_folder(&folder.join(UNFINISHED_FOLDER))?;
@@ -146,7 +146,7 @@ pub fn find_aside(folder: &Path) -> Result<Option<PathBuf>, StoreError> {
 /// Opens and locks a data folder.
 pub(crate) fn lock_data_folder(folder: &Path) -> Result<(DiskFiles, FolderLock), StoreError> {
     if !folder.join("lock").exists() {
-        let source = io::Error::new(io::ErrorKind::NotFound, "this is not a data folder");
+        let source = io::Error::new(io::ErrorKind::NotFound, "this is not a data directory");
         return Err(StoreError::io("cannot read", folder, source));
     }
     Ok((DiskFiles::new(folder)?, FolderLock::take(folder)?))

@@ -152,7 +152,7 @@ fn clear_lost_blocks(file: &std::fs::File, path: &Path) -> io::Result<()> {
     for extent in Fiemap::new(file).map_while(Result::ok) {
         if extent.fe_flags.contains(FiemapExtentFlags::DELALLOC) && file.read_at(&mut [0], extent.fe_logical).is_err() {
             let (offset, bytes) = (extent.fe_logical, extent.fe_length);
-            tracing::warn!(file = %path.display(), offset, bytes, "dropping what the disk has failed to write");
+            tracing::warn!(file = %path.display(), offset, bytes, "discarding data that the disk failed to write");
             let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
             fallocate(OpenOptions::new().write(true).open(path)?, hole, offset, bytes)?;
         }

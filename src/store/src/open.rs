@@ -85,7 +85,7 @@ impl RecoveredStore {
         if !has_no_space() {
             return opened;
         }
-        tracing::error!(error = opened.err().map(|error| error.to_string()), "the data folder cannot be opened");
+        tracing::error!(error = opened.err().map(|error| error.to_string()), "the data directory cannot be opened");
         Err(StoreError::DiskFull { folder: config.folder })
     }
 
@@ -127,7 +127,7 @@ impl RecoveredStore {
             tracing::warn!(
                 configured = config.shards,
                 kept = identity.shards,
-                "the number of shards is fixed when a data folder is made"
+                "the number of shards is fixed when the data directory is created"
             );
         }
         let segment_pool = SegmentPool::open(
@@ -187,7 +187,7 @@ impl RecoveredStore {
     pub fn start(self, handler: Box<dyn EffectHandler>) -> Result<Store, StoreError> {
         if self.logs.is_some() {
             return Err(StoreError::Setting(
-                "the data folder belongs to a cluster node: a standalone node cannot use it",
+                "the data directory belongs to a cluster node: a standalone node cannot use it",
             ));
         }
         let core = &self.store.core;
@@ -329,7 +329,9 @@ fn create_group_logs(
                 core.visible_indexes[number].store(index, Ordering::Release);
                 logs.push(Log::starting_after(point, Some(vote.clone())));
             }
-            None if index > 0 => return Err(StoreError::Setting("this folder contains the data of a standalone node")),
+            None if index > 0 => {
+                return Err(StoreError::Setting("this directory contains the data of a standalone node"));
+            }
             None => logs.push(Log::default()),
         }
     }

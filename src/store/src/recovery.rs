@@ -47,7 +47,7 @@ pub(crate) fn recover(
     let names = list_segments(files)?;
     if names.is_empty() && identity.is_some() {
         let file = files.folder().join(segment::file_name(1));
-        let what = "the tables are there, but the whole journal is missing".to_owned();
+        let what = "the database exists, but the whole journal is missing".to_owned();
         return Err(StoreError::Corrupt { file, offset: 0, what });
     }
     let mut journal_scan = JournalScan::new(files, identity);
@@ -208,7 +208,7 @@ impl<'a> JournalScan<'a> {
         }
         let found = FolderIdentity { node: header.salt.node, shards: header.shards };
         if found.shards == 0 || *self.identity.get_or_insert(found) != found {
-            return Err(corrupt(path, 12, "the segment belongs to another data folder".to_owned()));
+            return Err(corrupt(path, 12, "the segment belongs to another data directory".to_owned()));
         }
         Ok(())
     }

@@ -33,10 +33,11 @@ const MIN_FREE_BYTES: u64 = 16 << 20;
 
 const RESTORE: &str = "cannot restore into";
 const IMPORT: &str = "cannot import into";
-const RESTORE_IN_CLUSTER: &str = "it belongs to a node of a cluster. While the cluster lives, the node gets its data from the \
-    others: `nightjar ctl cluster replace`. To restore the cluster, stop all nodes, give each an empty folder, and restore into one";
-const IMPORT_IN_CLUSTER: &str = "it belongs to a node of a cluster. Retained messages get there with --to. For sessions, \
-    restore a backup of the cluster into an empty folder, import there, and begin a new cluster with that folder";
+const RESTORE_IN_CLUSTER: &str = "the directory belongs to a node of a cluster. While the cluster is running, \
+    the node gets its data from the others: `nightjar ctl cluster replace`. To restore the cluster, \
+    stop all nodes, give each an empty directory, and restore into one";
+const IMPORT_IN_CLUSTER: &str = "the directory belongs to a node of a cluster. Import retained messages with --to. For sessions, \
+    restore a backup of the cluster into an empty directory, import there, and start a new cluster from that directory";
 
 /// What was restored of a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -156,8 +157,8 @@ impl Restoration {
         }
         let (ShardTotals { sessions, queued, retained, users, .. }, data) = (held, self.folder.display());
         let what = format!(
-            "it holds {sessions} sessions, {queued} queued and {retained} retained messages, {users} users and roles: name \
-             another folder, or move it away with `nightjar store set-aside --yes --data {data}`"
+            "it holds {sessions} sessions, {queued} queued and {retained} retained messages, {users} users and roles: \
+             choose another directory, or move the data with `nightjar store set-aside --yes --data {data}`"
         );
         Err(self.error(io::Error::new(io::ErrorKind::AlreadyExists, what)))
     }
@@ -199,7 +200,7 @@ impl Restoration {
         let mut changes = Vec::new();
         let are_its_own = |changes: &[Change]| changes.iter().all(|row| row.key.starts_with(&shard.0.to_be_bytes()));
         if decode_changes(rows, &mut changes).is_none() || !are_its_own(&changes) {
-            return Err(self.tables_error(TablesError::Damaged(format!("these are no rows of shard {shard}"))));
+            return Err(self.tables_error(TablesError::Damaged(format!("the rows do not belong to shard {shard}"))));
         }
         self.write(&changes)
     }

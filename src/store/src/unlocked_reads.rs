@@ -111,7 +111,8 @@ impl Store {
             let _permit = permit;
             store.read(shard, read)
         });
-        read.await.unwrap_or_else(|error| Err(TablesError::Unavailable(format!("no thread reads them: {error}"))))
+        read.await
+            .unwrap_or_else(|error| Err(TablesError::Unavailable(format!("cannot start a reader thread: {error}"))))
     }
 
     /// The same for threads that must not wait for the disk: `None` if something would have to come from there.

@@ -128,7 +128,7 @@ pub(crate) const TABLE: &[Definition] = &[
     option("bridge_psk", Bridge, Text),
     option("bridge_receive_maximum", Bridge, ValueKind::Number(1, 65_535)),
     option("bridge_reload_type", Bridge, Word(&["lazy", "immediate"]))
-        .changed("a bridge whose settings have changed connects anew at a reload"),
+        .changed("a bridge whose settings have changed reconnects on reload"),
     option("bridge_require_ocsp", Bridge, Flag)
         .unsupported("whether the remote's certificate was revoked is not asked: use certificates with short lives"),
     option("bridge_session_expiry_interval", Bridge, ValueKind::Number(0, u32::MAX as i64)),

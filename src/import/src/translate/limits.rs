@@ -195,10 +195,7 @@ impl Writer<'_> {
             if name == "global_max_connections" {
                 self.honoured(at, format!("limits.max_connections = {least}"));
             } else {
-                self.changed(
-                    at,
-                    format!("limits.max_connections = {least}: sessions whose clients are away do not count"),
-                );
+                self.changed(at, format!("limits.max_connections = {least}: offline sessions do not count"));
             }
         }
     }

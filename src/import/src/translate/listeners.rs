@@ -202,7 +202,9 @@ impl Writer<'_> {
             && has("certfile")
             && !wants_certificates
         {
-            return Some("mosquitto lets nobody in there: names from certificates need require_certificate");
+            return Some(
+                "mosquitto rejects all clients on this listener: names from certificates need require_certificate",
+            );
         }
         if self.names_by_subject(group) && self.rules_may_contain(group, "") {
             return Some(

@@ -120,7 +120,7 @@ impl Checkpointer {
         let free = match self.core.segment_pool.measure_space(journal.allocated) {
             Ok(free) => free,
             Err(error) => {
-                tracing::warn!(%error, "cannot tell how much disk space is free");
+                tracing::warn!(%error, "cannot determine the free disk space");
                 u64::MAX
             }
         };
@@ -269,7 +269,7 @@ impl Checkpointer {
     /// Opens the tables again after an error, with increasing delays.
     fn reopen_tables(&self, error: &str, pause: &mut Duration) -> Result<(), CheckpointAborted> {
         Counters::add(&self.core.counters.tables_errors, 1);
-        tracing::error!(%error, "the tables failed: opening them again, the journal keeps what they lack");
+        tracing::error!(%error, "the tables failed and are being reopened; the journal still has the unwritten changes");
         let mut waited = Duration::ZERO;
         while waited < *pause {
             if self.core.is_stopping() {
@@ -283,7 +283,7 @@ impl Checkpointer {
             Ok(()) => Ok(()),
             Err(EngineError::Lost(why)) => Err(self.fail(&why)),
             Err(EngineError::Retry(error)) => {
-                tracing::error!(%error, "cannot open the tables again");
+                tracing::error!(%error, "cannot reopen the database");
                 Ok(())
             }
         }
@@ -321,7 +321,7 @@ impl Checkpointer {
                 }
             };
             if let Err(error) = self.core.files.sync_folder() {
-                return Err(self.fail(&format!("the data folder could not be synced: {error}")));
+                return Err(self.fail(&format!("the data directory could not be synced: {error}")));
             }
             retired.into_iter().for_each(|name| self.core.segment_pool.take_back(name, old.length));
         }

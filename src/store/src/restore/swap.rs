@@ -40,7 +40,7 @@ pub(super) fn is_data_folder(folder: &Path) -> io::Result<bool> {
     }
     names.retain(|name| !IN_EMPTY_FOLDER.contains(&name.as_str()));
     let Some(name) = names.iter().min() else { return Ok(false) };
-    let what = format!("it is no data folder, and has {name:?} in it: name an empty folder, or a new one");
+    let what = format!("it is not a data directory, and contains {name:?}: choose an empty or new directory");
     Err(io::Error::new(io::ErrorKind::DirectoryNotEmpty, what))
 }
 
@@ -93,12 +93,11 @@ fn is_spare_segment(entry: &DirEntry) -> bool {
 pub(crate) fn finish_restoring(files: &DiskFiles) -> Result<(), StoreError> {
     let (restoring, importing) = (files.folder().join(RESTORING), files.folder().join(IMPORTING));
     if restoring.exists() {
-        let what =
-            "a restore was interrupted: run `nightjar store restore` again, or delete this folder to begin empty";
+        let what = "a restore was interrupted: run `nightjar store restore` again, or delete this directory to start without data";
         return Err(StoreError::io("cannot use", restoring, io::Error::other(what)));
     }
     if importing.exists() {
-        tracing::warn!("an import was interrupted: nothing of it is there");
+        tracing::warn!("an import was interrupted: nothing was imported");
         fs::remove_dir_all(&importing).map_err(|source| StoreError::io("cannot remove", importing, source))?;
     }
     finish(files)

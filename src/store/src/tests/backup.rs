@@ -101,7 +101,7 @@ fn a_backup_fails_rather_than_take_all_memory() {
     assert_eq!(feed.take(first).unwrap().len(), 1, "a single checkpoint is taken, however large it is");
     feed.note_written(rows(150 << 20));
     feed.note_written(rows(150 << 20));
-    assert!(feed.take(first).unwrap_err().to_string().contains("more slowly"));
+    assert!(feed.take(first).unwrap_err().to_string().contains("changes faster"));
     let second = feed.begin();
     assert!(feed.take(first).unwrap_err().to_string().contains("another backup"));
     feed.end(first);
