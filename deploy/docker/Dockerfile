@@ -55,6 +55,8 @@ COPY Cargo.toml Cargo.lock ./
 COPY src src
 # Not built, but cargo reads every member of the workspace.
 COPY tests/support tests/support
+# The build context has no .git directory, so this argument supplies the commit for `nightjar --version`.
+ARG NIGHTJAR_COMMIT=unknown
 RUN cargo build --profile dist --features post-quantum --locked --bin nightjar
 
 FROM base AS nightjar
