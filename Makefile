@@ -2,7 +2,7 @@
 
 CARGO ?= cargo
 
-.PHONY: run test test-quick simulate test-long growth bench test-packages test-remotes test-clients test-containers verify lint api-check audit fix config-docs openapi proto packages deb image
+.PHONY: run test test-quick simulate test-long growth bench test-packages test-remotes test-clients test-containers verify lint api-check audit fix docs config-docs openapi proto packages deb image
 
 # Serve on 127.0.0.1:1883 with the data in ./nightjar-data.
 run:
@@ -83,6 +83,10 @@ fix: config-docs
 	$(CARGO) fmt --all
 	$(MAKE) openapi
 
+# The manual as a searchable site, in target/book/html. Installs mdBook if it is missing.
+docs:
+	CARGO="$(CARGO)" docs/build.sh
+
 # The manual of the settings, the example config file and the list of metrics, from the code.
 config-docs:
 	$(CARGO) build $(CARGOFLAGS)
@@ -104,4 +108,4 @@ packages deb:
 
 # The container image.
 image:
-	docker build -f deploy/docker/Dockerfile -t nightjar .
+	docker build -f deploy/docker/Dockerfile -t nightjar --build-arg NIGHTJAR_COMMIT="$$(git rev-parse --short=8 HEAD)" .

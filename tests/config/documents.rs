@@ -51,6 +51,53 @@ fn anchor(heading: &str) -> String {
         .collect()
 }
 
+fn assert_resolves(page: &Path, target: &str) {
+    let (file, heading) = target.split_once('#').map_or((target, None), |(file, heading)| (file, Some(heading)));
+    let path = if file.is_empty() { page.to_owned() } else { page.parent().unwrap().join(file) };
+    assert!(path.exists(), "{} points to {target}", page.display());
+    let Some(heading) = heading else { return };
+    let there = fs::read_to_string(&path).unwrap();
+    let mut headings = there.lines().filter(|line| line.starts_with('#')).map(|line| line.trim_start_matches('#'));
+    assert!(headings.any(|one| anchor(one) == heading), "{} points to {target}", page.display());
+}
+
+/// `tests/deploy/metrics.rs` checks the link of each alert.
+#[test]
+fn links_printed_by_released_versions_resolve() {
+    for target in [
+        "access-rules.md",
+        "api.md",
+        "authentication.md",
+        "backup-format.md#exports",
+        "bridges-operating.md#a-message-did-not-arrive",
+        "bridges.md",
+        "cluster.md#limits",
+        "configuration.md",
+        "deployment.md",
+        "dynamic-security.md",
+        "migrating-from-mosquitto.md",
+        "performance.md",
+        "queues.md",
+        "sys-topics.md",
+        "troubleshooting.md#exit-codes",
+    ] {
+        assert_resolves(Path::new("docs/SUMMARY.md"), target);
+    }
+}
+
+/// mdBook omits a page that is not listed.
+#[test]
+fn the_table_of_contents_lists_every_page() {
+    let contents = fs::read_to_string("docs/SUMMARY.md").unwrap();
+    for entry in ["docs", "docs/dev"].into_iter().flat_map(|directory| fs::read_dir(directory).unwrap()) {
+        let path = entry.unwrap().path();
+        if path.extension().is_some_and(|extension| extension == "md") && !path.ends_with("SUMMARY.md") {
+            let link = format!("]({})", path.strip_prefix("docs").unwrap().display());
+            assert!(contents.contains(&link), "docs/SUMMARY.md does not list {}", path.display());
+        }
+    }
+}
+
 #[test]
 fn links_in_the_manual_are_valid() {
     let folders = ["docs", "docs/dev"].into_iter().flat_map(|folder| fs::read_dir(root().join(folder)).unwrap());
@@ -64,15 +111,7 @@ fn links_in_the_manual_are_valid() {
                 continue;
             }
             seen += 1;
-            let (file, heading) =
-                target.split_once('#').map_or((target, None), |(file, heading)| (file, Some(heading)));
-            let path = if file.is_empty() { page.clone() } else { page.parent().unwrap().join(file) };
-            assert!(path.exists(), "{} points to {target}", page.display());
-            let Some(heading) = heading else { continue };
-            let there = fs::read_to_string(&path).unwrap();
-            let mut headings =
-                there.lines().filter(|line| line.starts_with('#')).map(|line| line.trim_start_matches('#'));
-            assert!(headings.any(|one| anchor(one) == heading), "{} points to {target}", page.display());
+            assert_resolves(&page, target);
         }
     }
     assert!(seen > 100, "{seen}");
