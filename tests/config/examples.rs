@@ -27,6 +27,7 @@ fn blocks<'p>(page: &'p str, language: &str) -> Vec<&'p str> {
 /// The program, with the authorities in `folder` in place of the system's.
 fn nightjar(folder: &Path, arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    command.current_dir(folder);
     command.args(arguments).env_clear().env("SSL_CERT_FILE", folder.join("tls/ca.crt")).output().unwrap()
 }
 
@@ -36,9 +37,9 @@ fn make_files(folder: &Path, page: &str) {
     let made = nightjar(folder, &["cert", "dev", tls.to_str().unwrap()]);
     assert!(made.status.success(), "{made:?}");
     fs::create_dir(folder.join("conf.d")).unwrap();
-    let named = FOLDERS.iter().flat_map(|at| page.split(&format!("\"{at}/")).skip(1).collect::<Vec<_>>());
+    let named = FOLDERS.iter().chain(&["."]).flat_map(|at| page.split(&format!("\"{at}/")).skip(1).collect::<Vec<_>>());
     let names = named.filter_map(|rest| rest.split('"').next());
-    for name in names.filter(|name| !name.starts_with("tls/") && !name.contains('*')) {
+    for name in names.filter(|name| !name.starts_with("tls/") && !name.contains('*') && !name.ends_with("data")) {
         let made = match name {
             _ if name.ends_with("key") => fs::read(tls.join("server.key")).unwrap(),
             _ if name.ends_with("ca.crt") || name.ends_with("ca.pem") => fs::read(tls.join("ca.crt")).unwrap(),

@@ -3,9 +3,9 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod api;
+mod browser_example;
 mod import;
 mod operations;
-mod readme;
 mod same_meaning;
 mod service;
 mod transports;

@@ -25,18 +25,17 @@ use Tested::{Drawing, Elsewhere, Not};
 const API: &str = "tests/interop/api.rs";
 /// Part of `make test-containers`.
 const DOCKER: &str = "tests/deploy/manual.rs";
-const README: &str = "tests/interop/readme.rs";
+const BROWSER: &str = "tests/interop/browser_example.rs";
 /// Part of `make test-packages`.
 const PACKAGE: &str = "tests/package/manual.py";
 
 /// The page, how the blocks begin, and the test that runs them or the reason why none does.
 const EXCEPTIONS: &[(&str, &str, Tested, &str)] = &[
-    ("README.md", "sh mosquitto_sub", Elsewhere, README),
     ("docs/api.md", "console ", Elsewhere, API),
     ("docs/backup-and-upgrade.md", "sh nightjar serve --data first", Elsewhere, "tests/backup/manual.rs"),
     ("docs/backup-and-upgrade.md", "ini [Service]", Elsewhere, PACKAGE),
     ("docs/bridges-operating.md", "console ", Elsewhere, API),
-    ("docs/browser-clients.md", "js ", Elsewhere, README),
+    ("docs/browser-clients.md", "js ", Elsewhere, BROWSER),
     ("docs/cluster.md", "sh sudo install", Elsewhere, PACKAGE),
     ("docs/cluster.md", "sh sudo systemctl disable", Elsewhere, PACKAGE),
     ("docs/deployment.md", "sh docker ", Elsewhere, DOCKER),

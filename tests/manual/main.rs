@@ -8,6 +8,7 @@ mod builds;
 mod clusters;
 mod commands;
 mod exceptions;
+mod first_steps;
 mod grammar;
 mod kubernetes;
 mod operation;
@@ -36,6 +37,7 @@ macro_rules! walks {
 }
 
 walks! {
+    "README.md" => first_steps::readme,
     "docs/access-rules.md" => security::access_rules,
     "docs/alerts.md" => clusters::alerts,
     "docs/api.md" => operation::api,
@@ -52,6 +54,7 @@ walks! {
     "docs/deployment.md" => kubernetes::pods,
     "docs/dev/testing.md" => operation::stand_in_for_the_dashboard,
     "docs/dynamic-security.md" => security::dynamic_security,
+    "docs/getting-started.md" => first_steps::tutorial,
     "docs/install.md" => operation::install,
     "docs/metrics.md" => operation::metrics,
     "docs/migrating-from-mosquitto.md" => operation::import_report,
