@@ -1,10 +1,9 @@
-# Three nodes of Nightjar that are one broker, HAProxy in front, a mosquitto that they are bridged to both ways.
-# docs/deployment.md tells it step by step:
+# A three-node Nightjar cluster behind HAProxy, with a bidirectional bridge to mosquitto. See docs/deployment.md.
 #
 #   sh deploy/compose/secrets.sh
 #   docker compose up -d
 #
-# With Prometheus and Grafana: `--profile watch` before `up`.
+# To add Prometheus and Grafana, put `--profile watch` before `up`.
 
 x-hardened: &hardened
   restart: unless-stopped
@@ -15,7 +14,7 @@ x-hardened: &hardened
     driver: json-file
     options: {max-size: 10m, max-file: "5"}
 
-# What the nodes share. Each has its name, its certificate and its data besides. The image brings the health check.
+# Settings shared by all nodes. The image defines the health check.
 x-node: &node
   <<: *hardened
   image: ${NIGHTJAR_IMAGE:-nightjar:latest}
@@ -25,7 +24,7 @@ x-node: &node
   networks: [front, outside, watch]
   # Hides the secrets of other services, which are inside the mounted configuration directory.
   tmpfs: [/etc/nightjar/secrets]
-  # A stop takes leave of clients and makes a last checkpoint. Nothing acknowledged depends on it.
+  # Time to disconnect clients and write a final checkpoint. Acknowledged messages also survive a kill.
   stop_grace_period: 90s
 
 x-node-environment: &node-environment
@@ -47,7 +46,7 @@ services:
       - ./deploy/compose/secrets/mount-shared:/run/secrets/shared:ro
       - ./deploy/compose/secrets/mount-node1:/run/secrets/node:ro
     secrets: [nightjar_passwords, nightjar_admin_token, mosquitto_bridge_password, cluster_ca, node1_certificate, node1_key]
-    # For this machine alone: this node and no other, and its admin door with the dashboard.
+    # Direct access to this node's MQTT listener, admin API and dashboard, from this host only.
     ports:
       - "127.0.0.1:${NODE1_PORT:-18831}:1883"
       - "127.0.0.1:${NODE1_ADMIN_PORT:-9881}:9883"
@@ -93,9 +92,9 @@ services:
     networks: [front, balancer]
     ports:
       - "${MQTT_PORT:-1883}:1883"
-    # Its own stop signal would wait until the last client has left.
+    # The image's default stop signal would wait for all clients to disconnect.
     stop_signal: SIGTERM
-    # Healthy while there is a node that it can send clients to.
+    # HAProxy is healthy while at least one node is ready.
     healthcheck:
       test:
         - CMD
@@ -173,14 +172,14 @@ services:
       retries: 6
 
 networks:
-  # HAProxy and the nodes alone: who is in it is believed about clients' addresses.
+  # For HAProxy and the nodes only: the nodes trust PROXY protocol headers from this network.
   front:
     ipam:
       config:
         - subnet: ${FRONT_SUBNET:-172.31.83.0/24}
   outside: {}
   watch: {}
-  # Where Prometheus asks HAProxy. Not the network above: with two to a node, HAProxy might come to it by the wrong one.
+  # Prometheus scrapes HAProxy here. If HAProxy joined `watch`, it might connect to the nodes from an untrusted address.
   balancer: {}
 
 volumes:

@@ -5,7 +5,7 @@ metadata:
   labels:
     app.kubernetes.io/name: nightjar
 data:
-  # Every setting, with its default and its reason, is in docs/configuration.md.
+  # See docs/configuration.md for all settings.
   nightjar.toml: |
     [node]
     data = "/var/lib/nightjar"
@@ -14,8 +14,8 @@ data:
     [listeners.main]
     address = "0.0.0.0:1883"
 
-    # POD_NAME is nightjar-0, nightjar-1, nightjar-2. Clients are told of no other node when this one is drained: the
-    # Service finds them one.
+    # POD_NAME is nightjar-0, nightjar-1 or nightjar-2. advertise_clients is unset, because the Service routes the
+    # clients of a drained node.
     [cluster]
     listen = "0.0.0.0:7883"
     advertise = "${POD_NAME}.nightjar-nodes:7883"

@@ -1,5 +1,5 @@
 # kubectl apply -k deploy/kubernetes
-# The Secrets are not among these: see secret.example.yaml.
+# Create the Secrets separately: see secret.example.yaml and secret-cluster.example.yaml.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
@@ -9,7 +9,7 @@ resources:
   - poddisruptionbudget.yaml
   - statefulset.yaml
 images:
-  # Where the cluster gets the image from.
+  # Set newName and newTag to the image in your registry.
   - name: nightjar
     newName: nightjar
     newTag: latest

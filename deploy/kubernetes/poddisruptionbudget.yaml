@@ -1,5 +1,4 @@
-# At most one pod is taken away on purpose at a time, and the next when that one is ready again: the two others are a
-# majority, which is what acknowledgements need.
+# Allows one voluntary eviction at a time, so that the other two nodes keep a quorum.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -1,4 +1,4 @@
-# What the nodes prove to each other by. Make it from files rather than fill this in:
+# Example Secret with the certificates for mTLS between nodes. Create it from files instead of editing this example:
 #
 #   nightjar cert dev tls --node nightjar-0.nightjar-nodes --node nightjar-1.nightjar-nodes --node nightjar-2.nightjar-nodes
 #   mv tls/cluster-ca.key SOMEWHERE-SAFE
@@ -11,9 +11,9 @@ metadata:
     app.kubernetes.io/name: nightjar
 type: Opaque
 stringData:
-  # The authority's certificate; not its key, which no node needs.
+  # The CA certificate. Do not include the CA key.
   cluster-ca.pem: ""
-  # Of each node the certificate, for its name, and the key.
+  # Each node's certificate and private key.
   nightjar-0.nightjar-nodes.pem: ""
   nightjar-0.nightjar-nodes.key: ""
   nightjar-1.nightjar-nodes.pem: ""

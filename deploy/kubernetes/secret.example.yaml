@@ -1,4 +1,4 @@
-# What the Secret has to look like. Make it from files rather than fill this in:
+# Example Secret with the passwords and admin token. Create it from files instead of editing this example:
 #
 #   kubectl create secret generic nightjar --from-file=passwords --from-file=admin-token
 apiVersion: v1
@@ -9,7 +9,7 @@ metadata:
     app.kubernetes.io/name: nightjar
 type: Opaque
 stringData:
-  # A file of `nightjar passwd`, or mosquitto's.
+  # A password file from `nightjar passwd` or mosquitto.
   passwords: ""
   # At least 16 characters.
   admin-token: ""

@@ -1,4 +1,4 @@
-# Gives each pod a name of its own, by which the others know it: nightjar-0.nightjar-nodes.
+# Gives each pod a stable DNS name for cluster traffic, such as nightjar-0.nightjar-nodes.
 apiVersion: v1
 kind: Service
 metadata:
@@ -7,7 +7,7 @@ metadata:
     app.kubernetes.io/name: nightjar
 spec:
   clusterIP: None
-  # A pod has its name before it is ready, for it is not before it has found the others.
+  # Pods must resolve each other's names before they can become ready.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: nightjar

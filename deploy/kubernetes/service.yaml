@@ -1,5 +1,5 @@
-# Where clients connect: to any node that is ready. For clients outside of the cluster: `type: LoadBalancer`, with `externalTrafficPolicy: Local` if
-# the broker is to see their addresses.
+# Routes clients to any ready node. For external clients, set `type: LoadBalancer`. To preserve their addresses, add
+# `externalTrafficPolicy: Local`.
 apiVersion: v1
 kind: Service
 metadata:

@@ -6,12 +6,12 @@ metadata:
     app.kubernetes.io/name: nightjar
 spec:
   serviceName: nightjar-nodes
-  # Three bear the loss of one. For more, docs/deployment.md: the configuration names all nodes.
+  # Three nodes tolerate one failure. Scaling also requires configuration changes: see docs/deployment.md.
   replicas: 3
-  # All at once: none is ready before all three have met, so none could wait for the one before.
+  # Start all pods together, because no pod is ready until all three have formed the cluster.
   podManagementPolicy: Parallel
-  # Here one after the other, each when the one before is ready again. And two processes never share a volume: the old
-  # pod is gone before the new one starts, which is what this kind does.
+  # Update one pod at a time and wait until it is ready. A StatefulSet stops the old pod before it starts the new one,
+  # so two processes never share a volume.
   updateStrategy:
     type: RollingUpdate
   selector:
@@ -26,11 +26,11 @@ spec:
         prometheus.io/port: "9883"
         prometheus.io/path: /metrics
     spec:
-      # The broker asks Kubernetes nothing, and takes no settings from its variables.
+      # The broker uses neither the Kubernetes API nor the Service environment variables.
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # Each on a machine and in a zone of its own, if there are as many: two that are lost at once are a majority. With
-      # DoNotSchedule a pod waits for a machine rather than share one.
+      # Spread pods across hosts and zones where possible, because losing two pods loses the quorum. Use DoNotSchedule
+      # to enforce the spread.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -44,13 +44,13 @@ spec:
           labelSelector:
             matchLabels:
               app.kubernetes.io/name: nightjar
-      # A stop takes leave of clients and makes a last checkpoint; nothing acknowledged depends on it.
+      # Time to disconnect clients and write a final checkpoint. Acknowledged messages also survive a kill.
       terminationGracePeriodSeconds: 90
       securityContext:
         runAsNonRoot: true
         runAsUser: 1883
         runAsGroup: 1883
-        # The volume and the secrets are readable for this group.
+        # This group can read the volume and the Secrets.
         fsGroup: 1883
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
@@ -60,7 +60,7 @@ spec:
           image: nightjar
           args: ["serve"]
           env:
-            # The configuration is the same for all, and has this in it.
+            # The shared configuration uses this variable to identify the node.
             - name: POD_NAME
               valueFrom:
                 fieldRef:
@@ -72,15 +72,15 @@ spec:
               containerPort: 9883
             - name: cluster
               containerPort: 7883
-          # A long journal takes a while to be read, and the door opens when it has been: up to ten minutes, before the
-          # other probes begin. Not /startupz, which waits for the other nodes: a restart would bring them no sooner.
+          # The admin listener opens after journal replay, so allow up to ten minutes. /startupz is unsuitable here: it
+          # waits for the other nodes, and restarting this pod would not help.
           startupProbe:
             httpGet:
               path: /livez
               port: admin
             periodSeconds: 5
             failureThreshold: 120
-          # It hangs: start it anew. A full disk is no reason for that.
+          # Restarts a hung broker. A full disk does not fail this probe.
           livenessProbe:
             httpGet:
               path: /livez
@@ -88,7 +88,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 3
-          # It cannot serve as was promised, or has not come to its cluster yet: send nobody new.
+          # Stops new connections to a node that cannot serve clients or has not joined the cluster.
           readinessProbe:
             httpGet:
               path: /readyz
@@ -100,7 +100,8 @@ spec:
             requests:
               cpu: 250m
               memory: 256Mi
-            # limits.memory_high_watermark is four fifths of this: above it new work is refused, before the kernel ends the process.
+            # limits.memory_high_watermark defaults to 80% of this limit. Above the watermark, the broker rejects new
+            # work to avoid an OOM kill.
             limits:
               memory: 2Gi
           securityContext:
@@ -132,7 +133,7 @@ spec:
           secret:
             secretName: nightjar-cluster
             defaultMode: 0440
-  # The data outlives the StatefulSet, as Kubernetes has it by default.
+  # By default, Kubernetes keeps these volumes when the StatefulSet is deleted.
   volumeClaimTemplates:
     - metadata:
         name: data

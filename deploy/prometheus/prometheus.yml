@@ -1,5 +1,5 @@
-# Prometheus for docker-compose.yml. Who is to be woken is a matter of an Alertmanager: without one, alerts are shown at
-# http://127.0.0.1:9090/alerts and in Grafana.
+# Prometheus configuration for docker-compose.yml. Alerts appear at http://127.0.0.1:9090/alerts and in Grafana. Add an
+# Alertmanager to send notifications.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -8,7 +8,7 @@ rule_files:
   - nightjar.rules.yml
 
 scrape_configs:
-  # By name, not by address: a node that is gone is one that cannot be asked, not one that was never there.
+  # With static targets, a failed node is reported as down instead of disappearing from the target list.
   - job_name: nightjar
     static_configs:
       - targets: ["node1:9883", "node2:9883", "node3:9883"]

@@ -8,5 +8,5 @@ datasources:
     isDefault: true
     editable: false
     jsonData:
-      # As in prometheus.yml: Grafana takes rates over four of them.
+      # Must match scrape_interval in prometheus.yml. Grafana computes rates over at least four intervals.
       timeInterval: 15s
