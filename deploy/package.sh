@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Builds what a release consists of, in target/package: an archive and a Debian package, each with its checksum.
+# Builds the release artifacts in target/package: an archive and a Debian package, each with its checksum.
 #
-#   deploy/package.sh [ARCH...]     amd64, arm64; this machine's if none is named
+#   deploy/package.sh [ARCH...]     amd64, arm64; defaults to the host architecture
 #
-# To try the packaging, PROFILE=release packs a build that takes less time, and PROGRAM=FILE one that is there. Another
+# To test the packaging, use PROFILE=release for a faster build or PROGRAM=FILE for an existing binary. Another
 # architecture needs its cross compiler and Rust's standard library for it (docs/dev/releasing.md).
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -12,11 +12,11 @@ profile=${PROFILE:-dist}
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 here=$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')
 out=$PWD/target/package
-# Archives and packages of the same commit are the same to the last byte.
+# A fixed timestamp makes archives and packages reproducible.
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}
 export SOURCE_DATE_EPOCH
 
-# The Rust that can build for a target: the one on PATH, or Debian's.
+# Finds a Rust toolchain that supports the target: the one on PATH, or Debian's.
 toolchain() {
     for folder in "$(dirname "$(command -v cargo)")" /usr/bin; do
         if [ -x "$folder/cargo" ] && ls "$("$folder/rustc" --print target-libdir --target "$1")"/libstd-* >/dev/null 2>&1; then
@@ -24,7 +24,7 @@ toolchain() {
             return
         fi
     done
-    echo "no Rust here can build for $1: rustup target add $1, or see docs/dev/releasing.md" >&2
+    echo "no installed Rust toolchain supports $1: run rustup target add $1, or see docs/dev/releasing.md" >&2
     return 1
 }
 
@@ -32,14 +32,14 @@ build() {
     case $1 in
         amd64) triple=x86_64-linux-gnu target=x86_64-unknown-linux-gnu ;;
         arm64) triple=aarch64-linux-gnu target=aarch64-unknown-linux-gnu ;;
-        *) echo "unknown architecture $1: amd64 and arm64 are known" >&2 && return 2 ;;
+        *) echo "unknown architecture $1: expected amd64 or arm64" >&2 && return 2 ;;
     esac
     rust=$(toolchain "$target")
     tools= run= cross=()
     if [ "$1" != "$here" ]; then
         cross=(--target "$target")
         tools=$triple-
-        # Man pages and completions come from the program itself.
+        # The binary generates the man pages and completions, so it must run under emulation.
         run="deploy/emulate.sh $triple"
         linker=CARGO_TARGET_$(echo "$target" | tr a-z- A-Z_)_LINKER
         export "$linker=${tools}gcc"
@@ -50,11 +50,11 @@ build() {
     binary=${CARGO_TARGET_DIR:-target}/${cross[1]:+$target/}$profile/nightjar
 }
 
-# Everything that belongs to a release, in the folder $1.
+# Collects the release files in directory $1.
 stage() {
     rm -rf "$1"
     mkdir -p "$1/man" "$1/completions" "$1/docs"
-    # The symbols lie beside the packages: a debugger finds them by the link that stays.
+    # Debug symbols go to a separate file, which debuggers find through the binary's debug link.
     "${tools}objcopy" --only-keep-debug "$binary" "$out/$name.debug"
     "${tools}objcopy" --strip-all --add-gnu-debuglink="$out/$name.debug" "$binary" "$1/nightjar"
     $run "$1/nightjar" man "$1/man"
@@ -68,7 +68,7 @@ archive() {
         -C "$out" -czf "$out/$name.tar.gz" "$name"
 }
 
-# The folder $1 as a Debian package for the architecture $2.
+# Builds a Debian package for architecture $2 from directory $1.
 debian() {
     root=$out/deb-$2
     rm -rf "$root"
@@ -85,7 +85,7 @@ debian() {
     install -m 644 docs/*.md "$doc/docs"
     cat LICENSE-MIT LICENSE-APACHE >"$doc/copyright"
     gzip -9n <CHANGELOG.md >"$doc/changelog.gz"
-    # The newest version of the C library that the program asks for.
+    # The newest glibc symbol version that the binary requires.
     libc=$("${tools}objdump" -T "$binary" | sed -n 's/.*GLIBC_\([0-9.]*\).*/\1/p' | sort -V | tail -n 1)
     mkdir "$root/DEBIAN"
     cat >"$root/DEBIAN/control" <<END
@@ -97,9 +97,9 @@ Section: net
 Priority: optional
 Installed-Size: $(du -sk --exclude=DEBIAN "$root" | cut -f 1)
 Depends: libc6 (>= $libc), libgcc-s1, adduser
-Description: MQTT broker in which an acknowledgement means what it says
- A persistent MQTT broker (3.1, 3.1.1 and 5 over TCP, TLS, WebSocket and Unix sockets). What it has
- acknowledged survives a crash, a power cut and, in a cluster, the loss of a node.
+Description: MQTT broker with durable acknowledgements
+ A persistent MQTT broker (3.1, 3.1.1 and 5 over TCP, TLS, WebSocket and Unix sockets). Acknowledged
+ messages survive a crash, a power failure and, in a cluster, the loss of a node.
 END
     echo /etc/nightjar/nightjar.toml >"$root/DEBIAN/conffiles"
     install -m 755 deploy/debian/postinst deploy/debian/prerm deploy/debian/postrm "$root/DEBIAN"

@@ -1,18 +1,18 @@
-# The image of Nightjar: one binary, a configuration, a folder for the data. From the top of the source tree:
+# The Nightjar image: the binary, a configuration and a data directory. Build it from the repository root:
 #
 #   docker build -f deploy/docker/Dockerfile -t nightjar .
 #
-# From a binary that is there already (target/release/nightjar, or --build-arg BINARY=PATH):
+# To use an existing binary (target/release/nightjar, or --build-arg BINARY=PATH):
 #
 #   docker build -f deploy/docker/Dockerfile -t nightjar --target prebuilt .
 #
-# docs/deployment.md says how to run it. Where both are taken from can be named, for those who mirror images; build and
-# run image have to have the same C library.
+# See docs/deployment.md to run the image. Override the base images below to use a registry mirror. The build and
+# runtime images must use the same C library.
 ARG BUILD_IMAGE=rust:1.95-bookworm
 ARG RUN_IMAGE=debian:bookworm-slim
 
-# What every image has. Certificates of the authorities are for bridges and call-outs to servers with TLS; an image
-# that has them is left as it is, and then this needs no network.
+# The shared base. Bridges and HTTPS requests need CA certificates. If the runtime image already includes them,
+# this stage needs no network access.
 FROM ${RUN_IMAGE} AS base
 RUN set -eu; \
     if [ ! -e /etc/ssl/certs/ca-certificates.crt ]; then \
@@ -27,18 +27,18 @@ RUN set -eu; \
 COPY LICENSE-APACHE LICENSE-MIT /usr/share/doc/nightjar/
 COPY deploy/docker/nightjar.toml /etc/nightjar/nightjar.toml
 LABEL org.opencontainers.image.title="Nightjar" \
-      org.opencontainers.image.description="An MQTT broker in which an acknowledgement says what is durably true" \
+      org.opencontainers.image.description="An MQTT broker that stores messages durably before acknowledging them" \
       org.opencontainers.image.licenses="MIT OR Apache-2.0"
 ENV NIGHTJAR_CONFIG=/etc/nightjar/nightjar.toml
-# By number, so that an orchestrator can see that it is not root.
+# A numeric ID lets an orchestrator verify that the user is not root.
 USER 1883:1883
 WORKDIR /var/lib/nightjar
 VOLUME /var/lib/nightjar
-# MQTT and WebSocket, the usual port for both with TLS, the admin door.
+# 1883: MQTT and WebSocket. 8883: both over TLS. 9883: the admin API.
 EXPOSE 1883 8883 9883
 STOPSIGNAL SIGTERM
-# Asks the broker's own checks over its socket in the data folder. A long journal may take a while to be read: until the
-# first success, or for two minutes, nothing counts as a failure.
+# Queries the broker's health over the socket in the data directory. Replaying a large journal takes time, so
+# failures are ignored until the first success, for up to two minutes.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=2m --retries=3 CMD ["nightjar", "health"]
 ENTRYPOINT ["nightjar"]
 CMD ["serve"]

@@ -151,7 +151,7 @@ impl Conversion {
         for (source, message) in incoming {
             converter.convert_incoming(&source, &message, &mut sessions, &mut distribution, &mut retained);
             if distribution.copies > MAX_COPIES {
-                return Err(format!("expected at most {MAX_COPIES} copies of messages from clients to deliver"));
+                return Err(format!("expected at most {MAX_COPIES} pending deliveries of incoming messages"));
             }
         }
         let mut counts = converter.counts;

@@ -35,7 +35,7 @@ pub enum ImportError {
     #[error("{}\nnothing was imported", .0.join("\n"))]
     OutputExists(Vec<String>),
     /// The generated configuration is invalid.
-    #[error("{0}\nnothing was imported: nightjar would not take this configuration")]
+    #[error("{0}\nnothing was imported: the generated configuration is invalid")]
     InvalidResult(ConfigErrors),
     /// A file or folder cannot be written.
     #[error("{}: {source}\nnothing was imported", path.display())]
@@ -66,6 +66,6 @@ fn shown(lines: &[String]) -> String {
     access::error_lines(lines.iter().map(|line| (line.split(':').next().unwrap_or_default(), line))).join("\n")
 }
 
-fn count(mistakes: usize) -> String {
-    if mistakes == 1 { "1 mistake".to_owned() } else { format!("{mistakes} mistakes") }
+fn count(errors: usize) -> String {
+    if errors == 1 { "1 error".to_owned() } else { format!("{errors} errors") }
 }

@@ -50,8 +50,7 @@ pub const BEFORE_IMPORT: &str = "before-import-";
 const PASSWORD_FILE: &str = "passwords";
 /// The file with access rules that is created if a plugin may have decided. It allows nothing.
 const RULES_FILE: &str = "rules";
-const RULES_TEXT: &str = "\
-# What no rule allows is denied: without one, everything. See docs/access-rules.md.
+const RULES_TEXT: &str = "# Anything that no rule allows is denied. See docs/access-rules.md.
 #
 # allow user ann to all on ann/#
 ";
@@ -133,7 +132,7 @@ impl ImportPlan {
         set_subscription_limit(&mut translation, counts);
         let (needs_passwords, needs_rules) = (translation.needs_passwords, translation.needs_rules);
         let head = format!(
-            "Written by `nightjar import mosquitto` from {}.\nEvery setting is told in docs/configuration.md.",
+            "Written by `nightjar import mosquitto` from {}.\nSee docs/configuration.md for all settings.",
             request.conf.display()
         );
         let converted_files = std::mem::take(&mut translation.converted_files);
@@ -208,20 +207,22 @@ impl ImportPlan {
     pub fn obstacles(&self) -> Vec<String> {
         let mut found = Vec::new();
         if self.out.exists() && !self.out.is_dir() {
-            return vec![format!("{}: is no folder: choose another with --out", self.out.display())];
+            return vec![format!("{}: is not a directory: choose another path with --out", self.out.display())];
         }
         for file in self.converted_files().chain([self.config_path()]).filter(|file| file.exists() && !self.force) {
-            found.push(format!("{}: is there already; --force replaces it", file.display()));
+            found.push(format!("{}: already exists; --force replaces it", file.display()));
         }
         let data = self.data_path();
         let unfinished = data.join(UNFINISHED_FOLDER);
         match content_of(&data) {
             Ok(content) if content.contains(&unfinished) => {
-                found
-                    .push(format!("{}: an import that was cut short has left what is in it: empty it", data.display()));
+                found.push(format!(
+                    "{}: contains files from an interrupted import: empty the directory",
+                    data.display()
+                ));
             }
             Ok(content) if !content.is_empty() && self.conversion.is_some() => {
-                found.push(format!("{}: holds something already: choose another --out", data.display()));
+                found.push(format!("{}: is not empty: choose another directory with --out", data.display()));
             }
             Ok(_) => {}
             Err(error) => found.push(format!("{}: {}", data.display(), access::explain(&data, "read", &error))),
@@ -257,7 +258,7 @@ impl ImportPlan {
             move_up(&folder, &self.data, &mut unfinished.data).map_err(failed(&self.data))?;
         }
         for (needed, name, text) in [
-            (self.needs_passwords, PASSWORD_FILE, "# Users are added by `nightjar passwd add`.\n"),
+            (self.needs_passwords, PASSWORD_FILE, "# Add users with `nightjar passwd add`.\n"),
             (self.needs_rules, RULES_FILE, RULES_TEXT),
         ] {
             let path = self.out.join(name);
@@ -332,8 +333,10 @@ fn read_database(
     translation: &mut Translation,
 ) -> Result<Option<(PathBuf, Database)>, ImportError> {
     let Some(path) = named.map(Path::to_owned).or_else(|| translation.database.clone()) else {
-        translation
-            .note("mosquitto kept no data (no `persistence true`): there are no sessions and messages to import");
+        translation.note(
+            "mosquitto's persistence is disabled (no `persistence true`): there are no sessions or messages to \
+                 import",
+        );
         return Ok(None);
     };
     let unreadable = |error: std::io::Error| ImportError::Unreadable {
@@ -345,11 +348,12 @@ fn read_database(
             let path = path.display();
             match running {
                 Some(process) => translation.note(format!(
-                    "NO DATA WAS FOUND: mosquitto runs (process {process}) and has not saved yet: {path} is not there. Stop it, \
-                     and import again"
+                    "NO DATA WAS FOUND: mosquitto is running (process {process}) and has not saved yet, so {path} \
+                     does not exist. Stop mosquitto and import again"
                 )),
-                None => translation
-                    .note_loss(format!("NO DATA WAS FOUND: {path} is not there; --db FILE names another database")),
+                None => translation.note_loss(format!(
+                    "NO DATA WAS FOUND: {path} does not exist; use --db FILE to specify another database"
+                )),
             }
             return Ok(None);
         }
@@ -357,7 +361,8 @@ fn read_database(
     };
     if let Some(process) = running {
         translation.note(format!(
-            "mosquitto runs (process {process}): what it took since it saved {} is not in there. Stop it, and import again",
+            "mosquitto is running (process {process}): {} lacks any data received since the last save. Stop mosquitto \
+             and import again",
             path.display()
         ));
     }
@@ -385,8 +390,8 @@ fn read_database(
 fn convert_database(mut database: Database, translation: &mut Translation, now: Wall) -> Result<Conversion, String> {
     if !database.complete {
         translation.note(
-            "mosquitto was running when it wrote the database: what it took since is not in there. Stop it, and import \
-             again",
+            "mosquitto was running when it wrote the database, so any data received later is missing. Stop mosquitto \
+             and import again",
         );
     }
     bridge_sessions(&mut database, translation);
@@ -408,24 +413,25 @@ fn convert_database(mut database: Database, translation: &mut Translation, now: 
     };
     note_loss(
         counts.expired_sessions,
-        "sessions are left out: their time is over, or they are of bridges that are not kept",
+        "sessions are skipped: they have expired or belong to bridges that are not imported",
     );
-    note_loss(counts.expired_with_session, "messages are left out that waited in those sessions");
-    note_loss(counts.expired_messages, "messages are left out: their time is over, or the database does not hold them");
+    note_loss(counts.expired_with_session, "messages queued in those sessions are skipped");
+    note_loss(counts.expired_messages, "messages are skipped: they have expired or are missing from the database");
     note_loss(
         counts.unacknowledged,
-        "messages from clients are left out: mosquitto had not acknowledged them, so their clients send them again",
+        "incoming messages are skipped: mosquitto had not acknowledged them, so their publishers will resend them",
     );
-    note_loss(counts.orphans, "records are left out: the database holds no session of their clients");
+    note_loss(counts.orphans, "records are skipped: the database has no session for their clients");
     note_loss(
         counts.renumbered,
-        "messages that were under way get other packet identifiers; clients take those of QoS 1 for new ones",
+        "in-flight messages get new packet identifiers; at QoS 1, clients will treat them as new messages",
     );
     note_loss(
         counts.renumbered_qos2,
-        "of them are of QoS 2: clients that had them already, and have not said so, get them twice",
+        "renumbered messages have QoS 2: clients that received but did not acknowledge them will get duplicates",
     );
-    translation.note("mosquitto's database holds no shared subscriptions: clients that have some must subscribe again");
+    translation
+        .note("mosquitto's database does not store shared subscriptions: clients that use them must subscribe again");
     Ok(conversion)
 }
 
@@ -436,7 +442,7 @@ fn bridge_sessions(database: &mut Database, translation: &mut Translation) {
     database.clients.retain(|client| !reserved(client));
     if database.clients.len() < before {
         translation.note(format!(
-            "sessions of clients whose identifiers begin with {BRIDGE_PREFIX} are left out: those are bridges"
+            "sessions are skipped because their client IDs begin with {BRIDGE_PREFIX}, which is reserved for bridges"
         ));
     }
     for bridge in translation.bridges.clone() {
@@ -447,7 +453,7 @@ fn bridge_sessions(database: &mut Database, translation: &mut Translation) {
         (client.id, client.user) = (format!("{BRIDGE_PREFIX}{}", bridge.name), None);
         // mosquitto stores no expiry interval for bridges, since their sessions never end.
         (client.expiry, client.expiry_time) = (NEVER, 0);
-        translation.note(format!("bridge {} goes on with its queue, {} messages", bridge.name, client.outgoing.len()));
+        translation.note(format!("bridge {} keeps its queue of {} messages", bridge.name, client.outgoing.len()));
     }
 }
 
@@ -463,7 +469,8 @@ fn set_queue_limits(translation: &mut Translation, counts: Counts) {
         let raised = if needed > limit { needed.saturating_mul(2) } else { limit };
         if raised > limit {
             translation.note(format!(
-                "session.{key} = {raised}, not {limit}: a session has {needed} {what} in its queue, and none is to be lost"
+                "session.{key} = {raised}, not {limit}: a session has {needed} {what} queued, so the limit is raised \
+                 to avoid data loss"
             ));
         }
         if configured.is_some() || raised > limit {

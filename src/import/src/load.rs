@@ -26,10 +26,10 @@ pub enum LoadError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The store cannot write.
-    #[error("the store cannot write: {0}")]
+    #[error("cannot write to the store: {0}")]
     Stalled(String),
     /// The store's content differs from what was written.
-    #[error("the store does not hold what was written to it: {0}")]
+    #[error("verification of the imported data failed: {0}")]
     Differs(String),
 }
 
@@ -45,7 +45,7 @@ pub(super) fn load(
     let mut loader = Loader { store: store.clone(), ops: Vec::new(), bytes: 0, now, session_ids: Vec::new() };
     let done = loader.load_all(conversion, limits).and_then(|()| match dropped.load(Ordering::Relaxed) {
         0 => loader.verify(conversion),
-        lost => Err(LoadError::Differs(format!("{lost} messages found no place in their queues"))),
+        lost => Err(LoadError::Differs(format!("{lost} messages did not fit in their queues"))),
     });
     store.stop();
     done
@@ -226,10 +226,10 @@ impl Loader {
             let expected = session.entries.iter().filter(|entry| entry.received).map(|entry| entry.sequence);
             let next = session.entries.last().map_or(1, |last| last.sequence + 1);
             if found.queued() != waiting || found.next_sequence() != next || !expected.eq(received.iter().copied()) {
-                return Err(differs(session, "has another queue"));
+                return Err(differs(session, "has a different queue"));
             }
             if found.subscription_count() != distinct_filters(session) || found.inbound() != session.inbound {
-                return Err(differs(session, "has other subscriptions or packet identifiers"));
+                return Err(differs(session, "has different subscriptions or packet identifiers"));
             }
         }
         let is_user = |command: &&Command| matches!(command, Command::CreateUser(..));

@@ -88,7 +88,7 @@ impl Draft {
         for group in conf.listeners.iter().chain(&conf.bridges).chain([&conf.global]) {
             for (at, successor) in conf.replaced(group) {
                 let location = &conf.options[successor].location;
-                draft.set_outcome(at, OptionOutcome::Changed, format!("{location} says otherwise, and counts"));
+                draft.set_outcome(at, OptionOutcome::Changed, format!("{location} overrides this option"));
             }
         }
         draft
@@ -126,8 +126,7 @@ impl Draft {
 
     pub(super) fn finish(self, conf: &Conf) -> Report {
         let entry = |(option, fate): (&super::conf::ConfOption, Option<(OptionOutcome, String)>)| {
-            let (fate, text) =
-                fate.unwrap_or((OptionOutcome::Unsupported, "nothing in nightjar is like it".to_owned()));
+            let (fate, text) = fate.unwrap_or((OptionOutcome::Unsupported, "Nightjar has no equivalent".to_owned()));
             let [location, option, text] = [option.location.to_string(), option.name.clone(), text].map(printable);
             Entry { location, option, outcome: fate, text }
         };

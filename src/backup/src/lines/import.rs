@@ -211,7 +211,7 @@ impl Importer {
     fn check_untouched(&self, place: Place, name: &str) -> Result<(), String> {
         if self.queues.contains_key(&place) {
             return Err(format!(
-                "this line would remove what earlier ones have given to {name:?}: expected it before them"
+                "this line would remove the data that earlier lines added to {name:?}: move it before those lines"
             ));
         }
         Ok(())
@@ -232,7 +232,7 @@ impl Importer {
 
     fn subscribe(&mut self, line: &SubscriptionLine) -> Result<(), String> {
         if line.client_id.starts_with(BRIDGE_PREFIX) {
-            return Err("a bridge has the subscriptions of its rules: expected no line for them".to_owned());
+            return Err("a bridge's subscriptions come from its topic rules: remove this line".to_owned());
         }
         let ((shard, session), now) = (self.session(&line.client_id)?, self.now);
         let (filter, options) = (line.filter.as_str().into(), line.options()?);

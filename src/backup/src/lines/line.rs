@@ -221,7 +221,7 @@ pub(crate) fn check_text(field: &str, text: &str) -> Result<(), String> {
     if text.len() > MAX_TEXT_BYTES {
         return Err(format!("{field}: expected at most {MAX_TEXT_BYTES} bytes, found {}", text.len()));
     }
-    if text.contains('\0') { Err(format!("{field}: MQTT forbids U+0000 in it")) } else { Ok(()) }
+    if text.contains('\0') { Err(format!("{field}: MQTT does not allow the character U+0000")) } else { Ok(()) }
 }
 
 fn check_identifier(field: &str, identifier: u32) -> Result<(), String> {
@@ -287,7 +287,7 @@ impl MessageLine {
         all.into_iter().flatten().for_each(|property| property.encode(&mut properties));
         self.user_properties.iter().for_each(|(name, value)| Forwarded::User(name, value).encode(&mut properties));
         if self.topic.len() + properties.len() + payload.len() > MAX_PACKET_SIZE {
-            return Err("the message is larger than a packet of MQTT, 256 MiB".to_owned());
+            return Err("the message exceeds the maximum MQTT packet size of 256 MiB".to_owned());
         }
         let mut message = Message::new(&self.topic, &properties, &payload);
         message.qos = qos(self.qos)?;
@@ -311,7 +311,7 @@ impl MessageLine {
     /// The inverse of [`Self::of_will`].
     pub(crate) fn will(&self) -> Result<Will, String> {
         if self.expires_at.is_some() {
-            return Err("will: expected expiry_seconds, which count from its publication, found expires_at".to_owned());
+            return Err("will: expected expiry_seconds (counted from publication), found expires_at".to_owned());
         }
         let mut message = self.message().map_err(|what| format!("will: {what}"))?;
         message.expires = self.expiry_seconds.map(|seconds| Wall::default().plus_seconds(seconds.into()));
@@ -345,7 +345,7 @@ impl SubscriptionLine {
         let identifier = self.identifier;
         identifier.map_or(Ok(()), |identifier| check_identifier("identifier", identifier))?;
         if self.no_local && topic::is_shared(&self.filter) {
-            return Err("no_local: MQTT forbids it for a shared subscription".to_owned());
+            return Err("no_local: MQTT does not allow this option on a shared subscription".to_owned());
         }
         let (no_local, retain_as_published) = (self.no_local, self.retain_as_published);
         Ok(SubscriptionOptions { qos: qos(self.qos)?, no_local, retain_as_published, retain_handling, identifier })

@@ -68,8 +68,7 @@ impl<'a> Selector<'a> {
 
     /// The first thing that was asked for and did not come.
     pub(crate) fn unmatched(&self) -> Option<String> {
-        let client =
-            self.unmatched_clients.first().map(|client| format!("there is no session of the client {client:?}"));
+        let client = self.unmatched_clients.first().map(|client| format!("no session exists for client {client:?}"));
         client
             .or_else(|| self.unmatched_filters.first().map(|filter| format!("no retained message matches {filter:?}")))
     }

@@ -18,7 +18,8 @@ impl Serialize for Moment {
 impl<'de> Deserialize<'de> for Moment {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let wrong = || format!("expected a time as 2026-12-23T07:00:00Z or 2026-12-23T08:00:00+01:00, found {text:?}");
+        let wrong =
+            || format!("expected a time such as 2026-12-23T07:00:00Z or 2026-12-23T08:00:00+01:00, found {text:?}");
         parse(&text).map(Self).ok_or_else(|| D::Error::custom(wrong()))
     }
 }

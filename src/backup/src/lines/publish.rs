@@ -72,15 +72,15 @@ enum ServerError {
     Io(#[from] io::Error),
     #[error("{0}")]
     Dial(#[from] nightjar_transport::DialError),
-    #[error("it has closed the connection")]
+    #[error("the server closed the connection")]
     Closed,
-    #[error("no answer in time")]
+    #[error("timed out waiting for a response")]
     Timeout(#[from] task::Elapsed),
     #[error("invalid MQTT: {0}")]
     Decode(#[from] nightjar_mqtt::DecodeError),
     #[error("refused: {0}")]
     Refused(ReasonCode),
-    #[error("expected an answer to {0}, got {1}")]
+    #[error("expected a response to {0}, got {1}")]
     Unexpected(&'static str, &'static str),
 }
 
@@ -165,7 +165,7 @@ impl Publisher<'_> {
         self.last_id = self.last_id.checked_add(1).unwrap_or(1);
         let next = Unanswered { line, message, packet_id: self.last_id };
         if !self.connection.send(&next, self.now) {
-            self.note_answer(&next, Err("it is larger than the server takes"));
+            self.note_answer(&next, Err("the message exceeds the server's maximum packet size"));
             return Ok(());
         }
         self.in_flight.push_back(next);
@@ -247,19 +247,20 @@ impl Publisher<'_> {
         }
         result.published += 1;
         if *version != Version::V5 {
-            result.unconfirmed = Some("it speaks MQTT 3.1.1, which cannot say that a message is refused");
+            result.unconfirmed = Some("the server uses MQTT 3.1.1, which cannot report rejected messages");
             result.stripped += u64::from(of.message.expires.is_some() || !of.message.properties().is_empty());
         } else if *max_qos == QoS::AtMostOnce {
-            result.unconfirmed = Some("it takes QoS 0 only, which is not acknowledged");
+            result.unconfirmed = Some("the server supports QoS 0 only, which has no acknowledgements");
         }
     }
 
     /// An error, and how far it came of `all` messages.
     fn explain(&self, error: &ServerError, all: u64) -> String {
         let Published { published, refused, .. } = self.result;
-        let first = self.in_flight.front().map(|first| format!("; the first without an answer is {}", first.name()));
+        let first =
+            self.in_flight.front().map(|first| format!("; the first unacknowledged message is {}", first.name()));
         format!(
-            "{error}: of {all} messages it has taken {published} and refused {refused}{}",
+            "{error}: of {all} messages, the server accepted {published} and rejected {refused}{}",
             first.unwrap_or_default()
         )
     }

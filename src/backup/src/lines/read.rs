@@ -41,7 +41,7 @@ pub(crate) fn check(
 ) -> Result<Counts, LineError> {
     let (mut lines, mut selector) = (Lines::open(path)?, Selector::new(selection));
     let (mut counts, mut is_open, mut is_empty) = (Counts::default(), false, true);
-    let cut_off = |found: &str| format!("expected the line of type \"end\", found {found}: the export was cut off");
+    let cut_off = |found: &str| format!("expected the line of type \"end\", found {found}: the export is truncated");
     let mut errors = Vec::new();
     while errors.len() < access::MAX_COUNTED_ERRORS
         && let Some(text) = lines.next_text()?
@@ -77,7 +77,7 @@ pub(crate) fn check(
         return Err(LineError { path: path.to_owned(), line: first.line, what: shown.join("\n") });
     }
     if is_open {
-        return Err(lines.wrong(cut_off("the end")));
+        return Err(lines.wrong(cut_off("the end of the file")));
     }
     let lacks = is_empty.then(|| "expected lines of JSON, found an empty file".to_owned());
     match lacks.or_else(|| selector.unmatched()) {
@@ -108,13 +108,13 @@ fn check_line(line: &Line) -> Result<(), String> {
         Line::Retained(message) | Line::Queued(message)
             if message.delay_seconds.or(message.expiry_seconds).is_some() =>
         {
-            Err("delay_seconds and expiry_seconds are for wills: a message has expires_at".to_owned())
+            Err("delay_seconds and expiry_seconds apply only to wills: use expires_at for a message".to_owned())
         }
         Line::Retained(message) if message.client_id.is_some() || message.share.is_some() => {
-            Err("a retained message is in no queue: expected no client_id and no share".to_owned())
+            Err("a retained message does not belong to a queue: remove client_id and share".to_owned())
         }
         Line::Retained(message) => match message.message()?.payload().is_empty() {
-            true => Err("expected a payload: an empty one removes a retained message".to_owned()),
+            true => Err("expected a payload: an empty payload deletes a retained message".to_owned()),
             false => Ok(()),
         },
         Line::Session(session) => check_session(session),
@@ -140,12 +140,13 @@ fn check_limits(line: &Line, limits: &Limits) -> Result<(), String> {
 
 fn check_session(session: &SessionLine) -> Result<(), String> {
     if session.client_id.is_empty() {
-        return Err("client_id: expected one".to_owned());
+        return Err("client_id: expected a non-empty client ID".to_owned());
     }
     check_text("client_id", &session.client_id)?;
     session.user.iter().try_for_each(|user| check_text("user", user))?;
     if session.expiry_seconds == Some(0) && session.will.is_none() {
-        return Err("expiry_seconds: with 0 the session ends at once: expected more, or null for ever".to_owned());
+        return Err("expiry_seconds: 0 expires the session immediately; use a positive number, or null for no expiry"
+            .to_owned());
     }
     if session.next_packet_id == Some(0) {
         return Err("next_packet_id: expected 1 to 65535".to_owned());
@@ -170,17 +171,17 @@ fn check_queued(message: &MessageLine) -> Result<(), String> {
     let is_in_flight = matches!(state, Some(DeliveryState::Sent | DeliveryState::Received));
     let is_received = *state == Some(DeliveryState::Received);
     let what = if client_id.is_none() && share.is_none() {
-        "its session could not be read: write the client_id that gets it, or remove the line"
+        "the message's session could not be read: set client_id to the recipient, or remove the line"
     } else if *packet_id == Some(0) {
         "packet_id: expected 1 to 65535"
     } else if share.is_some() && client_id.is_some() != is_in_flight {
-        "a message of a shared subscription has a client_id if its state is sent or received, and only then"
+        "a shared-subscription message must have a client_id if and only if its state is sent or received"
     } else if is_in_flight && packet_id.is_none() {
-        "packet_id: expected one for a message that is sent or received"
+        "packet_id: required when the state is sent or received"
     } else if is_received && message.qos != 2 {
-        "qos: expected 2 for a message that is received"
+        "qos: expected 2 when the state is received"
     } else if is_in_flight && share.is_some() && message.qos == 0 {
-        "qos: expected 1 or 2 for a message that a member holds"
+        "qos: expected 1 or 2 for a message in flight to a member of a shared subscription"
     } else {
         // Of one that is received, nothing but the identifier is needed.
         return if is_received { Ok(()) } else { message.message().map(drop) };
@@ -201,7 +202,7 @@ impl Lines {
         let failed = |what: &dyn ToString| LineError { path: path.to_owned(), line: None, what: what.to_string() };
         let file = File::open(path).map_err(|error| failed(&error))?;
         if !file.metadata().is_ok_and(|of| of.is_file()) {
-            return Err(failed(&"expected a plain file: it is read twice"));
+            return Err(failed(&"expected a regular file, because the input is read twice"));
         }
         let mut input = BufReader::new(file);
         match input.fill_buf().map_err(|error| failed(&error))? {
@@ -209,7 +210,8 @@ impl Lines {
                 Err(failed(&"expected UTF-8, found UTF-16: save the file as UTF-8"))
             }
             begin if begin.starts_with(MAGIC) => Err(failed(
-                &"this is a backup: `nightjar store restore` takes it, and `store export --backup` makes lines of it",
+                &"this is a backup: restore it with `nightjar store restore`, or convert it to JSON Lines with \
+                     `store export --backup`",
             )),
             _ => Ok(Self { path: path.to_owned(), input, text: Vec::new(), number: 0 }),
         }
@@ -259,7 +261,7 @@ fn parse(bytes: &[u8]) -> Result<Line, String> {
         let what = what.strip_suffix(&format!(" at line 1 column {}", error.column())).unwrap_or(&what);
         match error.classify() {
             Category::Eof => {
-                "the line ends within its object: expected a whole one on each, as `jq -c` writes".to_owned()
+                "incomplete JSON object: expected one complete object per line, as written by `jq -c`".to_owned()
             }
             Category::Data => wrong_field(text, what).map_or_else(|| what.to_owned(), |name| format!("{name}: {what}")),
             Category::Syntax if text.contains("}\r") => "expected lines that end in LF or CRLF, found CR".to_owned(),

@@ -91,7 +91,7 @@ fn parse_line(text: &str, location: Location) -> Option<Line> {
 fn read_includes(line: &mut Line, container: &Container, wrong: &mut Vec<ConfError>) {
     let mut refuse = |what: String| wrong.push(ConfError { location: Some(line.location.clone()), what });
     if line.rest.is_empty() {
-        return refuse("include_dir: expected a folder, found nothing".to_owned());
+        return refuse("include_dir: expected a directory, found nothing".to_owned());
     }
     match included_files(&container.resolve(&line.rest)) {
         Ok(files) => line.included = files.iter().map(|path| read_file(path, false, container, wrong)).collect(),

@@ -130,8 +130,8 @@ impl Conf {
             let is_on = value == Value::Flag(true);
             if self.per_listener && !is_on && self.options.iter().any(|one| one.definition.scope == Scope::Security) {
                 return Err(format!(
-                    "{name}: expected one value: with true above and false here, mosquitto ignores the passwords and rules \
-                     in between"
+                    "{name}: expected one value: when true is followed by false, mosquitto ignores the password and \
+                     ACL files in between"
                 ));
             }
             self.per_listener = is_on;
@@ -179,8 +179,8 @@ impl Conf {
             }
             _ if current.is_ambiguous => {
                 return Err(format!(
-                    "{name}: mosquitto 2.0 takes it for the last `listener`, and 2.1 for `port`: expected `port` and \
-                     `bind_address` above the first `listener`"
+                    "{name}: mosquitto 2.0 applies this option to the last `listener`, but 2.1 applies it to `port`; \
+                     move `port` and `bind_address` above the first `listener`"
                 ));
             }
             _ => {}
@@ -344,7 +344,7 @@ mod tests {
     #[test]
     fn an_option_that_versions_give_to_different_listeners_is_a_mistake() {
         let wrong = conf("listener 8883\nport 1883\ncertfile /c\nlistener 8884\ncertfile /c\n").unwrap_err();
-        assert!(matches!(&wrong[..], [one] if one.starts_with("3: certfile: mosquitto 2.0 takes it")), "{wrong:?}");
+        assert!(matches!(&wrong[..], [one] if one.starts_with("3: certfile: mosquitto 2.0 applies this")), "{wrong:?}");
         assert!(conf("bind_address ::1\nport 1883\ncertfile /c\nlistener 8883\ncertfile /c\n").is_ok());
     }
 

@@ -80,12 +80,12 @@ pub(crate) fn names_path(name: &str) -> bool {
 const COUNT: ValueKind = ValueKind::Number(0, i32::MAX as i64);
 const ANY: ValueKind = ValueKind::Number(i32::MIN as i64, i32::MAX as i64);
 const TWO_BYTES: ValueKind = ValueKind::Number(0, 65_535);
-const PLUGIN: &str = "nightjar has no plugins: a password file, tokens (auth.jwt_*), client certificates, or a service \
-    that is asked (auth.http_url) say who a client is; access.rules or access.mosquitto_acl what it may do";
-const DISK: &str = "nothing to save: a message is on the disk before it is acknowledged";
-const JOURNAL: &str = "the log goes to the standard error, where the service manager takes it";
-const ENGINE: &str = "keys come from PEM files";
-const TLS_LIST: &str = "TLS 1.2 and 1.3 are spoken, with those ciphers that are safe";
+const PLUGIN: &str = "Nightjar has no plugins. For authentication, use a password file, JWTs (auth.jwt_*), client \
+    certificates or an HTTP service (auth.http_url). For authorization, use access.rules or access.mosquitto_acl";
+const DISK: &str = "not needed: messages are written to disk before they are acknowledged";
+const JOURNAL: &str = "logs go to standard error, where the service manager collects them";
+const ENGINE: &str = "private keys must be in PEM files";
+const TLS_LIST: &str = "Nightjar uses TLS 1.2 and 1.3 with a fixed set of secure cipher suites";
 
 use Scope::{Bridge, Global, Listener, Plugin, Security};
 use ValueKind::{Flag, Text, Word};
@@ -110,9 +110,11 @@ pub(crate) const TABLE: &[Definition] = &[
     option("bind_interface", Listener, Text),
     option("bridge_alpn", Bridge, Text),
     option("bridge_attempt_unsubscribe", Bridge, Flag).unsupported(
-        "a topic line that is taken out is unsubscribed from at the remote where nightjar subscribed to it",
+        "when a topic rule is removed, the bridge unsubscribes at the remote broker only if Nightjar created the \
+         subscription",
     ),
-    option("bridge_bind_address", Bridge, Text).unsupported("the system chooses by its routes"),
+    option("bridge_bind_address", Bridge, Text)
+        .unsupported("the operating system selects the source address from its routes"),
     option("bridge_cafile", Bridge, Text),
     option("bridge_capath", Bridge, Text),
     option("bridge_certfile", Bridge, Text),
@@ -122,7 +124,7 @@ pub(crate) const TABLE: &[Definition] = &[
     option("bridge_insecure", Bridge, Flag),
     option("bridge_keyfile", Bridge, Text),
     option("bridge_max_packet_size", Bridge, ANY),
-    option("bridge_max_topic_alias", Bridge, TWO_BYTES).unsupported("topic aliases are not chosen for a bridge"),
+    option("bridge_max_topic_alias", Bridge, TWO_BYTES).unsupported("topic aliases are not configurable for bridges"),
     option("bridge_outgoing_retain", Bridge, Flag),
     option("bridge_protocol_version", Bridge, Word(&["mqttv31", "mqttv311", "mqttv50"])),
     option("bridge_psk", Bridge, Text),
@@ -130,10 +132,12 @@ pub(crate) const TABLE: &[Definition] = &[
     option("bridge_reload_type", Bridge, Word(&["lazy", "immediate"]))
         .changed("a bridge whose settings have changed reconnects on reload"),
     option("bridge_require_ocsp", Bridge, Flag)
-        .unsupported("whether the remote's certificate was revoked is not asked: use certificates with short lives"),
+        .unsupported("the remote broker's certificate is not checked for revocation: use short-lived certificates"),
     option("bridge_session_expiry_interval", Bridge, ValueKind::Number(0, u32::MAX as i64)),
-    option("bridge_tcp_keepalive", Bridge, Text).unsupported("keep_alive finds a remote that is gone"),
-    option("bridge_tcp_user_timeout", Bridge, ANY).unsupported("keep_alive finds a remote that is gone"),
+    option("bridge_tcp_keepalive", Bridge, Text)
+        .unsupported("the bridge's keep_alive setting detects dead connections"),
+    option("bridge_tcp_user_timeout", Bridge, ANY)
+        .unsupported("the bridge's keep_alive setting detects dead connections"),
     option("bridge_tls_use_os_certs", Bridge, Flag),
     option("bridge_tls_version", Bridge, Text),
     option("cafile", Listener, Text),
@@ -145,33 +149,36 @@ pub(crate) const TABLE: &[Definition] = &[
     option("cleansession", Bridge, Flag),
     option("clientid", Bridge, Text).means("remote_clientid"),
     option("clientid_prefixes", Global, Text)
-        .unsupported("all listeners are left out: let rules name the clients (`allow client NAME* to ...`)"),
+        .unsupported("all listeners are omitted: restrict client IDs with access rules (`allow client NAME* to ...`)"),
     option("connection", Bridge, Text),
     option("connection_messages", Global, Flag),
     option("crlfile", Listener, Text),
-    option("dhparamfile", Listener, Text).changed("not needed: keys are agreed on over elliptic curves"),
+    option("dhparamfile", Listener, Text).changed("not needed: key exchange uses elliptic curves"),
     option("disable_client_cert_date_checks", Listener, Flag),
-    option("enable_control_api", Global, Flag).unsupported("`nightjar ctl` and the admin API do what $CONTROL does"),
+    option("enable_control_api", Global, Flag).unsupported("use `nightjar ctl` or the admin API instead of $CONTROL"),
     option("enable_proxy_protocol", Listener, ValueKind::Number(1, 2)),
     option("global_max_clients", Global, ANY),
     option("global_max_connections", Global, ANY),
     option("global_plugin", Global, Text).means("plugin").unsupported(PLUGIN),
-    option("http_dir", Listener, Text).unsupported("serve files by a web server; the dashboard is at admin.address"),
+    option("http_dir", Listener, Text)
+        .unsupported("use a web server for static files; the dashboard is at admin.address"),
     option("idle_timeout", Bridge, ANY),
-    option("include_dir", Global, Text).honoured("its files are read, and stand in this report by their own names"),
+    option("include_dir", Global, Text)
+        .honoured("the included files are imported and appear in this report under their own names"),
     option("keepalive_interval", Bridge, ValueKind::Number(i32::MIN as i64, 65_535)),
     option("keyfile", Listener, Text),
     option("listener", Listener, Text),
     option("listener_allow_anonymous", Listener, Flag),
     option("listener_auto_id_prefix", Listener, Text),
     option("local_cleansession", Bridge, Flag),
-    option("local_clientid", Bridge, Text).changed("a bridge has no client identifier here"),
+    option("local_clientid", Bridge, Text).changed("bridges have no local client ID"),
     option("local_password", Bridge, Text).changed("not needed: a bridge is part of the broker"),
-    option("local_username", Bridge, Text).honoured("not needed: as in mosquitto, no access rules hold for a bridge"),
+    option("local_username", Bridge, Text)
+        .honoured("not needed: as in mosquitto, access rules do not apply to the bridge"),
     option("log_dest", Global, Text),
     option("log_facility", Global, ANY).unsupported(JOURNAL),
-    option("log_timestamp", Global, Flag).changed("lines always have their time"),
-    option("log_timestamp_format", Global, Text).changed("lines have their time as RFC 3339 writes it"),
+    option("log_timestamp", Global, Flag).changed("log lines always have a timestamp"),
+    option("log_timestamp_format", Global, Text).changed("log timestamps always use the RFC 3339 format"),
     option("log_type", Global, Text),
     option("max_connections", Listener, ANY),
     option("max_inflight_bytes", Global, ANY),
@@ -190,7 +197,7 @@ pub(crate) const TABLE: &[Definition] = &[
     option("notification_topic", Bridge, Text),
     option("notifications", Bridge, Flag),
     option("notifications_local_only", Bridge, Flag),
-    option("packet_buffer_size", Global, TWO_BYTES).changed("not needed: buffers grow as they must"),
+    option("packet_buffer_size", Global, TWO_BYTES).changed("not needed: buffers grow on demand"),
     option("password", Bridge, Text).means("remote_password"),
     option("password_file", Security, Text),
     option("per_listener_settings", Global, Flag),
@@ -198,7 +205,7 @@ pub(crate) const TABLE: &[Definition] = &[
     option("persistence_file", Global, Text),
     option("persistence_location", Global, Text),
     option("persistent_client_expiration", Global, Text),
-    option("pid_file", Global, Text).unsupported("the service manager knows the process"),
+    option("pid_file", Global, Text).unsupported("the service manager tracks the process ID"),
     option("plugin", Security, Text).unsupported(PLUGIN),
     option("plugin_load", Plugin, Text).unsupported(PLUGIN),
     option("plugin_use", Plugin, Text).unsupported(PLUGIN),
@@ -215,9 +222,9 @@ pub(crate) const TABLE: &[Definition] = &[
     option("restart_timeout", Bridge, Text),
     option("retain_available", Global, Flag),
     option("retain_expiry_interval", Global, COUNT)
-        .unsupported("publishers say how long a message is worth keeping (MQTT 5: Message Expiry Interval)"),
+        .unsupported("publishers set the expiry of each message (MQTT 5 Message Expiry Interval)"),
     option("retained_persistence", Global, Flag).means("persistence"),
-    option("retry_interval", Global, Text).changed("messages are sent again when a client comes back, never before"),
+    option("retry_interval", Global, Text).changed("messages are retransmitted only when a client reconnects"),
     option("round_robin", Bridge, Flag),
     option("set_tcp_nodelay", Global, Flag),
     option("socket_domain", Listener, Word(&["ipv4", "ipv6"])),
@@ -234,11 +241,11 @@ pub(crate) const TABLE: &[Definition] = &[
     option("use_identity_as_username", Listener, Flag),
     option("use_subject_as_username", Listener, Flag),
     option("use_username_as_clientid", Listener, Flag),
-    option("user", Global, Text).unsupported("start it as the user that it is to run as (the unit's User=)"),
+    option("user", Global, Text).unsupported("start Nightjar as the intended user (User= in the systemd unit)"),
     option("username", Bridge, Text).means("remote_username"),
     option("websockets_headers_size", Global, TWO_BYTES)
-        .changed("not needed: the headers of a request have a bound of their own"),
-    option("websockets_log_level", Global, ANY).unsupported("log.level is for all of the log"),
+        .changed("not needed: request headers have a built-in size limit"),
+    option("websockets_log_level", Global, ANY).unsupported("log.level applies to all log messages"),
     option("websockets_origin", Listener, Text),
 ];
 

@@ -149,7 +149,7 @@ impl<'b> Fields<'b> {
         let publish = decode_publish_from_server(&frame, Version::V5);
         let publish = publish.map_err(|error| Damage { offset: location, what: format!("properties: {error}") })?;
         if !publish.payload.is_empty() {
-            return Err(Damage { offset: location, what: "properties: expected nothing behind them".to_owned() });
+            return Err(Damage { offset: location, what: "properties: unexpected trailing data".to_owned() });
         }
         Ok(publish.properties)
     }

@@ -61,9 +61,9 @@ impl Database {
         let shown = || escape(&String::from_utf8_lossy(name)).to_string();
         let topic = topic::validate_name(name);
         let topic =
-            topic.map_err(|why| self.note_invalid(format!("a message on {} is left out: {why}", shown()))).ok()?;
+            topic.map_err(|why| self.note_invalid(format!("a message on {} is skipped: {why}", shown()))).ok()?;
         for why in properties.refused {
-            self.note_invalid(format!("a message on {} comes along without a property: {why}", shown()));
+            self.note_invalid(format!("a message on {} is imported without an invalid property: {why}", shown()));
         }
         Some(Message::new(topic, &properties.block, payload))
     }
@@ -71,7 +71,7 @@ impl Database {
     /// Whether the filter of a subscription is valid.
     fn takes_filter(&mut self, client: &str, filter: &str) -> bool {
         let Err(why) = topic::parse_filter(filter) else { return true };
-        self.note_invalid(format!("the subscription of {} to {} is left out: {why}", escape(client), escape(filter)));
+        self.note_invalid(format!("the subscription of {} to {} is skipped: {why}", escape(client), escape(filter)));
         false
     }
 }

@@ -89,7 +89,7 @@ impl Reader<'_> {
         self.fill(23, "header")?;
         let mut fields = Fields::new(&self.buffer, 0);
         if fields.bytes(15, "header")? != MAGIC {
-            let what = "expected mosquitto's database, which begins with its name".to_owned();
+            let what = "expected mosquitto's database signature".to_owned();
             return Err(Damage { offset: 0, what }.into());
         }
         // A checksum that mosquitto never uses.
@@ -99,7 +99,8 @@ impl Reader<'_> {
             version @ (5 | 6) => Ok(version),
             older @ 2..=4 => {
                 let what = format!(
-                    "expected format 5 or 6, found {older}: start and stop mosquitto 2 on it, which writes format 6"
+                    "expected format 5 or 6, found {older}: start and stop mosquitto 2 with this database to upgrade \
+                     it to format 6"
                 );
                 Err(Damage { what, ..location }.into())
             }
@@ -112,7 +113,7 @@ impl Reader<'_> {
         if self.offset >= self.size {
             return Ok(None);
         }
-        self.fill(8, "a chunk's head")?;
+        self.fill(8, "chunk header")?;
         let mut fields = Fields::new(&self.buffer, self.offset - 8);
         let (kind, length) = (fields.u32("kind")?, fields.u32("length")?);
         let start = self.offset;
@@ -197,7 +198,7 @@ impl Builder {
         message.expires = expiry_time(expires);
         match self.database.messages.insert(number, Arc::new(message)) {
             None => Ok(()),
-            Some(_) => Err(Damage { what: format!("message number {number} is there twice"), ..location }),
+            Some(_) => Err(Damage { what: format!("duplicate message number {number}"), ..location }),
         }
     }
 
@@ -227,9 +228,9 @@ impl Builder {
             // Padding by the compiler: 4 bytes, or none on machines without alignment of 8-byte numbers.
             let tail = fields.len().saturating_sub(usize::from(id) + usize::from(user));
             if tail != 0 && tail != 4 {
-                return Err(
-                    fields.damage(format!("client: expected its chunk to end with its names, found {tail} more bytes"))
-                );
+                return Err(fields.damage(format!(
+                    "client: expected its chunk to end after the client ID and user name, found {tail} more bytes"
+                )));
             }
             fields.bytes(tail, "padding")?;
         }
@@ -242,7 +243,7 @@ impl Builder {
             return Ok(());
         }
         if self.client_indexes.insert(client.id.clone(), self.database.clients.len()).is_some() {
-            return Err(Damage { what: format!("client {:?} is there twice", client.id), ..location });
+            return Err(Damage { what: format!("duplicate client {:?}", client.id), ..location });
         }
         self.database.clients.push(client);
         Ok(())
@@ -362,5 +363,5 @@ fn skip_padding_of(fields: &mut Fields<'_>, left: usize, sizes: &[usize]) -> Res
     if sizes.contains(&left) {
         return fields.bytes(left, "padding").map(drop);
     }
-    Err(fields.damage(format!("expected the chunk to end with its texts, found {left} bytes between")))
+    Err(fields.damage(format!("found {left} unexpected bytes before the strings at the end of the chunk")))
 }

@@ -60,8 +60,8 @@ pub(crate) fn read(path: &Path) -> Result<Database, String> {
         }
         Ok(())
     })?;
-    let deliveries = "SELECT store_id, mid, qos, state, retain, dup, subscription_identifier, direction, hex(client_id) \
-                      FROM client_msgs ORDER BY rowid";
+    let deliveries = "SELECT store_id, mid, qos, state, retain, dup, subscription_identifier, direction, \
+        hex(client_id) FROM client_msgs ORDER BY rowid";
     query(path, deliveries, |row| {
         let outgoing = row.number::<u8>(7)? != 0;
         let state = row.number(3)?;
@@ -101,11 +101,7 @@ impl Row<'_> {
     /// A number; 0 for NULL.
     fn number<T: std::str::FromStr + Default>(&self, column: usize) -> Result<T, String> {
         let text = self.field(column)?;
-        if text.is_empty() {
-            Ok(T::default())
-        } else {
-            text.parse().map_err(|_| format!("an unexpected number: {text}"))
-        }
+        if text.is_empty() { Ok(T::default()) } else { text.parse().map_err(|_| format!("invalid number: {text}")) }
     }
 
     fn qos(&self, column: usize) -> Result<QoS, String> {
@@ -138,7 +134,7 @@ fn query(path: &Path, sql: &str, mut each: impl FnMut(&Row<'_>) -> Result<(), St
     command.args(["-batch", "-noheader", "-list", "-separator", "|", &format!("file:{escaped}?{mode}"), sql]);
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut child =
-        child.map_err(|error| format!("a SQLite database, which the program sqlite3 has to read: {error}"))?;
+        child.map_err(|error| format!("cannot run sqlite3, which is required to read a SQLite database: {error}"))?;
     let rows = BufReader::new(child.stdout.take().expect("it is piped"));
     let mut result = Ok(());
     for line in rows.lines() {

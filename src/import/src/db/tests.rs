@@ -256,9 +256,9 @@ fn damage_is_reported_with_its_offset() {
         assert!(damage.what.contains(what), "{what}: {damage:?}");
     };
     wrong(&|writer| writer.message(2, "a", b"", (3, false), &[]), "expected QoS 0, 1 or 2, found 3");
-    wrong(&|writer| writer.message(1, "a", b"", (0, false), &[]), "message number 1 is there twice");
+    wrong(&|writer| writer.message(1, "a", b"", (0, false), &[]), "duplicate message number 1");
     wrong(&|writer| writer.message(2, "a", b"", (0, false), &[0x7f]), "properties: ");
-    wrong(&|writer| writer.client("c", "", 1, 1), "client \"c\" is there twice");
+    wrong(&|writer| writer.client("c", "", 1, 1), "duplicate client \"c\"");
     wrong(&|writer| writer.client_message("c", 1, 1, [1, 12, 0, 1], 0), "expected a state from 1 to 11");
     wrong(&|writer| writer.client_message("c", 1, 1, [1, 7, 0, 1], 0), "expected a state");
     wrong(&|writer| writer.client_message("c", 1, 1, [1, 11, 0, 2], 0), "expected direction 0 or 1");
@@ -284,7 +284,7 @@ fn whole_records_that_mqtt_forbids_are_mended_or_left_out_and_named() {
         (database.messages[&1].payload(), database.messages[&1].properties()),
         (&b"kept"[..], &b"\x03\0\x01t"[..])
     );
-    let parts = ["on \"a\" comes along without", "wildcard in a response topic", "\"b/+\" is left out", "to \"a/#/b\""];
+    let parts = ["on \"a\" is imported without", "wildcard in a response topic", "\"b/+\" is skipped", "to \"a/#/b\""];
     assert_eq!(database.invalid.len(), parts.len(), "{:#?}", database.invalid);
     assert!(database.invalid.iter().zip(parts).all(|(said, part)| said.contains(part)), "{:#?}", database.invalid);
 }

@@ -129,7 +129,7 @@ impl<'t> Entry<'t> {
             (filter != inner).then_some("rules cannot match a literal %u, %c or leading =")
         };
         match obstacle {
-            Some(why) if access == Access::Deny => report(format!("the denial is widened: {why}")),
+            Some(why) if access == Access::Deny => report(format!("the deny rule now applies more broadly: {why}")),
             Some(why) => {
                 report(format!("not imported: {why}"));
                 return None;

@@ -7,7 +7,7 @@ use crate::toml::{Toml, quote};
 use nightjar_policy::{Direction, TopicRule, TopicRules, bridge_state_topic, common_topic};
 use nightjar_telemetry::escape;
 
-const PSK: &str = "TLS with pre-shared keys is not spoken";
+const PSK: &str = "TLS with pre-shared keys is not supported";
 
 /// A bridge that is imported.
 #[derive(Clone, Debug)]
@@ -70,13 +70,13 @@ impl Writer<'_> {
             let table = format!("bridges.{name}");
             let Some(rules) = self.rules(group, at) else { continue };
             if let Some(why) = self.bridge_obstacle(group, &rules) {
-                self.leave_out_group(group, &format!("the bridge is left out: {why}"));
+                self.leave_out_group(group, &format!("the bridge is omitted: {why}"));
                 continue;
             }
             if name == mosquitto_name {
                 self.honoured(at, table.clone());
             } else {
-                self.changed(at, format!("{table}: names are of lower-case letters, digits, - and _"));
+                self.changed(at, format!("{table}: bridge names may contain only lower-case letters, digits, - and _"));
             }
             self.address(group, &table, at);
             self.topics(&table, &rules);
@@ -128,7 +128,7 @@ impl Writer<'_> {
             self.option(at).text().split(' ').filter(|word| !word.is_empty()).take_while(|word| !word.starts_with('#'))
         {
             if word.contains(['@', '?']) {
-                let expected = "expected HOST or HOST:PORT: remote_username and remote_password have the credentials";
+                let expected = "expected HOST or HOST:PORT: put credentials in remote_username and remote_password";
                 return self.error(at, expected);
             }
             let (host, port) = word.rsplit_once(':').unwrap_or((word, "1883"));
@@ -172,7 +172,7 @@ impl Writer<'_> {
     /// The reason to leave the bridge out, if there is one.
     fn bridge_obstacle(&self, group: &Group, rules: &[(usize, TopicRule)]) -> Option<String> {
         if self.conf.last(group, "bridge_psk").or(self.conf.last(group, "bridge_identity")).is_some() {
-            return Some(format!("{PSK}: give it bridge_cafile, and perhaps a certificate"));
+            return Some(format!("{PSK}: use bridge_cafile and, if required, a client certificate"));
         }
         TopicRules::new(rules.iter().map(|(_, rule)| rule.clone()).collect()).err()
     }
@@ -182,8 +182,10 @@ impl Writer<'_> {
         for (index, (at, rule)) in rules.iter().enumerate() {
             self.honoured(*at, format!("{table}.topics: {rule}"));
             if let Some((_, first)) = rules[..index].iter().find(|(_, first)| renames_otherwise(first, rule)) {
-                let text =
-                    format!("{table}.topics: {rule}: what {first} matches too is carried once, and named by that rule");
+                let text = format!(
+                    "{table}.topics: {rule}: messages that also match {first} are forwarded once, with the topic \
+                         mapping of that earlier rule"
+                );
                 self.draft.set_loss(*at, OptionOutcome::Changed, text);
             }
             let line = rule.to_string();
@@ -204,8 +206,8 @@ impl Writer<'_> {
         // Use mosquitto's default, since the remote's session has this identifier.
         let id = format!("{}.{name}", hostname());
         self.draft.note(format!(
-            "{table}.client_id is the identifier that mosquitto would give it: this machine's name, or the one that the \
-             database tells, a dot, and the bridge's name"
+            "{table}.client_id is mosquitto's default, HOST.BRIDGE_NAME; HOST is this host's name or the host name \
+             found in the database"
         ));
         (local.map_or(ClientId::Guessed, ClientId::Configured), id)
     }
@@ -271,7 +273,7 @@ impl Writer<'_> {
         }
         if let Some(at) = self.conf.last(group, "bridge_capath") {
             if self.conf.last(group, "bridge_cafile").is_some() {
-                self.changed(at, format!("{table}.ca alone counts: it is one file, or one folder"));
+                self.changed(at, format!("only {table}.ca is used: it accepts one file or one directory"));
             } else {
                 self.bridge_path(group, table, "bridge_capath", "ca");
             }
@@ -288,17 +290,18 @@ impl Writer<'_> {
         if let Some(at) = self.conf.last(group, "bridge_tls_use_os_certs") {
             let file = self.conf.last(group, "bridge_cafile").is_some();
             match self.conf.flag(group, "bridge_tls_use_os_certs") {
-                Some(true) if file => {
-                    self.changed(at, format!("{table}.ca alone counts: it is either a file or the system's own list"))
-                }
+                Some(true) if file => self.changed(
+                    at,
+                    format!("only {table}.ca is used: a CA file cannot be combined with the system trust store"),
+                ),
                 Some(true) => self.set(at, table, "ca", "\"system\""),
-                _ => self.honoured(at, "it is so"),
+                _ => self.honoured(at, "Nightjar behaves the same way"),
             }
         }
         if let Some(at) = self.conf.last(group, "bridge_tls_version") {
             match self.option(at).text() {
-                "tlsv1.2" => self.honoured(at, "TLS 1.2 and 1.3 are spoken"),
-                _ => self.changed(at, "TLS 1.2 and 1.3 are spoken, whichever the remote takes"),
+                "tlsv1.2" => self.honoured(at, "TLS 1.2 and 1.3 are enabled"),
+                _ => self.changed(at, "the bridge negotiates TLS 1.2 or 1.3 with the remote broker"),
             }
         }
     }
@@ -325,13 +328,19 @@ impl Writer<'_> {
             .map(|word| parse_number(word).filter(|&span| span >= 0));
         let (base, cap, stable) = (words.next().flatten(), words.next(), words.next());
         let (Some(base), false) = (base, cap == Some(None) || stable == Some(None)) else {
-            return self.error(at, "expected a number of seconds, or two, or three");
+            return self.error(at, "expected one to three numbers, in seconds");
         };
         let base = base.clamp(1, 3_600);
         let cap = cap.flatten().unwrap_or(base).clamp(base, 7_200);
         self.toml.set(table, "retry_base", format!("\"{base}s\""));
         self.toml.set(table, "retry_cap", format!("\"{cap}s\""));
-        self.changed(at, format!("{table}.retry_base = \"{base}s\", retry_cap = \"{cap}s\": twice as long after each loss, give or take a part"));
+        self.changed(
+            at,
+            format!(
+                "{table}.retry_base = \"{base}s\", retry_cap = \"{cap}s\": the reconnect delay doubles after each \
+             failure, with jitter"
+            ),
+        );
     }
 }
 

@@ -72,7 +72,8 @@ impl Writer<'_> {
         for at in self.files_of(&conf.global, PASSWORDS) {
             let path = self.file_path(at);
             let text = format!(
-                "the listeners that its users came in by are left out: set auth.password_file = {:?} when you add one",
+                "the listeners that used this file are omitted: set auth.password_file = {:?} when you add one of \
+                 them",
                 path.display().to_string()
             );
             self.unsupported(at, text);
@@ -124,8 +125,8 @@ impl Writer<'_> {
         if let Some(index) = self.text_of(at).lines().position(has_tab) {
             let (path, line) = (self.file_path(at), index + 1);
             self.draft.note_loss(format!(
-                "{}:{line}: with a tab behind the access a line has no effect in mosquitto, and has one here: remove it, or \
-                 write a space",
+                "{}:{line}: mosquitto ignores a line with a tab after the access type, but Nightjar applies it: \
+                 remove the line, or replace the tab with a space",
                 path.display()
             ));
         }
@@ -179,22 +180,23 @@ impl Writer<'_> {
         self.set_path("access", "rules", &rules);
         self.kept.iter_mut().for_each(|kept| kept.anonymous = false);
         for at in self.options_named(&["allow_anonymous", "listener_allow_anonymous"]) {
-            self.changed(at, "listeners.*.anonymous = false: a plugin may have refused clients without a name");
+            self.changed(at, "listeners.*.anonymous = false: a plugin may have rejected anonymous clients");
         }
         for at in listeners.iter().flat_map(|one| &one.acls) {
             let path = self.file_path(*at);
             let text = format!(
-                "a plugin or another file may have decided before it: access.rules denies everything; if this file alone \
-                 is to decide, put access.mosquitto_acl = {:?} in its place",
+                "a plugin or another file may have taken precedence, so access.rules denies everything. To use only \
+                 this file, replace access.rules with access.mosquitto_acl = {:?}",
                 path.display().to_string()
             );
             self.draft.replace_outcome(*at, OptionOutcome::Unsupported, text);
         }
         let rules = rules.display();
         self.draft.note_loss(format!(
-            "plugins may have decided who may do what, and nightjar has none: EVERYTHING IS DENIED by {rules}, and nobody \
-             comes in without a name. Write rules there as docs/access-rules.md tells (`allow user ann to all on ann/#`), \
-             and try them by `nightjar ctl acl test`; listeners.*.anonymous = true lets in who has no name"
+            "plugins may have controlled access, and Nightjar has no plugins: EVERYTHING IS DENIED by {rules}, and \
+             anonymous clients are rejected. Add rules such as `allow user ann to all on ann/#` to that file \
+             (docs/access-rules.md), and test them with `nightjar ctl acl test`. To accept anonymous clients, set \
+             listeners.*.anonymous = true"
         ));
     }
 
@@ -203,27 +205,27 @@ impl Writer<'_> {
         for at in self.conf.each(&self.conf.global) {
             let name = self.option(at).name.as_str();
             if matches!(name, "password_file" | "acl_file" | "allow_anonymous") && !self.conf.listeners.is_empty() {
-                self.unsupported(at, "`per_listener_settings true` stands below it: mosquitto uses it at no listener");
+                self.unsupported(at, "mosquitto ignores this option because it precedes `per_listener_settings true`");
             }
         }
         if !closed {
-            let plugin = "a plugin may have decided there, and nightjar has none: write access rules for its clients \
-                (docs/access-rules.md), and add it";
+            let plugin = "a plugin may have controlled access, and Nightjar has no plugins. Write access rules for \
+                its clients (docs/access-rules.md), then add the listener";
             self.leave_out(listeners, plugin, |_, (_, one)| one.plugin);
         }
         // With user names from certificates mosquitto does not use a password file.
         for (location, one) in listeners.iter_mut().enumerate() {
             if self.kept[location].identity {
                 for at in std::mem::take(&mut one.passwords) {
-                    self.changed(at, "not needed: certificates alone say who a client is at this listener");
+                    self.changed(at, "not needed: this listener authenticates clients by certificate only");
                 }
             }
         }
         let path = |writer: &Self, list: &[usize]| list.first().map(|&at| writer.file_path(at));
         if let Some(used) = listeners.iter().find_map(|one| path(self, &one.passwords)) {
             let why = format!(
-                "auth.password_file = {:?} would let its users in there, whom mosquitto did not let in: join the files if \
-                 all users may come in by every listener, and add it",
+                "auth.password_file = {:?} would accept users that mosquitto rejected on this listener. If all users \
+                 may use every listener, merge the password files, then add the listener",
                 used.display().to_string()
             );
             self.leave_out(listeners, &why, |writer, (location, one)| {
@@ -241,8 +243,8 @@ impl Writer<'_> {
         self.open_listeners(listeners);
         if let Some(used) = listeners.iter().find_map(|one| path(self, &one.acls)) {
             let why = format!(
-                "access.mosquitto_acl = {:?} would hold there in place of its own rules: write rules that are right for \
-                 all listeners, and add it",
+                "access.mosquitto_acl = {:?} would replace this listener's own ACL. Write rules that suit all \
+                 listeners, then add the listener",
                 used.display().to_string()
             );
             self.leave_out(listeners, &why, |writer, (_, one)| path(writer, &one.acls).is_some_and(|own| own != used));
@@ -263,12 +265,13 @@ impl Writer<'_> {
             let names_users =
                 |at: &usize| ["user ", "%u"].iter().any(|text| self.rules_may_contain(&self.conf.listeners[*at], text));
             if let Some(at) = self.line_of(group.filter(names_users)) {
-                let text = "names that clients give there prove nothing: all have the rights of clients without a name";
+                let text = "user names are not authenticated on this listener: all its clients get the permissions of \
+                     anonymous clients";
                 self.draft.set_loss(at, OptionOutcome::Changed, format!("listeners.{}: {text}", tables[0]));
             }
             self.draft.note(format!(
-                "a client identifier belongs to the user who last proved a name with it: listeners.{} refuses it until that \
-                 session ends, or ends the session with auth.foreign_session = \"end\"",
+                "a client ID belongs to the user who last authenticated with it: listeners.{} rejects the ID until \
+                 that session ends. To end the session instead, set auth.foreign_session = \"end\"",
                 tables[0]
             ));
             self.nameless_ports.push(port);
@@ -290,7 +293,7 @@ impl Writer<'_> {
             let kept = self.kept.remove(location);
             kept.tables.iter().for_each(|table| self.toml.remove(&format!("listeners.{table}")));
             if let Some(at) = kept.group {
-                self.leave_out_group(&self.conf.listeners[at], &format!("the listener is left out: {why}"));
+                self.leave_out_group(&self.conf.listeners[at], &format!("the listener is omitted: {why}"));
             }
         }
     }
@@ -305,10 +308,10 @@ impl Writer<'_> {
                 used = Some(path.clone());
             }
             if used.as_ref() == Some(&path) {
-                let text = format!("{table}.{key} = {:?}: the file is read as it is", path.display().to_string());
+                let text = format!("{table}.{key} = {:?}: the file is used unchanged", path.display().to_string());
                 self.draft.replace_outcome(at, OptionOutcome::Honoured, text);
             } else {
-                let text = format!("there is one {table}.{key} for all listeners: join the files");
+                let text = format!("all listeners share one {table}.{key}: merge the files");
                 self.draft.set_loss(at, OptionOutcome::Unsupported, text);
             }
         }
@@ -320,13 +323,15 @@ impl Writer<'_> {
         let (dynamic, persist) = (is("dynamic_security"), is("persist") && !is("persist_sqlite"));
         if dynamic && self.dynamic_security.is_none() {
             self.draft.note(
-                "users, groups and roles of mosquitto's dynamic security do not come along, since its file cannot be read or \
-                 other plugins decide too: `nightjar ctl user import dynamic-security.json` takes them at the running broker",
+                "mosquitto's dynamic security users, groups and roles are not imported, because the file cannot be \
+                 read or other plugins also control access. Start the broker, then run `nightjar ctl user import \
+                 dynamic-security.json`",
             );
         }
         if persist {
-            self.draft
-                .note_loss("sessions and messages that a persistence plugin keeps are not read: only mosquitto.db is");
+            self.draft.note_loss(
+                "sessions and messages stored by a persistence plugin are not imported: only mosquitto.db is read",
+            );
         }
     }
 }

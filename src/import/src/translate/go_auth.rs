@@ -136,8 +136,8 @@ impl<'c> Writer<'c> {
         }
         if !rules.lines().any(|rule| rule.starts_with("allow")) {
             self.draft.note_loss(format!(
-                "EVERYTHING IS DENIED until you add rules to {}. If another backend granted all users full access, as in \
-                 Home Assistant's add-on, add `allow authenticated to all on # $SYS/#`",
+                "EVERYTHING IS DENIED until you add rules to {}. If another backend granted all users full access, \
+                    as in Home Assistant's add-on, add `allow authenticated to all on # $SYS/#`",
                 rules_path.display()
             ));
         }
@@ -151,8 +151,8 @@ impl<'c> Writer<'c> {
     fn convert_acl(&mut self, options: &Options<'_>, users: Option<&Users<'_>>) -> Result<String, String> {
         if let Some(&at) = self.options_named(&["acl_file", "plugin_opt_acl_file"]).first() {
             let text = format!(
-                "no ACL is imported, because both this file and go-auth control access. To use this file alone, replace \
-                 access.rules with access.mosquitto_acl = {:?}",
+                "no ACL is imported, because both this file and go-auth control access. To use this file alone, \
+                    replace access.rules with access.mosquitto_acl = {:?}",
                 self.file_path(at).display().to_string()
             );
             self.draft.set_loss(at, OptionOutcome::Unsupported, text);

@@ -40,7 +40,7 @@ impl Writer<'_> {
                 self.set(at, table, key, flag.to_string());
             }
         }
-        self.fixed_flag(global, "set_tcp_nodelay", true, "small packets are never held back");
+        self.fixed_flag(global, "set_tcp_nodelay", true, "TCP_NODELAY is always enabled");
         self.fixed_flag(
             global,
             "upgrade_outgoing_qos",
@@ -51,23 +51,25 @@ impl Writer<'_> {
             global,
             "check_retain_source",
             false,
-            "what a client may have is asked for when it is sent; who once retained it is not",
+            "delivery of a retained message checks the subscriber's permissions, but not the original publisher's",
         );
-        let several = "a client with several subscriptions that match gets one copy, with all their identifiers";
+        let several =
+            "a client with overlapping subscriptions receives one copy, with all matching subscription identifiers";
         self.fixed_flag(global, "allow_duplicate_messages", false, several);
         if let Some(at) = self.conf.last(global, "per_listener_settings") {
             match self.conf.flag(global, "per_listener_settings") {
                 Some(true) if self.conf.guards_local_listener => self.draft.set_loss(
                     at,
                     OptionOutcome::Changed,
-                    "without a `listener` line mosquitto 2.0.20 ignores passwords and rules, and 2.0.11 does not: they count",
+                    "Nightjar enforces the password and ACL files, as mosquitto 2.0.11 does; 2.0.20 ignores them \
+                     without a `listener` line",
                 ),
                 Some(true) => self.changed(
                     at,
-                    "one password file and one ACL file are for all listeners that had one; `authentication` and \
-                     `access_rules` of a listener do without",
+                    "one password file and one ACL file are used for all listeners that had such files; a listener \
+                     can opt out with `authentication` and `access_rules`",
                 ),
-                _ => self.honoured(at, "users and rules are for all listeners"),
+                _ => self.honoured(at, "users and access rules apply to all listeners"),
             }
         }
         (queues, expiration)
@@ -78,9 +80,9 @@ impl Writer<'_> {
         let Some(at) = self.conf.last(&self.conf.global, "persistent_client_expiration") else {
             self.toml.text("session", "expiry_v3", "unlimited");
             self.draft.note(
-                "without persistent_client_expiration mosquitto never ends a session of MQTT 3: neither does nightjar now \
-                 (session.expiry_v3 = \"unlimited\"; its own default is 14d, so that devices that are gone for good are \
-                 forgotten)",
+                "session.expiry_v3 = \"unlimited\", because mosquitto never expires MQTT 3 sessions without \
+                 persistent_client_expiration. Nightjar's default, 14d, removes the sessions of devices that are \
+                 permanently offline",
             );
             return None;
         };
@@ -98,7 +100,11 @@ impl Writer<'_> {
     /// How many messages may be in flight to a client.
     fn in_flight(&mut self) {
         if let Some((at, _)) = self.global_number("max_inflight_bytes") {
-            self.unsupported(at, "session.max_inflight counts messages; limits.outbox_max bounds the bytes that wait for a client's socket");
+            self.unsupported(
+                at,
+                "session.max_inflight limits in-flight messages; limits.outbox_max limits the bytes buffered for a \
+                 client's socket",
+            );
         }
         let Some((at, limit)) = self.global_number("max_inflight_messages") else { return };
         let limit = if limit < 1 { 65_535 } else { limit };
@@ -129,7 +135,13 @@ impl Writer<'_> {
             } else {
                 let limit = limit.max(1024).unsigned_abs();
                 queues.bytes = Some(limit);
-                self.changed(at, format!("session.queue_bytes = {limit}: a queue is full when it has either too many messages or too many bytes, not both"));
+                self.changed(
+                    at,
+                    format!(
+                        "session.queue_bytes = {limit}: a queue is full as soon as it reaches \
+                    either the message limit or the byte limit"
+                    ),
+                );
             }
         }
         queues
@@ -142,21 +154,28 @@ impl Writer<'_> {
                 self.set(at, "mqtt", "max_packet_size", size.to_string());
             } else {
                 self.toml.set("mqtt", "max_packet_size", size.to_string());
-                self.changed(at, format!("mqtt.max_packet_size = {size}: from 128 to what the format can say"));
+                self.changed(
+                    at,
+                    format!("mqtt.max_packet_size = {size}: the valid range is from 128 bytes to the protocol maximum"),
+                );
             }
         }
         if let Some((at, limit)) = self.global_number("message_size_limit") {
             let size = (limit + PUBLISH_OVERHEAD).min(MAX_PACKET_BYTES);
             if limit == 0 {
-                self.changed(at, "mqtt.max_packet_size bounds it: 16 MiB, unless it is set to up to 268435455 bytes");
+                self.changed(
+                    at,
+                    "mqtt.max_packet_size still applies: the default is 16 MiB, and the maximum is 268435455 bytes",
+                );
             } else if self.global_number("max_packet_size").is_some_and(|(_, other)| other < size) {
-                self.changed(at, "mqtt.max_packet_size bounds payloads as well");
+                self.changed(at, "mqtt.max_packet_size also limits the payload size");
             } else {
                 self.toml.set("mqtt", "max_packet_size", size.to_string());
                 self.changed(
                     at,
                     format!(
-                        "mqtt.max_packet_size = {size}: the whole packet is bounded, topic and properties included"
+                        "mqtt.max_packet_size = {size}: the limit covers the whole packet, including the topic and \
+                         properties"
                     ),
                 );
             }
@@ -174,7 +193,8 @@ impl Writer<'_> {
                 self.changed(
                     at,
                     format!(
-                        "limits.memory_high_watermark = {mark}: above it new work is refused, what is there goes on"
+                        "limits.memory_high_watermark = {mark}: above this level, the broker rejects new work but \
+                         continues existing work"
                     ),
                 );
             }
@@ -186,7 +206,7 @@ impl Writer<'_> {
         for name in ["global_max_connections", "global_max_clients"] {
             let Some((at, limit)) = self.global_number(name) else { continue };
             if limit < 1 {
-                self.honoured(at, "no bound");
+                self.honoured(at, "no limit");
                 continue;
             }
             let least = smallest.map_or(limit, |other| other.min(limit));
@@ -207,11 +227,15 @@ impl Writer<'_> {
         let persistent = self.conf.flag(global, "persistence").unwrap_or(false) || has_sqlite;
         if let Some(at) = self.conf.last(global, "persistence") {
             if persistent {
-                self.honoured(at, "store.durability is \"sync\": what is acknowledged is on the disk");
+                self.honoured(
+                    at,
+                    "store.durability is \"sync\": messages are written to disk before they are acknowledged",
+                );
             } else {
                 self.changed(
                     at,
-                    "what is acknowledged is kept on the disk; store.durability = \"memory\" keeps nothing",
+                    "acknowledged messages are stored on disk; set store.durability = \"memory\" to disable \
+                     persistence",
                 );
             }
         }
@@ -226,7 +250,7 @@ impl Writer<'_> {
             if let Some(at) = self.conf.last(global, name) {
                 self.changed(
                     at,
-                    format!("mosquitto's data is read from {}; nightjar's goes to node.data", path.display()),
+                    format!("mosquitto's data is read from {}; Nightjar stores its data in node.data", path.display()),
                 );
             }
         }

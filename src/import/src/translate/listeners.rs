@@ -7,12 +7,12 @@ use crate::toml::quote;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 
 const PSK: &str =
-    "TLS with pre-shared keys is not spoken: give it a certificate (`nightjar cert dev` makes one to try)";
-const MOUNT: &str = "no prefix is put before topics: let its clients use whole topics, with access rules for each, and \
-    add the listener";
-const PREFIXES: &str = "clientid_prefixes keeps nobody out: write access rules that name the clients (`allow client NAME* to \
-    ...`), and add the listener";
-const LOOPBACK: &str = "it listens on this machine alone until its address is that of the interface";
+    "TLS with pre-shared keys is not supported: use a certificate (`nightjar cert dev` creates one for testing)";
+const MOUNT: &str = "mount points are not supported. Configure the clients to use full topic names, write access \
+    rules for them, then add the listener";
+const PREFIXES: &str = "clientid_prefixes is not supported. Restrict client IDs with access rules (`allow client \
+    NAME* to ...`), then add the listener";
+const LOOPBACK: &str = "the listener binds to loopback only, until you set its address to the interface's address";
 
 /// Port and host of a listener.
 struct ListenerAddress {
@@ -32,13 +32,16 @@ impl Writer<'_> {
         }
         for at in self.conf.each(&self.conf.unused) {
             if is_local_only {
-                self.honoured(at, "without a `listener` line mosquitto does not use it, and serves this machine alone");
+                self.honoured(
+                    at,
+                    "without a `listener` line, mosquitto ignores this option and listens on loopback only",
+                );
             } else if self.opens_in_mosquitto_alone(at) {
-                let text = "it stands outside all listeners, and none is opened for it, though mosquitto 2.0 opens port 1883: \
-                    to keep that one, write `listener 1883` above it";
+                let text = "this option belongs to no listener. mosquitto 2.0 opens port 1883 for it, but Nightjar \
+                    does not. To keep that port, write `listener 1883` above the option";
                 self.draft.set_loss(at, OptionOutcome::Unsupported, text);
             } else {
-                self.honoured(at, "it belongs to a listener on port 1883 that mosquitto does not open");
+                self.honoured(at, "this option belongs to a listener on port 1883 that mosquitto does not open");
             }
         }
     }
@@ -59,7 +62,7 @@ impl Writer<'_> {
             };
             let all: Vec<String> = tables.iter().filter_map(address).collect();
             self.draft.note(format!(
-                "options above the first `listener` line open a listener of their own, as in mosquitto: {}",
+                "as in mosquitto, options above the first `listener` line create a separate listener: {}",
                 all.join(" and ")
             ));
         }
@@ -74,7 +77,10 @@ impl Writer<'_> {
         };
         let address = SocketAddr::new(usual.ip(), port).to_string();
         self.toml.text("admin", "address", &address);
-        let text = format!("listeners.{} keeps the port of the admin API: admin.address = {address:?}", kept.tables[0]);
+        let text = format!(
+            "listeners.{} uses the default admin port, so the admin API moves to admin.address = {address:?}",
+            kept.tables[0]
+        );
         if let Some(at) = self.line_of(kept.group) {
             self.draft.replace_outcome(at, OptionOutcome::Changed, text);
         }
@@ -102,8 +108,8 @@ impl Writer<'_> {
         let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1883).to_string();
         let tables = self.tables("local", &[address]);
         self.draft.note_loss(format!(
-            "no listener could be kept: nightjar listens on this machine alone (listeners.{}), and lets nobody in there \
-             without a name",
+            "no listener could be imported: Nightjar listens on loopback only (listeners.{}) and rejects anonymous \
+             clients",
             tables[0]
         ));
         self.kept.push(KeptListener { group: None, tables, port: 1883, identity: false, anonymous: false });
@@ -115,7 +121,7 @@ impl Writer<'_> {
         let addresses = self.families(IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST), 1883, None);
         let tables = self.tables("local", &addresses);
         self.draft.note(format!(
-            "the files define no listener: as mosquitto, nightjar serves this machine alone (listeners.{})",
+            "the configuration defines no listener: like mosquitto, Nightjar listens on loopback only (listeners.{})",
             tables[0]
         ));
         self.kept.push(KeptListener { group: None, tables, port: 1883, identity: false, anonymous });
@@ -125,13 +131,13 @@ impl Writer<'_> {
         let group = &self.conf.listeners[at];
         let Some(location) = self.listener_address(group) else { return };
         if let Some(why) = self.obstacle(group) {
-            return self.leave_out_group(group, &format!("the listener is left out: {why}"));
+            return self.leave_out_group(group, &format!("the listener is omitted: {why}"));
         }
         let Some(addresses) = self.addresses(group, &location) else { return };
         let addresses: Vec<String> =
             addresses.into_iter().filter(|address| !self.used_addresses.contains(address)).collect();
         if addresses.is_empty() {
-            return self.leave_out_group(group, "the listener is left out: another one has its address");
+            return self.leave_out_group(group, "the listener is omitted: another listener has the same address");
         }
         self.used_addresses.extend(addresses.iter().cloned());
         let kind = if location.port == 0 {
@@ -173,9 +179,9 @@ impl Writer<'_> {
         let port = words.next().and_then(crate::conf::parse_number).and_then(|port| u16::try_from(port).ok());
         let host = words.next().filter(|word| !word.starts_with('#')).map(str::to_owned);
         match port {
-            Some(0) if host.is_none() => self.error(at, "expected the path of a Unix socket behind port 0"),
+            Some(0) if host.is_none() => self.error(at, "expected the path of a Unix socket after port 0"),
             Some(port) => return Some(ListenerAddress { port, host }),
-            None => self.error(at, "expected a port from 0 to 65535, and perhaps an address"),
+            None => self.error(at, "expected a port from 0 to 65535 and an optional address"),
         }
         None
     }
@@ -186,7 +192,7 @@ impl Writer<'_> {
         let has = |name| conf.last(group, name).is_some();
         let wants_certificates = conf.flag(group, "require_certificate") == Some(true);
         if conf.text(group, "protocol") == Some("http_api") {
-            return Some("the admin API (admin.address) has the API and the dashboard");
+            return Some("the admin API and the dashboard are served at admin.address");
         }
         if has("mount_point") {
             return Some(MOUNT);
@@ -203,28 +209,32 @@ impl Writer<'_> {
             && !wants_certificates
         {
             return Some(
-                "mosquitto rejects all clients on this listener: names from certificates need require_certificate",
+                "mosquitto rejects all clients on this listener: user names from certificates need \
+                 require_certificate",
             );
         }
         if self.names_by_subject(group) && self.rules_may_contain(group, "") {
             return Some(
-                "its rules name whole subjects: change them to common names, and add it with identity = \"cn\"",
+                "its ACL uses full certificate subjects. Change them to common names, then add the listener with \
+                 identity = \"cn\"",
             );
         }
         if is_on("use_username_as_clientid") && self.rules_may_contain(group, "%c") {
             return Some(
-                "clients choose their identifiers, and so the rights of %c: write %u in the rules, and add it",
+                "clients choose their own IDs, so they could gain any permissions granted through %c. Use %u in the \
+                 ACL, then add the listener",
             );
         }
         if is_on("use_username_as_clientid") && self.anonymous(group) && self.has_rules_for_nameless(group) {
             return Some(
-                "clients without a name would come in, and have rights: remove those from its rules, and add it",
+                "anonymous clients would be accepted and gain permissions. Remove those permissions from the ACL, \
+                 then add the listener",
             );
         }
         if wants_certificates && !has("cafile") && !has("capath") {
-            return Some("require_certificate needs the authorities of the clients: cafile, or capath");
+            return Some("require_certificate needs a client CA: set cafile or capath");
         }
-        (conf.text(group, "tls_keyform") == Some("engine")).then_some("its key must be in a PEM file")
+        (conf.text(group, "tls_keyform") == Some("engine")).then_some("its private key must be in a PEM file")
     }
 
     fn addresses(&mut self, group: &Group, location: &ListenerAddress) -> Option<Vec<String>> {
@@ -248,7 +258,7 @@ impl Writer<'_> {
                 };
                 if found.is_empty() {
                     let at = self.conf.last(group, "listener").or_else(|| self.conf.last(group, "bind_address"))?;
-                    self.error(at, format!("expected an address of this machine, found {host:?}, which has none"));
+                    self.error(at, format!("expected a local address, found {host:?}, which does not resolve"));
                     return None;
                 }
                 Some(found.into_iter().map(of).collect())
@@ -265,7 +275,10 @@ impl Writer<'_> {
         if domain == Some("ipv6") || (domain.is_none() && has_ipv6()) {
             addresses.push(SocketAddr::new(v6, port).to_string());
         } else if domain.is_none() {
-            self.draft.note("this machine has no IPv6: where it has, add a listener at [::] for each at 0.0.0.0");
+            self.draft.note(
+                "IPv6 is unavailable on this host. On a host with IPv6, add a listener at [::] for each listener at \
+                 0.0.0.0",
+            );
         }
         addresses
     }
@@ -331,10 +344,10 @@ impl Writer<'_> {
             }
         }
         for at in [authorities, "crlfile"].into_iter().filter_map(|name| conf.last(group, name)) {
-            self.changed(at, "not needed: no client certificate is asked for");
+            self.changed(at, "not needed: client certificates are not requested");
         }
         if let Some(at) = conf.last(group, "capath").filter(|_| authorities == "cafile") {
-            self.changed(at, "one file or one folder has the authorities: that of cafile counts");
+            self.changed(at, "only one CA file or directory is supported: cafile is used");
         }
         let requires_certificate = requires_certificate && is_tls && conf.last(group, authorities).is_some();
         if requires_certificate {
@@ -344,7 +357,7 @@ impl Writer<'_> {
             let text = if requires_certificate {
                 "client_ca and client_certificate_required"
             } else {
-                "no client certificate is asked for"
+                "client certificates are not requested"
             };
             self.honoured(at, text);
         }
@@ -362,11 +375,11 @@ impl Writer<'_> {
                         kept.identity = true;
                     }
                 }
-                Some(true) => self.unsupported(at, "a certificate can only name its user where cafile is set"),
+                Some(true) => self.unsupported(at, "user names from certificates require cafile"),
                 _ => self.honoured(at, "identity is \"none\""),
             }
         }
-        let instead = "set identity to \"cn\" or \"san\", and change rules and users to those names";
+        let instead = "set identity to \"cn\" or \"san\", and update access rules and users to match those names";
         match self.names_by_subject(group) {
             true => self.lost_flag(group, "use_subject_as_username", instead),
             false => self.fixed_flag(group, "use_subject_as_username", false, instead),
@@ -374,38 +387,38 @@ impl Writer<'_> {
         self.lost_flag(
             group,
             "use_username_as_clientid",
-            "clients find their sessions only if they send their user names as client identifiers; where no password is \
-             asked for, they need no name",
+            "to resume its session, a client must send its user name as its client ID; on listeners without \
+             passwords, a user name is no longer required",
         );
     }
 
     fn tls_options(&mut self, group: &Group) {
-        self.lost_flag(
-            group,
-            "disable_client_cert_date_checks",
-            "certificates that are out of date are refused: renew them",
-        );
+        self.lost_flag(group, "disable_client_cert_date_checks", "expired certificates are rejected: renew them");
         if let Some(at) = self.conf.last(group, "tls_keyform") {
-            self.honoured(at, "keys come from PEM files");
+            self.honoured(at, "private keys must be in PEM files");
         }
         if let Some(at) = self.conf.last(group, "tls_version") {
             match self.option(at).text() {
-                "tlsv1.2" => self.honoured(at, "TLS 1.2 and 1.3 are spoken"),
-                "tlsv1.3" => self.changed(at, "TLS 1.2 is spoken as well"),
-                _ => self.changed(at, "nothing older than TLS 1.2 is spoken"),
+                "tlsv1.2" => self.honoured(at, "TLS 1.2 and 1.3 are enabled"),
+                "tlsv1.3" => self.changed(at, "TLS 1.2 is also enabled"),
+                _ => self.changed(at, "versions older than TLS 1.2 are not supported"),
             }
         }
     }
 
     fn proxy(&mut self, group: &Group) {
         if let Some(at) = self.conf.last(group, "enable_proxy_protocol") {
-            let text = "proxy_protocol = true, version 1 or 2; trusted_proxies must name the balancers, now it is this \
-                machine alone";
+            let text = "proxy_protocol = true (version 1 or 2); add the load balancers to trusted_proxies, which \
+                currently allows loopback only";
             self.draft.set_loss(at, OptionOutcome::Changed, text);
             self.set_in_tables(None, "proxy_protocol", "true");
             self.set_in_tables(None, "trusted_proxies", "[\"127.0.0.0/8\", \"::1/128\"]");
         }
-        self.lost_flag(group, "proxy_protocol_v2_require_tls", "let the balancer refuse clients without TLS");
+        self.lost_flag(
+            group,
+            "proxy_protocol_v2_require_tls",
+            "configure the load balancer to reject clients without TLS",
+        );
     }
 
     /// Other options of a listener.
@@ -417,8 +430,10 @@ impl Writer<'_> {
             };
             if let (Some([first, _, ..]), Ok(1_u64..)) = (self.kept.last().map(|kept| &kept.tables[..]), value.parse())
             {
-                let text =
-                    format!("listeners.{first}.max_connections = {value}, and as many at each of its other addresses");
+                let text = format!(
+                    "listeners.{first}.max_connections = {value}; the limit applies separately to each address of \
+                         the listener"
+                );
                 self.changed(at, text);
             }
             self.set_in_tables(Some(at), "max_connections", &value);

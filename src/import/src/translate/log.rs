@@ -22,10 +22,7 @@ impl Writer<'_> {
             LEVELS.iter().position(|(_, words)| words.contains(&word))
         };
         for &at in types.iter().filter(|&&at| level(at).is_none()) {
-            self.error(
-                at,
-                format!("expected a kind of line that mosquitto logs, found {}", escape(self.option(at).text())),
-            );
+            self.error(at, format!("expected a mosquitto log type, found {}", escape(self.option(at).text())));
         }
         // Each level includes the quieter ones, so the most verbose type decides.
         if let Some(loudest) = types.iter().filter_map(|&at| level(at)).max() {
@@ -35,33 +32,33 @@ impl Writer<'_> {
                 if self.option(at).text().starts_with("none") {
                     self.changed(at, format!("log.level = \"{name}\": errors are always logged"));
                 } else {
-                    self.changed(at, format!("log.level = \"{name}\", which includes what is worse"));
+                    self.changed(at, format!("log.level = \"{name}\", which includes all more severe levels"));
                 }
             }
         }
         for at in conf.all(&conf.global, "log_dest").collect::<Vec<_>>() {
             match self.option(at).text().split(' ').next().unwrap_or_default() {
-                "stderr" => self.honoured(at, "the log goes to the standard error"),
+                "stderr" => self.honoured(at, "logs go to standard error"),
                 "stdout" | "syslog" => {
-                    self.changed(at, "the log goes to the standard error, where the service manager takes it")
+                    self.changed(at, "logs go to standard error, where the service manager collects them")
                 }
-                "none" => self.changed(at, "the log goes to the standard error: send that to /dev/null"),
-                "topic" => self.unsupported(
-                    at,
-                    "the log is in no topic: `nightjar ctl trace` and the dashboard show what happens",
-                ),
+                "none" => self.changed(at, "logs go to standard error: redirect it to /dev/null to discard them"),
+                "topic" => {
+                    self.unsupported(at, "logs are not published to topics: use `nightjar ctl trace` or the dashboard")
+                }
                 // mosquitto's own file is often not writable for others.
                 "file" => self.changed(
                     at,
-                    "the log goes to the standard error, where the service manager takes it; log.file names a file for it",
+                    "logs go to standard error, where the service manager collects them; set log.file to log to a \
+                     file",
                 ),
-                _ => self.unsupported(at, "the log goes to the standard error, or to log.file"),
+                _ => self.unsupported(at, "logs go to standard error or to log.file"),
             }
         }
         if let Some(at) = conf.last(&conf.global, "connection_messages") {
             match conf.flag(&conf.global, "connection_messages") {
-                Some(true) => self.honoured(at, "log.level \"info\" has a line for each connect and disconnect"),
-                _ => self.unsupported(at, "set log.level to \"warn\" to be without those lines"),
+                Some(true) => self.honoured(at, "log.level \"info\" logs every connection and disconnection"),
+                _ => self.unsupported(at, "set log.level to \"warn\" to suppress connection messages"),
             }
         }
         if let Some(at) = conf.last(&conf.global, "sys_interval") {
@@ -72,7 +69,7 @@ impl Writer<'_> {
                 }
                 _ => {
                     self.toml.set("sys", "interval", "\"1h\"");
-                    self.changed(at, "sys.interval = \"1h\": it is never longer");
+                    self.changed(at, "sys.interval = \"1h\", which is the maximum");
                 }
             }
         }

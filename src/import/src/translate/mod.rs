@@ -86,11 +86,11 @@ pub(super) fn translate(path: &Path, out: &Path, data: &Path, working: &Path) ->
     let conf = Conf::read(path, working)?;
     let mut draft = Draft::new(&conf);
     for at in conf.all(&conf.global, "include_dir").filter(|&at| *conf.options[at].location.file != *path) {
-        draft.replace_outcome(at, OptionOutcome::Honoured, "mosquitto ignores it in a file that is included itself");
+        draft.replace_outcome(at, OptionOutcome::Honoured, "mosquitto ignores this option in included files");
     }
     if let Some(folder) = &conf.container_folder {
         draft.note(format!(
-            "paths below {CONTAINER_FOLDER} are those of mosquitto's container: the files were taken from {}",
+            "paths under {CONTAINER_FOLDER} refer to mosquitto's container: the files were read from {}",
             folder.display()
         ));
     }
@@ -214,7 +214,7 @@ impl<'c> Writer<'c> {
     fn fixed_flag(&mut self, group: &Group, name: &str, same: bool, else_unsupported: &str) {
         let Some(at) = self.conf.last(group, name) else { return };
         if self.conf.flag(group, name) == Some(same) {
-            self.honoured(at, "it is so");
+            self.honoured(at, "Nightjar behaves the same way");
         } else {
             self.unsupported(at, else_unsupported);
         }

@@ -42,12 +42,14 @@ impl Writer<'_> {
         }
         for at in self.options_named(&["allow_anonymous", "listener_allow_anonymous"]) {
             match none_kept && self.conf.options[at].value != crate::conf::Value::Flag(false) {
-                true => self.changed(at, "listeners.*.anonymous = false: the listeners that it was for are left out"),
+                true => {
+                    self.changed(at, "listeners.*.anonymous = false: the listeners that used this option are omitted")
+                }
                 false => self.honoured(at, "listeners.*.anonymous"),
             }
         }
         for at in self.options_named(&["psk_file"]) {
-            self.unsupported(at, "TLS with pre-shared keys is not spoken: use certificates");
+            self.unsupported(at, "TLS with pre-shared keys is not supported: use certificates");
         }
         let identity = self.kept.iter().any(|kept| kept.identity);
         let closed = self.kept.iter().any(|kept| !kept.anonymous);
@@ -60,8 +62,8 @@ impl Writer<'_> {
         if needs_passwords {
             self.set_path("auth", "password_file", &out.join("passwords"));
             self.draft.note(format!(
-                "clients must say who they are, and mosquitto's files name no users that nightjar could know: nobody \
-                 comes in until `nightjar passwd add {} NAME` has added some",
+                "authentication is required, but no users could be imported. Clients cannot log in until you add \
+                 users with `nightjar passwd add {} NAME`",
                 out.join("passwords").display()
             ));
         }
@@ -99,7 +101,8 @@ impl Writer<'_> {
             } else if refused(&at) {
                 self.unsupported(
                     at,
-                    "mqtt.allow_empty_client_id is for all listeners: set it to false if all are to be so",
+                    "mqtt.allow_empty_client_id applies to all listeners: set it to false to reject empty client IDs \
+                     everywhere",
                 );
             } else {
                 self.honoured(at, "mqtt.allow_empty_client_id is true");
@@ -107,9 +110,9 @@ impl Writer<'_> {
         }
         for at in self.options_named(&["auto_id_prefix", "listener_auto_id_prefix"]) {
             if self.option(at).text() == "auto-" {
-                self.honoured(at, "it is so");
+                self.honoured(at, "Nightjar behaves the same way");
             } else {
-                self.unsupported(at, "identifiers that the broker gives begin with auto-");
+                self.unsupported(at, "client IDs assigned by the broker always begin with auto-");
             }
         }
     }
@@ -129,7 +132,12 @@ impl Writer<'_> {
             if values.iter().all(|&value| value == largest) {
                 self.honoured(at, format!("mqtt.{key} = {largest}"));
             } else {
-                self.changed(at, format!("mqtt.{key} = {largest}: one for all listeners, the largest of theirs"));
+                self.changed(
+                    at,
+                    format!(
+                        "mqtt.{key} = {largest}: this setting applies to all listeners, so the largest value is used"
+                    ),
+                );
             }
         }
     }
@@ -142,7 +150,8 @@ impl Writer<'_> {
             } else {
                 self.unsupported(
                     at,
-                    "mqtt.max_qos is for all listeners, and they differ; rules can bound the QoS of some (`at qos 0`)",
+                    "the listeners have different values, but mqtt.max_qos is global; use access rules (`at qos 0`) \
+                     to limit the QoS of specific clients",
                 );
             }
         }
@@ -164,7 +173,7 @@ impl Writer<'_> {
             } else {
                 self.unsupported(
                     at,
-                    "MQTT 3.1.1 and 5 are spoken by every listener; mqtt.allow_v31 is for all of them",
+                    "every listener accepts MQTT 3.1.1 and 5; mqtt.allow_v31 applies to all listeners",
                 );
             }
         }

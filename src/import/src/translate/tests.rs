@@ -112,13 +112,13 @@ fn unsupported_protection_leaves_the_listener_out() {
          listener 1883 127.0.0.1\n",
     );
     assert_eq!(came.config().listeners.len(), 1);
-    came.is(3, Unsupported, "the listener is left out: no prefix");
-    came.is(5, Unsupported, "left out");
+    came.is(3, Unsupported, "the listener is omitted: mount points");
+    came.is(5, Unsupported, "omitted");
     came.is(6, Unsupported, "pre-shared keys");
     came.is(8, Unsupported, "pre-shared keys");
     came.is(9, Unsupported, "admin API");
-    came.is(11, Unsupported, "needs the authorities of the clients");
-    came.is(15, Unsupported, "another one has its address");
+    came.is(11, Unsupported, "needs a client CA");
+    came.is(15, Unsupported, "another listener has the same address");
 }
 
 #[test]
@@ -135,18 +135,18 @@ fn without_listeners_nobody_is_admitted() {
     assert_eq!(config.auth.password_file.as_deref(), Some(Path::new("/out/passwords")));
     assert!(came.translation.0);
     assert_eq!(config.access.mosquitto_acl.as_deref(), Some(Path::new("/acl")));
-    came.is(1, Changed, "are left out");
+    came.is(1, Changed, "are omitted");
     came.is(2, Unsupported, "when you add one");
     came.is(3, Honoured, "access.mosquitto_acl");
-    came.is(4, Unsupported, "the listener is left out");
-    assert!(came.report.notes.iter().any(|note| note.contains("no listener could be kept")), "{}", came.report);
+    came.is(4, Unsupported, "the listener is omitted");
+    assert!(came.report.notes.iter().any(|note| note.contains("no listener could be imported")), "{}", came.report);
 }
 
 #[test]
 fn bind_interface_listens_on_this_machine_only() {
     let came = import("listener 1883\nbind_interface eth0\n");
     assert_eq!(came.config().listeners[0].address.to_string(), "127.0.0.1:1883");
-    came.is(2, Changed, "this machine alone");
+    came.is(2, Changed, "loopback only");
     // mosquitto binds to the interface and ignores the address.
     for text in
         ["listener 1883 0.0.0.0\nbind_interface eth0\n", "port 1883\nbind_address 10.9.8.7\nbind_interface eth0\n"]
@@ -154,7 +154,7 @@ fn bind_interface_listens_on_this_machine_only() {
         let came = self::import(text);
         let addresses: Vec<_> = came.config().listeners.iter().map(|listener| listener.address.to_string()).collect();
         assert_eq!(addresses, ["127.0.0.1:1883"], "{text}");
-        came.is(text.lines().count(), Changed, "this machine alone");
+        came.is(text.lines().count(), Changed, "loopback only");
     }
 }
 
@@ -203,10 +203,10 @@ fn a_listener_with_another_password_file_is_left_out() {
     assert_eq!(names(&config), [("mqtt-1883", false), ("mqtt-1885", true), ("mqtt-1887", true)]);
     assert_eq!(config.listeners[2].authentication.as_deref(), Some(&[][..]), "names were never checked there");
     came.is(1, Changed, "for all listeners");
-    came.is(4, Unsupported, "left out: auth.password_file = \"/a\"");
-    came.is(5, Unsupported, "join the files");
+    came.is(4, Unsupported, "omitted: auth.password_file = \"/a\"");
+    came.is(5, Unsupported, "merge the password files");
     came.is(8, Honoured, "auth.password_file");
-    came.is(9, Unsupported, "left out");
+    came.is(9, Unsupported, "omitted");
 }
 
 #[test]
@@ -220,9 +220,9 @@ fn a_listener_with_another_acl_file_is_left_out() {
     assert_eq!(names(&config), [("mqtt-1883", false), ("mqtt-1885", false)]);
     assert!(config.listeners[0].access_rules && !config.listeners[1].access_rules, "it had none");
     came.is(3, Honoured, "access.mosquitto_acl");
-    came.is(5, Unsupported, "left out: access.mosquitto_acl = \"/all\"");
-    came.is(6, Unsupported, "left out");
-    came.is(7, Unsupported, "left out");
+    came.is(5, Unsupported, "omitted: access.mosquitto_acl = \"/all\"");
+    came.is(6, Unsupported, "omitted");
+    came.is(7, Unsupported, "omitted");
 }
 
 #[test]
@@ -246,8 +246,8 @@ fn global_settings_are_ignored_with_per_listener_settings() {
     let config = came.config();
     assert_eq!(names(&config), [("mqtt-1883", false), ("mqtt-1884", true)]);
     assert_eq!(config.auth.password_file.as_deref(), Some(Path::new("/out/passwords")));
-    came.is(1, Unsupported, "at no listener");
-    came.is(2, Unsupported, "at no listener");
+    came.is(1, Unsupported, "ignores this option because it precedes");
+    came.is(2, Unsupported, "ignores this option because it precedes");
 }
 
 #[test]
@@ -284,7 +284,7 @@ fn a_plugin_of_one_listener_leaves_it_out() {
     assert_eq!(names(&config), [("mqtt-1883", true)]);
     assert_eq!(config.access.mosquitto_acl.as_deref(), Some(Path::new("/acl")));
     assert!(!came.needs_rules);
-    came.is(5, Unsupported, "a plugin may have decided");
+    came.is(5, Unsupported, "a plugin may have controlled access");
 }
 
 #[test]
@@ -337,7 +337,7 @@ fn zero_means_unlimited() {
     assert_eq!((config.session.max_inflight, config.mqtt.max_keep_alive), (65_535, None));
     assert_eq!(came.translation.3, QueueBounds { messages: Some(u64::MAX), bytes: Some(u64::MAX) });
     assert!((1..=6).all(|line| came.outcome(line).outcome == Honoured), "{}", came.report);
-    came.is(7, Changed, "mqtt.max_packet_size bounds it");
+    came.is(7, Changed, "mqtt.max_packet_size still applies");
 }
 
 #[test]
@@ -358,8 +358,8 @@ fn the_last_of_repeated_options_counts() {
     let config = came.config();
     assert_eq!(config.sys.interval.map(|span| span.as_secs()), Some(6));
     assert_eq!(config.auth.password_file.as_deref(), Some(Path::new("/b")));
-    came.is(1, Changed, ":2 says otherwise");
-    came.is(3, Changed, ":4 says otherwise");
+    came.is(1, Changed, ":2 overrides this option");
+    came.is(3, Changed, ":4 overrides this option");
 }
 
 #[test]
@@ -443,10 +443,10 @@ fn errors_are_reported_with_their_lines() {
     );
     let wrong = wrong.err().unwrap();
     let expected = [
-        "1: listener: expected a port from 0 to 65535, and perhaps an address",
-        "2: listener: expected the path of a Unix socket behind port 0",
+        "1: listener: expected a port from 0 to 65535 and an optional address",
+        "2: listener: expected the path of a Unix socket after port 0",
         "4: persistent_client_expiration: expected a number and its unit: s, h, d, w, m (months) or y",
-        "5: log_type: expected a kind of line that mosquitto logs, found \"loud\"",
+        "5: log_type: expected a mosquitto log type, found \"loud\"",
         "8: topic: expected out, in or both, found \"sideways\"",
     ];
     assert_eq!(wrong, expected);
@@ -483,7 +483,7 @@ fn the_report_covers_every_option() {
     let text = head + &lines(false).collect::<String>() + "connection b\n" + &lines(true).collect::<String>();
     let came = import(&text);
     assert!(came.report.entries.len() > 130 && came.toml.contains("[bridges.b]"), "{}", came.toml);
-    let silent = came.report.entries.iter().find(|entry| entry.text.starts_with("nothing in nightjar"));
+    let silent = came.report.entries.iter().find(|entry| entry.text.starts_with("Nightjar has no equivalent"));
     assert_eq!(silent, None);
     came.config();
 }

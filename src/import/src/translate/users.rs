@@ -50,8 +50,8 @@ impl Writer<'_> {
         nightjar_auth::check_hashes(&mut commands, &mut notes);
         let count = |is: fn(&Command) -> bool| commands.iter().filter(|command| is(command)).count();
         self.draft.note(format!(
-            "{} users, {} groups and {} roles of {shown} come along: they are in the store from now on, and change as \
-             docs/dynamic-security.md tells",
+            "{} users, {} groups and {} roles are imported from {shown} into the store; to manage them, see \
+             docs/dynamic-security.md",
             count(|command| matches!(command, Command::CreateUser(..))),
             count(|command| matches!(command, Command::CreateGroup(..))),
             count(|command| matches!(command, Command::CreateRole(..))),
@@ -59,10 +59,11 @@ impl Writer<'_> {
         let more = notes.notes.len().saturating_sub(MAX_NOTES);
         notes.notes.iter().take(MAX_NOTES).for_each(|note| self.draft.note(format!("{shown}: {note}")));
         if more > 0 {
-            self.draft
-                .note(format!("{shown}: {more} more notes like these: `nightjar ctl user import --json` lists them"));
+            self.draft.note(format!(
+                "{shown}: {more} similar notes are not shown: `nightjar ctl user import --json` lists them"
+            ));
         }
-        let outcome = "users, groups and roles are in the store: docs/dynamic-security.md";
+        let outcome = "users, groups and roles are imported into the store: see docs/dynamic-security.md";
         for at in [plugin, at] {
             self.draft.replace_outcome(at, OptionOutcome::Honoured, outcome);
         }

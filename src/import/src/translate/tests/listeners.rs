@@ -40,7 +40,7 @@ fn files_named_outside_all_listeners_count_nowhere() {
 fn a_password_file_outside_all_listeners_is_told_to_open_none() {
     let came = import("per_listener_settings true\npassword_file /a\nlistener 1884 127.0.0.1\nallow_anonymous true\n");
     assert_eq!((came.config().listeners.len(), came.config().auth.password_file), (1, None));
-    came.is(2, Unsupported, "write `listener 1883` above it");
+    came.is(2, Unsupported, "write `listener 1883` above the option");
 }
 
 #[test]
@@ -52,7 +52,7 @@ fn without_a_port_or_an_address_only_this_machine_is_served() {
             addresses.iter().all(|address| ["127.0.0.1:1883", "[::1]:1883"].contains(&&**address)),
             "{addresses:?}"
         );
-        came.is(2, Honoured, "serves this machine alone");
+        came.is(2, Honoured, "listens on loopback only");
     }
 }
 
@@ -62,7 +62,10 @@ fn what_kept_clients_out_or_apart_leaves_the_listener_out() {
     for (options, why) in [
         ("clientid_prefixes secret-\n".to_owned(), "clientid_prefixes"),
         (format!("{TLS}use_identity_as_username true\n"), "need require_certificate"),
-        (format!("{TLS}require_certificate true\nuse_subject_as_username true\nacl_file /acl\n"), "whole subjects"),
+        (
+            format!("{TLS}require_certificate true\nuse_subject_as_username true\nacl_file /acl\n"),
+            "full certificate subjects",
+        ),
         ("use_username_as_clientid true\nacl_file /acl\n".to_owned(), "%c"),
     ] {
         let came = import(&format!("listener 1884 127.0.0.1\nallow_anonymous true\n{options}"));
@@ -81,7 +84,7 @@ fn names_that_the_rules_of_an_open_listener_went_by_are_told_to_count_no_more() 
         "per_listener_settings true\nlistener 1883 127.0.0.1\nallow_anonymous true\nacl_file /acl\n\
          listener 1884 127.0.0.1\npassword_file /a\nacl_file /acl\n",
     );
-    came.is(2, Changed, "the rights of clients without a name");
+    came.is(2, Changed, "the permissions of anonymous clients");
     came.is(5, Honoured, "listeners.mqtt-1884");
 }
 
@@ -108,7 +111,7 @@ fn where_versions_differ_the_passwords_of_the_local_listener_count() {
     let config = came.config();
     assert!(config.listeners.iter().all(|one| !one.anonymous && one.address.is_local() && one.access_rules));
     assert!(config.auth.password_file == Some("/a".into()) && config.access.mosquitto_acl == Some("/acl".into()));
-    came.is(1, Changed, "they count");
+    came.is(1, Changed, "enforces the password and ACL files");
 }
 
 #[test]

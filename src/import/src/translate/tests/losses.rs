@@ -12,18 +12,18 @@ fn what_keeps_clients_out_or_sends_messages_elsewhere_is_a_loss() {
     };
     let bridge = "connection b\naddress h\ntopic # out";
     for (options, loss) in [
-        ("bind_interface eth0".to_owned(), "this machine alone"),
+        ("bind_interface eth0".to_owned(), "loopback only"),
         ("enable_proxy_protocol 2".to_owned(), "trusted_proxies"),
-        ("listener 1884\nmount_point a/".to_owned(), "the listener is left out"),
+        ("listener 1884\nmount_point a/".to_owned(), "the listener is omitted"),
         ("plugin /some.so".to_owned(), "EVERYTHING IS DENIED"),
-        ("use_username_as_clientid true".to_owned(), "they need no name"),
+        ("use_username_as_clientid true".to_owned(), "a user name is no longer required"),
         (
             format!("listener 1884\nuse_username_as_clientid true\n{}", acl("all", "topic a\n")),
-            "without a name would come",
+            "anonymous clients would be accepted",
         ),
-        (acl("tab", "user ann\ntopic read\ta/b\n"), "tab:2: with a tab"),
-        (format!("{bridge}\nbridge_psk 12"), "the bridge is left out"),
-        (format!("{bridge}\ntopic a/# out 1 \"\" there/"), "carried once"),
+        (acl("tab", "user ann\ntopic read\ta/b\n"), "tab:2: mosquitto ignores a line with a tab"),
+        (format!("{bridge}\nbridge_psk 12"), "the bridge is omitted"),
+        (format!("{bridge}\ntopic a/# out 1 \"\" there/"), "forwarded once"),
     ] {
         let losses = import(&format!("listener 1883\nallow_anonymous true\n{options}\n")).report.losses;
         assert!(matches!(&losses[..], [one] if one.contains(loss)), "{options}: {losses:#?}");
@@ -37,7 +37,7 @@ fn what_keeps_clients_out_or_sends_messages_elsewhere_is_a_loss() {
 fn a_limit_of_a_listener_with_two_addresses_is_told_to_be_for_each() {
     let came = import("listener 1883\nmax_connections 2\n");
     if came.config().listeners.len() > 1 {
-        came.is(2, Changed, "as many at each");
+        came.is(2, Changed, "separately to each address");
     }
 }
 
