@@ -1,6 +1,6 @@
 //! `nightjar cert`: certificates for trying out TLS, with clients and between nodes, and what is in one.
 
-use super::Failure;
+use super::{Failure, input_path};
 use clap::Subcommand;
 use nightjar_base::Wall;
 use nightjar_config::is_host;
@@ -20,33 +20,34 @@ use std::path::{Path, PathBuf};
 /// What can be done with certificates.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Make an authority, a server's and a client's certificate, for trying out TLS
+    /// Generate a certificate authority (CA), a server certificate and a client certificate for testing TLS
     Dev {
-        /// The folder to put them in; it is made if it is not there
+        /// The output directory, which is created if necessary
         dir: PathBuf,
-        /// A host name or address that the server is reached by, besides localhost; can be repeated
+        /// A host name or IP address for the server certificate, in addition to localhost; can be repeated
         #[arg(long, value_name = "NAME")]
         name: Vec<String>,
-        /// The client's name
+        /// The common name of the client certificate
         #[arg(long, value_name = "NAME", default_value = "client")]
         client: String,
-        /// Make what a cluster needs instead: an authority of its own, if there is none yet, and a certificate for the
-        /// node on this host; can be repeated
+        /// Generate a cluster node certificate for HOST instead, and a cluster CA if the directory has none;
+        /// can be repeated
         #[arg(long, value_name = "HOST", value_parser = parse_host, conflicts_with_all = ["name", "client"])]
         node: Vec<String>,
-        /// With --node: the name that finds all nodes, as in cluster.dns without the port; it goes into each certificate
+        /// With --node: add the DNS discovery name (cluster.dns without the port) to each certificate
         #[arg(long, value_name = "NAME", value_parser = parse_host, requires = "node")]
         dns: Option<String>,
-        /// With --node: make another authority, though one is there, whose nodes do not know those of that one
+        /// With --node: generate a new cluster CA even if one exists; nodes with different CAs do not trust each other
         #[arg(long, requires = "node")]
         new_authority: bool,
-        /// Replace what is there
+        /// Overwrite existing files
         #[arg(long)]
         force: bool,
     },
-    /// Show what is in a certificate file
+    /// Show the subject, issuer, names and expiry of each certificate in a file
     Show {
-        /// A file of certificates in PEM
+        /// The PEM file; - for standard input
+        #[arg(value_parser = input_path())]
         file: PathBuf,
     },
 }
@@ -72,7 +73,7 @@ const CLUSTER_CA_NAME: &str = "cluster-ca";
 /// Parses a node's host, which is part of its file names too.
 fn parse_host(text: &str) -> Result<String, String> {
     match text {
-        CLUSTER_CA_NAME => Err("this is what the authority's files are called".to_owned()),
+        CLUSTER_CA_NAME => Err("this name is reserved for the files of the cluster CA".to_owned()),
         text if is_host(text) => Ok(text.to_owned()),
         _ => Err("expected a host name or an IP address".to_owned()),
     }
@@ -135,11 +136,11 @@ fn make_node_certificates(
     let first = nodes.first().copied().unwrap_or_default();
     let all = nodes.iter().copied().collect::<Vec<_>>().join(", ");
     super::print(&format!(
-        "{dir} has {CLUSTER_CA_NAME}, {all} (.pem and .key), those of nodes for {} as well\n\n\
+        "{dir} has {CLUSTER_CA_NAME}, {all} (.pem and .key). The node certificates are also valid for {}\n\n\
          Each node needs {CLUSTER_CA_NAME}.pem and its own two files. In the config of {first}:\n  \
          [cluster]\n  ca = \"{dir}/{CLUSTER_CA_NAME}.pem\"\n  certificate = \"{dir}/{first}.pem\"\n  \
          key = \"{dir}/{first}.key\"\n\n\
-         No node needs {CLUSTER_CA_NAME}.key: whoever has it can make a node.\n",
+         No node needs {CLUSTER_CA_NAME}.key: keep it secret, because it can sign new node certificates.\n",
         LOCAL_NAMES.join(", ")
     ))
 }
@@ -173,7 +174,7 @@ fn write_files(dir: &Path, files: &[OutputFile], force: bool) -> Result<(), Fail
     fs::create_dir_all(dir).map_err(|error| at(dir, error))?;
     if let Some((name, ..)) = files.iter().find(|(name, ..)| !force && dir.join(name).exists()) {
         let path = dir.join(name);
-        return Err(Failure::Other(format!("{} is there already; --force replaces it", path.display()).into()));
+        return Err(Failure::Other(format!("{} already exists; use --force to overwrite it", path.display()).into()));
     }
     for (name, text, mode) in files {
         let path = dir.join(name);
@@ -197,7 +198,7 @@ fn show_certificates(file: &Path) -> Result<(), Failure> {
         describe_certificate(&mut shown, &summary, now);
     }
     if shown.is_empty() {
-        return Err(Failure::Other(format!("{}: no certificate in PEM", file.display()).into()));
+        return Err(Failure::Other(format!("{}: no PEM certificate found", file.display()).into()));
     }
     super::print(&shown)
 }
@@ -216,5 +217,5 @@ fn describe_certificate(text: &mut String, summary: &CertificateSummary, now: Wa
     if !summary.names.is_empty() {
         let _ = writeln!(text, "names:   {}", escape(&summary.names.join(", ")));
     }
-    let _ = writeln!(text, "{}{validity}\n", if summary.is_authority { "signs others; " } else { "" });
+    let _ = writeln!(text, "{}{validity}\n", if summary.is_authority { "CA certificate; " } else { "" });
 }

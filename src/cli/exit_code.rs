@@ -6,15 +6,15 @@ use nightjar_config::ConfigErrors;
 use nightjar_store::StoreError;
 
 const REMEDY: &str =
-    "`nightjar store export` writes out what can still be read, `nightjar store set-aside` moves the folder away";
+    "`nightjar store export` exports the readable data, and `nightjar store set-aside` quarantines the directory";
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// The configuration has mistakes; nothing was started.
-    #[error("{mistakes}\nnothing was started: {} in the configuration", count_mistakes(mistakes))]
+    /// The configuration is invalid; nothing was started.
+    #[error("{mistakes}\nnothing was started: {} in the configuration", count_errors(mistakes))]
     Config {
-        /// All mistakes.
+        /// All errors.
         mistakes: ConfigErrors,
     },
     /// The input is invalid.
@@ -23,7 +23,7 @@ pub enum Failure {
     /// The store is damaged; nothing was changed.
     #[error("{0}; {REMEDY}")]
     Damaged(Box<dyn std::error::Error + Send + Sync>),
-    /// Another process uses the data folder.
+    /// Another process uses the data directory.
     #[error("{0}")]
     Locked(Box<dyn std::error::Error + Send + Sync>),
     /// The broker answered with an error or did not answer.
@@ -102,9 +102,9 @@ impl From<node::Error> for Failure {
     }
 }
 
-fn count_mistakes(mistakes: &ConfigErrors) -> String {
+fn count_errors(mistakes: &ConfigErrors) -> String {
     match mistakes.0.len() {
-        1 => "1 mistake".to_owned(),
-        number => format!("{number} mistakes"),
+        1 => "1 error".to_owned(),
+        number => format!("{number} errors"),
     }
 }

@@ -1,4 +1,4 @@
-//! `nightjar health`: whether a broker is well, for containers and scripts.
+//! `nightjar health`: readiness and liveness checks for containers and scripts.
 
 use super::Failure;
 use super::ctl::BrokerArgs;
@@ -13,7 +13,7 @@ use std::fmt::Write as _;
 pub(super) struct Health {
     #[command(flatten)]
     broker: BrokerArgs,
-    /// Ask only whether it is alive, not whether it is ready to serve
+    /// Check liveness instead of readiness
     #[arg(long)]
     live: bool,
 }
@@ -37,5 +37,5 @@ pub(super) fn run(health: Health, environment: Vec<(OsString, OsString)>) -> Res
         let _ = writeln!(text, "--  {attention} (nightjar ctl status)");
     }
     super::print(&text)?;
-    if status.is_success() { Ok(()) } else { Err(Failure::Other("not well".into())) }
+    if status.is_success() { Ok(()) } else { Err(Failure::Other("the health check failed".into())) }
 }

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Make a configuration and a data folder of mosquitto's
+    /// Convert mosquitto's configuration and database to a Nightjar configuration and data directory
     #[command(after_help = MOSQUITTO_EXAMPLES)]
     Mosquitto(Mosquitto),
 }
@@ -27,20 +27,21 @@ Examples:
   nightjar import mosquitto --conf /etc/mosquitto/mosquitto.conf --out /srv/nightjar
   nightjar serve --config /srv/nightjar/nightjar.toml
 
-For the service of the Debian package, in one step (its broker takes mosquitto's place, and its port):
+To replace mosquitto with the service of the Debian package in one step, on the same ports:
   sudo nightjar import mosquitto --service --stop-mosquitto
 
-Stop mosquitto first: it writes its database as it stops. Its files are read and never changed.
-The report has a line for each option: honoured, changed (why), or unsupported (what to do instead).
+Stop mosquitto before the import, because it saves its database at shutdown. The import never modifies
+mosquitto's files. The report marks each option as honoured, changed (with the reason) or unsupported
+(with an alternative).
 
-Exit codes: 0 done, 1 something is in the way or cannot be written, 2 mosquitto's files are not as they should be.";
+Exit codes: 0 success, 1 the import is blocked or the output cannot be written, 2 invalid mosquitto files.";
 
 /// Where Debian's package has it.
 const DEBIAN_CONF: &str = "/etc/mosquitto/mosquitto.conf";
 
 #[derive(Debug, Args)]
 pub(super) struct Mosquitto {
-    /// mosquitto's config file
+    /// The mosquitto configuration file
     #[arg(
         long,
         value_name = "FILE",
@@ -48,25 +49,25 @@ pub(super) struct Mosquitto {
         default_value_if("service", "true", DEBIAN_CONF)
     )]
     conf: Option<PathBuf>,
-    /// Its database, if not where the config file says
+    /// The mosquitto database, if it is not at the configured location
     #[arg(long, value_name = "FILE")]
     db: Option<PathBuf>,
-    /// The folder for nightjar.toml and the data [default: nightjar, or nightjar-imported if that is a file]
+    /// The output directory for nightjar.toml and the data [default: nightjar, or nightjar-imported if nightjar is a file]
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
-    /// Report, and write nothing
+    /// Print the report without importing anything
     #[arg(long)]
     dry_run: bool,
-    /// Replace a nightjar.toml that is there (never a data folder). With --service: set the service's data aside
+    /// Overwrite an existing nightjar.toml, but never a data directory; with --service, move existing data to a subdirectory
     #[arg(long)]
     force: bool,
-    /// Write for the installed service, and start it: files, data and their owner as it needs them
+    /// Import into the installed systemd service, set file ownership and start the service
     #[arg(long, conflicts_with = "out")]
     service: bool,
     /// With --service: stop and disable mosquitto's service first
     #[arg(long, requires = "service")]
     stop_mosquitto: bool,
-    /// With --service: go on although clients would be kept out or may do more, or messages would be lost
+    /// With --service: continue even if clients would lose access or gain permissions, or messages would be lost
     #[arg(long, requires = "service")]
     accept_losses: bool,
 }
@@ -165,5 +166,5 @@ fn check(plan: &ImportPlan, path: &Path) -> String {
         return String::new();
     }
     let text = mistakes.to_string().replace(&*path.to_string_lossy(), &plan.config_path().to_string_lossy());
-    format!("before it can start, this must be mended:\n{text}\n")
+    format!("fix these errors before starting the broker:\n{text}\n")
 }

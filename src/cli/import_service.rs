@@ -67,7 +67,7 @@ pub(super) fn run(conf: PathBuf, db: Option<PathBuf>, options: &Options) -> Resu
     moving.check(&moving.plan(Some(&user))?)?;
     if let Some(process) = process_of(&moving.request.conf).filter(|_| !options.stop_mosquitto) {
         return Err(refusal(format!(
-            "mosquitto runs (process {process}), and saves its data when it stops: --stop-mosquitto stops and disables it"
+            "mosquitto is running (process {process}) and saves its data at shutdown: use --stop-mosquitto to stop and disable it"
         )));
     }
     let (interrupted, mut undo) = (interrupt::defer()?, Undo::default());
@@ -111,7 +111,7 @@ impl Move<'_> {
         if losses.is_empty() || self.options.accept_losses {
             return Ok(());
         }
-        Err(refusal(format!("{losses}nothing was imported: --accept-losses lets the service start all the same")))
+        Err(refusal(format!("{losses}nothing was imported: use --accept-losses to start the service anyway")))
     }
 
     fn dry_run(&self) -> Result<(), Failure> {
@@ -123,9 +123,7 @@ impl Move<'_> {
         }
         // Looking into it would change it, and the service may have it open.
         if !self.options.force && has_store() {
-            print(&format!(
-                "the service has used {DATA_FOLDER}: if clients have left something there, --force is needed\n"
-            ))?;
+            print(&format!("the service has used {DATA_FOLDER}: if it contains client data, --force is needed\n"))?;
         }
         self.check(&plan)?;
         print("nothing was written (--dry-run)\n")
@@ -159,7 +157,7 @@ impl Move<'_> {
         plan.write(user, undo)?;
         go_on()?;
         systemctl(&["start", SERVICE])
-            .map_err(|error| Failure::Other(format!("{error}: `journalctl -u {SERVICE}` says why").into()))?;
+            .map_err(|error| Failure::Other(format!("{error}: see `journalctl -u {SERVICE}`").into()))?;
         Ok(plan)
     }
 
@@ -253,7 +251,7 @@ fn has_store() -> bool {
     Path::new(DATA_FOLDER).join("sled").exists()
 }
 
-/// What clients have left in the data folder of the service, if anything.
+/// Describes the client data in the data directory of the service, if there is any.
 fn stored() -> Result<Option<String>, Failure> {
     if !has_store() {
         return Ok(None);

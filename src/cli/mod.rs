@@ -1,8 +1,8 @@
 //! The command line: `nightjar serve · check-config · ctl · health · passwd · cert · import · version ·
 //! store`.
 //!
-//! Exit codes: 0 a clean end, 1 anything else that went wrong, 2 a mistake in the configuration or the command line,
-//! 3 the store is damaged, 4 another process uses the data folder; of `ctl` also 5 not found, 6 refused, 7 not reached.
+//! Exit codes: 0 success, 1 failure, 2 invalid configuration or usage, 3 damaged store, 4 data directory in use.
+//! `ctl` adds 5 not found, 6 rejected and 7 broker unreachable.
 
 mod allocator;
 mod cert;
@@ -20,6 +20,7 @@ mod store;
 pub use crate::cli::exit_code::Failure;
 
 use crate::node;
+use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use nightjar_config::{Config, Sources};
 use nightjar_platform::clock::Clock;
@@ -28,16 +29,19 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), " (", env!("NIGHTJAR_BUILD_COMMIT"), ")");
+
 const EXAMPLES: &str = "\
 Examples:
-  nightjar                                   serve this machine alone, data in ./nightjar-data
+  nightjar                                   listen on loopback and store data in ./nightjar-data
+  nightjar -p 1884 -v                        listen on 127.0.0.1:1884 with debug logging
   nightjar serve --config /etc/nightjar.toml
   nightjar serve --listen 0.0.0.0:1883 --anonymous
   nightjar check-config --config /etc/nightjar.toml --effective
   nightjar import mosquitto --conf /etc/mosquitto/mosquitto.conf --dry-run
 
-Exit codes: 0 clean end, 1 failure, 2 mistake in the configuration, 3 the store is damaged,
-4 another process uses the data folder.";
+Exit codes: 0 success, 1 failure, 2 invalid configuration or usage, 3 damaged store,
+4 data directory in use by another process.";
 
 const SERVE_EXAMPLES: &str = "\
 Examples:
@@ -68,10 +72,10 @@ Examples:
   nightjar ctl trace --topic 'sensors/#' --for 30s
   nightjar ctl --url http://127.0.0.1:9883 --token-file admin.token reload
 
-Without --url it speaks to the admin socket in the data folder, which needs no token for the user
-that the broker runs as.
+Without --url, ctl connects to the admin socket in the data directory. The operating system user
+that runs the broker needs no token for this socket.
 
-Exit codes: 0 done, 1 failure, 2 usage, 5 not found, 6 refused, 7 the broker cannot be reached.";
+Exit codes: 0 success, 1 failure, 2 invalid usage, 5 not found, 6 rejected, 7 broker unreachable.";
 
 const HEALTH_EXAMPLES: &str = "\
 Examples:
@@ -95,9 +99,9 @@ Examples:
   nightjar import mosquitto --conf /etc/mosquitto/mosquitto.conf --dry-run
   nightjar import mosquitto --conf /etc/mosquitto/mosquitto.conf --out /var/lib/nightjar";
 
-/// An MQTT broker in which an acknowledgement says what is durably true.
+/// An MQTT broker with durable storage, clustering and bridges
 #[derive(Debug, Parser)]
-#[command(name = "nightjar", version, after_help = EXAMPLES, args_conflicts_with_subcommands = true)]
+#[command(name = "nightjar", version = VERSION, after_help = EXAMPLES, args_conflicts_with_subcommands = true)]
 struct Cli {
     #[command(subcommand)]
     command: Option<Command>,
@@ -107,55 +111,55 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run the broker (the default)
+    /// Run the broker (the default command)
     #[command(after_help = SERVE_EXAMPLES)]
     Serve(Settings),
-    /// Check the configuration and start nothing
+    /// Validate the configuration without starting the broker
     #[command(after_help = CHECK_EXAMPLES)]
     CheckConfig {
         #[command(flatten)]
         settings: Settings,
-        /// Print every setting and where its value came from
+        /// Print every setting with its value and source
         #[arg(long)]
         effective: bool,
     },
     /// Inspect and control a running broker
     #[command(after_help = CTL_EXAMPLES)]
     Ctl(ctl::Ctl),
-    /// Whether a broker is well: exit code 0 if it is
+    /// Check the health of a running broker; exit with code 0 if it is ready
     #[command(after_help = HEALTH_EXAMPLES)]
     Health(health::Health),
-    /// Print completions for a shell
+    /// Print a shell completion script
     Completions {
-        /// The shell
+        /// The shell to generate completions for
         shell: clap_complete::Shell,
     },
-    /// Write the man pages into a folder
+    /// Write the man pages to a directory
     Man {
-        /// The folder
+        /// The output directory
         dir: PathBuf,
     },
-    /// Manage the users of a password file
+    /// Manage the users in a password file
     #[command(subcommand, after_help = PASSWD_EXAMPLES)]
     Passwd(passwd::Command),
-    /// Make certificates for trying out TLS, and look at others
+    /// Generate test certificates, or inspect a certificate
     #[command(subcommand, after_help = CERT_EXAMPLES)]
     Cert(cert::Command),
-    /// Import from another broker
+    /// Import the configuration and data of another broker
     #[command(subcommand, after_help = IMPORT_EXAMPLES)]
     Import(import::Command),
     /// Print the version
     Version,
-    /// Manage the data folder while no broker uses it
+    /// Export, import, restore or recover the data of a stopped broker
     #[command(subcommand, after_help = STORE_EXAMPLES)]
     Store(store::Command),
-    /// Print the page of the manual or the example file that describe every setting
+    /// Print the configuration reference
     #[command(hide = true)]
     ConfigDocs {
-        /// The example config file instead of the page
+        /// Print the example configuration file instead
         #[arg(long)]
         example: bool,
-        /// The page of the metrics instead
+        /// Print the metrics reference instead
         #[arg(long, conflicts_with = "example")]
         metrics: bool,
     },
@@ -164,28 +168,44 @@ enum Command {
 /// Where the configuration comes from.
 #[derive(Debug, Default, Args)]
 struct Settings {
-    /// The config file (or the variable NIGHTJAR_CONFIG); without one, the built-in defaults
-    #[arg(long, value_name = "FILE")]
+    /// The TOML configuration file [default: $NIGHTJAR_CONFIG, or the built-in settings]
+    #[arg(short, long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// The folder that the data is kept in
+    /// The data directory
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Listen here, and not where the file says; can be repeated
+    /// Listen on this address instead of the configured listeners; can be repeated
     #[arg(long, value_name = "ADDR:PORT")]
     listen: Vec<String>,
-    /// Let everyone in on every listener
+    /// Listen on this port on loopback only, like --listen 127.0.0.1:PORT; can be repeated
+    #[arg(short, long)]
+    port: Vec<u16>,
+    /// Accept clients without credentials on every listener
     #[arg(long)]
     anonymous: bool,
-    /// Set one setting; can be repeated
+    /// Override a setting; can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
+    /// Enable debug logging, like --set log.level=debug
+    #[arg(short, long)]
+    verbose: bool,
 }
 
 impl Settings {
     fn into_sources(self, environment: Vec<(OsString, OsString)>) -> Sources {
-        let Self { config: file, data, listen, anonymous, set } = self;
+        let Self { config: file, data, mut listen, port, anonymous, mut set, verbose } = self;
+        listen.extend(port.iter().map(|port| format!("127.0.0.1:{port}")));
+        if verbose {
+            // Inserted first, so that an explicit `--set log.level` takes precedence.
+            set.insert(0, "log.level=debug".to_owned());
+        }
         Sources { file, environment, set, data, listen, anonymous, overrides: None }
     }
+}
+
+/// Parses the path of an input file. `-` selects standard input, which gets the same size and encoding checks as a file.
+fn input_path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().map(|path| if path.as_os_str() == "-" { PathBuf::from("/dev/stdin") } else { path })
 }
 
 /// Runs the command of the command line and returns its exit code.
@@ -232,8 +252,8 @@ fn check_config(sources: &Sources, effective: bool) -> Result<(), Failure> {
         return print(&loaded.effective());
     }
     match sources.file() {
-        Some(path) => print(&format!("{}: no mistakes found\n", path.display())),
-        None => print("no config file: the built-in defaults, no mistakes found\n"),
+        Some(path) => print(&format!("{}: no errors found\n", path.display())),
+        None => print("no configuration file, using the built-in defaults: no errors found\n"),
     }
 }
 
@@ -252,6 +272,33 @@ mod tests {
     #[test]
     fn the_command_line_definition_is_valid() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn ctl_nouns_can_be_singular_or_plural() {
+        let cli = Cli::command();
+        let ctl = cli.find_subcommand("ctl").expect("ctl is a command");
+        let resolve = |name: &str| ctl.find_subcommand(name).expect(name).get_name().to_owned();
+        let nouns =
+            "node topic client session subscription listener bridge cluster user group role acl log config store";
+        for noun in nouns.split(' ') {
+            assert_eq!(resolve(noun), resolve(&format!("{noun}s")));
+        }
+    }
+
+    #[test]
+    fn a_dash_selects_standard_input() {
+        for line in [
+            "nightjar ctl user import -",
+            "nightjar ctl --token-file - status",
+            "nightjar store restore - --dry-run",
+            "nightjar store export --backup -",
+            "nightjar store import - --data data",
+            "nightjar store import lines --to mqtt://localhost --user ann --password-file -",
+        ] {
+            let cli = Cli::try_parse_from(line.split(' ')).expect(line);
+            assert!(format!("{cli:?}").contains("/dev/stdin"), "{line}");
+        }
     }
 
     #[test]

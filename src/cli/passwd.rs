@@ -13,27 +13,27 @@ use std::path::{Path, PathBuf};
 /// What can be done with a password file.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Add a user; the file is made if it is not there
+    /// Add a user, creating the file if necessary
     Add(UserArgs),
-    /// Give a user another password
+    /// Change a user's password
     Change(UserArgs),
     /// Remove a user
     Remove {
         /// The password file
         file: PathBuf,
-        /// The user's name
+        /// The user name
         user: String,
     },
-    /// Check a password: exit code 0 if it is right, 1 if not
+    /// Verify a password; exit with code 0 if it is correct and 1 otherwise
     Check {
         /// The password file
         file: PathBuf,
-        /// The user's name
+        /// The user name
         user: String,
         #[command(flatten)]
         from: PasswordSource,
     },
-    /// List the users, and by which hashes each can be checked
+    /// List the users and their hash algorithms
     List {
         /// The password file
         file: PathBuf,
@@ -45,23 +45,23 @@ pub(super) enum Command {
 pub(super) struct UserArgs {
     /// The password file
     file: PathBuf,
-    /// The user's name
+    /// The user name
     user: String,
-    /// Keep keys for SCRAM-SHA-256 as well, which MQTT 5 clients can use without sending the password
+    /// Also store SCRAM-SHA-256 keys, so that MQTT 5 clients can authenticate without sending the password
     #[arg(long)]
     scram: bool,
     #[command(flatten)]
     from: PasswordSource,
 }
 
-/// Where the password comes from; without any of these, it is asked for.
+/// The source of the password. The default is a prompt on the terminal.
 #[derive(Debug, Args)]
 #[group(multiple = false)]
 pub(super) struct PasswordSource {
-    /// Read it from the standard input, up to the end of the line
+    /// Read the password from the first line of standard input instead of prompting
     #[arg(long)]
     stdin: bool,
-    /// Read it from a file, up to the end of the line
+    /// Read the password from the first line of this file; - for standard input
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
 }
@@ -70,7 +70,7 @@ impl PasswordSource {
     /// The password. One that is typed is asked for again if `twice`.
     pub(super) fn read(&self, twice: bool) -> Result<String, Failure> {
         let failed = |what: &str, error: std::io::Error| Failure::Other(format!("{what}: {error}").into());
-        let password = if self.stdin {
+        let password = if self.stdin || self.password_file.as_deref() == Some(Path::new("-")) {
             access::read_password_line(io::stdin().lock())
                 .map_err(|why| failed("standard input", io::Error::other(why)))?
         } else if let Some(path) = &self.password_file {
@@ -82,7 +82,7 @@ impl PasswordSource {
             if twice {
                 let repeated = rpassword::prompt_password("Again: ").map_err(|error| failed("terminal", error))?;
                 if repeated != password {
-                    return Err(Failure::Other("the two passwords differ; nothing was changed".into()));
+                    return Err(Failure::Other("the passwords do not match; nothing was changed".into()));
                 }
             }
             password
@@ -111,7 +111,8 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
             let lines = read_lines(&set.file, true)?;
             if user_names(&lines).any(|name| name == set.user) {
                 return Err(Failure::Other(
-                    format!("user {:?} is there already; change gives another password", set.user).into(),
+                    format!("user {:?} already exists; use `nightjar passwd change` to set a new password", set.user)
+                        .into(),
                 ));
             }
             save_user(set, lines)
@@ -189,7 +190,7 @@ fn save_user(set: &UserArgs, mut lines: Vec<String>) -> Result<(), Failure> {
     let name = &set.user;
     if name.is_empty() || name.trim() != name || name.contains([':', '\n', '\r']) || name.starts_with(['#', '\u{feff}'])
     {
-        let expected = "expected a user name without a colon, white space at its ends, or # at its beginning";
+        let expected = "expected a user name with no colon, no leading or trailing whitespace and no leading #";
         return Err(Failure::Other(expected.into()));
     }
     let password = zeroize::Zeroizing::new(set.from.read(true)?);

@@ -1,4 +1,4 @@
-//! `nightjar store`: work on a data folder that no broker uses.
+//! `nightjar store`: work on a data directory that no broker uses.
 
 mod lines;
 mod restore;
@@ -16,50 +16,52 @@ use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 
 const RECOVER_NOTES: &str = "\
-Only when a majority of the nodes is lost for good: else start them, or replace them one by one
-(nightjar ctl cluster replace). Stop the nodes that are left, and take the one that has the most: without the
-flag that confirms it, this command changes no data and shows how far the log of each group reaches. The higher
-term has more; with the same term, the higher index.
+Use this command only if a majority of the nodes is permanently lost. Otherwise, restart the failed nodes or
+replace them one at a time with `nightjar ctl cluster replace`.
 
-What may be lost: messages, subscriptions and sessions that the others had acknowledged and this node had not
-received yet. What it had received, but nobody had acknowledged, is taken for good. The other nodes' data folders
-are refused from then on: with empty ones they join again.";
+Stop all surviving nodes and choose the node with the most recent logs. Without the confirmation flag, this
+command changes no data and prints the log position of each Raft group. The log with the higher term is more
+recent. If the terms are equal, the log with the higher index is more recent.
+
+Acknowledged messages, subscriptions and sessions are lost if this node had not received them. Changes that
+this node had received are committed, even if they were never acknowledged. The recovered cluster rejects the
+old data directories of the other nodes. Those nodes can rejoin with empty data directories.";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Write messages and sessions to the standard output as lines of JSON, also those of a damaged folder
+    /// Export messages and sessions to standard output as JSON Lines, even from a damaged store
     #[command(after_help = lines::EXPORT_EXAMPLES)]
     Export(lines::Export),
-    /// Put lines of JSON into a data folder, or publish the retained messages among them to any MQTT server
+    /// Import an export into a data directory, or publish its retained messages to any MQTT broker
     #[command(after_help = lines::IMPORT_EXAMPLES)]
     Import(lines::Import),
-    /// Put a backup into an empty data folder
+    /// Restore a backup into an empty data directory
     #[command(after_help = restore::EXAMPLES)]
     Restore(restore::Restore),
-    /// Rename a damaged data folder, so that the broker can start with an empty one
+    /// Quarantine a damaged data directory, so that the broker can start with an empty store
     #[command(visible_alias = "quarantine")]
     SetAside {
-        /// The data folder
+        /// The data directory
         #[arg(long, value_name = "DIR")]
         data: PathBuf,
-        /// Rename it although nothing in it is damaged
+        /// Quarantine the directory even if it is not damaged
         #[arg(long)]
         yes: bool,
     },
-    /// Make one node that is left of a cluster a cluster of its own, when the others are lost for good
+    /// Turn a surviving node into a new single-node cluster after a permanent loss of quorum
     #[command(after_help = RECOVER_NOTES)]
     Recover {
-        /// The data folder of the node, which is stopped
+        /// The data directory of the stopped node
         #[arg(long, value_name = "DIR")]
         data: PathBuf,
-        /// Do it: what the lost nodes had acknowledged without this one may be lost
+        /// Confirm the recovery; acknowledged data that this node has not received will be lost
         #[arg(long)]
         i_may_lose_acknowledged_messages: bool,
     },
 }
 
 impl Command {
-    /// The data folder that it opens.
+    /// The data directory that the command opens.
     fn folder(&self) -> Option<&Path> {
         match self {
             Self::Export(lines::Export { data, .. })
@@ -78,7 +80,7 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
     let done = dispatch(command);
     let given = Store::give_to_owner(folder);
     done?;
-    given.map_err(|source| StoreError::io("cannot give its owner the files in", folder, source).into())
+    given.map_err(|source| StoreError::io("cannot restore the ownership of the files in", folder, source).into())
 }
 
 fn dispatch(command: &Command) -> Result<(), Failure> {
@@ -98,10 +100,10 @@ fn note(text: &str) {
 }
 
 fn set_aside(folder: &Path, although_whole: bool) -> Result<(), Failure> {
-    // To open any other folder would make it a data folder.
+    // To open any other folder would make it a data directory.
     if !although_whole && folder.join("lock").exists() && Store::open(StoreConfig::new(folder)).is_ok() {
         let folder = folder.display();
-        let text = format!("{folder} is not damaged, and a broker starts with it. --yes renames it all the same.");
+        let text = format!("{folder} is not damaged, and the broker can use it. Use --yes to quarantine it anyway.");
         return Err(Failure::Answered { code: 1, text });
     }
     let failed = |source| StoreError::io("cannot set aside", folder, source);
@@ -109,10 +111,10 @@ fn set_aside(folder: &Path, although_whole: bool) -> Result<(), Failure> {
     Store::give_to_owner(folder).map_err(failed)?;
     let aside = nightjar_store::set_aside(folder)?;
     super::print(&format!("{} is now {}\n", folder.display(), aside.display()))?;
-    leave_empty_folder(&place, &before, &aside).map_err(|source| StoreError::io("cannot make", folder, source).into())
+    leave_empty_folder(&place, &before, &aside).map_err(|source| StoreError::io("cannot create", folder, source).into())
 }
 
-/// Makes the folder anew if the next command could not: it belongs to another user, or has the backups that are needed now.
+/// Recreates the directory if it belongs to another user or contained backups, which a restore now needs.
 fn leave_empty_folder(folder: &Path, before: &Metadata, aside: &Path) -> io::Result<()> {
     if folder.exists() {
         return Ok(());
@@ -146,7 +148,8 @@ fn recover(folder: &Path, may_lose: bool) -> Result<(), Failure> {
         if opened.is_replicated() {
             super::print(&format_log_positions(&opened))?;
         }
-        let text = format!("{RECOVER_NOTES}\n\nNothing was done: it takes --i-may-lose-acknowledged-messages.");
+        let text =
+            format!("{RECOVER_NOTES}\n\nNothing was changed. To proceed, add --i-may-lose-acknowledged-messages.");
         return Err(Failure::Answered { code: 1, text });
     }
     let recovered = nightjar_cluster::recover(opened, folder, &Clock::machine()).map_err(|error| match error {
@@ -158,7 +161,7 @@ fn recover(folder: &Path, may_lose: bool) -> Result<(), Failure> {
         lost_nodes.iter().map(|name| nightjar_telemetry::escape(name).to_string()).collect::<Vec<_>>().join(", ");
     let node = nightjar_telemetry::escape(&node).to_string();
     super::print(&format!(
-        "{node} is a cluster of its own now, {cluster}. Given up: {lost}. Start it, then the others with empty data \
-         folders.\n"
+        "{node} is now the only node of cluster {cluster}. Removed nodes: {lost}. Start this node first, then start the \
+         other nodes with empty data directories.\n"
     ))
 }

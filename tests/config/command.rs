@@ -2,11 +2,23 @@
 
 use super::Setup;
 use std::fs;
+use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Output};
 
 fn nightjar(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_nightjar")).args(arguments).env_clear().output().unwrap()
+}
+
+/// Runs a command that must succeed, with `input` piped to it. The input must fit in the pipe's buffer.
+fn piped(directory: &Path, arguments: &str, input: &[u8]) -> Output {
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    writer.write_all(input).unwrap();
+    drop(writer);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let output = command.args(arguments.split(' ')).env_clear().current_dir(directory).stdin(reader).output().unwrap();
+    assert!(output.status.success(), "{arguments}: {output:?}");
+    output
 }
 
 /// The output of both commands for an invalid config file. Neither may start anything.
@@ -97,7 +109,7 @@ fn a_valid_config_is_reported_as_valid() {
     let file = setup.path();
     let checked = nightjar(&["check-config", "--config", file.to_str().unwrap()]);
     assert_eq!(checked.status.code(), Some(0), "{checked:?}");
-    assert!(String::from_utf8(checked.stdout).unwrap().ends_with("no mistakes found\n"));
+    assert!(String::from_utf8(checked.stdout).unwrap().ends_with("no errors found\n"));
     let effective = nightjar(&["check-config", "--config", file.to_str().unwrap(), "--effective"]);
     assert!(String::from_utf8(effective.stdout).unwrap().contains("shards = 4 # "));
 }
@@ -110,7 +122,7 @@ fn mistakes_in_settings_and_in_files_are_reported_together() {
     );
     let refused = refused_by_both(&setup.path());
     let keys = ["listeners.a.anonymous", "listeners.tls.certificate", "listeners.tls.key", "auth.password_file"];
-    assert!(refused.contains("4 mistakes"), "{refused}");
+    assert!(refused.contains("4 errors"), "{refused}");
     assert!(refused.lines().zip(keys).all(|(line, key)| line.contains(key)), "{refused}");
 }
 
@@ -141,6 +153,49 @@ fn a_wrong_command_line_is_exit_code_2() {
     for arguments in [&["serve", "--bogus"][..], &["bogus"], &["store", "export"], &["serve", "--listen"]] {
         assert_eq!(nightjar(arguments).status.code(), Some(2), "{arguments:?}");
     }
+}
+
+#[test]
+fn the_short_flags_of_mosquitto_are_accepted() {
+    let setup = Setup::file("[store]\nshards = 4\n[listeners.public]\naddress = \"0.0.0.0:2883\"\n");
+    let effective = |flags: &str| {
+        let arguments = format!("check-config --effective -c nightjar.toml {flags}");
+        String::from_utf8(piped(setup.folder.path(), &arguments, b"").stdout).unwrap()
+    };
+    let config = effective("-p 1884 -p 1885 -v");
+    for expected in ["shards = 4 # ", "\"127.0.0.1:1884\"", "\"127.0.0.1:1885\"", "level = \"debug\""] {
+        assert!(config.contains(expected), "{expected}: {config}");
+    }
+    assert!(!config.contains("0.0.0.0:2883"), "{config}");
+    assert!(effective("--set log.level=trace -v").contains("level = \"trace\""));
+    assert_eq!(nightjar(&["check-config", "-p", "65536"]).status.code(), Some(2));
+}
+
+#[test]
+fn certificates_and_passwords_can_be_piped() {
+    let setup = Setup::without_file();
+    let run = |arguments: &str, input: &[u8]| piped(setup.folder.path(), arguments, input).stdout;
+    run("cert dev tls", b"");
+    let shown = run("cert show -", &fs::read(setup.folder.path().join("tls/server.crt")).unwrap());
+    assert!(shown.starts_with(b"subject: "));
+    run("passwd add users ann --password-file -", b"secret\n");
+    run("passwd check users ann --stdin", b"secret\n");
+}
+
+#[test]
+fn passwd_says_that_a_reload_is_needed() {
+    let setup = Setup::without_file();
+    for arguments in ["passwd add users ann --stdin", "passwd change users ann --stdin", "passwd remove users ann"] {
+        let output = piped(setup.folder.path(), arguments, b"secret\n");
+        assert!(output.stdout.is_empty(), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("nightjar ctl reload"), "{output:?}");
+    }
+}
+
+#[test]
+fn the_version_flag_includes_the_commit() {
+    let version = String::from_utf8(nightjar(&["--version"]).stdout).unwrap();
+    assert_eq!(version, format!("nightjar {} ({})\n", env!("CARGO_PKG_VERSION"), env!("NIGHTJAR_BUILD_COMMIT")));
 }
 
 #[test]
@@ -180,7 +235,7 @@ fn the_journal_of_systemd_is_told_the_priority_of_each_line() {
     broker.wait().unwrap();
     assert!(first.starts_with("<6>") || first.starts_with("<4>"), "{first}");
 
-    // Somebody else's journal: the variable is handed down to every child of a service.
+    // Another process's journal: every child of a service inherits the variable.
     let mut broker = start("1:1".to_owned(), std::process::Stdio::piped());
     let first = BufReader::new(broker.stderr.take().unwrap()).lines().next().unwrap().unwrap();
     broker.kill().unwrap();

@@ -19,7 +19,7 @@ impl AdminSession {
         if path == Path::new("-") {
             if io::stdout().is_terminal() {
                 return Err(Failure::Input(
-                    "a backup is not for a terminal: name a file, or redirect the output".into(),
+                    "cannot write a backup to a terminal: specify a file or redirect the output".into(),
                 ));
             }
             return self.stream_backup(&mut io::stdout().lock(), &failed);
@@ -45,7 +45,9 @@ impl AdminSession {
         }
         downloaded?;
         let summary = inspected.map_err(|error| match error {
-            BackupError::Damaged { .. } => Failure::Other("the connection ended before the backup was whole".into()),
+            BackupError::Damaged { .. } => {
+                Failure::Other("the connection closed before the backup was complete".into())
+            }
             error => error.into(),
         })?;
         file.finish().map_err(failed)?;

@@ -40,79 +40,79 @@ const COLUMNS: &[(&str, &str)] = &[
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Bridge {
-    /// List them
+    /// List bridges (the default command)
     List {
-        /// Ask all nodes even with --json; fail if one does not answer
+        /// Query all nodes, even with --json; fail if a node does not respond
         #[arg(long)]
         all: bool,
     },
-    /// All about one
+    /// Show a bridge's details
     Show {
-        /// Its name
+        /// The bridge name
         name: String,
-        /// Ask the node that runs it even with --json
+        /// Query the node that runs the bridge, even with --json
         #[arg(long)]
         all: bool,
     },
-    /// Add one; it stays, beside those of the config file
+    /// Add a bridge without editing the configuration file
     #[command(after_help = ADD_EXAMPLES)]
     Add {
-        /// Its name, of lower-case letters, digits, - and _
+        /// The bridge name; use lowercase letters, digits, - and _
         name: String,
-        /// The remote broker; can be repeated, for brokers that are tried in this order
+        /// The URL of the remote broker; repeat it to add failover addresses, which are tried in order
         #[arg(long, value_name = "URL", required = true)]
         address: Vec<String>,
-        /// What is carried: PATTERN [out|in|both [QOS [LOCAL [REMOTE]]]]; can be repeated
+        /// The topics to forward: PATTERN [out|in|both [QOS [LOCAL [REMOTE]]]]; can be repeated
         #[arg(long, value_name = "LINE", required = true)]
         topic: Vec<String>,
-        /// Other settings, as in the config file
+        /// Additional settings, named as in the configuration file
         #[arg(value_name = "KEY=VALUE", value_parser = parse_setting)]
         settings: Vec<(String, Value)>,
     },
-    /// Change settings of one; they stay, over the config file
+    /// Change a bridge's settings, overriding the configuration file
     #[command(after_help = SET_EXAMPLES)]
     Set {
-        /// Its name
+        /// The bridge name
         name: String,
-        /// The settings, as in the config file; lists as JSON, or with commas between
+        /// The settings, named as in the configuration file; write lists as JSON or comma-separated values
         #[arg(value_name = "KEY=VALUE", required = true, value_parser = parse_setting)]
         settings: Vec<(String, Value)>,
     },
-    /// Return these settings to those of the config file, or all; this also restores a removed bridge
+    /// Reset a bridge's settings to those in the configuration file; this also restores a removed bridge
     Reset {
-        /// Its name
+        /// The bridge name
         name: String,
-        /// The settings; all without
+        /// The settings to reset [default: all settings]
         #[arg(value_name = "KEY")]
         keys: Vec<String>,
     },
-    /// Disconnect one; what is published meanwhile is queued
+    /// Disconnect a bridge and queue its outgoing messages
     Pause {
-        /// Its name
+        /// The bridge name
         name: String,
     },
-    /// Run a paused or drained one again
+    /// Resume a paused or drained bridge
     Resume {
-        /// Its name
+        /// The bridge name
         name: String,
     },
-    /// Send what is queued and accept nothing new; then disconnect
+    /// Stop queueing new messages, forward the backlog and then disconnect
     Drain {
-        /// Its name
+        /// The bridge name
         name: String,
     },
-    /// Remove one; what is queued for the remote is lost
+    /// Remove a bridge and discard its queued messages
     Remove {
-        /// Its name
+        /// The bridge name
         name: String,
-        /// Remove it even if messages are queued
+        /// Remove the bridge even if it has queued messages
         #[arg(long)]
         yes: bool,
     },
-    /// Show what a topic is called on the other side, and by which rule
+    /// Show how a topic is mapped in each direction and which rule applies
     #[command(after_help = MAP_EXAMPLES)]
     Map {
-        /// Its name
+        /// The bridge name
         name: String,
         /// The topic
         topic: String,
@@ -120,7 +120,7 @@ pub(super) enum Bridge {
 }
 
 fn parse_setting(text: &str) -> Result<(String, Value), String> {
-    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE, as keep_alive=30s")?;
+    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE, such as keep_alive=30s")?;
     let key = key.trim();
     Ok((key.to_owned(), parse_argument(key, value)))
 }
@@ -205,13 +205,12 @@ impl AdminSession {
         let waiting = self.call_bridge(Method::GET, name, "", None)?["queue"]["messages"].as_u64().unwrap_or(0);
         if waiting > 0 && !yes {
             let text = format!(
-                "what waits for the remote would be lost (messages: {waiting}): `drain` sends it first, --yes removes it \
-                 all the same"
+                "the backlog would be lost (messages: {waiting}): use `drain` to forward it first, or --yes to discard it"
             );
             return Err(Failure::Answered { code: 1, text });
         }
         let done =
-            if waiting > 0 { format!("removed; what waited is lost (messages: {waiting})") } else { "removed".into() };
+            if waiting > 0 { format!("removed; the backlog is lost (messages: {waiting})") } else { "removed".into() };
         self.delete(&bridge_path(name), &done)
     }
 }

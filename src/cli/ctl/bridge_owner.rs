@@ -38,7 +38,7 @@ impl AdminSession {
         };
         match self.bridge_at_owner(name) {
             Some(status) => eprintln!("note: bridge {name} runs on node {}", table::cell(&status["node"])),
-            None => eprintln!("note: no node that answers runs bridge {name}; see nightjar ctl nodes"),
+            None => eprintln!("note: no reachable node runs bridge {name}; see nightjar ctl nodes"),
         }
     }
 

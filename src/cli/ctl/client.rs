@@ -102,7 +102,7 @@ impl Client {
                 let bytes = response.into_body().collect().await.map_err(|error| self.incomplete_answer(&error))?;
                 Ok((status, bytes.to_bytes()))
             };
-            task::timeout(limit, whole).await.unwrap_or_else(|_| Err(failure(UNREACHABLE, "no answer in time")))
+            task::timeout(limit, whole).await.unwrap_or_else(|_| Err(failure(UNREACHABLE, "the request timed out")))
         })
     }
 
@@ -120,7 +120,7 @@ impl Client {
                 let frame = frame.map_err(|error| self.incomplete_answer(&error))?;
                 pending.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));
                 if pending.len() > MAX_LINE_BYTES {
-                    return Err(failure(1, "the broker's answer has a line without an end"));
+                    return Err(failure(1, "the broker's response contains an unterminated line"));
                 }
                 while let Some(end) = pending.iter().position(|byte| *byte == b'\n') {
                     let line: Vec<u8> = pending.drain(..=end).collect();
@@ -145,7 +145,9 @@ impl Client {
             let expected = expected.unwrap_or_default();
             loop {
                 let frame = task::timeout(STREAM_TIMEOUT, response.body_mut().frame()).await;
-                let Some(frame) = frame.map_err(|_| failure(UNREACHABLE, "the broker sends nothing any more"))? else {
+                let Some(frame) =
+                    frame.map_err(|_| failure(UNREACHABLE, "timed out waiting for more data from the broker"))?
+                else {
                     return Ok(());
                 };
                 let frame = frame.map_err(|error| self.incomplete_answer(&error))?;
@@ -215,13 +217,15 @@ impl Client {
             io::ErrorKind::PermissionDenied => {
                 "run it with sudo, or as the user that the broker runs as, or use --url and a token"
             }
-            _ => "is the broker running? --data or --config must name its folder, or --url its admin address",
+            _ => {
+                "is the broker running? Specify its data directory with --data or --config, or its admin address with --url"
+            }
         };
         failure(UNREACHABLE, format!("cannot reach the broker at {address}: {error}; {hint}"))
     }
 
     fn incomplete_answer(&self, error: &dyn std::error::Error) -> Failure {
-        failure(UNREACHABLE, format!("the broker gave no whole answer: {error}"))
+        failure(UNREACHABLE, format!("the broker's response is incomplete: {error}"))
     }
 }
 
@@ -257,7 +261,10 @@ fn resolve_address(endpoint: AdminEndpoint<'_>, runtime: &Runtime) -> Result<Adm
     let AdminEndpoint { sources, url, token } = endpoint;
     if let Some(url) = url {
         if url.starts_with("https://") {
-            return Err(failure(2, "--url: the admin API speaks no TLS; put a proxy that does in front of it"));
+            return Err(failure(
+                2,
+                "--url: the admin API does not support TLS; use an http:// URL, through a tunnel if necessary",
+            ));
         }
         let authority = url.strip_prefix("http://").unwrap_or(url).trim_end_matches('/');
         if authority.contains(['/', '@', '?', '#']) || !authority.contains(':') {

@@ -13,7 +13,7 @@ const JOIN_EXAMPLES: &str = "\
 Examples:
   nightjar ctl --data /var/lib/nightjar cluster join 10.0.0.1:7883
 
-Asked of the new node, whose configuration has neither cluster.nodes nor cluster.dns.";
+Run this command on the new node. Its configuration must not set cluster.nodes or cluster.dns.";
 
 const DRAIN_EXAMPLES: &str = "\
 Examples:
@@ -21,10 +21,11 @@ Examples:
 
 const REPLACE_EXAMPLES: &str = "\
 Examples:
-  nightjar ctl cluster replace node3                     a fresh data folder at node3's address takes its place
-  nightjar ctl cluster replace node3 10.0.0.4:7883       a node that is in the cluster already does
+  nightjar ctl cluster replace node3                     replace node3 with an empty node at the same address
+  nightjar ctl cluster replace node3 10.0.0.4:7883       replace node3 with an existing member
 
-Only for a node that is down: what it had is on the others. Its data folder is refused from then on.";
+The old node must be down. Its data is copied from the replicas on the other nodes. After the replacement,
+the cluster rejects the old node's data directory.";
 
 const COLUMNS: &[(&str, &str)] = &[
     ("NAME", "/name"),
@@ -45,47 +46,47 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Cluster {
-    /// The state of the cluster, as the node that is asked sees it
+    /// Show the cluster status as seen by the queried node
     Status,
-    /// Have the node that is asked join a cluster
+    /// Join this node to an existing cluster
     #[command(after_help = JOIN_EXAMPLES)]
     Join {
-        /// Any node of the cluster
+        /// The cluster address of any member
         #[arg(value_name = "HOST:PORT")]
         address: String,
     },
-    /// Make the node that is asked the first of a cluster; it keeps what it has
+    /// Form a new cluster from this node, keeping its data
     Form,
     /// Move a node's data and clients to the other nodes
     #[command(after_help = DRAIN_EXAMPLES)]
     Drain {
-        /// Its id, name or address
+        /// The node's ID, name or address
         node: String,
-        /// Wait until the node is empty
+        /// Wait until the drain is complete
         #[arg(long)]
         wait: bool,
     },
-    /// Have a node that is being drained stay after all
+    /// Cancel a drain
     Resume {
-        /// Its id, name or address
+        /// The node's ID, name or address
         node: String,
     },
-    /// Take a node that was drained, or is down, out of the cluster for good
+    /// Permanently remove a node that is drained or down
     Leave {
-        /// Its id, name or address
+        /// The node's ID, name or address
         node: String,
     },
-    /// Have another node take the place of one that is down, for good
+    /// Permanently replace a node that is down
     #[command(after_help = REPLACE_EXAMPLES)]
     Replace {
-        /// The node that is down: its id, name or address
+        /// The ID, name or address of the node that is down
         old: String,
-        /// The node that takes its place; without it, the next empty node that starts at the old address
+        /// The replacement node [default: the next empty node that starts at the old address]
         new: Option<String>,
     },
-    /// Set how many nodes vote on each shard, as the setting cluster.replicas does when a cluster forms
+    /// Change the number of voting replicas per shard, which cluster.replicas sets initially
     Replicas {
-        /// Three bear the loss of any one, five that of any two, seven that of any three
+        /// The number of replicas: 3 tolerate one node failure, 5 tolerate two and 7 tolerate three
         #[arg(value_parser = clap::value_parser!(u8).range(1..=7))]
         count: u8,
     },
@@ -115,7 +116,8 @@ impl AdminSession {
                 self.post_cluster_command(&node_path(&old, "replace"), Some(&json!({"by": new})), "replaced")
             }
             Cluster::Replace { old, new: None } => {
-                let done = "the next fresh node that comes to its address and asks this one takes its place";
+                let done =
+                    "the replacement is the next empty node that starts at the old address and contacts this node";
                 self.post_cluster_command(&node_path(&old, "replace"), Some(&json!({})), done)
             }
         }
@@ -138,7 +140,7 @@ impl AdminSession {
     fn drain_and_wait(&self, node: &str) -> Result<(), Failure> {
         let mut answer = self.start_drain(node)?;
         let failed = |what: &str| Failure::Answered { code: 1, text: format!("{node} {what}") };
-        let gone = || failed("is no longer among the nodes: `nightjar ctl cluster status` lists them");
+        let gone = || failed("is no longer a cluster member; see `nightjar ctl cluster status`");
         // Names can change.
         let id = table::cell(&find(&answer, node).ok_or_else(gone)?["id"]);
         loop {
@@ -147,7 +149,7 @@ impl AdminSession {
                 break;
             }
             if found["stage"] == "active" {
-                return Err(failed("stays after all: somebody has resumed it"));
+                return Err(failed("was resumed, so the drain is cancelled"));
             }
             std::thread::sleep(POLL_INTERVAL);
             answer = self.client.call(Method::GET, "/api/v1/cluster", None)?;

@@ -13,7 +13,7 @@ mod topics;
 mod users;
 mod watch;
 
-use super::{Failure, Settings};
+use super::{Failure, Settings, input_path};
 use crate::node;
 use clap::{Args, Parser, Subcommand};
 use client::{AdminEndpoint, Client};
@@ -33,7 +33,8 @@ Examples:
   nightjar ctl bridge pause hub
   nightjar ctl bridge map hub sensors/7
 
-Changes are kept in bridges.toml in the data folder, over the config file, and outlive a restart.";
+Changes are saved to bridges.toml in the data directory. They override the configuration file and
+persist across restarts.";
 
 const BACKUP_EXAMPLES: &str = "\
 Examples:
@@ -41,14 +42,14 @@ Examples:
   nightjar ctl backup - | ssh other 'umask 077; cat > nightjar.backup'
   nightjar store restore nightjar.backup --data /var/lib/nightjar
 
-It has all that was acknowledged before the command began, of a whole cluster too. The file appears when it
-is whole; one that is there is replaced then.";
+The backup contains everything that was acknowledged before the command started. In a cluster, it covers
+all nodes. The file is created or replaced only after the backup is complete.";
 
 const EXPLAIN_EXAMPLES: &str = "\
 Examples:
-  nightjar ctl explain gateway-01               what it does, what waits for it, what it was refused
-  nightjar ctl explain hall/press/temp          who published last, who was refused, who receives it
-  nightjar ctl explain gateway-01 sensors/7     would it receive this topic? every step between them";
+  nightjar ctl explain gateway-01               show a client's activity, backlog and rejected requests
+  nightjar ctl explain hall/press/temp          show a topic's last publisher, rejections and subscribers
+  nightjar ctl explain gateway-01 sensors/7     check each step of delivery from the topic to the client";
 
 const CLUSTER_EXAMPLES: &str = "\
 Examples:
@@ -57,18 +58,19 @@ Examples:
   nightjar ctl cluster leave node3
   nightjar ctl cluster replace node2
 
-Nodes are named by id, name or address. All but join and form can be asked of any node.
-When a majority of the nodes is lost for good: nightjar store recover --help";
+Identify a node by its ID, name or address. Run join and form on the node that they should change.
+The other commands work on any node.
+If a majority of the nodes is permanently lost, see `nightjar store recover --help`.";
 
 /// The arguments of `nightjar ctl`.
 #[derive(Debug, Parser)]
 pub(super) struct Ctl {
     #[command(flatten)]
     broker: BrokerArgs,
-    /// Print the answers as JSON, for scripts
+    /// Print the output as JSON
     #[arg(long, global = true)]
     json: bool,
-    /// Have this node of the cluster answer, for itself
+    /// Send the request to this cluster node, and show only its response
     #[arg(long = "node", value_name = "NAME", global = true)]
     at_node: Option<String>,
     #[command(subcommand)]
@@ -78,17 +80,17 @@ pub(super) struct Ctl {
 /// The arguments that say which broker is meant.
 #[derive(Debug, Args)]
 pub(super) struct BrokerArgs {
-    /// The config file of the broker
-    #[arg(long, value_name = "FILE", global = true)]
+    /// The broker's configuration file
+    #[arg(short, long, value_name = "FILE", global = true)]
     config: Option<PathBuf>,
-    /// The data folder of the broker, where its admin socket is
+    /// The broker's data directory, which contains the admin socket
     #[arg(long, value_name = "DIR", global = true)]
     data: Option<PathBuf>,
-    /// The admin address, in place of the socket
+    /// Connect to this admin API URL instead of the admin socket
     #[arg(long, value_name = "http://HOST:PORT", global = true)]
     url: Option<String>,
-    /// The file that the admin token is in (or the variable NIGHTJAR_ADMIN_TOKEN holds the token)
-    #[arg(long, value_name = "FILE", global = true)]
+    /// Read the admin token from this file instead of $NIGHTJAR_ADMIN_TOKEN; - for standard input
+    #[arg(long, value_name = "FILE", global = true, value_parser = input_path())]
     token_file: Option<PathBuf>,
 }
 
@@ -112,68 +114,74 @@ impl BrokerArgs {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// What needs attention in the whole cluster, worst first, each with its next step
+    /// Show the active alerts of all nodes, most severe first, with suggested actions
     Status {
-        /// All of it, and the figures of the node that is asked
+        /// Show every alert, and the statistics of the queried node
         #[arg(long)]
         figures: bool,
     },
-    /// The nodes of the cluster with their figures
+    /// List the cluster nodes and their statistics
+    #[command(visible_alias = "node")]
     Nodes,
-    /// What moves at the moment, level by level
+    /// Sample live traffic and show message rates by topic level
+    #[command(visible_alias = "topic")]
     Topics {
-        /// The topic above; without one, the first levels
+        /// The parent topic; omit it to show the top level
         under: Option<String>,
     },
-    /// Connected clients; a list of them, without a command
+    /// List, inspect or disconnect clients
+    #[command(visible_alias = "client")]
     Clients {
         #[command(subcommand)]
         command: Option<Clients>,
     },
-    /// Persistent sessions, connected or not; a list of them, without a command
+    /// List, inspect or delete persistent sessions
+    #[command(visible_alias = "session")]
     Sessions {
         #[command(subcommand)]
         command: Option<Sessions>,
     },
-    /// Subscriptions; a list of them, without a command
+    /// List subscriptions
+    #[command(visible_alias = "subscription")]
     Subscriptions {
         #[command(subcommand)]
         command: Option<Subscriptions>,
     },
-    /// Retained messages; a list of them, without a command
+    /// List, inspect, edit or delete retained messages
     Retained {
         #[command(subcommand)]
         command: Option<Retained>,
     },
-    /// The listeners, where clients connect
+    /// List the listeners
+    #[command(visible_alias = "listener")]
     Listeners {
-        /// Ask all nodes even with --json; fail if one does not answer
+        /// Query all nodes, even with --json; fail if a node does not respond
         #[arg(long)]
         all: bool,
     },
-    /// Bridges to other brokers; a list of them, without a command
-    #[command(after_help = BRIDGE_EXAMPLES)]
+    /// List and manage bridges to other brokers
+    #[command(after_help = BRIDGE_EXAMPLES, visible_alias = "bridges")]
     Bridge {
         #[command(subcommand)]
         command: Option<bridge::Bridge>,
     },
-    /// The nodes that are one broker
-    #[command(subcommand, after_help = CLUSTER_EXAMPLES)]
+    /// Show the cluster status and manage membership
+    #[command(subcommand, after_help = CLUSTER_EXAMPLES, alias = "clusters")]
     Cluster(cluster::Cluster),
-    /// Users, groups and roles: see `group` and `role` too; a list of users, without a command
-    #[command(after_help = users::USER_EXAMPLES)]
+    /// List and manage dynamic security users
+    #[command(after_help = users::USER_EXAMPLES, visible_alias = "users")]
     User {
         #[command(subcommand)]
         command: Option<users::User>,
     },
-    /// Groups of users; a list of them, without a command
-    #[command(after_help = users::GROUP_EXAMPLES)]
+    /// List and manage dynamic security groups
+    #[command(after_help = users::GROUP_EXAMPLES, visible_alias = "groups")]
     Group {
         #[command(subcommand)]
         command: Option<users::Group>,
     },
-    /// Roles, which say what users and groups may do; a list of them, without a command
-    #[command(after_help = users::ROLE_EXAMPLES)]
+    /// List and manage dynamic security roles and their ACLs
+    #[command(after_help = users::ROLE_EXAMPLES, visible_alias = "roles")]
     Role {
         #[command(subcommand)]
         command: Option<users::Role>,
@@ -184,76 +192,78 @@ enum Command {
         topic: String,
         /// The payload
         message: String,
-        /// Quality of service
+        /// The QoS level
         #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=2))]
         qos: u8,
-        /// Make it the topic's retained message
+        /// Publish as a retained message
         #[arg(long)]
         retain: bool,
     },
-    /// Access rules
-    #[command(subcommand)]
+    /// Test authorization rules
+    #[command(subcommand, visible_alias = "acls")]
     Acl(Acl),
-    /// Show what happens, as it happens
+    /// Stream live events for a client, topic or address
     Trace(watch::Trace),
-    /// Tell why a device gets nothing, or gets nothing through
+    /// Diagnose why a client cannot connect, publish or receive messages
     #[command(after_help = EXPLAIN_EXAMPLES)]
     Explain {
-        /// A client identifier, a user, an address or a topic
+        /// A client identifier, user name, address or topic
         about: String,
-        /// Whether, and why, the client would receive a message on this topic
+        /// Check whether the client would receive a message on this topic
         topic: Option<String>,
     },
-    /// Read the configuration again and put it in force, or say why not
+    /// Reload the configuration without a restart
     Reload {
-        /// At every node of the cluster, each its own
+        /// Make every cluster node reload its own configuration
         #[arg(long)]
         all: bool,
     },
-    /// How much is logged
-    #[command(subcommand)]
+    /// Show or change the log level
+    #[command(subcommand, alias = "logs")]
     Log(Log),
-    /// The configuration in force, with where each value came from
+    /// Show the effective configuration and the source of each value
+    #[command(alias = "configs")]
     Config,
-    /// Disk usage and compaction; the status, without a command
+    /// Show disk usage or compact the database
+    #[command(alias = "stores")]
     Store {
         #[command(subcommand)]
         command: Option<store::Store>,
     },
-    /// Copy the whole state into a file, while the broker runs
+    /// Back up a running broker or cluster to a file
     #[command(after_help = BACKUP_EXAMPLES)]
     Backup {
-        /// The file, readable for its owner alone; - for the standard output
+        /// The backup file, which only its owner can read; - for standard output
         file: PathBuf,
     },
 }
 
 #[derive(Debug, Subcommand)]
 enum Clients {
-    /// List them
+    /// List connected clients (the default command)
     List {
-        /// Of this user
+        /// Show only clients with this user name
         #[arg(long)]
         user: Option<String>,
-        /// From this address
+        /// Show only clients that connected from this address
         #[arg(long)]
         address: Option<String>,
-        /// By this listener
+        /// Show only clients on this listener
         #[arg(long)]
         listener: Option<String>,
-        /// With this in their identifier
+        /// Show only clients whose identifier contains this text
         #[arg(long = "match", value_name = "TEXT")]
         part: Option<String>,
-        /// Of all nodes with --json too; fails if one does not answer
+        /// Query all nodes, even with --json; fail if a node does not respond
         #[arg(long)]
         all: bool,
     },
-    /// All about one
+    /// Show a client's details
     Show {
         /// The client identifier
         client: String,
     },
-    /// Disconnect one (MQTT 5: 0x98); its session stays
+    /// Disconnect a client (MQTT 5 reason code 0x98); a persistent session is kept
     Kick {
         /// The client identifier
         client: String,
@@ -268,14 +278,14 @@ impl Default for Clients {
 
 #[derive(Debug, Subcommand)]
 enum Sessions {
-    /// List them
+    /// List persistent sessions, online and offline (the default command)
     List,
-    /// All about one
+    /// Show a session's details
     Show {
         /// The client identifier
         client: String,
     },
-    /// End one, with all that it has; a connected client is disconnected
+    /// Delete a session with its subscriptions and queued messages, and disconnect its client
     Delete {
         /// The client identifier
         client: String,
@@ -284,15 +294,15 @@ enum Sessions {
 
 #[derive(Debug, Subcommand)]
 enum Subscriptions {
-    /// List them
+    /// List subscriptions (the default command)
     List {
-        /// Of this client
+        /// Show only this client's subscriptions
         #[arg(long)]
         client: Option<String>,
-        /// That match this topic
+        /// Show only subscriptions that match this topic
         #[arg(long)]
         topic: Option<String>,
-        /// Of all nodes with --json too; fails if one does not answer
+        /// Query all nodes, even with --json; fail if a node does not respond
         #[arg(long)]
         all: bool,
     },
@@ -306,32 +316,32 @@ impl Default for Subscriptions {
 
 #[derive(Debug, Subcommand)]
 enum Retained {
-    /// List them
+    /// List retained messages (the default command)
     List {
-        /// Of topics that this filter matches
+        /// Show only messages that match this topic filter
         #[arg(default_value = "#")]
         filter: String,
     },
-    /// Show one
+    /// Show a retained message
     Show {
         /// The topic
         topic: String,
     },
-    /// Replace the payload of one; subscribers get it
+    /// Replace the payload of a retained message and publish it to subscribers
     Edit {
         /// The topic
         topic: String,
         /// The new payload
         message: String,
     },
-    /// Remove one, or all below a filter
+    /// Delete a retained message, or all retained messages that match a filter
     Delete {
-        /// The topic; with --all a filter
+        /// The topic, or a topic filter with --all
         topic: String,
-        /// Every message whose topic the filter matches
+        /// Delete every retained message that matches the filter
         #[arg(long)]
         all: bool,
-        /// Send subscribers an empty message, as when a client removes it
+        /// Send subscribers an empty message, as if a client had deleted the retained message
         #[arg(long)]
         notify: bool,
     },
@@ -339,24 +349,24 @@ enum Retained {
 
 #[derive(Debug, Subcommand)]
 enum Acl {
-    /// Tell whether a client may do something, and by which rule
+    /// Show whether an action is allowed and which rule decides
     Test {
-        /// The user; - for none
+        /// The user name; - for an anonymous client
         user: String,
         /// The client identifier
         client: String,
-        /// publish, subscribe, unsubscribe or receive
+        /// The action to test
         #[arg(value_parser = ["publish", "subscribe", "unsubscribe", "receive"])]
         action: String,
-        /// The topic, or filter
+        /// The topic or topic filter
         topic: String,
-        /// At this quality of service
+        /// The QoS level to test
         #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=2))]
         qos: u8,
-        /// With the retain flag
+        /// Test with the retain flag set
         #[arg(long)]
         retain: bool,
-        /// As if the credentials put it in this group; can be repeated
+        /// Assume that the client's credentials include this group; can be repeated
         #[arg(long)]
         group: Vec<String>,
     },
@@ -364,11 +374,11 @@ enum Acl {
 
 #[derive(Debug, Subcommand)]
 enum Log {
-    /// Print the level
+    /// Show the log level
     Get,
-    /// Set the level, until the next reload or restart
+    /// Set the log level until the next reload or restart
     Set {
-        /// error, warn, info, debug or trace
+        /// The log level
         #[arg(value_parser = ["error", "warn", "info", "debug", "trace"])]
         level: String,
     },
@@ -397,7 +407,7 @@ fn reload_by_signal(sources: &Sources, process: i32) -> Result<(), Failure> {
         .map_err(|mistakes| Failure::Input(format!("{mistakes}\nnot reloaded: everything stays as it was").into()))?;
     signal::request_reload(process).map_err(|error| Failure::Other(format!("process {process}: {error}").into()))?;
     let warnings: String = parts.warnings.iter().map(|warning| warning_line(warning)).collect();
-    super::print(&format!("the broker was sent SIGHUP: its log has the result\n{warnings}"))
+    super::print(&format!("the broker was sent SIGHUP: see its log for the result\n{warnings}"))
 }
 
 fn ask(ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Result<(), Failure> {
@@ -449,7 +459,9 @@ fn execute(session: &AdminSession, command: Command) -> Result<(), Failure> {
             session.print(&answer, |answer| format!("{}\n", table::cell(&answer["reason"])))?;
             // Reason codes from 0x80 are failures (MQTT 5, 2.4).
             match answer["code"].as_u64() {
-                Some(0x80..) => Err(Failure::Answered { code: client::REFUSED, text: "the message is refused".into() }),
+                Some(0x80..) => {
+                    Err(Failure::Answered { code: client::REFUSED, text: "the broker rejected the message".into() })
+                }
                 _ => Ok(()),
             }
         }
@@ -499,14 +511,14 @@ fn describe_reload(answer: &Value, all: bool) -> String {
     }
     let fixed = list("fixed");
     if !fixed.is_empty() {
-        text += &format!("has no effect, since it is fixed: {fixed}\n");
+        text += &format!("ignored, because these settings can no longer change: {fixed}\n");
     }
     text.extend(answer["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str).map(warning_line));
     let others: Vec<&Value> = answer["others"].as_array().into_iter().flatten().collect();
     let name = |of: &Value| of["node"].as_str().unwrap_or_default().to_owned();
     if !all && !others.is_empty() {
         let names = others.into_iter().map(name).collect::<Vec<_>>().join(" ");
-        return text + &format!("only this node has: {names} go on as they were (nightjar ctl reload --all)\n");
+        return text + &format!("other nodes were not reloaded: {names} (use nightjar ctl reload --all)\n");
     }
     for other in others {
         text += &match other["why"].as_str() {
@@ -527,7 +539,7 @@ fn query(path: &str, parameters: &[(&str, Option<String>)]) -> String {
 /// Says on the standard error which nodes are not in an answer. It is a failure if the answer has to be `whole`.
 fn tell_missing(answer: &Value, whole: bool) -> Result<(), Failure> {
     let without =
-        |of: &Value| format!("this is without {}, which {}", table::cell(&of["node"]), table::cell(&of["why"]));
+        |of: &Value| format!("the result excludes {}, which {}", table::cell(&of["node"]), table::cell(&of["why"]));
     let text = answer["missing"].as_array().into_iter().flatten().map(without).collect::<Vec<_>>().join("\n");
     match (text.is_empty(), whole) {
         (true, _) => {}

@@ -12,9 +12,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Store {
-    /// Show the live and allocated bytes
+    /// Show the live and allocated bytes (the default command)
     Status,
-    /// Return unused space of the database to the file system, and wait until that is done
+    /// Compact the database to free disk space, and wait for completion
     Compact,
 }
 

@@ -1,4 +1,4 @@
-//! `nightjar ctl topics`: what moves at the moment.
+//! `nightjar ctl topics`: live traffic by topic level.
 
 use super::{AdminSession, table, tell_missing};
 use crate::cli::Failure;
@@ -7,7 +7,7 @@ use nightjar_telemetry::percent_encode;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// For how long it is watched: the broker collects only while somebody looks.
+/// The sampling period. The broker collects topic statistics only while they are being requested.
 const WATCHED: Duration = Duration::from_secs(3);
 
 impl AdminSession {
@@ -19,7 +19,7 @@ impl AdminSession {
         let answer = self.all_pages(&path)?;
         self.print(&answer, format_levels)?;
         if answer["too_many"] == true {
-            eprintln!("more topics move than are followed: those that were quiet longest are left out");
+            eprintln!("too many active topics to track: the least recently active topics are omitted");
         }
         tell_missing(&answer, true)
     }

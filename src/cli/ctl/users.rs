@@ -3,8 +3,8 @@
 mod enable;
 
 use super::{AdminSession, table};
-use crate::cli::Failure;
 use crate::cli::passwd::PasswordSource;
+use crate::cli::{Failure, input_path};
 use clap::{Args, Subcommand, ValueEnum};
 use enable::EnableOptions;
 use hyper::Method;
@@ -22,14 +22,14 @@ Examples:
   nightjar ctl user disable pump7
   nightjar ctl user import /etc/mosquitto/dynamic-security.json
 
-Changes are durable and hold at all nodes that serve clients when the command returns.
-Clients that they concern are disconnected.";
+When the command returns, the change is durable and applies on every node that serves clients.
+Affected clients are disconnected.";
 
 pub(super) const GROUP_EXAMPLES: &str = "\
 Examples:
   nightjar ctl group add plant7 --role device
   nightjar ctl group join plant7 pump7
-  nightjar ctl group anonymous guests                the group of clients without a user name";
+  nightjar ctl group anonymous guests                set the group for anonymous clients";
 
 pub(super) const ROLE_EXAMPLES: &str = "\
 Examples:
@@ -39,9 +39,9 @@ Examples:
   nightjar ctl role deny device receive 'plant/+/secret' --priority 10
   nightjar ctl role default subscribe deny
 
-%u and %c stand for user name and client identifier, as a whole level.";
+In a topic filter, %u is the user name and %c is the client identifier. Each must be a whole topic level.";
 
-/// What somebody gets: `NAME`, or `NAME:PRIORITY`.
+/// A role or group assignment: `NAME` or `NAME:PRIORITY`.
 type Held = (String, Option<i32>);
 
 fn parse_held(text: &str) -> Result<Held, Infallible> {
@@ -52,7 +52,7 @@ fn parse_held(text: &str) -> Result<Held, Infallible> {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum User {
-    /// List users
+    /// List users (the default command)
     List,
     /// Show a user's details
     Show {
@@ -61,7 +61,7 @@ pub(super) enum User {
     },
     /// Enable dynamic security and create the first administrator
     Init {
-        /// Its user name
+        /// The administrator's user name
         name: String,
         #[command(flatten)]
         from: PasswordSource,
@@ -81,7 +81,7 @@ pub(super) enum User {
         name: String,
         #[command(flatten)]
         details: UserDetails,
-        /// Add it without a password, so that it cannot log in by one
+        /// Create the user without a password; the user cannot use password authentication
         #[arg(long, conflicts_with_all = ["stdin", "password_file"])]
         no_password: bool,
         #[command(flatten)]
@@ -115,9 +115,9 @@ pub(super) enum User {
     Grant {
         /// The user name
         name: String,
-        /// The role
+        /// The role name
         role: String,
-        /// The highest comes first
+        /// The priority; higher values are evaluated first
         #[arg(long, allow_negative_numbers = true)]
         priority: Option<i32>,
     },
@@ -125,24 +125,25 @@ pub(super) enum User {
     Revoke {
         /// The user name
         name: String,
-        /// The role
+        /// The role name
         role: String,
     },
-    /// Remove a user, with its sessions and their messages
+    /// Remove a user, including the user's sessions and queued messages
     Remove {
         /// The user name
         name: String,
     },
-    /// Put mosquitto's dynamic-security.json in the place of all users, groups and roles
+    /// Replace all users, groups and roles with those in a mosquitto dynamic-security.json file
     Import {
-        /// The file
+        /// The dynamic-security.json file; - for standard input
+        #[arg(value_parser = input_path())]
         file: PathBuf,
         #[command(flatten)]
         options: EnableOptions,
     },
-    /// Print all users, groups and roles as mosquitto's dynamic-security.json
+    /// Print all users, groups and roles in mosquitto's dynamic-security.json format
     Export {
-        /// For this mosquitto
+        /// The mosquitto version to export for
         #[arg(long, default_value = "2.1", value_parser = ["2.0", "2.1"])]
         mosquitto: String,
     },
@@ -150,19 +151,19 @@ pub(super) enum User {
 
 #[derive(Debug, Args)]
 pub(super) struct UserDetails {
-    /// A role, with or without a priority; can be repeated
+    /// Grant this role, with an optional priority; can be repeated
     #[arg(long, value_name = "NAME[:PRIORITY]", value_parser = parse_held)]
     role: Vec<Held>,
-    /// A group, with or without a priority; can be repeated
+    /// Add the user to this group, with an optional priority; can be repeated
     #[arg(long, value_name = "NAME[:PRIORITY]", value_parser = parse_held)]
     group: Vec<Held>,
-    /// The only client identifier that it may use; "" for any
+    /// Restrict the user to this client identifier; "" allows any identifier
     #[arg(long, value_name = "ID")]
     client_id: Option<String>,
-    /// When it ends, as 2027-01-31 or 2027-01-31T12:00:00Z; "" for never
+    /// The expiry time, such as 2027-01-31 or 2027-01-31T12:00:00Z; "" for no expiry
     #[arg(long, value_name = "DATE")]
     until: Option<String>,
-    /// What people call it
+    /// The display name
     #[arg(long, value_name = "TEXT")]
     text: Option<String>,
 }
@@ -194,63 +195,63 @@ fn with_priority(mut object: Value, priority: Option<i32>) -> Value {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Group {
-    /// List groups
+    /// List groups (the default command)
     List,
     /// Show a group's roles and members
     Show {
-        /// Its name
+        /// The group name
         name: String,
     },
     /// Add a group
     Add {
-        /// Its name
+        /// The group name
         name: String,
-        /// A role, with or without a priority; can be repeated
+        /// Grant this role, with an optional priority; can be repeated
         #[arg(long, value_name = "NAME[:PRIORITY]", value_parser = parse_held)]
         role: Vec<Held>,
     },
-    /// Remove a group; its members stay
+    /// Remove a group without deleting its users
     Remove {
-        /// Its name
+        /// The group name
         name: String,
     },
     /// Add a user to a group
     Join {
-        /// Its name
+        /// The group name
         name: String,
         /// The user name
         user: String,
-        /// The highest comes first, for this user
+        /// The priority among this user's groups; higher values are evaluated first
         #[arg(long, allow_negative_numbers = true)]
         priority: Option<i32>,
     },
     /// Remove a user from a group
     Leave {
-        /// Its name
+        /// The group name
         name: String,
         /// The user name
         user: String,
     },
     /// Grant a role to a group
     Grant {
-        /// Its name
+        /// The group name
         name: String,
-        /// The role
+        /// The role name
         role: String,
-        /// The highest comes first
+        /// The priority; higher values are evaluated first
         #[arg(long, allow_negative_numbers = true)]
         priority: Option<i32>,
     },
     /// Revoke a role from a group
     Revoke {
-        /// Its name
+        /// The group name
         name: String,
-        /// The role
+        /// The role name
         role: String,
     },
-    /// Set the group of clients without a user name; without a name, they are in none
+    /// Set the group for anonymous clients; omit the name to clear it
     Anonymous {
-        /// Its name
+        /// The group name
         name: Option<String>,
     },
 }
@@ -289,42 +290,42 @@ impl Action {
 /// An ACL of a role.
 #[derive(Debug, Args)]
 pub(super) struct Acl {
-    /// The role
+    /// The role name
     role: String,
-    /// What it is about; several with commas between
+    /// The actions, separated by commas
     #[arg(value_delimiter = ',', required = true)]
     action: Vec<Action>,
     /// The topic filter
     topic: String,
-    /// For SUBSCRIBE and UNSUBSCRIBE: exactly this filter, and none that it covers
+    /// For subscribe and unsubscribe: match only this exact filter, not narrower filters
     #[arg(long)]
     literal: bool,
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Role {
-    /// List roles
+    /// List roles (the default command)
     List,
     /// Show a role's ACLs
     Show {
-        /// Its name
+        /// The role name
         name: String,
     },
     /// Add a role
     Add {
-        /// Its name
+        /// The role name
         name: String,
     },
-    /// Remove a role, and take it from all who have it
+    /// Remove a role and revoke it from all users and groups
     Remove {
-        /// Its name
+        /// The role name
         name: String,
     },
-    /// Add an allow ACL; the first match decides, by priority and then by age
+    /// Add an allow ACL; the first match decides, in order of priority and then of creation
     Allow {
         #[command(flatten)]
         acl: Acl,
-        /// The highest comes first
+        /// The priority; higher values are evaluated first
         #[arg(long, allow_negative_numbers = true)]
         priority: Option<i32>,
     },
@@ -332,7 +333,7 @@ pub(super) enum Role {
     Deny {
         #[command(flatten)]
         acl: Acl,
-        /// The highest comes first
+        /// The priority; higher values are evaluated first
         #[arg(long, allow_negative_numbers = true)]
         priority: Option<i32>,
     },
@@ -341,12 +342,12 @@ pub(super) enum Role {
         #[command(flatten)]
         acl: Acl,
     },
-    /// Set what is allowed where no role says anything; without arguments, show it
+    /// Show or set the default access, which applies when no ACL matches
     Default {
-        /// What it is about
+        /// The action
         #[arg(requires = "access")]
         action: Option<Action>,
-        /// allow or deny
+        /// The default access for the action
         #[arg(value_parser = ["allow", "deny"])]
         access: Option<String>,
     },

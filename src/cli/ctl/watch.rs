@@ -13,25 +13,25 @@ use std::time::Duration;
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("selection").required(true).multiple(true))]
 pub(super) struct Trace {
-    /// This client
+    /// Trace the client with this identifier
     #[arg(long, group = "selection")]
     client: Option<String>,
-    /// Topics that this filter matches
+    /// Trace topics that match this filter
     #[arg(long, group = "selection", value_name = "FILTER")]
     topic: Option<String>,
-    /// Clients of this address
+    /// Trace clients that connect from this address
     #[arg(long, group = "selection")]
     address: Option<String>,
-    /// For how long, as 30s, 10m or 2h; without it, until it is interrupted
+    /// Stop after this duration, such as 30s, 10m or 2h [default: 24h]
     #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration)]
     span: Option<Duration>,
-    /// Trace all nodes even with --json; fail if one does not answer
+    /// Trace all nodes, even with --json; fail if a node does not respond
     #[arg(long)]
     all: bool,
 }
 
 fn parse_duration(text: &str) -> Result<Duration, String> {
-    let expected = || "expected a duration as 30s, 10m or 2h".to_owned();
+    let expected = || "expected a duration such as 30s, 10m or 2h".to_owned();
     let unit = text.chars().last().ok_or_else(expected)?;
     let factor = match unit {
         's' => 1,

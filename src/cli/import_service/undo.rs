@@ -40,7 +40,7 @@ impl Undo {
         Ok(())
     }
 
-    /// Makes room in a data folder. What it has stays within it, since it may be a disk of its own.
+    /// Empties a data directory. The old contents move to a subdirectory, because the directory may be a mount point.
     pub(super) fn empty(&mut self, data: &Path) -> Result<(), Failure> {
         let content = content_of(data).map_err(|error| failed("read", data, &error))?;
         if !content.is_empty() {
@@ -64,7 +64,8 @@ impl Undo {
         let all = self.aside.iter().map(|(path, aside)| (path, aside));
         let single = all.filter(|(_, aside)| aside.parent() != self.old_content.as_deref());
         let all = single.chain(self.emptied.as_ref().zip(self.old_content.as_ref()));
-        all.map(|(path, aside)| format!("What {} was is in {}.\n", path.display(), aside.display())).collect()
+        all.map(|(path, aside)| format!("The previous contents of {} are in {}.\n", path.display(), aside.display()))
+            .collect()
     }
 
     /// Makes everything as it was, as far as the system allows.
@@ -76,15 +77,15 @@ impl Undo {
         }
         for (path, aside) in self.aside.iter().rev() {
             if let Err(error) = fs::rename(aside, path) {
-                tell(&format!("{} stays as {}: {error}", path.display(), aside.display()));
+                tell(&format!("cannot restore {} from {}: {error}", path.display(), aside.display()));
             }
         }
         let _ = self.old_content.map(fs::remove_dir);
         // mosquitto first: it had the ports.
         for arguments in self.commands.into_iter().rev() {
             match systemctl(arguments) {
-                Ok(_) => tell(&format!("as before: systemctl {}", arguments.join(" "))),
-                Err(error) => tell(&format!("not as before: {error}")),
+                Ok(_) => tell(&format!("rolled back: systemctl {}", arguments.join(" "))),
+                Err(error) => tell(&format!("rollback failed: {error}")),
             }
         }
     }

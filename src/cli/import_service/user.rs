@@ -51,7 +51,7 @@ impl ServiceUser {
         self.own(path, 0)
     }
 
-    /// Gives a data folder and its present content to the service alone.
+    /// Makes a data directory and its contents private to the service.
     pub(super) fn give_data(&self, data: &Path) -> Result<(), Failure> {
         let given = fs::create_dir_all(data)
             .and_then(|()| fs::set_permissions(data, fs::Permissions::from_mode(0o700)))

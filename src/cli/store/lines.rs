@@ -3,7 +3,7 @@
 use super::super::interrupt::on_interrupt;
 use super::super::passwd::warn_of_whitespace;
 use super::super::progress::Progress;
-use super::super::{Failure, print};
+use super::super::{Failure, input_path, print};
 use super::note;
 use clap::Args;
 use nightjar_backup::{Counts, Exported, Imported, Published, Selection, Server, restore};
@@ -25,8 +25,8 @@ Examples:
   nightjar store export --data /var/lib/nightjar --retained 'sensors/#' > sensors.jsonl
   nightjar store export --backup nightjar.backup --client gateway-01 > gateway.jsonl
 
-The broker must be stopped, unless it is the export of a backup. What cannot be read is a line of type damage.
-Users, roles and the settings of bridges are in no export: a backup has them.";
+Stop the broker before exporting its data directory. Unreadable data is reported in lines of type `damage`.
+An export does not include users, roles or bridge settings. Use a backup to save those.";
 
 pub(super) const IMPORT_EXAMPLES: &str = "\
 Examples:
@@ -34,16 +34,16 @@ Examples:
   nightjar store import everything.jsonl --data /srv/nightjar --client gateway-01
   nightjar store import sensors.jsonl --to mqtts://broker.example.org --user ann --password-file password
 
-A folder gets all lines or none. A retained message replaces that of its topic, and a session the one that its
-client has.";
+An import into a data directory is atomic. Imported retained messages replace those with the same topic.
+Imported sessions replace those with the same client identifier.";
 
 /// The parts of the state that are meant.
 #[derive(Debug, Args)]
 struct Parts {
-    /// Only retained messages of topics that this filter matches; can be repeated
+    /// Select the retained messages that match this topic filter; can be repeated
     #[arg(long, value_name = "FILTER")]
     retained: Vec<String>,
-    /// Only the session of this client, with subscriptions and queue; can be repeated
+    /// Select this client's session, including its subscriptions and queue; can be repeated
     #[arg(long, value_name = "ID")]
     client: Vec<String>,
 }
@@ -58,45 +58,46 @@ impl Parts {
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Export {
-    /// The data folder
+    /// The data directory
     #[arg(long, value_name = "DIR", required_unless_present = "backup")]
     pub(super) data: Option<PathBuf>,
-    /// A backup, in place of a data folder; it is unpacked in the system's folder for temporary files
-    #[arg(long, value_name = "FILE", conflicts_with = "data")]
+    /// Export this backup, which is unpacked in the temporary directory; - for standard input (not a pipe)
+    #[arg(long, value_name = "FILE", conflicts_with = "data", value_parser = input_path())]
     backup: Option<PathBuf>,
     #[command(flatten)]
     parts: Parts,
-    /// Write rows and journal entries as hexadecimal bytes with checksums, for whoever examines the store itself
+    /// Write database rows and journal entries in hexadecimal with checksums, for debugging the store
     #[arg(long, conflicts_with_all = ["backup", "retained", "client"])]
     raw: bool,
 }
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Import {
-    /// The file with the lines
+    /// The JSON Lines file; - for standard input (not a pipe)
+    #[arg(value_parser = input_path())]
     file: PathBuf,
-    /// The data folder of a stopped broker; it is made if it is not there
+    /// The data directory of a stopped broker; it is created if necessary
     #[arg(long, value_name = "DIR", required_unless_present = "to")]
     pub(super) data: Option<PathBuf>,
-    /// The number of shards, as store.shards, if the folder is made
+    /// The number of shards (store.shards) for a new data directory
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     shards: Option<u16>,
-    /// Reject topics and filters with more levels; use the broker's mqtt.max_topic_levels
+    /// The maximum number of levels in a topic or filter; set this to the broker's mqtt.max_topic_levels
     #[arg(long, value_name = "N", default_value_t = Mqtt::default().max_topic_levels, conflicts_with = "to")]
     max_topic_levels: usize,
-    /// Reject longer topics and filters; use the broker's mqtt.max_topic_length
+    /// The maximum length of a topic or filter; set this to the broker's mqtt.max_topic_length
     #[arg(long, value_name = "BYTES", default_value_t = Mqtt::default().max_topic_length, conflicts_with = "to")]
     max_topic_length: usize,
-    /// Publish the retained messages to this server
+    /// Publish the retained messages to this broker
     #[arg(long, value_name = "mqtt://HOST", conflicts_with_all = ["data", "shards", "client"])]
     to: Option<Remote>,
-    /// The user name at the server
+    /// The user name for the destination broker
     #[arg(long, value_name = "NAME", requires = "to")]
     user: Option<String>,
-    /// The file with the password
-    #[arg(long, value_name = "FILE", requires = "user")]
+    /// Read the password from this file; - for standard input
+    #[arg(long, value_name = "FILE", requires = "user", value_parser = input_path())]
     password_file: Option<PathBuf>,
-    /// The file with the authorities that may have signed the server's certificate, if not those of the system
+    /// The CA certificates that verify the destination broker [default: the system's CAs]
     #[arg(long, value_name = "FILE", requires = "to")]
     ca: Option<PathBuf>,
     #[command(flatten)]
@@ -138,12 +139,12 @@ fn write_lines(folder: &Path, selection: &Selection, out: &mut dyn std::io::Writ
     };
     note_damage(counts.damaged);
     if lacks_users {
-        note(
-            "users, groups and roles are not in an export: `nightjar ctl user export` writes them, and a backup has them",
-        );
+        note("users, groups and roles are not in an export: use `nightjar ctl user export` or a backup to save them");
     }
     if lacks_bridges {
-        note("of bridges only the queues are in an export: each is sent where a bridge of its name is set up");
+        note(
+            "an export has bridge queues but no bridge settings: configure bridges with the same names to forward the queues",
+        );
     }
     unmatched.map_or(Ok(()), |what| Err(Failure::Input(what.into())))
 }
@@ -151,12 +152,12 @@ fn write_lines(folder: &Path, selection: &Selection, out: &mut dyn std::io::Writ
 fn note_damage(places: u64) {
     if places > 0 {
         note(&format!(
-            "the export is of a damaged folder, and may lack something: see its {places} lines of type damage"
+            "the export comes from a damaged store and may be incomplete: see its {places} lines of type damage"
         ));
     }
 }
 
-/// A backup as a data folder, for as long as it is read.
+/// A backup as a data directory, for as long as it is read.
 struct Unpacked {
     data: PathBuf,
     /// The folder around it.
@@ -168,7 +169,7 @@ impl Unpacked {
     fn new(backup: &Path) -> Result<Self, Failure> {
         // Others may write to the parent folder: a name that they cannot guess, and a folder that was not there before.
         let folder = std::env::temp_dir().join(format!("nightjar-export-{:016x}", entropy::u64()));
-        let failed = |error| other(format!("cannot make {}: {error}", folder.display()));
+        let failed = |error| other(format!("cannot create {}: {error}", folder.display()));
         DirBuilder::new().mode(0o700).create(&folder).map_err(failed)?;
         let open = File::open(&folder).map_err(failed)?;
         // Not by its name: whoever makes missing parent folders would bring it back after an interrupt has removed it.
@@ -241,16 +242,16 @@ fn publish(import: &Import, address: &Remote, selection: &Selection) -> Result<(
     let Published { published, unconfirmed, stripped, expired, reserved, refused, reasons, damaged } = published;
     let mut text = format!("published to {address}: {published} retained messages\n");
     for (count, what) in [
-        (stripped, "of them without expiry and properties, which the server does not know"),
-        (expired, "were left out, since they have expired"),
-        (reserved, "were left out, since their topics begin with $"),
+        (stripped, "of them without expiry and properties, which the server does not support"),
+        (expired, "were skipped because they have expired"),
+        (reserved, "were skipped because their topics begin with $"),
     ] {
         if count > 0 {
             text += &format!("{count} {what}\n");
         }
     }
     if let Some(why) = unconfirmed {
-        text += &format!("look whether the server has them all: {why}\n");
+        text += &format!("check that the server has stored all messages: {why}\n");
     }
     note_damage(damaged);
     print(&text)?;

@@ -1,7 +1,7 @@
-//! `nightjar store restore`: a backup in an empty data folder.
+//! `nightjar store restore`: a backup in an empty data directory.
 
 use super::super::progress::Progress;
-use super::super::{Failure, print};
+use super::super::{Failure, input_path, print};
 use clap::Args;
 use nightjar_backup::{Restored, inspect, restore as put_back};
 use nightjar_platform::clock::Clock;
@@ -13,17 +13,19 @@ Examples:
   nightjar store restore nightjar.backup --data /var/lib/nightjar
   nightjar store restore nightjar.backup --dry-run
 
-The file is checked to its end before anything is written. The folder may be that of a broker that nobody has
-used yet. Start the broker with it; or as the first node of a new cluster, the others with empty folders.";
+The whole backup is verified before anything is written. The data directory must be empty or belong to an
+unused broker. After the restore, start the broker. To restore a cluster, start this node first and then start
+the other nodes with empty data directories.";
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Restore {
-    /// The backup
+    /// The backup file; - for standard input (not a pipe)
+    #[arg(value_parser = input_path())]
     file: PathBuf,
-    /// The data folder
+    /// The data directory
     #[arg(long, value_name = "DIR", required_unless_present = "dry_run")]
     pub(super) data: Option<PathBuf>,
-    /// Check the backup and the folder, say what the backup holds, and restore nothing
+    /// Verify the backup and the data directory, and print a summary without restoring
     #[arg(long)]
     dry_run: bool,
 }

@@ -22,11 +22,11 @@ const MAX_NOTES: usize = 20;
 
 #[derive(Debug, Args)]
 pub(in crate::cli::ctl) struct EnableOptions {
-    /// Login methods whose clients keep their current access [default: the authenticated methods in use]
+    /// Clients that use these login methods keep their current access [default: the authenticated methods in use]
     #[arg(long, value_name = "METHODS", value_delimiter = ',')]
     #[arg(value_parser = ["password", "jwt", "http", "certificate", "bridge", "anonymous", "none"])]
     keep: Vec<String>,
-    /// Show who would keep or lose access, and change nothing
+    /// Show which clients would keep or lose access, without making changes
     #[arg(long)]
     dry_run: bool,
     /// Do not ask for confirmation; implied without a terminal
