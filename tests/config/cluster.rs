@@ -182,7 +182,10 @@ fn an_unreachable_listen_address_needs_an_advertised_one() {
 fn a_cluster_listener_needs_tls_or_an_explicit_setting() {
     let bare = Setup::file("[cluster]\nlisten = \"127.0.0.1:7883\"").mistakes();
     assert_eq!(bare.len(), 1, "{bare:?}");
-    assert!(bare[0].starts_with("FILE:2: cluster.insecure: without TLS whoever reaches cluster.listen"), "{bare:?}");
+    assert!(
+        bare[0].starts_with("FILE:2: cluster.insecure: without TLS any host that reaches cluster.listen"),
+        "{bare:?}"
+    );
     let tls = "[cluster]\nlisten = \"10.0.0.1:7883\"\nca = \"a\"\ncertificate = \"b\"\nkey = \"c\"\n";
     Setup::file(tls).config();
     let both = Setup::file(&format!("{tls}insecure = true\n")).mistakes();

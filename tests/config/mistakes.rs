@@ -31,7 +31,7 @@ fn an_invalid_value_is_reported_with_the_expected_one() {
         ("[store]\nshards = [16]", "store.shards: expected a whole number from 1 to 1024, found a list"),
         ("[mqtt]\nallow_v31 = \"yes\"", "mqtt.allow_v31: expected true or false, found \"yes\""),
         ("[mqtt]\nallow_v31 = 1", "mqtt.allow_v31: expected true or false, found 1"),
-        ("[limits]\nwrite_timeout = 20", "with its unit, as \"1h\", found 20"),
+        ("[limits]\nwrite_timeout = 20", "with its unit, as \"5s\", found 20"),
         ("[limits]\nwrite_timeout = \"0s\"", "expected a duration from 1ms to 1h"),
         ("[limits]\noutbox_max = \"64 pounds\"", "expected a size from 1KiB to 1TiB"),
         ("[session]\nqueue_messages = 0", "expected a whole number from 1 up, or \"unlimited\", found 0"),
@@ -59,7 +59,7 @@ fn an_unknown_key_is_reported_with_a_similar_one() {
         ("[listeners]\naddress = \"0.0.0.0:1\"", "FILE:2: listeners.address: expected below a listener's name"),
         (
             "[listener]\nport = 1883",
-            "FILE:2: listener.port: no such setting: a listener is a table [listeners.NAME], with",
+            "FILE:2: listener.port: no such setting; for mosquitto's port, use listeners.NAME.address",
         ),
         (
             "[[listener]]\nport = 1883",
@@ -122,5 +122,71 @@ fn control_characters_in_mistakes_are_escaped() {
     let setup = Setup::file("[store]\n\"sh\\u001b[2Jards\" = 1\ndurability = \"\\u001b]0;owned\\u0007\"\n");
     for line in setup.mistakes() {
         assert!(!line.chars().any(char::is_control), "{line:?}");
+    }
+}
+
+#[test]
+fn an_invalid_value_is_not_also_reported_as_missing() {
+    let bridge = "[bridges.hub]\ntopics = ['a out 1']";
+    let listener = "[listeners.main]";
+    let public = "[listeners.main]\naddress = '0.0.0.0:1883'\n[auth]";
+    for (table, settings, key) in [
+        (bridge, "address = 'hub.example'", "address"),
+        (bridge, "address = '${UNSET}'", "address"),
+        (bridge, "address = 'mqtt://a'\npreset = 'other'", "preset"),
+        (bridge, "address = 'mqtt://a'\ncertificate = 5\nkey = 'k'", "certificate"),
+        (bridge, "address = 'mqtt://a'\nusername = 5\npassword = 'p'", "username"),
+        (listener, "certificate = 5\nkey = 'k'\nclient_ca = 'c'", "certificate"),
+        (listener, "certificate = 'c'\nkey = 5", "key"),
+        (listener, "client_ca = 5\ncrl = 'c'\nidentity = 'cn'", "client_ca"),
+        (listener, "proxy_protocol = true\ntrusted_proxies = ['x']", "trusted_proxies"),
+        (listener, "strict = true\n[listeners.a]\naddress = 'x'", "a.address"),
+        (public, "jwt_secret = 'short'", "jwt_secret"),
+        (public, "jwt_secret_file = 5", "jwt_secret_file"),
+    ] {
+        let errors = Setup::file(&format!("{table}\n{settings}")).mistakes();
+        assert!(errors.len() == 1 && errors[0].contains(&format!(".{key}: expected")), "{settings}: {errors:?}");
+    }
+}
+
+#[test]
+fn a_mosquitto_conf_points_to_the_importer() {
+    for (file, is_mosquitto) in [
+        ("# Local broker\nlistener 1883\nallow_anonymous true\n", true),
+        ("pid_file /run/mosquitto.pid\npersistence\ttrue\n", true),
+        ("[auth]\npassword_file '/etc/passwords'\n", false),
+        ("password_file = /etc/passwords\n", false),
+    ] {
+        let errors = Setup::file(file).mistakes();
+        assert_eq!(errors.len(), 1, "{errors:?}");
+        assert_eq!(errors[0].contains("nightjar import mosquitto --conf"), is_mosquitto, "{errors:?}");
+    }
+}
+
+#[test]
+fn a_mosquitto_option_points_to_the_setting_and_the_importer() {
+    for (key, setting) in [
+        ("allow_anonymous", "listeners.NAME.anonymous"),
+        ("auth.acl_file", "access.mosquitto_acl"),
+        ("listeners.main.certfile", "listeners.NAME.certificate"),
+        ("listener.main.port", "listeners.NAME.address"),
+        ("bridges.hub.remote_username", "bridges.NAME.username"),
+    ] {
+        let line = format!("{key}=1");
+        for errors in [Setup::file(&line).mistakes(), Setup::without_file().set(&line).mistakes()] {
+            assert!(errors[0].contains(&format!("use {setting} (`nightjar import mosquitto`")), "{errors:?}");
+        }
+    }
+    for line in ["admin.port=1", "cluster.certfile=a", "bridges.hub.port=1"] {
+        let errors = Setup::without_file().set(line).mistakes();
+        assert!(!errors[0].contains("listeners"), "{errors:?}");
+    }
+}
+
+#[test]
+fn a_nonexistent_setting_is_never_suggested() {
+    for line in ["listener.main.port=1", "listener.main.host=a", "bridge.hub.port=1"] {
+        let errors = Setup::without_file().set(line).mistakes();
+        assert!(!errors[0].contains("did you mean"), "{errors:?}");
     }
 }

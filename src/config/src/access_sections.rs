@@ -119,87 +119,94 @@ const OTHER_USER: Word<ForeignSession> = Word(&[("refuse", ForeignSession::Refus
 const DENIED: Word<DeniedPublish> = Word(&[("drop", DeniedPublish::Drop), ("disconnect", DeniedPublish::Disconnect)]);
 
 section! {
-    /// Authentication. A method is used if its file, key or address is set. Methods are tried in the order of `chain`;
-    /// the first one that knows the user decides.
+    /// Authentication. Setting a method's file, key or URL enables that method. The broker tries methods in the order
+    /// of `chain`, and the first method that recognizes the user decides.
     Auth = "auth" {
-        /// The authentication methods, in the order in which they are tried. `"all"` is every method that is set up, in the
-        /// order certificate, dynsec (users that change while the broker runs), password, jwt, http, scram.
+        /// Authentication methods to try, in order. `"all"` tries every configured method in this order: certificate,
+        /// dynsec (dynamic security), password, jwt, http, scram.
         chain: Option<Vec<String>> = None, Or("all", METHODS);
-        /// The password of `admin`, the first administrator of users that change while the broker runs (see
-        /// docs/dynamic-security.md). It makes one at a start if users have never been on, or there is none.
+        /// Initial password of the dynamic security administrator, `admin`. The broker creates this user at startup if
+        /// dynamic security has never been enabled or has no users. The password of an existing `admin` is not
+        /// changed. See docs/dynamic-security.md.
         admin_password: Option<Secret> = None, Or("none", Hidden(1));
-        /// The password file, written by `nightjar passwd` or `mosquitto_passwd`.
+        /// Password file created by `nightjar passwd` or `mosquitto_passwd`.
         password_file: Option<PathBuf> = None, Or("none", FilePath);
-        /// The key set (JWKS) that verifies tokens: a file, or a URL to download it from.
+        /// File or URL of the JSON Web Key Set (JWKS) that verifies tokens.
         jwt_jwks: Option<PathBuf> = None, Or("none", PathOrUrl);
-        /// Downloads the key set of `jwt_issuer`, whose URL is found by OpenID Connect discovery.
+        /// Locates and downloads the key set of `jwt_issuer` through OpenID Connect (OIDC) discovery.
         jwt_discovery: bool = false, Flag;
-        /// How often the key set is downloaded. A key that the provider has withdrawn stays valid until then.
+        /// Time between downloads of the key set. A key that the provider has revoked stays valid until the next
+        /// download.
         jwt_refresh: Duration = 5 * MINUTE, Span(10 * SECOND, DAY);
-        /// The CA certificates (PEM) for downloading the key set. `"system"` uses the system trust store.
+        /// CA certificates (PEM) that verify the key set's server. `"system"` uses the system trust store.
         jwt_ca: Option<PathBuf> = None, Or("system", FilePath);
-        /// The secret for tokens with HS256, HS384 or HS512.
+        /// Shared secret that verifies HS256, HS384 and HS512 tokens.
         jwt_secret: Option<Secret> = None, Or("none", Hidden(16));
-        /// The public key (PEM) for tokens with RS, PS, ES or EdDSA algorithms.
+        /// Public key (PEM) that verifies tokens signed with an RS, PS, ES or EdDSA algorithm.
         jwt_public_key: Option<PathBuf> = None, Or("none", FilePath);
-        /// Accepted algorithms. `"all"` is every one that fits a configured key.
+        /// Accepted signature algorithms. `"all"` accepts every algorithm that matches a configured key.
         jwt_algorithms: Option<Vec<String>> = None, Or("all", ALGORITHMS);
-        /// The required issuer (`iss`) of tokens.
+        /// Required token issuer (`iss`).
         jwt_issuer: Option<String> = None, Or("any", Plain);
-        /// The required audience of tokens.
+        /// Required token audience.
         jwt_audience: Option<String> = None, Or("any", Plain);
-        /// The claim that is compared with `jwt_audience`.
+        /// Claim that is compared with `jwt_audience`.
         jwt_audience_claim: String = "aud".to_owned(), Plain;
-        /// The claim that must equal the MQTT client identifier. `"none"` disables the check. `"auto"` checks `client_id`
-        /// if the token has that claim and its key was not downloaded from an identity provider.
+        /// Claim that must equal the MQTT client ID. `"none"` disables the check. `"auto"` checks `client_id` if the
+        /// token has that claim and its key was not downloaded from an identity provider.
         jwt_client_id_claim: Option<String> = Some("auto".to_owned()), Or("none", Plain);
-        /// The claim with the user name.
+        /// Claim that contains the user name.
         jwt_user_claim: String = "sub".to_owned(), Plain;
-        /// The claim with the user's groups.
+        /// Claim that lists the user's groups.
         jwt_groups_claim: String = "groups".to_owned(), Plain;
-        /// The claim with topic filters to which the client may publish. A token without the claim grants nothing.
-        /// `"auto"` reads `publish`, and does not restrict tokens that have no permission claim.
+        /// Claim that lists the topic filters to which the client may publish. A token without this claim grants no
+        /// publish permissions. `"auto"` reads `publish`, and does not restrict tokens that have no permission claim.
         jwt_publish_claim: String = "auto".to_owned(), Plain;
-        /// The same for subscribing. `"auto"` reads `subscribe`.
+        /// Claim that lists the topic filters to which the client may subscribe. A token without this claim grants no
+        /// subscribe permissions. `"auto"` reads `subscribe`, and does not restrict tokens that have no permission
+        /// claim.
         jwt_subscribe_claim: String = "auto".to_owned(), Plain;
-        /// The claim with an ACL in one of EMQX's formats, usually `acl`. A token without the claim grants nothing.
+        /// Claim that contains an ACL in one of EMQX's formats, usually `acl`. A token without this claim grants no
+        /// permissions.
         jwt_acl_claim: Option<String> = None, Or("none", Plain);
-        /// The field of CONNECT that has the token: `"password"` or `"username"`.
+        /// CONNECT field that contains the token.
         jwt_from: TokenIn = TokenIn::Password, TOKEN_IN;
-        /// An HTTP service that decides. docs/authentication.md has its requests and answers.
+        /// URL of an HTTP authentication service (webhook). See docs/authentication.md for the request and response
+        /// formats.
         http_url: Option<String> = None, Or("none", WebAddress);
-        /// The request and response format, for a service that was written for another broker.
+        /// Request and response format. Set it to reuse a service that was written for another broker.
         http_format: HttpFormat = HttpFormat::Nightjar, HTTP_FORMAT;
-        /// The encoding of the request body.
+        /// Encoding of the request body.
         http_body: HttpBody = HttpBody::Json, HTTP_BODY;
-        /// The CA certificates (PEM) for an `https` URL. `"system"` uses the system trust store.
+        /// CA certificates (PEM) that verify an `https` service. `"system"` uses the system trust store.
         http_ca: Option<PathBuf> = None, Or("system", FilePath);
-        /// How long an answer may take. Only the client that waits for it is delayed.
+        /// Timeout for an authentication request. A slow response delays only the client that is being authenticated.
         http_timeout: Duration = 5 * SECOND, Span(Duration::from_millis(10), MINUTE);
-        /// How long an answer is used again for the same credentials.
+        /// Time that a response is cached and reused for the same credentials.
         http_cache: Duration = MINUTE, Span(Duration::ZERO, DAY);
-        /// For how many of the most recent clients the answer is kept. The cache can hold twice as many.
+        /// Number of recent clients whose responses stay cached. The cache can grow to twice this number.
         http_cache_size: usize = 10_000, Count(0..=10_000_000);
-        /// How many requests run at a time.
+        /// Maximum number of concurrent authentication requests.
         http_concurrency: usize = 8, Count(1..=256);
-        /// Sent as `Authorization: Bearer`.
+        /// Token sent to the authentication service in the `Authorization: Bearer` header.
         http_token: Option<Secret> = None, Or("none", Hidden(1));
-        /// Threads that check passwords. Each uses one core while it works, and 19 MiB for a hash of `nightjar passwd`.
+        /// Number of threads that verify password hashes. Each busy thread uses one CPU core, and 19 MiB of memory for
+        /// a hash created by `nightjar passwd`.
         hash_threads: usize = 2, Count(1..=64);
-        /// How many password checks may wait for a thread. Further clients are refused.
+        /// Maximum number of password checks waiting for a thread. Further clients are rejected.
         hash_queue: usize = 256, Count(1..=1_000_000);
-        /// How long a correct password is not checked again, so that many clients can reconnect at once. What is kept
-        /// cannot be used outside this process.
+        /// Time that a successful password check is cached, so that many clients can reconnect at once. Cache entries
+        /// are unusable outside the broker process.
         verified_cache: Duration = 10 * MINUTE, Span(Duration::ZERO, DAY);
-        /// How many further wrong passwords the clients of one user name and address may try after their first failure,
-        /// before they must wait. The other throttling limits in docs/authentication.md are multiples of this number.
+        /// Number of further wrong passwords allowed per user name and address after the first failure. Later attempts
+        /// are throttled. The other throttling limits in docs/authentication.md are multiples of this number.
         backoff_after: u32 = 10, Count(1..=1_000_000);
-        /// The first waiting time. It doubles with each further failure.
+        /// Initial delay for throttled logins. The delay doubles with each further failure.
         backoff_first: Duration = SECOND, Span(Duration::from_millis(1), HOUR);
-        /// The longest waiting time.
+        /// Maximum delay for throttled logins.
         backoff_max: Duration = MINUTE, Span(SECOND, DAY);
-        /// What happens if a client uses the identifier of another user's session: `"refuse"` refuses the client,
-        /// `"end"` ends that session with its queue.
+        /// Policy for a client whose client ID belongs to another user's session. `"refuse"` rejects the client.
+        /// `"end"` deletes the existing session and its queue.
         session_of_other_user: ForeignSession = ForeignSession::Refuse, OTHER_USER;
     }
 }
@@ -217,7 +224,23 @@ impl Auth {
         self.jwt_jwks.as_deref().and_then(as_url)
     }
 
-    /// Whether there is any way to prove who one is. `certificates`: listeners take a user name from them.
+    /// Whether a setting that enables an authentication method has an invalid value.
+    pub(super) fn has_invalid_method(reader: &Reader) -> bool {
+        [
+            "password_file",
+            "jwt_jwks",
+            "jwt_discovery",
+            "jwt_secret",
+            "jwt_public_key",
+            "http_url",
+            "admin_password",
+            "chain",
+        ]
+        .iter()
+        .any(|field| reader.is_invalid(&format!("auth.{field}")))
+    }
+
+    /// Whether any authentication method is configured. `certificates`: a listener takes user names from certificates.
     #[must_use]
     pub fn is_configured(&self, certificates: bool) -> bool {
         certificates
@@ -233,35 +256,37 @@ impl Auth {
 }
 
 section! {
-    /// What clients may do. Without rules, every client may do everything.
+    /// Authorization. By default, clients may publish and subscribe to any topic.
     Access = "access" {
-        /// The file with access rules: see docs/access-rules.md.
+        /// Access rules file. See docs/access-rules.md.
         rules: Option<PathBuf> = None, Or("none", FilePath);
-        /// An ACL file of mosquitto, in place of `rules`.
+        /// ACL file in mosquitto's format, as an alternative to `rules`.
         mosquitto_acl: Option<PathBuf> = None, Or("none", FilePath);
-        /// What happens if a client before MQTT 5 publishes without permission: `"drop"` acknowledges and drops the
-        /// message, `"disconnect"` closes the connection. MQTT 5 clients get 0x87.
+        /// Policy for an MQTT 3 client that publishes without permission. `"drop"` acknowledges and discards the
+        /// message. `"disconnect"` closes the connection. MQTT 5 clients receive reason code 0x87.
         denied_publish: DeniedPublish = DeniedPublish::Drop, DENIED;
     }
 }
 
 section! {
-    /// The admin API: health, metrics, the API of `nightjar ctl`, and the dashboard.
+    /// The admin endpoint, which serves health checks, metrics, the dashboard and the HTTP API that `nightjar ctl`
+    /// uses.
     Admin = "admin" {
-        /// The address for HTTP. `"off"` leaves the Unix socket alone.
+        /// IP address and port of the admin endpoint. With `"off"`, only the Unix socket is available.
         address: Option<SocketAddr> = Some(SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9883)), Or("off", IpAddress);
-        /// The Unix socket. `"auto"` is `admin.sock` in the data folder. docs/api.md says who needs no token there.
+        /// Path of the admin Unix socket. `"auto"` is `admin.sock` in the data directory. See docs/api.md for which
+        /// users can use the socket without a token.
         socket: Option<String> = None, Or("auto", Plain);
-        /// The token for everything. `"auto"` makes one at the first start, and keeps it in `admin.token` in the data
-        /// folder, which only the broker's user can read.
+        /// API token with full access. `"auto"` generates a token at the first start and stores it in `admin.token` in
+        /// the data directory. Only the broker's system user can read that file.
         token: Option<Secret> = None, Or("auto", Hidden(16));
-        /// A token for reading alone.
+        /// API token with read-only access.
         read_token: Option<Secret> = None, Or("none", Hidden(16));
-        /// Serves `/metrics` without a token. Metrics name no client and no topic.
+        /// Serves `/metrics` without a token. Metrics contain no client IDs or topic names.
         open_metrics: bool = true, Flag;
-        /// Serves the dashboard.
+        /// Enables the web dashboard.
         page: bool = true, Flag;
-        /// The largest request.
+        /// Maximum size of an API request body.
         max_body: usize = 1 << 20, Size(1 << 10..=256 << 20);
     }
 }

@@ -12,8 +12,8 @@ use crate::value::{
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub(super) const ABOUT: &str = "Bridges to other brokers: see docs/bridges.md. Each table has a name of its own, of \
-    lower-case letters, digits, `-` and `_`.";
+pub(super) const ABOUT: &str = "Bridges forward messages to and from other brokers (see docs/bridges.md). A bridge \
+    name consists of lower-case letters, digits, `-` and `_`.";
 
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -136,135 +136,140 @@ macro_rules! bridge {
 }
 
 bridge! {
-    /// The URL of the remote broker, as `"mqtts://hub.example"`, or several, in the order in which they are tried.
-    /// docs/bridges.md has the schemes.
+    /// URL of the remote broker, or a list of URLs to try in order. See docs/bridges.md for the schemes.
     address: Vec<Remote> = Vec::new(), Remotes;
-    /// What is forwarded, one rule a line, in mosquitto's form: `"sensors/# out 1"` sends those topics with QoS 1.
-    /// docs/bridges.md has the rules.
+    /// Forwarding rules in mosquitto's syntax. For example, `"sensors/# out 1"` forwards matching messages to the
+    /// remote broker with QoS 1. See docs/bridges.md.
     topics: Vec<String> = Vec::new(), RULES;
-    /// `"running"`, `"paused"` (messages are queued) or `"draining"` (the queue is sent and nothing new is accepted).
+    /// Operating mode. `"running"` forwards messages. `"paused"` disconnects and queues messages. `"draining"` forwards
+    /// the backlog but accepts no new messages.
     mode: Mode = Mode::Running, MODE;
-    /// Defaults for a known service. Settings of this table override them.
+    /// Applies defaults for a known MQTT service. Explicit settings override the preset.
     preset: Preset = Preset::None, super::preset::PRESET;
-    /// After a loss, connects to the next address and stays there. Otherwise the first address is preferred, and the
-    /// bridge returns to it.
+    /// Moves to the next address after a connection failure and stays there. With `false`, the first address is the
+    /// primary, and the bridge returns to it when it is reachable.
     round_robin: bool = false, Flag;
-    /// How often a bridge that is connected to another address checks the first one. It doubles after each return that
-    /// fails.
+    /// Time between checks of the primary address while the bridge uses a fallback address. The interval doubles after
+    /// each failed attempt to return.
     home_interval: Duration = Duration::from_secs(30), Span(SECOND, DAY);
-    /// When it connects: `"automatic"` at once and after each loss, `"lazy"` when `lazy_threshold` messages wait,
-    /// `"once"` not again after a loss.
+    /// Controls when the bridge connects. `"automatic"` connects immediately and reconnects after failures. `"lazy"`
+    /// connects when `lazy_threshold` messages are queued. `"once"` does not reconnect after losing the connection.
     start: Start = Start::Automatic, START;
-    /// Messages that must wait before a lazy bridge connects.
+    /// Number of queued messages at which a lazy bridge connects.
     lazy_threshold: u64 = 10, Count(1..=1_000_000_000);
-    /// How long a lazy bridge stays connected without messages.
+    /// Time without messages after which a lazy bridge disconnects.
     idle_timeout: Duration = Duration::from_secs(60), Span(SECOND, DAY);
-    /// The MQTT version. `"auto"` is 5, or an older one if the remote does not support it.
+    /// MQTT protocol version. `"auto"` tries MQTT 5 and falls back to older versions.
     version: Version = Version::Auto, VERSION;
-    /// The client identifier at the remote. `"auto"` is the bridge's name, a dot, and a number of this data folder.
-    /// MQTT 3.1 allows at most 23 bytes, which `"auto"` keeps to if the name has at most 14. If the remote refuses a
-    /// longer one, the log and `ctl bridge show` say so.
+    /// Client ID on the remote broker. `"auto"` is the bridge name, a dot and a number that identifies this data
+    /// directory. MQTT 3.1 allows 23 bytes, so `"auto"` fits if the bridge name has at most 14. The log and `ctl bridge
+    /// show` report when the remote broker rejects a longer ID.
     client_id: Option<String> = None, Or("auto", Plain);
-    /// The user name at the remote.
+    /// User name for the remote broker.
     username: Option<String> = None, Or("none", UserName);
-    /// The password at the remote.
+    /// Password for the remote broker.
     password: Option<Secret> = None, Or("none", Hidden(1));
-    /// A file with the password or token.
+    /// File that contains the password or token, as an alternative to `password`.
     password_file: Option<PathBuf> = None, Or("none", FilePath);
-    /// The keep alive in seconds. A remote that is silent for one and a half of it is disconnected.
+    /// Keep alive interval. The bridge closes the connection if the remote broker is silent for 1.5 times this
+    /// interval.
     keep_alive: u16 = 60, KeepAlive;
-    /// How long a connection may take, from the name's resolution to CONNACK.
+    /// Timeout for a connection attempt, from DNS lookup to CONNACK.
     connect_timeout: Duration = Duration::from_secs(20), Span(SECOND, HOUR);
-    /// Begins a new session at the remote after each loss. Messages that it would have queued are lost, and some in
-    /// flight may arrive twice.
+    /// Starts a new session on the remote broker at every reconnect. Messages that the remote broker would have queued
+    /// are lost, and in-flight messages may be duplicated.
     clean_start: bool = false, Flag;
-    /// Deletes the bridge's queue here after each loss, and queues nothing while the remote is away.
+    /// Discards the bridge's local queue when the connection is lost. No messages are queued while the bridge is
+    /// disconnected.
     clean_local: bool = false, Flag;
-    /// How long an MQTT 5 remote keeps the session while the bridge is away.
+    /// Time that an MQTT 5 remote broker keeps the session while the bridge is offline.
     session_expiry: Option<Duration> = Some(14 * DAY), Or("unlimited", Span(Duration::ZERO, MAX_EXPIRY));
-    /// The authorities (PEM) for the remote's certificate. `"system"` uses those of the system.
+    /// CA certificates (PEM) that verify the remote broker's certificate. `"system"` uses the system trust store.
     ca: Option<PathBuf> = None, Or("system", FilePath);
-    /// The bridge's certificate chain (PEM), for remotes that ask for one.
+    /// Client certificate chain (PEM), for remote brokers that require mTLS.
     certificate: Option<PathBuf> = None, Or("none", FilePath);
-    /// Its private key (PEM).
+    /// Private key (PEM) for `certificate`.
     key: Option<PathBuf> = None, Or("none", FilePath);
-    /// The name that the remote's certificate must have, also sent as SNI. `"address"` is the host of the address.
+    /// Host name that the remote broker's certificate must contain. The bridge also sends this name as SNI. `"address"`
+    /// uses the host in `address`.
     server_name: Option<String> = None, Or("address", Plain);
-    /// Protocol names for the TLS handshake (ALPN).
+    /// ALPN protocol names to offer in the TLS handshake.
     alpn: Vec<String> = Vec::new(), PROTOCOLS;
-    /// The SHA-256 of the remote's certificate. Exactly this certificate is accepted, whoever signed it. Change it when
-    /// the remote gets a new one.
+    /// Pins the remote broker's certificate by its SHA-256 fingerprint. The bridge accepts only this certificate,
+    /// regardless of the issuer. Update the value when the certificate is renewed.
     fingerprint: Option<[u8; 32]> = None, Or("none", Sha256);
-    /// Accepts the common name of a certificate without alternative names, as mosquitto's manual makes them. It is
-    /// weaker, since authorities do not check that name.
+    /// Matches the host name against the common name if the certificate has no subject alternative names. mosquitto's
+    /// manual creates such certificates. This check is weaker, because CAs do not validate the common name.
     common_name: bool = false, Flag;
-    /// Accepts any certificate. Anybody between the two brokers can then read and change all messages.
+    /// Disables certificate verification. An attacker between the two brokers can then read and modify all messages.
     insecure: bool = false, Flag;
-    /// Tells remotes before MQTT 5 that this is a bridge. They then send nothing back, and keep retain flags. If a
-    /// remote refuses, the bridge connects without it.
+    /// Identifies the connection as a bridge to MQTT 3 brokers, like mosquitto's `try_private`. The remote broker then
+    /// preserves retain flags and does not echo the bridge's messages. If the remote broker rejects the flag, the
+    /// bridge reconnects without it.
     bridge_flag: bool = true, Flag;
-    /// Tells MQTT 5 remotes that this is a bridge of a Nightjar. Between two Nightjars it prevents loops.
+    /// Identifies the connection as a Nightjar bridge to MQTT 5 brokers. This prevents message loops between Nightjar
+    /// brokers.
     identify: bool = true, Flag;
-    /// Publishes whether the bridge is connected, here and at the remote. docs/bridges.md has the topics.
+    /// Publishes the bridge's connection state on the local and remote brokers. See docs/bridges.md for the topics.
     notifications: bool = true, Flag;
-    /// Publishes it here alone.
+    /// Publishes the connection state only on the local broker.
     notifications_local_only: bool = false, Flag;
-    /// Another topic for it, on both sides.
+    /// Overrides the connection state topic on both brokers.
     notification_topic: Option<String> = None, Or("default", Plain);
-    /// Sends retain flags.
+    /// Preserves the retain flag on messages forwarded to the remote broker.
     outgoing_retain: bool = true, Flag;
-    /// The user whose access rules apply to the bridge here. With `"none"` it may do everything.
+    /// User whose access rules apply to the bridge on the local broker. With `"none"`, the bridge is unrestricted.
     local_user: Option<String> = None, Or("none", Plain);
-    /// The largest number of messages that wait for the remote. They are on disk. The default is
-    /// `session.queue_messages`.
+    /// Maximum number of messages queued on disk for the remote broker. `"default"` uses `session.queue_messages`.
     queue_messages: Option<u64> = None, Or("default", OrUnlimited(u64::MAX, Count(1..=u64::MAX - 1)));
-    /// The same in bytes. The default is `session.queue_bytes`.
+    /// Maximum size of the bridge's queue. `"default"` uses `session.queue_bytes`.
     queue_bytes: Option<u64> = None, Or("default", OrUnlimited(u64::MAX, Size(1 << 10..=1 << 50)));
-    /// Messages that have waited longer are dropped.
+    /// Maximum time that a message stays in the queue. Older messages are dropped.
     queue_age: Option<Duration> = None, Or("unlimited", Span(SECOND, MAX_EXPIRY));
-    /// What happens to a message for a full queue: `"drop_oldest"` or `"drop_newest"`. Dropped messages are counted and
-    /// logged.
+    /// Selects which message is dropped when the queue is full. The broker counts and logs dropped messages.
     queue_overflow: QueueOverflow = QueueOverflow::DropOldest, OVERFLOW;
-    /// Queues QoS 0 messages too.
+    /// Queues QoS 0 messages in addition to QoS 1 and 2 messages.
     queue_qos0: bool = false, Flag;
-    /// The largest number of unacknowledged QoS 1 and 2 messages to the remote. A smaller Receive Maximum of the remote
-    /// counts.
+    /// Maximum number of unacknowledged QoS 1 and 2 messages sent to the remote broker. The remote broker's Receive
+    /// Maximum applies if it is lower.
     max_inflight: u16 = 1_000, Count(1..=65_535);
-    /// The same from an MQTT 5 remote to here.
+    /// Maximum number of unacknowledged QoS 1 and 2 messages that an MQTT 5 remote broker may send.
     receive_maximum: u16 = 1_000, Count(1..=65_535);
-    /// The largest number of messages a second to the remote, for remotes that drop what comes faster.
+    /// Outbound rate limit, in messages per second. Use it for services that drop messages above a quota.
     publish_rate: u64 = 0, RATE;
-    /// The same in bytes.
+    /// Outbound rate limit, in bytes per second.
     publish_bytes: u64 = 0, BYTE_RATE;
-    /// How long the remote may leave the oldest message unacknowledged. Then the bridge connects again and repeats it.
+    /// Timeout for the acknowledgement of the oldest in-flight message. After the timeout, the bridge reconnects and
+    /// resends the message.
     ack_timeout: Duration = Duration::from_secs(60), Span(SECOND, DAY);
-    /// The largest packet to the remote. A smaller limit of the remote counts.
+    /// Maximum size of a packet sent to the remote broker. The remote broker's own limit applies if it is lower.
     max_packet_size: u32 = MAX_PACKET_BYTES, OrUnlimited(MAX_PACKET_BYTES, Size(128..=MAX_PACKET_BYTES));
-    /// The highest QoS that the remote accepts. Other messages are sent with this one.
+    /// Highest QoS level that the remote broker accepts. Messages with a higher QoS are downgraded.
     max_qos: u8 = 2, Count(0..=2);
-    /// The remote accepts retained messages. If not, retain flags are removed.
+    /// Declares that the remote broker supports retained messages. With `false`, the bridge clears the retain flag on
+    /// outbound messages.
     retain_available: bool = true, Flag;
-    /// The largest number of topic levels that the remote accepts.
+    /// Maximum number of topic levels that the remote broker accepts.
     max_topic_levels: usize = 65_535, OrUnlimited(65_535, Count(1..=65_534));
-    /// The largest number of topic bytes that the remote accepts.
+    /// Maximum topic length that the remote broker accepts, in bytes.
     max_topic_length: usize = 65_535, OrUnlimited(65_535, Count(1..=65_534));
-    /// The largest number of filters in a SUBSCRIBE to the remote.
+    /// Maximum number of topic filters per SUBSCRIBE packet sent to the remote broker.
     max_filters: usize = 100, Count(1..=10_000);
-    /// What happens to messages that the remote never accepts: `"drop"` counts and logs them. A topic prefix also
-    /// publishes them here below it.
+    /// Dead-letter topic prefix. Messages that the remote broker can never accept are counted, logged and published
+    /// locally under this prefix. With `"drop"`, they are only counted and logged.
     dead_letter: Option<String> = None, Or("drop", crate::value::TopicPrefix);
-    /// How long a message is recognised by its topic and content, to end loops of brokers that lose user properties
-    /// (before MQTT 5, or other makes). It is used only after messages came by several ways. With `"off"`, messages in
-    /// such loops circle for ever. The longest value of all bridges applies to all.
+    /// Time window for detecting looped messages by topic and payload. This stops loops through brokers that drop user
+    /// properties, such as MQTT 3 brokers. Detection starts only after messages have arrived by several paths. With
+    /// `"off"`, messages in such loops circulate indefinitely. The largest value of any bridge applies to all bridges.
     loop_window: Option<Duration> = Some(Duration::from_secs(10)), Or("off", Span(SECOND, HOUR));
-    /// The largest number of bridges that a message may pass, counted between MQTT 5 brokers. The largest value of all
-    /// bridges applies to all.
+    /// Maximum number of bridges that a message may cross. Only hops between MQTT 5 brokers are counted. The largest
+    /// value of any bridge applies to all bridges.
     max_hops: u8 = 8, Count(1..=255);
-    /// The wait after a first loss, more or less by chance. It doubles after each further one.
+    /// Initial reconnect delay, with jitter. The delay doubles after each failure (exponential backoff).
     retry_base: Duration = SECOND, Span(Duration::from_millis(100), HOUR);
-    /// The longest wait.
+    /// Maximum reconnect delay.
     retry_cap: Duration = Duration::from_secs(60), Span(Duration::from_millis(100), DAY);
-    /// How long a connection must last for the next loss to count as the first.
+    /// Time that a connection must stay up before the reconnect delay resets to `retry_base`.
     retry_reset: Duration = Duration::from_secs(10), Span(SECOND, DAY);
 }
 

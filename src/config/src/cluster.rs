@@ -17,56 +17,56 @@ const SECOND: Duration = Duration::from_secs(1);
 const MAX_NODES: usize = 64;
 
 section! {
-    /// Several nodes as one broker. Without `listen` the node is standalone, and no other setting may be here. With
-    /// `nodes` or `dns` the first nodes form the cluster by themselves. With neither, the node waits for `nightjar ctl
-    /// cluster form` or `join`.
+    /// Clustering for high availability. Without `listen`, the node is standalone and the other settings must keep
+    /// their defaults. With `nodes` or `dns`, the initial nodes form the cluster automatically. Otherwise, the node
+    /// waits for `nightjar ctl cluster form` or `join`.
     Cluster = "cluster" {
-        /// The address for other nodes. Clients do not use it.
+        /// Address on which this node accepts connections from other nodes. MQTT clients do not use this address.
         listen: Option<SocketAddr> = None, Or("off", IpAddress);
-        /// The host and port by which other nodes reach `listen`. `"auto"` is the address in `listen`. Other nodes know
-        /// the node by it.
+        /// Host and port that other nodes use to reach and identify this node. `"auto"` uses `listen`.
         advertise: Option<String> = None, Or("auto", HostPort);
-        /// The node's name in logs and lists. `"auto"` is `advertise`.
+        /// Node name shown in logs and listings. `"auto"` uses `advertise`.
         name: Option<String> = None, Or("auto", NodeName);
-        /// The first nodes, each by its `advertise`, including this one. It is the same list on all of them. Nodes that
-        /// join later need not be in it.
+        /// The `advertise` addresses of the initial nodes, including this node. Use the same list on all initial nodes.
+        /// Nodes that join later do not need to be listed.
         nodes: Vec<String> = Vec::new(), HostPorts;
-        /// In place of `nodes`: a name that resolves to the addresses of the first nodes, and their port. With TLS, the
-        /// certificates of all nodes need this name, or their addresses.
+        /// DNS name and port for discovering the initial nodes, as an alternative to `nodes`. With TLS, every node
+        /// certificate must contain this name or the node's address.
         dns: Option<String> = None, Or("none", HostPort);
-        /// With `dns`, the number of nodes that form the cluster.
+        /// Number of initial nodes when `dns` is used.
         members: u64 = 3, Count(1..=MAX_NODES as u64);
-        /// Nodes that vote on each shard, which decides how many may be lost (docs/cluster.md). With fewer nodes fewer
-        /// vote, and an even number counts as the odd one below it. It counts when the cluster forms.
+        /// Number of voting replicas per shard. 3 replicas tolerate 1 node failure, and 5 tolerate 2. The value is
+        /// capped at the number of nodes and rounded down to an odd number. See docs/cluster.md.
         replicas: u8 = 5, Count(1..=7);
-        /// The authority (PEM) of node certificates. Whoever has a certificate of it is accepted as a node. It turns
-        /// TLS on, together with `certificate` and `key`.
+        /// Certificate authority (CA) for node certificates, in PEM format. Together with `certificate` and `key`, this
+        /// enables mTLS between nodes. Any holder of a certificate from this CA is accepted as a node.
         ca: Option<PathBuf> = None, Or("none", FilePath);
-        /// This node's certificate chain (PEM), for servers and clients. It needs the host of `advertise` among its
-        /// names.
+        /// This node's certificate chain (PEM). The certificate must be valid for server and client authentication, and
+        /// must contain the host in `advertise`.
         certificate: Option<PathBuf> = None, Or("none", FilePath);
-        /// Its private key (PEM).
+        /// Private key (PEM) for `certificate`.
         key: Option<PathBuf> = None, Or("none", FilePath);
-        /// Connects nodes without TLS. Whoever reaches the port can then read and change everything.
+        /// Connects nodes without TLS. Any host that can reach the cluster port can then read and modify all data.
         insecure: bool = false, Flag;
-        /// The host and port by which clients reach this node. MQTT 5 clients that must change nodes are told it
-        /// (Server Reference).
+        /// Host and port that clients use to reach this node. MQTT 5 clients that are redirected to this node receive
+        /// the value as Server Reference.
         clients: Option<String> = None, Or("none", HostPort);
-        /// How often nodes report to each other. Smaller values notice a dead node sooner and cost an idle node more.
-        /// The same on all nodes.
+        /// Time between heartbeats. A shorter interval detects node failures sooner but increases the load on idle
+        /// nodes. Use the same value on all nodes.
         heartbeat: Duration = 400 * MILLISECOND, Span(50 * MILLISECOND, 10 * SECOND);
-        /// How long the leader of the control group may be silent before a node stands for election, to which each adds
-        /// up to two thirds by chance. For shards it is at least fifty times `heartbeat`. Most leaders are missed
-        /// earlier: at once if their process ended, and after three times `heartbeat` if most nodes hear nothing of
-        /// them. A vote may take as long, and comes after a sync: it has to be four times what the disks take for
-        /// one. At least two and a half times `heartbeat`, and the same on all nodes. Less than 375ms counts as that.
+        /// Election timeout: how long the control group's leader may be silent before another node starts an election.
+        /// Each node adds random jitter of up to two thirds. For shards, the timeout is at least 50 times `heartbeat`.
+        /// Failover usually starts sooner: immediately if the leader's process exits, or after a majority of nodes miss
+        /// three heartbeats. The timeout also applies to votes, which require a disk sync, so allow at least four times
+        /// the sync latency. The value must be at least 2.5 times `heartbeat` and the same on all nodes. Values below
+        /// 375ms are treated as 375ms.
         election: Duration = 8 * SECOND, Span(100 * MILLISECOND, 60 * SECOND);
-        /// How long a node may be paused, unreachable or behind before its clients are disconnected and their wills are
-        /// published. It does not delay leader failover, the wills after a crash, or a client that reconnects to another
-        /// node. Use the same value on all nodes.
+        /// Time that a node may be paused, unreachable or lagging before its clients are disconnected and their wills
+        /// are published. The grace period does not delay leader failover, wills after a crash, or clients that
+        /// reconnect to another node. Use the same value on all nodes.
         grace_period: Duration = 15 * SECOND, Span(5 * SECOND, 300 * SECOND);
-        /// How long a draining node keeps serving after `/readyz` starts to fail. Set it above the time in which the load
-        /// balancer removes a node.
+        /// Time that a draining node keeps serving clients after `/readyz` starts to fail. Set it higher than the time
+        /// that the load balancer needs to remove a node.
         drain_delay: Duration = 5 * SECOND, Span(Duration::ZERO, 300 * SECOND);
     }
 }
@@ -171,9 +171,9 @@ impl Cluster {
             reader.mistake("cluster.insecure", problem.to_owned());
         }
         if !has_some && !self.insecure && !reader.is_wrong("cluster.insecure") {
-            let problem = "without TLS whoever reaches cluster.listen is taken for a node: set cluster.ca, \
-                cluster.certificate and cluster.key (nightjar cert dev --node makes some to try), or set this to true \
-                if nobody else is on the network";
+            let problem = "without TLS any host that reaches cluster.listen can act as a node: set cluster.ca, \
+                cluster.certificate and cluster.key (nightjar cert dev --node creates test certificates), or set this \
+                to true on a trusted network";
             reader.mistake("cluster.insecure", problem.to_owned());
         }
     }

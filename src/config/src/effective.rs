@@ -137,9 +137,9 @@ fn needs_restart(key: &str) -> bool {
 /// When a setting takes effect that a reload cannot change.
 fn effective_when(key: &str) -> Option<&'static str> {
     match key {
-        "store.shards" => Some("when the data folder is made"),
+        "store.shards" => Some("when the data directory is created"),
         "cluster.replicas" => Some("when the cluster forms"),
-        _ => needs_restart(key).then_some("at a restart"),
+        _ => needs_restart(key).then_some("after a restart"),
     }
 }
 
@@ -223,7 +223,7 @@ impl Config {
     #[must_use]
     pub fn example() -> String {
         let mut text = String::from(
-            "# An example of a config file: every setting with its default. What is left out keeps its default.\n\
+            "# Example configuration: every setting with its default. Omitted settings keep their defaults.\n\
              # Sizes and durations have units: \"64KiB\", \"2MB\"; \"500ms\", \"30s\", \"7d\".\n",
         );
         for table in documented() {
@@ -259,10 +259,8 @@ impl Config {
                 let when =
                     effective_when(&setting.key).map_or_else(String::new, |when| format!(". Takes effect {when}"));
                 let about = paragraph(&setting.about);
-                let _ = write!(
-                    text,
-                    "\n### `{name}.{key}`\n\n**`{name}.{key}`** is `{value}` by default. Values: {expected}{when}.\n\n{about}\n"
-                );
+                let _ =
+                    write!(text, "\n### `{name}.{key}`\n\n{about}\n\nDefault: `{value}`. Values: {expected}{when}.\n");
             }
         }
         text + &older_names()

@@ -1,6 +1,7 @@
 //! Reads config files with includes, variables, and secrets in separate files.
 
 use super::effective::{SECRETS, is_secret};
+use super::mosquitto;
 use super::names::released_key;
 use super::reader::{Origin, RawConfig};
 use crate::Config;
@@ -106,7 +107,11 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<Vec<(String, RawValue, Op
         let problem = error.to_string();
         let line = line_in_message(&problem);
         let hint = line.and_then(|line| invisible_character(text.lines().nth(line.checked_sub(1)?)?));
-        let problem = without_excerpt(&problem) + &hint.unwrap_or_default();
+        let problem = if mosquitto::is_conf(text) {
+            mosquitto::CONF_HINT.to_owned()
+        } else {
+            without_excerpt(&problem) + &hint.unwrap_or_default()
+        };
         ConfigError { origin: Some(Origin::File { path: path.to_owned(), line }), key: String::new(), problem }
     })?;
     let mut flat = Vec::new();

@@ -21,6 +21,7 @@ mod files;
 mod layers;
 mod limits;
 mod listener;
+mod mosquitto;
 mod names;
 mod overlay;
 mod preset;
@@ -83,7 +84,7 @@ pub struct Config {
     pub sys: Sys,
     /// The log.
     pub log: Log,
-    /// Backups that are made by themselves.
+    /// Scheduled backups.
     pub backup: Backup,
 }
 
@@ -175,7 +176,8 @@ impl Config {
 
     /// Checks settings that depend on each other.
     fn check(&self, reader: &mut Reader) {
-        let authentication = self.has_authentication();
+        // A method with an invalid value was already reported, and must not also count as missing.
+        let authentication = self.has_authentication() || Auth::has_invalid_method(reader);
         for (position, listener) in self.listeners.iter().enumerate() {
             listener.check(reader);
             let key = format!("listeners.{}.address", listener.name);
@@ -184,9 +186,9 @@ impl Config {
                     &format!("listeners.{}.anonymous", listener.name),
                     format!(
                         "{} can be reached from other machines and there is no authentication: set auth.password_file \
-                         or another way to prove who one is (auth.admin_password for users that are made while it runs), \
-                         or set this to true (or start with --anonymous) to let everyone in, or listen on a loopback \
-                         address",
+                         or another authentication method (auth.admin_password for dynamic security), \
+                         or set this to true (or start with --anonymous) to accept all clients, or listen on a \
+                         loopback address",
                         listener.address
                     ),
                 );
@@ -201,7 +203,11 @@ impl Config {
                 reader.mistake(&key, text);
             }
             let has_port = !matches!(listener.address, ListenAddress::Ip(address) if address.port() == 0);
-            let same = |other: &&Listener| other.address == listener.address && has_port;
+            let same = |other: &&Listener| {
+                other.address == listener.address
+                    && has_port
+                    && !reader.is_invalid(&format!("listeners.{}.address", other.name))
+            };
             if let Some(other) = self.listeners[..position].iter().find(same) {
                 reader.mistake(&key, format!("{} is taken by listeners.{}", listener.address, other.name));
             }

@@ -27,72 +27,81 @@ const RATE_POLICY: Word<RatePolicy> =
     Word(&[("throttle", RatePolicy::Throttle), ("disconnect", RatePolicy::Disconnect)]);
 
 section! {
-    /// What one client, or all together, may use.
+    /// Timeouts, rate limits and resource quotas. See docs/rate-limits.md.
     Limits = "limits" {
-        /// How long a client has to send CONNECT.
+        /// Time that a new connection has to send CONNECT before the broker closes it.
         connect_timeout: Duration = 10 * SECOND, Span(MILLISECOND, HOUR);
-        /// How long the rest of a packet may make no progress, at `min_transfer_rate`.
+        /// Disconnects a client whose partially sent packet makes no progress for this long. `min_transfer_rate`
+        /// defines progress.
         packet_timeout: Duration = 20 * SECOND, Span(MILLISECOND, HOUR);
-        /// How long a client may read nothing while something waits for it.
+        /// Disconnects a client that does not read its pending data for this long.
         write_timeout: Duration = 20 * SECOND, Span(MILLISECOND, HOUR);
-        /// A client that transfers fewer bytes a second than this counts as making no progress, and is disconnected
-        /// after the timeout.
+        /// Minimum transfer rate that counts as progress, in bytes per second. A slower client is disconnected after
+        /// `packet_timeout` or `write_timeout`.
         min_transfer_rate: u64 = 1 << 10, Size(1..=1 << 30);
-        /// Unsent bytes from which a client is behind. QoS 1 and 2 messages then wait in its queue. QoS 0 messages are
-        /// dropped if it stays behind for 5 s, if three quarters of `outbox_max` wait for it, or if memory is short. The
-        /// largest message that waits does not count.
+        /// Amount of unsent data at which a client becomes a slow consumer. Further QoS 1 and 2 messages stay in the
+        /// client's queue. The broker drops QoS 0 messages if the client stays slow for 5 seconds, if its unsent data
+        /// reaches three quarters of `outbox_max`, or if memory is low. The largest pending message is not counted.
         outbox_high: usize = 1 << 20, Size(1 << 10..=1 << 40);
-        /// Unsent bytes at which a connection is closed. The largest message that waits does not count.
+        /// Amount of unsent data at which the broker closes a connection. The largest pending message is not counted.
         outbox_max: usize = 64 << 20, Size(1 << 10..=1 << 40);
-        /// The largest number of clients of the node. A client that returns takes the place of its old connection, here
-        /// and at the other limits. The system's limit on open files may be lower; the log says so at the start.
+        /// Maximum number of clients connected to this node. A client that takes over its own connection counts once
+        /// against this and the other connection limits. The startup log reports if the file descriptor limit allows
+        /// fewer connections.
         max_connections: usize = 1_000_000, OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));
-        /// The largest number of connections that are not authenticated yet. Further ones are closed.
+        /// Maximum number of connections that have not yet authenticated. The broker closes further connections.
         half_open: usize = 10_000, OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));
-        /// How many new connections the system keeps for a listener until the broker accepts them.
+        /// Listen backlog: the number of new connections that the operating system queues per listener until the broker
+        /// accepts them.
         backlog: u16 = 4_096, Count(1..=65_535);
-        /// The largest number of clients of one address, or of one IPv6 network of 64 bits. Further ones are refused.
-        /// As many sockets again may be open without a CONNECT.
+        /// Maximum number of clients per IPv4 address or IPv6 /64 network. Further clients are rejected. The same
+        /// number of additional connections may be awaiting CONNECT.
         connections_per_address: usize = usize::MAX, OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));
-        /// The largest number of clients of one user. Further ones are refused with 0x97 (0x03 before MQTT 5).
+        /// Maximum number of clients per user. Further clients are rejected; see `mqtt.temporary_refusal`. The reason
+        /// code, if sent, is 0x97 (0x03 in MQTT 3).
         connections_per_user: usize = usize::MAX, OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));
-        /// New connections a second of one address. Further ones are closed. Those of one second may come at once.
+        /// Rate limit for new connections from one address, per second. The broker allows a burst of one second's quota
+        /// and closes further connections.
         connect_rate_per_address: u64 = 0, RATE;
-        /// Messages a second that a client may publish. Those of one second may come at once.
+        /// Publish rate limit per client, in messages per second. The broker allows a burst of one second's quota.
+        /// Above the limit, `rate_policy` applies.
         publish_rate: u64 = 0, RATE;
-        /// Payload bytes a second that a client may publish.
+        /// Publish rate limit per client, in payload bytes per second.
         publish_bytes: u64 = 0, BYTE_RATE;
-        /// Messages a second that all clients of one user may publish together.
+        /// Publish rate limit shared by all clients of a user, in messages per second.
         user_publish_rate: u64 = 0, RATE;
-        /// Payload bytes a second that all clients of one user may publish together.
+        /// Publish rate limit shared by all clients of a user, in payload bytes per second.
         user_publish_bytes: u64 = 0, BYTE_RATE;
-        /// What happens to a client that publishes more: `"throttle"` lets its messages wait, `"disconnect"`
-        /// disconnects it with 0x96.
+        /// Policy for a client that exceeds a publish rate limit. `"throttle"` delays the client's messages
+        /// (backpressure). `"disconnect"` disconnects the client with reason code 0x96.
         rate_policy: RatePolicy = RatePolicy::Throttle, RATE_POLICY;
-        /// The largest will, topic and payload together. A CONNECT with a larger one is refused with 0x95.
+        /// Maximum size of a last will message, counting topic and payload. A CONNECT with a larger will is rejected
+        /// with reason code 0x95.
         max_will_size: usize = 128 << 10, Size(0..=256 << 10);
-        /// The largest number of subscriptions of all sessions together. Further ones are refused with 0x97.
+        /// Maximum number of subscriptions across all sessions. Further subscriptions are rejected with reason code
+        /// 0x97.
         max_subscriptions_total: usize = usize::MAX, OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));
-        /// The largest number of retained messages. Further ones are refused with 0x97 (before MQTT 5 by closing the
-        /// publisher's connection).
+        /// Maximum number of retained messages. The broker rejects further retained messages with reason code 0x97, or
+        /// disconnects an MQTT 3 publisher.
         retained_messages: u64 = u64::MAX, OrUnlimited(u64::MAX, Count(1..=u64::MAX - 1));
-        /// The largest size of all retained messages together.
+        /// Maximum total size of all retained messages.
         retained_bytes: u64 = u64::MAX, OrUnlimited(u64::MAX, Size(1 << 10..=1 << 50));
-        /// The largest number of messages in all queues together. Further QoS 1 and 2 messages that must be queued are
-        /// refused with 0x97 (before MQTT 5 by closing the publisher's connection).
+        /// Maximum number of messages across all queues. If a further QoS 1 or 2 message must be queued, the broker
+        /// rejects it with reason code 0x97, or disconnects an MQTT 3 publisher.
         queued_messages_total: u64 = u64::MAX, OrUnlimited(u64::MAX, Count(1..=u64::MAX - 1));
-        /// The largest size of all queues together.
+        /// Maximum total size of all queues.
         queued_bytes_total: u64 = u64::MAX, OrUnlimited(u64::MAX, Size(1 << 10..=1 << 50));
-        /// Memory of the process above which new connections are refused. New retained topics and subscriptions
-        /// are refused a little earlier, with 0x97. Incomplete packets may take a quarter of it, and so may the messages
-        /// that wait for connected clients. `"auto"` is four fifths of the machine's memory, or of the limit of the
-        /// service or container (MemoryMax, MemoryHigh).
+        /// Process memory usage above which the broker rejects new connections. New retained topics and subscriptions
+        /// are rejected slightly earlier, with reason code 0x97. Incomplete packets and the backlog of connected
+        /// clients may each use a quarter of this value. `"auto"` is 80% of the host's memory, or of the service or
+        /// container limit (MemoryMax, MemoryHigh).
         memory_mark: Option<u64> = None, Or("auto", Size(16 << 20..=1 << 50));
-        /// Free disk space below which messages that must be stored are refused with 0x97 (before MQTT 5 by closing the
-        /// publisher's connection). With `"0B"` they wait, unacknowledged, until there is space.
+        /// Free disk space below which the broker rejects messages that must be stored. MQTT 5 publishers receive
+        /// reason code 0x97, and MQTT 3 publishers are disconnected. With `"0B"`, messages instead remain
+        /// unacknowledged until space is available.
         disk_mark: u64 = 0, Size(0..=1 << 50);
-        /// How often in a minute a client identifier may take over its connection. Further attempts are refused
-        /// for a while, since two devices with one identifier would disconnect each other for ever.
+        /// Maximum number of session takeovers per client ID per minute. Further attempts are temporarily rejected.
+        /// This slows the reconnect loop of two devices that share a client ID.
         takeovers_per_minute: u64 = 600, Count(1..=1_000_000);
     }
 }

@@ -10,9 +10,9 @@ use ipnet::IpNet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-pub(super) const ABOUT: &str = "Where clients connect. Each table has a name of its own, of lower-case letters, digits, `-` and `_`. \
-    Without any there is one, `main`, with the defaults. `[[listeners]]` works too; its entries are \
-    called 1, 2, 3.";
+pub(super) const ABOUT: &str = "Listeners accept client connections. A listener name consists of lower-case letters, \
+    digits, `-` and `_`. If no listener is configured, the broker starts `main` with the default settings. \
+    You can also use `[[listeners]]`, whose entries are named 1, 2, 3 and so on.";
 
 /// The name of the default listener.
 pub(super) const BUILT_IN: &str = "main";
@@ -132,65 +132,71 @@ macro_rules! listener {
 }
 
 listener! {
-    /// The IP address and port, or `unix:` and the path of a socket. Port 0 lets the system choose.
+    /// IP address and port to listen on, or `unix:` followed by a socket path. With port 0, the operating system
+    /// chooses a free port.
     address: ListenAddress = ListenAddress::Ip(SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 1883)), Address;
-    /// Accepts clients without credentials: `true` from everywhere, `"local"` if they are programs on this machine. The
-    /// default is `"local"` or `false`: docs/authentication.md says when, and who counts as local.
+    /// Allows anonymous clients: `true` from any host, `"local"` from this host only. The default is `"local"` for a
+    /// loopback address or Unix socket when no authentication is configured, and `false` otherwise. See
+    /// docs/authentication.md for which clients count as local.
     anonymous_clients as anonymous: Anonymous = Anonymous::Local, AnonymousValue;
-    /// `"mqtt"`, `"websocket"`, or both on one port.
+    /// Protocols that the listener accepts. MQTT and MQTT over WebSocket can share a port.
     protocols: Vec<String> = vec!["mqtt".to_owned(), "websocket".to_owned()], PROTOCOLS;
-    /// The certificate chain (PEM). It turns TLS on. With several, and as many keys, a client gets the first one that
-    /// matches the host name it requests (SNI) and has a key type it supports, such as RSA or ECDSA.
-    /// Changed files are read again within ten seconds.
+    /// Server certificate chain (PEM). Setting a certificate enables TLS. With several certificates, a client receives
+    /// the first that matches its requested host name (SNI) and supported key types, such as RSA or ECDSA. The broker
+    /// reloads changed files within ten seconds.
     certificate: Vec<PathBuf> = Vec::new(), Paths;
-    /// The private key (PEM).
+    /// Private key (PEM) for each `certificate`, in the same order.
     key: Vec<PathBuf> = Vec::new(), Paths;
-    /// Files or folders with authorities (PEM). If `certificate` has a single certificate, clients also get those of them
-    /// that stand between it and its root.
+    /// Files or directories with intermediate CA certificates (PEM). If `certificate` contains a single certificate,
+    /// the broker uses them to complete the chain that it sends to clients.
     intermediates: Vec<PathBuf> = Vec::new(), Paths;
-    /// The authorities (PEM) of client certificates.
+    /// File with the CA certificates (PEM) that verify client certificates. Setting it enables mutual TLS (mTLS).
     client_ca: Vec<PathBuf> = Vec::new(), Paths;
-    /// Requires a client certificate if `client_ca` is set. Otherwise clients may have one.
+    /// Requires a client certificate when `client_ca` is set. With `false`, client certificates are optional.
     client_certificate_required: bool = true, Flag;
-    /// The revocation list (PEM) for client certificates. The log says when it has ended.
+    /// Certificate revocation list (PEM) for client certificates. The log reports an expired list.
     crl: Vec<PathBuf> = Vec::new(), Paths;
-    /// Takes the user name from the client certificate: `"cn"` is its common name, `"san"` its first alternative name.
+    /// Takes the user name from the client certificate. `"cn"` uses the common name, and `"san"` uses the first subject
+    /// alternative name.
     identity: Identity = Identity::None, IDENTITY;
-    /// Web pages that may connect, as `"https://example.org"`. Programs that are no browsers send no origin, and may
-    /// connect.
+    /// Origins from which browsers may open a WebSocket connection. Clients that send no `Origin` header are not
+    /// restricted.
     origins: Option<Vec<String>> = None, Or("any", ORIGINS);
-    /// Accepted WebSocket paths, without a query.
+    /// Accepted WebSocket paths, without the query string.
     paths: Option<Vec<String>> = None, Or("any", WEB_PATHS);
-    /// Expects the PROXY protocol, version 1 or 2, on each connection. Only `trusted_proxies` may connect.
+    /// Requires a PROXY protocol header (version 1 or 2) on every connection. Only `trusted_proxies` may then connect.
     proxy_protocol: bool = false, Flag;
-    /// Load balancers that may tell a client's address, by the PROXY protocol or, for WebSocket, by `X-Forwarded-For`.
+    /// Load balancers that are trusted to report a client's address, through the PROXY protocol or the
+    /// `X-Forwarded-For` header of a WebSocket request.
     trusted_proxies: Vec<IpNet> = Vec::new(), Networks;
-    /// The mode of the socket file.
+    /// File permissions of the Unix socket.
     unix_mode: u32 = 0o660, Mode;
-    /// The authentication methods of this listener. With an empty list and `anonymous = true`, names and passwords are
-    /// ignored.
+    /// Authentication methods for this listener. With an empty list and `anonymous = true`, the listener ignores user
+    /// names and passwords.
     authentication: Option<Vec<String>> = None, Or("default", METHODS);
-    /// Holds its clients to `access.rules` or `access.mosquitto_acl`. With `false` they have the rights that they would have
-    /// without that file.
+    /// Applies `access.rules` or `access.mosquitto_acl` to this listener's clients. With `false`, these clients are
+    /// authorized as if neither file were configured.
     access_rules: bool = true, Flag;
-    /// The largest number of clients. Further ones are refused with 0x97 (0x03 before MQTT 5).
+    /// Maximum number of clients on this listener. Further clients are rejected; see `mqtt.temporary_refusal`. The
+    /// reason code, if sent, is 0x97 (0x03 in MQTT 3).
     max_connections: usize = 100_000, NUMBER;
-    /// New connections a second. Further ones are closed. Those of one second may come at once.
+    /// Rate limit for new connections to this listener, per second. The broker allows a burst of one second's quota and
+    /// closes further connections.
     connection_rate: u64 = 0, RATE;
-    /// `mqtt.max_packet_size` for this listener.
+    /// Overrides `mqtt.max_packet_size` for this listener.
     max_packet_size: Option<u32> = None, Or("default", Size(128..=268_435_455));
-    /// `session.max_inflight` for this listener.
+    /// Overrides `session.max_inflight` for this listener.
     max_inflight: Option<u16> = None, Or("default", Count(1..=65_535));
-    /// `mqtt.max_subscriptions` for this listener.
+    /// Overrides `mqtt.max_subscriptions` for this listener.
     max_subscriptions: Option<usize> = None, Or("default", Count(1..=usize::MAX - 1));
-    /// `mqtt.max_topic_levels` for this listener.
+    /// Overrides `mqtt.max_topic_levels` for this listener.
     max_topic_levels: Option<usize> = None, Or("default", Count(1..=32_768));
-    /// `limits.publish_rate` for this listener.
+    /// Overrides `limits.publish_rate` for this listener.
     publish_rate: Option<u64> = None, Or("default", Count(1..=1_000_000_000));
-    /// `limits.publish_bytes` for this listener.
+    /// Overrides `limits.publish_bytes` for this listener.
     publish_bytes: Option<u64> = None, Or("default", Size(128..=1 << 40));
-    /// Disconnects clients for small violations that are otherwise accepted and counted: a slightly exceeded Receive
-    /// Maximum, a repeated message without DUP.
+    /// Disconnects clients for minor protocol violations: slightly exceeding Receive Maximum, or resending a message
+    /// without the DUP flag. By default, the broker tolerates and counts these violations.
     strict: bool = false, Flag;
 }
 
@@ -214,13 +220,13 @@ impl Listener {
         }
     }
 
-    /// Who is let in, in words.
+    /// Which clients the listener accepts, for the log.
     #[must_use]
     pub fn open_to(&self) -> &'static str {
         match self.anonymous_clients {
-            Anonymous::No => "who proves a name",
-            Anonymous::Local => "programs on this machine",
-            Anonymous::All => "everybody",
+            Anonymous::No => "authenticated clients",
+            Anonymous::Local => "local clients",
+            Anonymous::All => "all clients",
         }
     }
 
@@ -245,7 +251,13 @@ impl Listener {
     /// Checks settings that depend on each other.
     pub(super) fn check(&self, reader: &mut Reader) {
         let key = |field: &str| format!("listeners.{}.{field}", self.name);
-        if self.certificate.len() != self.key.len() {
+        // An invalid value was already reported, and must not also count as missing.
+        let [bad_certificate, bad_key, bad_ca, bad_proxy_protocol, bad_proxies] =
+            ["certificate", "key", "client_ca", "proxy_protocol", "trusted_proxies"]
+                .map(|field| reader.is_invalid(&key(field)));
+        let lacks_ca = self.client_ca.is_empty() && !bad_ca;
+        let lacks_proxies = self.trusted_proxies.is_empty() && !bad_proxies;
+        if self.certificate.len() != self.key.len() && !bad_certificate && !bad_key {
             let problem = "expected as many keys as certificates, each for the certificate in the same place";
             let field = if self.certificate.is_empty() { "key" } else { "certificate" };
             reader.mistake(&key(field), problem.to_owned());
@@ -259,17 +271,17 @@ impl Listener {
             }
         }
         for (field, list) in [("client_ca", &self.client_ca), ("intermediates", &self.intermediates)] {
-            if !list.is_empty() && !self.is_tls() {
+            if !list.is_empty() && !self.is_tls() && !bad_certificate {
                 reader.mistake(&key(field), "expected certificate and key to be set as well".to_owned());
             }
         }
-        if !self.crl.is_empty() && self.client_ca.is_empty() {
+        if !self.crl.is_empty() && lacks_ca {
             reader.mistake(&key("crl"), "expected client_ca to be set as well".to_owned());
         }
-        if self.identity != Identity::None && self.client_ca.is_empty() && !self.proxy_protocol {
+        if self.identity != Identity::None && lacks_ca && !self.proxy_protocol && !bad_proxy_protocol {
             reader.mistake(&key("identity"), "expected client_ca to be set as well".to_owned());
         }
-        if self.proxy_protocol && self.trusted_proxies.is_empty() && !matches!(self.address, ListenAddress::Unix(_)) {
+        if self.proxy_protocol && lacks_proxies && !matches!(self.address, ListenAddress::Unix(_)) {
             reader.mistake(&key("proxy_protocol"), "expected trusted_proxies to name the balancers".to_owned());
         }
         if self.protocols.is_empty() {

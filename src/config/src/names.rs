@@ -35,7 +35,10 @@ pub(super) fn older_names() -> String {
     let row = |(section, released, plain): &(&str, &str, &str)| {
         format!("\n**`{0}.{released}`**: `{0}.{plain}`\n", table(section))
     };
-    format!("\n## Older names\n\nThey are read as well.\n{}", ALIASES.iter().map(row).collect::<String>())
+    format!(
+        "\n## Older names\n\nThese settings were renamed. Each old name (in bold) is still accepted.\n{}",
+        ALIASES.iter().map(row).collect::<String>()
+    )
 }
 
 #[cfg(test)]

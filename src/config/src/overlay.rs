@@ -26,8 +26,8 @@ const FILE: &str = "bridges.toml";
 const REMOVED: &str = "removed";
 
 const FILE_HEADER: &str = "\
-# Changes to bridges that were made while the broker ran, by `nightjar ctl bridge`, the API or the page.\n\
-# They lie over the config file. The broker writes this file anew with each change.\n";
+# Bridge changes made at run time with `nightjar ctl bridge`, the API or the dashboard.\n\
+# They override the configuration file. The broker rewrites this file on every change.\n";
 
 /// The text of an overrides file, and its path.
 #[derive(Clone, Debug)]

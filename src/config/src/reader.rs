@@ -1,6 +1,6 @@
 //! Reads typed values from the merged sources and collects all errors.
 
-use super::{bridge, effective, listener};
+use super::{bridge, effective, listener, mosquitto};
 use crate::error::{ConfigError, nearest};
 use crate::value::{RawValue, ValueType};
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,57 +47,73 @@ pub(super) struct RawConfig {
 }
 
 /// Reads values by key.
-pub(super) struct Reader(RawConfig);
+pub(super) struct Reader {
+    raw: RawConfig,
+    /// Keys whose value could not be read. Later checks see their defaults, not what the operator wrote.
+    invalid: BTreeSet<String>,
+}
 
 impl Reader {
     /// Creates a reader. Unknown keys are errors.
     pub(super) fn new(raw: RawConfig) -> Self {
-        let mut reader = Self(raw);
+        let mut reader = Self { raw, invalid: BTreeSet::new() };
         reader.refuse_unknown();
+        reader.invalid =
+            reader.raw.mistakes.iter().map(|error| error.key.clone()).filter(|key| !reader.has(key)).collect();
         reader
     }
 
     /// The value of `key`, or `default` if it is missing or invalid.
     pub(super) fn value<T>(&mut self, key: &str, kind: &impl ValueType<T>, default: T) -> T {
-        let Some((found, _)) = self.0.values.get(key) else { return default };
+        let Some((found, _)) = self.raw.values.get(key) else { return default };
         if let Some(value) = kind.read(found) {
             return value;
         }
         let shown = if effective::is_secret(key) { "something else".to_owned() } else { found.describe() };
         let problem = format!("expected {}, found {shown}", kind.expected());
         self.mistake(key, problem);
+        self.invalid.insert(key.to_owned());
         default
     }
 
     /// Whether `key` was set.
     pub(super) fn has(&self, key: &str) -> bool {
-        self.0.values.contains_key(key)
+        self.raw.values.contains_key(key)
     }
 
     /// Whether an error of `key` was found already, so that its intended value is unknown.
     pub(super) fn is_wrong(&self, key: &str) -> bool {
-        self.0.mistakes.iter().any(|mistake| mistake.key == key)
+        self.raw.mistakes.iter().any(|mistake| mistake.key == key)
+    }
+
+    /// Whether `key`, or `key_file` for a secret, was set to a value that could not be read.
+    pub(super) fn is_invalid(&self, key: &str) -> bool {
+        self.invalid.contains(key)
+            || (effective::SECRETS.contains(&key) && self.invalid.contains(&format!("{key}_file")))
     }
 
     /// The names of all tables in `kind`, which is `listeners` or `bridges`.
     pub(super) fn names(&self, kind: &str) -> BTreeSet<String> {
         let name = |key: &String| Some(key.strip_prefix(kind)?.strip_prefix('.')?.rsplit_once('.')?.0.to_owned());
-        self.0.values.keys().filter_map(name).filter(|name| is_name(name)).collect()
+        self.raw.values.keys().filter_map(name).filter(|name| is_name(name)).collect()
     }
 
-    /// Records an error of `key`.
+    /// Records an error of `key`, unless its value was already reported as invalid.
     pub(super) fn mistake(&mut self, key: &str, problem: String) {
+        if self.invalid.contains(key) {
+            return;
+        }
         // The origin is that of the key itself, or of its table.
         let table = key.rsplit_once('.').map_or(key, |(table, _)| table);
         let within = |known: &&String| known.strip_prefix(table).is_some_and(|rest| rest.starts_with('.'));
-        let written = if self.has(key) { Some(key) } else { self.0.values.keys().find(within).map(String::as_str) };
-        let origin = written.map(|written| self.0.values[written].1.clone());
-        self.0.mistakes.push(ConfigError { origin, key: key.to_owned(), problem });
+        let written = if self.has(key) { Some(key) } else { self.raw.values.keys().find(within).map(String::as_str) };
+        let origin = written.map(|written| self.raw.values[written].1.clone());
+        self.raw.mistakes.push(ConfigError { origin, key: key.to_owned(), problem });
     }
 
     /// The origins of all values, and all errors in the order of their origins.
     pub(super) fn finish(self) -> (BTreeMap<String, Origin>, Vec<ConfigError>) {
-        let RawConfig { values, mut mistakes, .. } = self.0;
+        let RawConfig { values, mut mistakes, .. } = self.raw;
         mistakes.sort_by_key(ConfigError::sort_key);
         (values.into_iter().map(|(key, (_, origin))| (key, origin)).collect(), mistakes)
     }
@@ -105,21 +121,24 @@ impl Reader {
     fn refuse_unknown(&mut self) {
         let known = effective::keys();
         let mut unknown = Vec::new();
-        for (key, (found, origin)) in &self.0.values {
+        for (key, (found, origin)) in &self.raw.values {
             // A secret that was written as a table: the names in it may be the secret.
             if let Some(secret) = secret_above(key) {
                 let problem = "expected a text, found a table".to_owned();
-                self.0.mistakes.push(ConfigError { origin: Some(origin.clone()), key: secret.to_owned(), problem });
+                self.raw.mistakes.push(ConfigError { origin: Some(origin.clone()), key: secret.to_owned(), problem });
                 continue;
             }
             if let Some(problem) = check_key(key, found, &known, unknown.len() < MAX_SUGGESTIONS) {
+                // mosquitto has no tables or lists, so `[[listener]]` is a misspelled table rather than its option.
+                let is_scalar = !matches!(found, RawValue::Table | RawValue::List(_));
+                let problem = mosquitto::option_hint(key).filter(|_| is_scalar).unwrap_or(problem);
                 unknown.push(ConfigError { origin: Some(origin.clone()), key: key.clone(), problem });
             }
         }
-        self.0.values.retain(|key, _| secret_above(key).is_none());
+        self.raw.values.retain(|key, _| secret_above(key).is_none());
         for mistake in unknown {
-            self.0.values.remove(&mistake.key);
-            self.0.mistakes.push(mistake);
+            self.raw.values.remove(&mistake.key);
+            self.raw.mistakes.push(mistake);
         }
     }
 }
@@ -178,8 +197,13 @@ fn check_key(key: &str, found: &RawValue, known: &[String], suggest: bool) -> Op
         let plural = NAMED_TABLES.iter().find_map(|named| {
             let rest = key.strip_prefix(named.kind.trim_end_matches('s'))?;
             Some(match rest.strip_prefix('.') {
-                Some(rest) if rest.contains('.') => format!("no such setting; did you mean {}.{rest}?", named.kind),
-                Some(field) => named.without_name(field),
+                Some(rest) => match rest.rsplit_once('.') {
+                    Some((name, field)) if is_name(name) && named.keys.contains(&field) => {
+                        format!("no such setting; did you mean {}.{rest}?", named.kind)
+                    }
+                    Some((_, field)) => named.without_name(field),
+                    None => named.without_name(rest),
+                },
                 None => rest.is_empty().then(|| named.without_name(rest))?,
             })
         });

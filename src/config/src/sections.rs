@@ -167,14 +167,14 @@ const LEVEL: Word<Level> = Word(&[
 const FORMAT: Word<Format> = Word(&[("text", Format::Text), ("json", Format::Json)]);
 
 section! {
-    /// The process.
+    /// Settings of the broker process.
     Node = "node" {
-        /// Threads that serve clients. `"cores"` is one for each core that the process may use.
+        /// Number of threads that serve clients. `"cores"` starts one thread per CPU core available to the process.
         workers: Option<usize> = None, Or("cores", Count(1..=1024));
-        /// The data folder. It is created if it does not exist. Only one process can use it at a time.
+        /// Data directory. The broker creates the directory if necessary. Only one process can use it at a time.
         data: PathBuf = PathBuf::from("./nightjar-data"), FilePath;
-        /// How long clients have to disconnect when the broker stops. Then their connections are closed. Nothing
-        /// acknowledged is lost either way.
+        /// Time that clients have to disconnect at shutdown before the broker closes their connections. Acknowledged
+        /// messages are not affected.
         shutdown_timeout: Duration = 5 * SECOND, Span(MILLISECOND, HOUR);
     }
 }
@@ -188,70 +188,74 @@ impl Node {
 }
 
 section! {
-    /// Durability, and what it may cost. A message that must be stored is first written to the *journal*. A
-    /// *checkpoint* later moves what is still needed into a database (sled) and frees the journal.
+    /// Persistence and durability. The broker first writes persistent messages to the *journal*, its write-ahead log. A
+    /// *checkpoint* later moves the data that is still needed into the database (sled) and frees journal space.
     Store = "store" {
-        /// When a message is acknowledged, and so what a crash or a power cut may cost. Only `"sync"` loses nothing;
-        /// docs/queues.md compares the values.
+        /// Controls when a message is acknowledged. `"sync"` waits for fsync, so acknowledged messages survive a crash
+        /// or power failure. With `"interval"`, a power failure can lose the last `sync_interval` of messages. With
+        /// `"memory"`, a restart loses all state. See docs/durability.md.
         durability: Durability = Durability::Sync, DURABILITY;
-        /// How often the disk is synced with `durability = "interval"`.
+        /// Time between disk syncs with `durability = "interval"`.
         sync_interval: Duration = SECOND, Span(MILLISECOND, HOUR);
-        /// Parts of the stored state, each with its own leader in a cluster. One is best for most. More spread the
-        /// network traffic of the leader over several nodes, and three cost a quarter to a half more CPU than one.
-        /// Fixed when the data folder is made, and the same on all nodes of a cluster.
+        /// Number of partitions of the stored state. In a cluster, each shard has its own leader. One shard suits most
+        /// deployments. More shards spread the leader's network traffic across nodes, but three shards use 25 to 50%
+        /// more CPU than one. Use the same value on all nodes.
         shards: u16 = 1, Count(1..=1024);
-        /// The largest size of a journal file. Files begin with 4 MiB, and grow and shrink with the load. At most a
-        /// sixteenth of the memory.
+        /// Maximum size of a journal file. Files start at 4 MiB, and their size adapts to the load. The value is capped
+        /// at 1/16 of available memory.
         segment_size: u64 = 64 * MIB, Size(64 * KIB..=4 * GIB);
-        /// The largest size of the journal. Beyond it publishers are slowed down until a checkpoint has freed some. It
-        /// limits how long a restart takes. At least four segments; on a small disk at most a quarter of what the
-        /// journal takes and what is free. In a cluster, up to a quarter of it is kept for nodes that were away; for a
-        /// node that is catching up it is the largest of the budget, 64 MiB and twice the size of the database.
+        /// Maximum size of the journal, which bounds recovery time. At the limit, the broker applies backpressure to
+        /// publishers until a checkpoint frees space. The value must be at least four times `segment_size`. On a small
+        /// disk, it is capped at a quarter of the journal size and free space combined. A cluster keeps up to a quarter
+        /// of the budget for offline nodes. For a node that is catching up, it keeps the largest of the budget, 64 MiB
+        /// and twice the database size.
         journal_budget: u64 = 512 * MIB, Size(256 * KIB..=TIB);
-        /// Memory for changes since the last checkpoint, of all shards together. When it is full, the next checkpoint
-        /// begins. At most a sixteenth of the memory.
+        /// Memory for changes since the last checkpoint, across all shards. Reaching this size starts a checkpoint. The
+        /// value is capped at 1/32 of available memory.
         checkpoint_size: u64 = 64 * MIB, Size(4 * KIB..=TIB);
-        /// Bytes that may wait for a slow disk before publishers are slowed down.
+        /// Maximum amount of data waiting to be written to disk. At the limit, the broker applies backpressure to
+        /// publishers. The value is capped at 1/32 of available memory.
         pending_size: u64 = 16 * MIB, Size(64 * KIB..=TIB);
-        /// The longest time between two checkpoints. One starts earlier when about 16 MiB of journal wait for it, which
-        /// is checked every 10 seconds. A message that is delivered before a checkpoint never reaches the database, so
-        /// a shorter interval causes more disk writes.
+        /// Maximum time between checkpoints. The broker also checks every 10 seconds whether about 16 MiB of journal
+        /// has accumulated, and starts a checkpoint if so. Messages delivered before a checkpoint never reach the
+        /// database, so a shorter interval causes more disk writes.
         checkpoint_interval: Duration = HOUR, Span(MILLISECOND, DAY);
-        /// The cache of the database. At most a sixteenth of the memory.
+        /// Size of the database cache. The value is capped at 1/16 of available memory.
         sled_cache: u64 = 64 * MIB, Size(MIB..=TIB);
-        /// Free disk space that is reserved for delivering what is stored. Below it, publishers wait if more is stored
-        /// than before. On a small disk it is a third of the space that Nightjar's data and the free space make
-        /// together. A cluster node sets damaged data aside only if this much is free.
+        /// Free disk space reserved for delivering stored messages. With less free space, publishers wait whenever the
+        /// stored data grows. On a small disk, the floor is a third of Nightjar's data and the free space combined. A
+        /// cluster node quarantines damaged data only if this much space is free.
         free_space_floor: u64 = 256 * MIB, Size(0..=TIB);
-        /// The size of a file that is deleted when the disk is full, so that stored messages can still be delivered.
-        /// `"0B"` keeps none.
+        /// Size of a reserve file. The broker deletes the file when the disk is full, so that it can still deliver
+        /// stored messages. `"0B"` disables the reserve.
         reserve: u64 = 4 * MIB, Size(0..=TIB);
     }
 }
 
 section! {
-    /// Sessions and their queues.
+    /// Session expiry and message queues.
     Session = "session" {
-        /// How long a persistent session of MQTT 3.1 or 3.1.1 is kept without a connection. These versions cannot
-        /// choose it themselves.
+        /// Time after which the persistent session of an offline MQTT 3.1 or 3.1.1 client expires. These clients cannot
+        /// request an expiry interval.
         expiry_v3: Option<Duration> = Some(14 * DAY), Or("unlimited", Span(SECOND, MAX_EXPIRY));
-        /// The longest session expiry interval of MQTT 5. A client that asks for more gets this, and CONNACK tells it.
+        /// Maximum MQTT 5 session expiry interval. The broker reduces longer intervals to this value and reports it in
+        /// CONNACK.
         max_expiry: Option<Duration> = None, Or("unlimited", Span(SECOND, MAX_EXPIRY));
-        /// The largest number of messages in the queue of a persistent session. They are on disk.
+        /// Maximum number of messages queued on disk for a persistent session. At the limit, `queue_overflow` applies.
         queue_messages: u64 = 1_000_000, OrUnlimited(u64::MAX, Count(1..=u64::MAX - 1));
-        /// The largest size of the queue of a persistent session.
+        /// Maximum size of a persistent session's queue. At the limit, `queue_overflow` applies.
         queue_bytes: u64 = GIB, OrUnlimited(u64::MAX, Size(KIB..=1024 * TIB));
-        /// What happens to a message for a full queue: `"drop_oldest"` drops the oldest message, `"drop_newest"` drops
-        /// the new one, `"refuse"` refuses it with 0x97 (before MQTT 5 by closing the publisher's connection).
+        /// Policy for a full queue. `"drop_oldest"` drops the oldest message, and `"drop_newest"` drops the new
+        /// message. `"refuse"` rejects the new message with reason code 0x97, or disconnects an MQTT 3 publisher.
         queue_overflow: Overflow = Overflow::DropOldest, OVERFLOW;
-        /// Queues QoS 0 messages for persistent sessions without a connection.
+        /// Queues QoS 0 messages for offline clients that have a persistent session.
         queue_qos0: bool = false, Flag;
-        /// The largest number of messages that wait in memory for a session that ends with its connection.
+        /// Maximum number of messages queued in memory for a non-persistent (clean) session.
         transient_queue_messages: usize = 100_000, OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));
-        /// The same in bytes.
+        /// Maximum size of the in-memory queue of a non-persistent (clean) session.
         transient_queue_bytes: usize = 64 << 20, OrUnlimited(usize::MAX, Size(1 << 10..=1 << 40));
-        /// The largest number of unacknowledged QoS 1 and 2 messages to a client. A smaller Receive Maximum of the
-        /// client counts.
+        /// Maximum number of unacknowledged QoS 1 and 2 messages sent to a client. The client's Receive Maximum applies
+        /// if it is lower.
         max_inflight: u16 = 1_000, Count(1..=65_535);
     }
 }
@@ -270,89 +274,90 @@ const TEMPORARY_REFUSAL: Word<TemporaryRefusal> =
     Word(&[("close", TemporaryRefusal::Close), ("reason_code", TemporaryRefusal::ReasonCode)]);
 
 section! {
-    /// Limits of the protocol.
+    /// MQTT protocol features and limits.
     Mqtt = "mqtt" {
-        /// How many unacknowledged QoS 1 and 2 messages a client may have sent.
+        /// Maximum number of unacknowledged QoS 1 and 2 messages that a client may send.
         receive_maximum: u16 = 1_000, Count(1..=65_535);
-        /// The largest packet that a client may send. `"unlimited"` is what the protocol allows, 268435455 bytes. In a
-        /// cluster at most `"16MiB"`, also for a single listener.
+        /// Maximum size of a packet from a client, which limits the message size. `"unlimited"` is the protocol maximum
+        /// of 268435455 bytes. In a cluster, this setting and its per-listener overrides cannot exceed `"16MiB"`.
         max_packet_size: u32 = 16 << 20, OrUnlimited(MAX_PACKET_BYTES, Size(128..=MAX_PACKET_BYTES));
-        /// The largest CONNECT packet. It limits the memory of clients that are not authenticated yet.
+        /// Maximum size of a CONNECT packet. This limits the memory that an unauthenticated client can use.
         max_connect_size: u32 = 128 << 10, Size(128..=MAX_PACKET_BYTES);
-        /// Topic aliases that a client may use. 0 allows none.
+        /// Maximum number of topic aliases that a client may use. 0 disables inbound aliases.
         topic_alias_maximum: u16 = 64, Count(0..=65_535);
-        /// Topic aliases that the broker uses for a client that allows them. 0 uses none.
+        /// Maximum number of topic aliases that the broker uses for a client that accepts aliases. 0 disables outbound
+        /// aliases.
         topic_alias_maximum_out: u16 = 16, Count(0..=65_535);
-        /// Replaces the keep alive that MQTT 5 clients ask for. `"none"` leaves them their own.
+        /// Overrides the keep alive interval of all MQTT 5 clients. With `"none"`, each client chooses its own
+        /// interval.
         server_keep_alive: Option<u16> = None, Or("none", KeepAlive);
-        /// The longest keep alive, in seconds. MQTT 5 clients that ask for a longer one, or for none, get this.
-        /// `"unlimited"` leaves them their own.
+        /// Maximum keep alive interval. The broker assigns this value to MQTT 5 clients that request a longer interval
+        /// or disable keep alive.
         max_keep_alive: Option<u16> = None, Or("unlimited", KeepAlive);
-        /// The highest QoS.
+        /// Highest QoS level that the broker supports.
         max_qos: u8 = 2, Count(0..=2);
-        /// Allows retained messages.
+        /// Enables retained messages.
         retain_available: bool = true, Flag;
-        /// The largest number of levels in a topic or filter.
+        /// Maximum number of levels in a topic name or filter.
         max_topic_levels: usize = 128, Count(1..=32_768);
-        /// The largest number of bytes in a topic or filter.
+        /// Maximum length of a topic name or filter, in bytes.
         max_topic_length: usize = 65_535, Count(1..=65_535);
-        /// The largest number of user properties in a packet.
+        /// Maximum number of user properties in a packet.
         max_user_properties: usize = 64, Count(0..=1_000_000);
-        /// The largest number of subscriptions of a session.
+        /// Maximum number of subscriptions per session.
         max_subscriptions: usize = 10_000, OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));
-        /// The largest number of bytes in a client identifier.
+        /// Maximum length of a client ID, in bytes.
         max_client_id_length: usize = 65_535, Count(1..=65_535);
-        /// Accepts clients without an identifier. The broker gives them one.
+        /// Accepts clients with an empty client ID. The broker assigns an ID to each.
         allow_empty_client_id: bool = true, Flag;
-        /// Accepts MQTT 3.1.
+        /// Accepts MQTT 3.1 clients.
         allow_v31: bool = true, Flag;
-        /// How a client learns of a temporary condition, such as a drain, a lost quorum or a connection limit. `"close"` closes
-        /// the connection, after which clients retry. `"reason_code"` first sends the reason in CONNACK or DISCONNECT, after
-        /// which some clients never reconnect.
+        /// Controls how the broker rejects clients during a temporary condition, such as a drain, loss of quorum or a
+        /// connection limit. `"close"` closes the connection, which makes clients retry. `"reason_code"` first sends
+        /// the reason in CONNACK or DISCONNECT. Some clients never reconnect after receiving a reason code.
         temporary_refusal: TemporaryRefusal = TemporaryRefusal::Close, TEMPORARY_REFUSAL;
-        /// A topic prefix for MQTT 5 clients that ask for response information, to receive answers on. `%c` stands for
-        /// the client identifier.
+        /// Response topic prefix sent to MQTT 5 clients that request Response Information. The broker replaces `%c`
+        /// with the client ID.
         response_information: Option<String> = None, Or("none", TopicPrefix);
     }
 }
 
 section! {
-    /// The `$SYS` topics.
+    /// Broker statistics and client presence under `$SYS`.
     Sys = "sys" {
-        /// How often they are published. `"off"` publishes none.
+        /// Time between updates of the `$SYS` statistics. `"off"` disables them.
         interval: Option<Duration> = Some(10 * SECOND), Or("off", Span(100 * MILLISECOND, HOUR));
-        /// Keeps a retained topic for each client, which says if it is connected (docs/sys-topics.md). Off, since each
-        /// connect and disconnect writes to the disk then. The same at all nodes of a cluster.
+        /// Publishes each client's online status to a retained topic (see docs/sys-topics.md). Every connect and
+        /// disconnect then causes a disk write. Use the same value on all nodes of a cluster.
         presence: bool = false, Flag;
     }
 }
 
 section! {
-    /// The log.
+    /// Logging. See docs/logging.md.
     Log = "log" {
-        /// The least important level that is logged. `"info"` has a line for each connect and disconnect, and none for
-        /// messages.
+        /// Minimum severity to log. `"info"` logs each connect and disconnect, but not individual messages.
         level: Level = Level::Info, LEVEL;
-        /// `"text"` for people, `"json"` for programs.
+        /// Log format. `"text"` is human-readable, and `"json"` writes one JSON object per line.
         format: Format = Format::Text, FORMAT;
-        /// Writes the log to a file, not to the standard error. If it is renamed or removed, as logrotate does, a new
-        /// one begins. Errors that prevent a start are on the standard error in any case.
+        /// Writes the log to a file instead of standard error. The broker creates a new file if the current file is
+        /// renamed or removed, for example by logrotate. Errors that prevent startup always go to standard error.
         file: Option<PathBuf> = None, Or("stderr", FilePath);
     }
 }
 
 section! {
-    /// Backups that the broker makes by itself, for whoever has no other scheduler. Each is a file like that of
-    /// `nightjar ctl backup`.
+    /// Scheduled backups. The files have the same format as those of `nightjar ctl backup`.
     Backup = "backup" {
-        /// How long it is from one to the next. "off" makes none. In a cluster one node that makes them is enough: each has
-        /// everything.
+        /// Time between backups. `"off"` disables scheduled backups. A backup covers the whole cluster, so only one
+        /// node needs a schedule.
         every: Option<Duration> = None, Or("off", Span(SECOND, 365 * DAY));
-        /// How many are kept. The oldest one goes when a new one is whole.
+        /// Number of backups to keep. The broker deletes the oldest backup after a new backup is complete.
         keep: usize = 7, Count(1..=100_000);
-        /// Their folder, best on another disk: a backup does not outlive the disk that it is on. "data" is `backups` in the data
-        /// folder, where a packaged broker may write in any case. Another folder has to exist: it may be on a disk that is missing.
-        /// On the disk of the data, backups leave `store.free_space_floor` free.
+        /// Backup directory. Use a separate disk, so that backups survive a failure of the data disk. `"data"` means
+        /// `backups` in the data directory, which the packaged service can always write to. Any other directory must
+        /// already exist, because a missing directory may indicate an unmounted disk. Backups on the data disk leave
+        /// `store.free_space_floor` free.
         folder: Option<PathBuf> = None, Or("data", FilePath);
     }
 }

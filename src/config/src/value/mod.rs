@@ -125,7 +125,7 @@ const SIZES: [(&str, u64); 9] = [
     ("B", 1),
 ];
 
-/// A number of bytes: `"64KiB"`, `"2MB"`, or a bare number.
+/// A number of bytes: `"64KiB"`, `"1.5MB"`, or a bare number.
 pub(crate) struct Size<T>(pub(crate) RangeInclusive<T>);
 
 impl<T> ValueType<T> for Size<T>
@@ -135,7 +135,7 @@ where
     fn read(&self, found: &RawValue) -> Option<T> {
         let bytes = match found.number() {
             Some(number) => u64::try_from(number).ok()?,
-            None => quantity(found.text()?, &SIZES)?,
+            None => parse_size(found.text()?)?,
         };
         T::try_from(bytes).ok().filter(|size| self.0.contains(size))
     }
@@ -151,6 +151,8 @@ where
 }
 
 const DAY: u64 = 86_400_000;
+/// The example in error messages and the manual.
+const EXAMPLE_SPAN: Duration = Duration::from_secs(5);
 const SPANS: [(&str, u64); 6] = [("w", 7 * DAY), ("d", DAY), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
 /// A duration: `"500ms"`, `"30s"`, `"7d"`. The unit is required, since a bare number would be ambiguous.
@@ -171,7 +173,7 @@ impl ValueType<Duration> for Span {
             "a duration from {} to {} with its unit, as {}",
             show_span(self.0),
             show_span(self.1),
-            self.show(&self.1)
+            self.show(&EXAMPLE_SPAN.clamp(self.0, self.1))
         )
     }
 }
@@ -356,6 +358,18 @@ fn quantity(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     number.replace('_', "").parse::<u64>().ok()?.checked_mul(*factor)
 }
 
+/// Parses a size with a unit, such as `64KiB` or `1.5MiB`. The result is rounded down to whole bytes.
+fn parse_size(text: &str) -> Option<u64> {
+    let Some((whole, rest)) = text.split_once('.') else { return quantity(text, &SIZES) };
+    let (fraction, unit) = rest.split_at(rest.find(|character: char| !character.is_ascii_digit())?);
+    // A fraction of a byte is a typo.
+    let (_, factor) = SIZES.iter().find(|(known, factor)| *factor > 1 && known.eq_ignore_ascii_case(unit.trim()))?;
+    // Integer arithmetic keeps decimal sizes exact: in floating point, 4.1MB would be 4099999 bytes.
+    let scale = 10_u128.checked_pow(u32::try_from(fraction.len()).ok()?)?;
+    let part = fraction.parse::<u128>().ok()?.checked_mul(u128::from(*factor))? / scale;
+    whole.replace('_', "").parse::<u64>().ok()?.checked_mul(*factor)?.checked_add(u64::try_from(part).ok()?)
+}
+
 pub(crate) fn show_size(bytes: u64) -> String {
     show_quantity(bytes, &SIZES[..4], "B")
 }
@@ -393,7 +407,17 @@ mod tests {
             ("2TiB", None),
             ("MB", None),
             ("-1MB", None),
-            ("1.5MB", None),
+            ("1.5MB", Some(1_500_000)),
+            ("1.5 MiB", Some(1_572_864)),
+            ("4.1MB", Some(4_100_000)),
+            ("0.05KiB", Some(51)),
+            ("1.5B", None),
+            ("1.5", None),
+            ("1.MB", None),
+            (".5MB", None),
+            ("1.2.3MB", None),
+            ("-0.5MB", None),
+            ("99999999999.5TiB", None),
             ("2", None),
             ("99999999999999999999KiB", None),
             ("99999999999TiB", None),
