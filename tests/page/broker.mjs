@@ -42,7 +42,7 @@ async function overview() {
   await visit(page, '#/');
   // The bridge has nobody to connect to, and that is all.
   await page.locator('.headline.warn').waitFor();
-  equal('what needs attention', await page.getByRole('list', { name: 'What needs attention' }).getByRole('listitem').count(), 1);
+  equal('what needs attention', await page.getByRole('list', { name: 'Alerts' }).getByRole('listitem').count(), 1);
   for (const text of ['main', 'Readiness', 'Messages out']) await page.getByText(text).first().waitFor();
   check('the policy of the page', (await page.evaluate(() => fetch('./').then((a) => a.headers.get('content-security-policy')))).includes("default-src 'self'"));
 }
@@ -76,7 +76,7 @@ async function bridged() {
   await picture('bridge-changed');
   await page.getByRole('button', { name: 'Remove' }).click();
   await page.getByRole('dialog').getByRole('button', { name: 'Remove' }).click();
-  await page.getByText('There is no bridge of this name.').waitFor();
+  await page.getByText('Bridge not found.').waitFor();
 }
 
 async function absent() {
@@ -89,9 +89,9 @@ async function absent() {
   await page.getByRole('button', { name: 'Explain' }).click();
   await page.getByText('✓ allowed').waitFor();
   await picture('absent');
-  await page.getByRole('button', { name: 'Delete the session' }).click();
+  await page.getByRole('button', { name: 'Delete session' }).click();
   await page.getByRole('dialog').getByRole('button', { name: 'Delete' }).click();
-  await page.getByText('No client and no persistent session has this identifier.').waitFor();
+  await page.getByText('No client or persistent session has this identifier.').waitFor();
 }
 
 async function configuration() {
@@ -100,7 +100,7 @@ async function configuration() {
   await page.locator('.toml').filter({ hasText: '[admin]' }).waitFor();
   check('no token in it', !(await page.locator('.toml').innerText()).includes(token));
   await level.selectOption('warn');
-  await page.getByText('The log now tells warn and above.').waitFor();
+  await page.getByText('Log level set to warn.').waitFor();
 }
 
 /** The client of the other tab is disconnected from here. */

@@ -122,13 +122,13 @@ async function main(program, many, ports) {
     await login(page, base, TOKEN);
 
     // The headline of one node tells what all of them know.
-    const alerts = page.getByRole('list', { name: 'What needs attention' });
+    const alerts = page.getByRole('list', { name: 'Alerts' });
     await alerts.getByText('The bridge hub is not connected').waitFor();
     await alerts.getByText('press-1 was refused 4 times to publish, last on hall/press/temp').waitFor();
-    await row('n3').getByText('✓ serves').waitFor();
+    await row('n3').getByText('✓ ready').waitFor();
 
     // The question of the night: the panel gets nothing. It is at another node than this page, the machine at a third.
-    await page.getByLabel('Why does a device get nothing').fill('hall/press/temp');
+    await page.getByLabel('Diagnose a connection or delivery problem').fill('hall/press/temp');
     await page.getByRole('button', { name: 'Explain' }).click();
     await page.getByText('press-1 was refused 4 times').waitFor();
     await page.getByText('panel receives it.').waitFor();
@@ -150,7 +150,7 @@ async function main(program, many, ports) {
     };
     await visit(page, '#/clients');
     await row('n1-00000').waitFor();
-    await took('the next page', () => page.getByRole('button', { name: 'More' }).click(), () => row('n1-00099').waitFor());
+    await took('the next page', () => page.getByRole('button', { name: 'Next' }).click(), () => row('n1-00099').waitFor());
     await took('in another order', () => page.getByRole('button', { name: 'Client', exact: true }).click(), () => row('press-1').waitFor());
     await page.locator('th[aria-sort=descending]').filter({ hasText: 'Client' }).waitFor();
     await took('a filter', () => page.getByLabel('Client identifier').fill('n2-0012'), () => row('n2-00129').waitFor());
@@ -163,7 +163,7 @@ async function main(program, many, ports) {
     await page.getByRole('link', { name: 'n2', exact: true }).waitFor();
     await page.getByRole('button', { name: 'Disconnect' }).click();
     await page.getByRole('dialog').getByRole('button', { name: 'Disconnect' }).click();
-    await page.getByText('No client and no persistent session').waitFor();
+    await page.getByText('No client or persistent session').waitFor();
 
     nodes[2].process.kill('SIGKILL');
     await visit(page, '#/');
@@ -171,13 +171,13 @@ async function main(program, many, ports) {
     await page.locator('.headline.bad').waitFor();
     check('what to do about it', (await alerts.innerText()).includes('nightjar ctl cluster replace n3'));
     await row('n3').getByText('✕ does not answer').waitFor();
-    await row('n2').getByText('✓ serves').waitFor();
+    await row('n2').getByText('✓ ready').waitFor();
     await wellFormed(page, 'the overview with a dead node');
     await picture('dead-node');
     await visit(page, '#/clients');
-    await page.getByText('Without those of n3, which does not answer.').waitFor();
+    await page.getByText('Results exclude n3, which does not answer.').waitFor();
     await visit(page, '#/clients/press-1');
-    await page.getByText('It may be connected where nobody can look: n3 does not answer.').waitFor();
+    await page.getByText('The client may be connected to an unavailable node: n3 does not answer.').waitFor();
     check(`nothing went wrong beside:\n${wrong.join('\n')}`, wrong.length === 0);
     console.log(`ok: ${counted()} checks of the page on a cluster with ${many} clients`);
     failed = false;

@@ -59,8 +59,8 @@ export async function consoleScreen(page, retained, picture) {
 
   await page.getByRole('button', { name: 'Pause' }).click();
   await publish(page, 'page/paused', 'x', 1);
-  await page.getByText('1 of them not shown').waitFor();
-  await page.getByRole('button', { name: 'Go on' }).click();
+  await page.getByText('1 skipped while paused').waitFor();
+  await page.getByRole('button', { name: 'Resume' }).click();
   await page.getByRole('button', { name: 'Clear' }).click();
   await count(page, 0);
 

@@ -21,13 +21,13 @@ const id = encodeURIComponent;
 const row = (text) => page.getByRole('row').filter({ hasText: text });
 const SCREENS = [
   ['overview', '#/', 'Journal and disk'], ['explain', `#/explain?about=${id(ODD.markup)}`, 'was refused 71 times'], ['nodes', '#/nodes', '61 GB'], ['node', '#/nodes/n2', 'Journal and disk'],
-  ['topics', '#/topics', 'yard'], ['topic', '#/topics/plant%2F1', 'Subscriptions that match'], ['clients', '#/clients', 'plant-000'], ['client', '#/clients/plant-003', 'May it'],
+  ['topics', '#/topics', 'yard'], ['topic', '#/topics/plant%2F1', 'Matching subscriptions'], ['clients', '#/clients', 'plant-000'], ['client', '#/clients/plant-003', 'Receive from this topic'],
   ['odd-client', `#/clients/${id(ODD.long)}`, 'Not delivered'], ['sessions', '#/sessions', 'plant-'],
   ['subscriptions', '#/subscriptions', 'plant/0/+/temperature'], ['retained', '#/retained', 'plant/0/temperature'],
   ['message', `#/retained/${id(ODD.markup)}`, '21.5'], ['bridges', '#/bridges', 'night-shift'],
   ['bridge', '#/bridges/hub', 'refused: NotAuthorized'], ['bridge-connected', '#/bridges/cloud', 'MQTT 5'],
   ['console', '#/console', 'Publish'], ['trace', '#/trace', 'Address'],
-  ['config', '#/config', 'durability'], ['nowhere', '#/nowhere', 'no such screen'],
+  ['config', '#/config', 'durability'], ['nowhere', '#/nowhere', 'Page not found'],
 ];
 
 async function everyScreen() {
@@ -61,10 +61,10 @@ async function headlines() {
     await picture(`headline-${mode}`);
     check('those who listen are told', text.test(await page.locator('#said').textContent()));
   }
-  const alerts = page.getByRole('list', { name: 'What needs attention' });
+  const alerts = page.getByRole('list', { name: 'Alerts' });
   equal('each thing has a line', await alerts.getByRole('listitem').count(), 2);
   check('with its next step', (await alerts.innerText()).includes('nightjar ctl cluster replace n3'));
-  check('and is seen on every screen', (await page.locator('#health').innerText()).includes('2 things'));
+  check('and is seen on every screen', (await page.locator('#health').innerText()).includes('2 alerts'));
   await row('n3').getByText('✕ does not answer').waitFor();
   await alerts.getByRole('link', { name: 'plant-003' }).waitFor();
   // By keyboard alone, while the counts change.
@@ -73,26 +73,26 @@ async function headlines() {
   await refusal.filter({ hasNotText: await refusal.innerText() }).waitFor();
   await page.keyboard.press('Enter');
   await page.getByText('Keep alive').waitFor();
-  await page.getByText('n3 does not answer: what is known only there is not shown.').waitFor();
+  await page.getByText('Data is incomplete: n3 does not answer.').waitFor();
   await visit(page, '#/explain?about=nobody');
-  await page.getByText('Not all is known: n3 does not answer.').waitFor();
+  await page.getByText('This report is incomplete: n3 does not answer.').waitFor();
   state.mode = 'good';
 }
 
 async function explained() {
   await visit(page, '#/');
-  await page.getByLabel('Why does a device get nothing').fill('press-1');
+  await page.getByLabel('Diagnose a connection or delivery problem').fill('press-1');
   await page.getByRole('button', { name: 'Explain' }).click();
   await page.getByText('1204 messages wait for it.').waitFor();
   check('it can be sent to somebody', page.url().endsWith('#/explain?about=press-1'));
   await page.getByLabel('Client identifier, user, address or topic').fill('nobody');
   await page.keyboard.press('Enter');
-  await page.getByText('nothing of that name').waitFor();
+  await page.getByText('no connection, session or recent event matches').waitFor();
   await visit(page, '#/');
-  await page.getByLabel('Time').selectOption('86400');
+  await page.getByLabel('Time range').selectOption('86400');
   await page.getByText('changed <img').waitFor();
-  await page.getByText('No figures of n2 from').waitFor();
-  await page.getByLabel('Read the figures at').focus();
+  await page.getByText('No data for n2 from').waitFor();
+  await page.getByLabel('Show values at').focus();
   await page.keyboard.press('PageDown');
   await page.locator('[aria-valuetext^="20"][aria-valuetext*="Connections"]').waitFor();
 }
@@ -100,15 +100,15 @@ async function explained() {
 async function liveTopics() {
   await visit(page, '#/topics');
   // By keyboard alone.
-  await page.getByRole('button', { name: 'Open plant', exact: true }).focus();
+  await page.getByRole('button', { name: 'Expand plant', exact: true }).focus();
   await page.keyboard.press('Enter');
-  await page.getByRole('button', { name: 'Open plant/1' }).focus();
+  await page.getByRole('button', { name: 'Expand plant/1' }).focus();
   await page.keyboard.press('Enter');
   await row('temperature').getByText('21.5 °C', { exact: true }).waitFor();
   await picture('topics-open');
-  await page.getByRole('button', { name: 'Close plant', exact: true }).click();
+  await page.getByRole('button', { name: 'Collapse plant', exact: true }).click();
   await row('temperature').waitFor({ state: 'detached' });
-  await page.locator('.tree .fold[aria-label="Open "]').click();
+  await page.locator('.tree .fold[aria-label="Expand "]').click();
   await row('home').waitFor();
 }
 
@@ -118,14 +118,14 @@ async function clientsScreen() {
   check('what cannot be seen is made plain', (await page.locator('main').innerText()).includes('bell<U+0007>tab<U+0009>newline<U+000A>end'));
   check('text that turns around is made plain', (await page.locator('main').innerText()).includes('<U+202E>'));
   check('so is what makes two names look the same', (await page.locator('main').innerText()).includes('la<U+00AD>mp<U+0020>'));
-  await page.getByRole('button', { name: 'More' }).evaluate((more) => { more.click(); more.click(); });
+  await page.getByRole('button', { name: 'Next' }).evaluate((more) => { more.click(); more.click(); });
   await row('plant-044').waitFor();
   equal('the second page, after two clicks too', await page.locator('.pages .place').innerText(), '51 to 100');
   await row('plant-044').getByRole('link').click();
   await page.getByText('Keep alive').waitFor();
   await page.goBack();
   await page.locator('.pages .place').filter({ hasText: '51 to 100' }).waitFor();
-  await page.getByRole('button', { name: 'Back' }).click();
+  await page.getByRole('button', { name: 'Previous' }).click();
   await row('plant-000').waitFor();
   for (const [order, first] of [['ascending', '0'], ['descending', '1,204']]) {
     await page.getByRole('button', { name: 'Queued' }).click();
@@ -171,19 +171,19 @@ async function oneClient() {
   await page.getByText('1204 messages wait for it.').waitFor();
   await page.getByLabel('Topic', { exact: true }).fill('plant/3');
   await page.getByRole('button', { name: 'Explain' }).click();
-  await page.getByText('✕ refused').waitFor();
+  await page.getByText('✕ denied').waitFor();
   await page.getByText('· press-1 was refused').waitFor();
   await page.getByText('deny receive plant/#').waitFor();
   await visit(page, `#/clients/${id(ODD.markup)}`);
   const kick = page.getByRole('button', { name: 'Disconnect' });
   await kick.click();
-  await page.getByRole('dialog').getByText('messages that wait').waitFor();
+  await page.getByRole('dialog').getByText('queued messages').waitFor();
   await page.getByRole('dialog').getByRole('button', { name: 'Cancel' }).click();
   check('nothing is done without a yes', state.clients.some((c) => c.client_id === ODD.markup));
   await kick.click();
   await picture('confirm');
   await page.getByRole('dialog').getByRole('button', { name: 'Disconnect' }).click();
-  await page.getByText('No client and no persistent session').waitFor();
+  await page.getByText('No client or persistent session').waitFor();
   check('the client is gone', !state.clients.some((c) => c.client_id === ODD.markup));
 }
 
@@ -216,11 +216,11 @@ async function retainedScreen() {
   await page.getByText('This topic has no retained message.').waitFor();
   check('the message is gone', !state.retained.some((m) => m.topic === ODD.rtl));
   await visit(page, '#/retained?filter=plant/%23');
-  await page.getByRole('button', { name: 'Delete all that match' }).click();
+  await page.getByRole('button', { name: 'Delete all matches' }).click();
   await page.getByRole('dialog').getByText('plant/#').waitFor();
-  await page.getByRole('dialog').getByText('70 messages are lost for good.').waitFor();
-  await page.getByRole('dialog').getByLabel('Tell connected subscribers').check();
-  await page.getByRole('dialog').getByRole('button', { name: 'Delete them all' }).click();
+  await page.getByRole('dialog').getByText('70 messages will be permanently deleted.').waitFor();
+  await page.getByRole('dialog').getByLabel('Notify connected subscribers').check();
+  await page.getByRole('dialog').getByRole('button', { name: 'Delete all' }).click();
   await page.getByText('Deleted 70 messages.').waitFor();
   equal('subscribers were told', state.notified, 'true');
 }
@@ -238,7 +238,7 @@ async function bridgesScreen() {
   await page.getByLabel('Topic', { exact: true }).fill('sensors/7');
   await page.getByRole('button', { name: 'Map' }).click();
   await page.getByText('plant7/sensors/7').waitFor();
-  await page.getByText('no rule carries it').waitFor();
+  await page.getByText('no matching rule').waitFor();
   await picture('bridge-mapped');
   const ask = async (button, answer) => {
     await page.getByRole('button', { name: button, exact: true }).click();
@@ -257,9 +257,9 @@ async function bridgesScreen() {
   await page.getByText('Draining.').waitFor();
   equal('it drains', cloud().mode, 'draining');
   await ask('Undo changes', 'Undo changes');
-  await page.getByText('Undone.').waitFor();
+  await page.getByText('Changes undone.').waitFor();
   await ask('Remove', 'Remove');
-  await page.getByText('There is no bridge of this name.').waitFor();
+  await page.getByText('Bridge not found.').waitFor();
   check('the bridge is gone', !cloud());
   await visit(page, '#/bridges/spare');
   await ask('Pause', 'Pause');
@@ -270,7 +270,7 @@ async function bridgesScreen() {
 async function traceAndConfig() {
   await visit(page, '#/trace');
   await page.getByRole('button', { name: 'Start' }).click();
-  await page.getByText('name a client, a topic or an address').waitFor();
+  await page.getByText('enter a client identifier, topic filter or address').waitFor();
   await page.getByLabel('Topic filter').fill('plant/#');
   await page.getByRole('button', { name: 'Start' }).click();
   await page.getByText('plant/5').first().waitFor();
@@ -291,12 +291,12 @@ async function traceAndConfig() {
   await visit(page, '#/config');
   await asked;
   await page.getByLabel('Log level').selectOption('debug');
-  await page.getByText('The log now tells debug').waitFor();
+  await page.getByText('Log level set to debug').waitFor();
   await answered;
   equal('the level', state.level, 'debug');
   equal('the choice', await page.getByLabel('Log level').inputValue(), 'debug');
   await page.unroute('**/log');
-  await page.getByRole('button', { name: 'Reload the files' }).click();
+  await page.getByRole('button', { name: 'Reload configuration' }).click();
   await page.getByText('is no number').waitFor();
   await picture('config-mistakes');
   await page.getByRole('button', { name: 'Log out' }).click();
@@ -307,8 +307,8 @@ async function traceAndConfig() {
 async function troubles() {
   await visit(page, '#/');
   state.gone = true;
-  await page.getByText('Not up to date: the broker does not answer').waitFor();
-  await page.getByRole('heading', { name: 'Not known: the broker does not answer.' }).waitFor();
+  await page.getByText('Refresh failed: the broker is not responding').waitFor();
+  await page.getByRole('heading', { name: 'Status unknown: the broker is not responding.' }).waitFor();
   check('nothing is green that is not known', (await page.locator('.good:visible').count()) === 0 && (await page.locator('main.stale').count()) === 1);
   await picture('trouble');
   state.gone = false;
@@ -322,7 +322,7 @@ try {
   await page.goto(base);
   await page.getByLabel('Token').fill('wrong');
   await page.getByRole('button', { name: 'Log in' }).click();
-  await page.getByText('this is not the token').waitFor();
+  await page.getByText('invalid token').waitFor();
   await picture('login');
   await wellFormed(page, 'the login');
   await login(page, base, TOKEN);

@@ -25,7 +25,7 @@ async function begin() {
   const answer = (name) => page.getByRole('dialog').getByRole('button', { name }).click();
   for (const [choice, outcome] of [['Cancel', 'Cancelled: nothing changed.'], ['Enable', 'Dynamic security is on.']]) {
     await main.locator('button[aria-disabled]').waitFor({ state: 'detached' });
-    await send('Users, groups and roles are switched off', { 'User name': 'admin', Password: 'first' }, 'Begin with this administrator');
+    await send('Set up dynamic security', { 'User name': 'admin', Password: 'first' }, 'Create administrator');
     await page.getByRole('dialog').getByText('Anonymous clients lose access').waitFor();
     await answer(choice);
     await main.getByText(outcome).waitFor();
@@ -44,15 +44,15 @@ async function makeRole() {
   await visit(page, '#/roles');
   await send('Add a role', { Role: ODD }, 'Add');
   await page.getByRole('heading', { level: 1, name: `Role ${ODD}` }).waitFor();
-  await send('Add', { Decision: 'allow', Action: 'publishClientSend', 'Topic filter': 'plant/%u/#' }, 'Add');
+  await send('Add an ACL', { Decision: 'allow', Action: 'publishClientSend', 'Topic filter': 'plant/%u/#' }, 'Add');
   await main.getByRole('cell', { name: 'plant/%u/#' }).waitFor();
   await wellFormed(page, 'a role');
-  await send('Add', { Decision: 'allow', Action: 'publishClientSend', 'Topic filter': 'plant/other' }, 'Add');
+  await send('Add an ACL', { Decision: 'allow', Action: 'publishClientSend', 'Topic filter': 'plant/other' }, 'Add');
   await main.getByRole('row').filter({ hasText: 'plant/other' }).getByRole('button', { name: 'Remove' }).click();
-  await page.getByRole('dialog').getByText('It no longer allows its users to publish there.').waitFor();
+  await page.getByRole('dialog').getByText('This ACL allows publish access to the topic filter above.').waitFor();
   await page.getByRole('dialog').getByRole('button', { name: 'Remove' }).click();
   await main.getByRole('cell', { name: 'plant/other' }).waitFor({ state: 'detached' });
-  await send('Add', { Decision: 'deny', Action: 'publishClientSend', 'Topic filter': 'plant/%u/valve' }, 'Add');
+  await send('Add an ACL', { Decision: 'deny', Action: 'publishClientSend', 'Topic filter': 'plant/%u/valve' }, 'Add');
   await main.getByText(/No effect: .* matches first/).waitFor();
 }
 
@@ -78,14 +78,14 @@ async function removeUser() {
 }
 
 async function makeGroup() {
-  await send('Add or change a group', { Group: 'plant7', 'Roles of the group': ODD }, 'Save');
+  await send('Add or edit a group', { Group: 'plant7', 'Group roles': ODD }, 'Save');
   await main.getByRole('cell', { name: 'plant7' }).waitFor();
-  await send('Add or change a group', { Group: 'plant8', 'Roles of the group': 'nobody made it' }, 'Save');
+  await send('Add or edit a group', { Group: 'plant8', 'Group roles': 'nobody made it' }, 'Save');
   await main.getByText('Failed: ').waitFor();
   await main.getByRole('link', { name: 'plant7' }).click();
-  await button('Delete the group').click();
+  await button('Delete group').click();
   await page.getByRole('dialog').getByRole('button', { name: 'Delete' }).click();
-  await main.getByText('There is no group.').waitFor();
+  await main.getByText('No groups found.').waitFor();
   await visit(page, '#/users?sort=username&order=desc');
   await main.locator('tbody tr').first().getByRole('link', { name: 'pump' }).waitFor();
 }

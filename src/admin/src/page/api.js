@@ -47,12 +47,12 @@ export async function open(path, { method = 'GET', parameters = {}, body, signal
     answer = await fetch(address('api/v1/' + path + query(path, parameters)), options);
   } catch (error) {
     if (error.name === 'AbortError') throw error;
-    throw new ApiError(0, 'the broker does not answer');
+    throw new ApiError(0, 'the broker is not responding');
   }
   if (answer.ok) return answer;
   const told = await answer.json().catch(() => ({}));
   if (answer.status === 401 && !(path === 'login' && method === 'POST')) onLogin();
-  throw new ApiError(answer.status, told.error || `the broker answers ${answer.status}`, told);
+  throw new ApiError(answer.status, told.error || `the broker returned HTTP ${answer.status}`, told);
 }
 
 /** Asks and reads the answer. A question without an answer after 15 seconds has failed. */
@@ -64,7 +64,7 @@ export async function api(path, options = {}) {
     const text = await answer.text();
     return text ? JSON.parse(text) : {};
   } catch (error) {
-    if (error.name === 'AbortError') throw new ApiError(0, 'the broker takes too long to answer');
+    if (error.name === 'AbortError') throw new ApiError(0, 'the request timed out');
     throw error;
   } finally {
     clearTimeout(timer);

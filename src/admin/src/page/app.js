@@ -86,7 +86,7 @@ function route(moved) {
 }
 
 function nowhere(root) {
-  root.append(h('p', { class: 'panel empty' }, 'There is no such screen. ', h('a', { href: '#/' }, 'To the overview')));
+  root.append(h('p', { class: 'panel empty' }, 'Page not found. ', h('a', { href: '#/' }, 'Go to the overview')));
   return { title: 'Not found' };
 }
 
@@ -121,7 +121,7 @@ async function ask() {
     if (error.status === undefined) console.error(error);
     failures += 1;
     const wait = Math.min(SLOWEST, EVERY * 2 ** (failures - 1));
-    say(trouble, `Not up to date: ${error.message}. Trying again every ${Math.round(wait / 1000)} seconds.`);
+    say(trouble, `Refresh failed: ${error.message}. Retrying in ${Math.round(wait / 1000)} seconds.`);
     trouble.hidden = false;
     health.hidden = !known;
     main.classList.toggle('stale', !known);
@@ -139,13 +139,13 @@ function showHealth(attention) {
   // Whatever a screen does not find may be there. The overview says so in its headline.
   const silent = attention.missing.map((node) => `${node.node} ${node.why}`).join(', ');
   unheard.hidden = !silent || screen.title === 'Overview';
-  say(unheard, unheard.hidden ? '' : visible(`${silent}: what is known only there is not shown.`));
-  ownNode().then((node) => say(where, node ? `at ${visible(node)}` : ''), () => {});
+  say(unheard, unheard.hidden ? '' : visible(`Data is incomplete: ${silent}.`));
+  ownNode().then((node) => say(where, node ? `on ${visible(node)}` : ''), () => {});
 }
 
 function login(root) {
   const token = field('Token', { type: 'password', required: true, autocomplete: 'current-password',
-    hint: 'It is in the file admin.token of the data folder, unless [admin] token sets it.' });
+    hint: 'Enter the token from the admin.token file in the data directory. If the configuration sets admin.token, enter that value.' });
   const button = h('button', {}, 'Log in');
   const result = outcome();
   const form = h('form', { class: 'panel login' }, h('h1', {}, 'Nightjar'), token.element, button, result.element);
@@ -155,7 +155,7 @@ function login(root) {
       try {
         await api('login', { method: 'POST', body: { token: token.input.value.trim() } });
       } catch (error) {
-        throw error.status === 401 || error.status === 403 ? new Error('this is not the token') : error;
+        throw error.status === 401 || error.status === 403 ? new Error('invalid token') : error;
       }
       document.body.classList.remove('out');
       route(true);

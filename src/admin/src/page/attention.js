@@ -12,9 +12,9 @@ export function sign(mark) {
 /** How it is meant, good, warn or bad, and in how few words it fits. */
 export function verdict(attention) {
   const { alerts } = attention;
-  if (!alerts.length) return { mark: 'good', short: 'All is well', rest: '' };
+  if (!alerts.length) return { mark: 'good', short: 'No alerts', rest: '' };
   const mark = alerts.some((alert) => alert.severity === 'critical') ? 'bad' : 'warn';
-  return { mark, short: alerts.length === 1 ? '1 thing' : `${alerts.length} things`, rest: alerts.length === 1 ? ' needs attention' : ' need attention' };
+  return { mark, short: alerts.length === 1 ? '1 alert' : `${alerts.length} alerts`, rest: alerts.length === 1 ? ' needs attention' : ' need attention' };
 }
 
 function otherLink() {
@@ -36,7 +36,7 @@ function line() {
   const command = h('code', { tabindex: '0' });
   const links = h('span', { class: 'others' });
   const others = keyed(links, (other) => other.link, otherLink);
-  const also = h('p', {}, 'Also: ', links);
+  const also = h('p', {}, 'Also affected: ', links);
   const element = h('li', {}, mark, h('div', {}, h('p', { class: 'what' }, node, text, since), h('p', {}, next, ' ', show), also, command));
   return {
     element,
@@ -47,7 +47,7 @@ function line() {
       say(mark, critical ? '✕' : '!');
       say(node, alert.node ? `${visible(alert.node)}: ` : '');
       say(text, told(alert.text));
-      say(since, alert.since ? ` It began ${ago(alert.since)}.` : '');
+      say(since, alert.since ? ` Started ${ago(alert.since)}.` : '');
       say(next, visible(alert.next));
       setLink(show, alert.link === '#/' ? null : alert.link);
       others(alert.others || []);
@@ -63,8 +63,8 @@ export function headline() {
   const mark = h('span', { class: 'sign', 'aria-hidden': 'true' });
   const text = h('h1');
   const detail = h('p');
-  const list = h('ol', { class: 'alerts', 'aria-label': 'What needs attention' });
-  const element = h('section', { class: 'headline', 'aria-label': 'State' }, mark, h('div', {}, text, detail, list));
+  const list = h('ol', { class: 'alerts', 'aria-label': 'Alerts' });
+  const element = h('section', { class: 'headline', 'aria-label': 'Status' }, mark, h('div', {}, text, detail, list));
   let said = '';
   const lines = keyed(list, (alert) => `${alert.kind} ${alert.node} ${alert.subject} ${alert.next.replace(/\d/g, '')}`, line);
   let last = '';
@@ -76,8 +76,8 @@ export function headline() {
       say(mark, sign(now.mark));
       say(text, told(attention.headline));
       const silent = attention.missing.map((node) => `${node.node} ${node.why}`);
-      say(detail, silent.length ? visible(`${silent.join(', ')}: the rest is shown.`) : '');
-      last = `At ${clockTime(Date.now())}: ${told(attention.headline)}`;
+      say(detail, silent.length ? visible(`Data is incomplete: ${silent.join(', ')}.`) : '');
+      last = `Last known status at ${clockTime(Date.now())}: ${told(attention.headline)}`;
       lines(attention.alerts);
       // Told aloud when it turns, not whenever a figure in it changes.
       const kinds = attention.alerts.map((alert) => `${alert.kind} ${alert.subject}`).join();
@@ -88,7 +88,7 @@ export function headline() {
     stale(why) {
       element.className = 'headline';
       say(mark, '?');
-      say(text, `Not known: ${why}.`);
+      say(text, `Status unknown: ${why}.`);
       say(detail, last);
       lines([]);
       said = '';

@@ -61,9 +61,9 @@ export function bridges(root, _rest, parameters) {
   const flat = (one) => ({ ...one, ...rates(one), remote: one.address || one.addresses[0], queued: one.queue.messages, oldest_ms: one.queue.oldest_ms });
   return list(root, {
     title: 'Bridges', parameters, key: (row) => row.name, ask: inBrowser(async () => (await ask()).map(flat), (row) => row.name),
-    note: 'Connections to other brokers. What waits for a remote that is away is on the disk.',
-    empty: 'There is no bridge like that. One is added by [bridges.NAME] in the config file, or by nightjar ctl bridge add.',
-    filters: [{ name: 'match', label: 'Name', placeholder: 'any part of it' }],
+    note: 'Connections to other brokers. Messages for an offline remote broker are queued on disk.',
+    empty: 'No bridges found. To create a bridge, add a [bridges.NAME] section to the configuration file or run nightjar ctl bridge add.',
+    filters: [{ name: 'match', label: 'Name', placeholder: 'partial match' }],
     columns: [
       { title: 'Bridge', sort: 'name', value: bridgeLink },
       { title: 'State', sort: 'state', value: stateOf },
@@ -85,16 +85,16 @@ function mapper(bridge) {
   const answer = facts();
   const button = h('button', {}, 'Map');
   const form = h('form', { class: 'filters' }, topic.element, button);
-  const told = (way) => (way ? { name: way.topic } : 'no rule carries it');
+  const told = (way) => (way ? { name: way.topic } : 'no matching rule');
   form.addEventListener('submit', (event) => {
     event.preventDefault();
     run(button, result, async () => {
       result.show('');
       const found = await api(`bridges/${segment(bridge)}/map`, { parameters: { topic: topic.input.value } });
-      const pairs = [['Published here, at the remote', told(found.out)]];
-      if (found.out) pairs.push([`By rule ${found.out.rule}`, { name: found.out.line }]);
-      pairs.push(['Published there, here', told(found.in)]);
-      if (found.in) pairs.push([`By rule ${found.in.rule} `, { name: found.in.line }]);
+      const pairs = [['Outbound: remote topic', told(found.out)]];
+      if (found.out) pairs.push([`Outbound: rule ${found.out.rule}`, { name: found.out.line }]);
+      pairs.push(['Inbound: local topic', told(found.in)]);
+      if (found.in) pairs.push([`Inbound: rule ${found.in.rule}`, { name: found.in.line }]);
       answer.update(pairs);
     });
   });
@@ -102,11 +102,11 @@ function mapper(bridge) {
 }
 
 const ACTIONS = {
-  pause: ['Disconnect this bridge? What is published meanwhile waits.', 'Pause', 'Paused.'],
-  resume: ['Have this bridge work again?', 'Resume', 'Resumed.'],
-  drain: ['Send what waits, take nothing new, and then disconnect this bridge?', 'Drain', 'Draining.'],
-  remove: ['Remove this bridge? What waits for its remote is lost.', 'Remove', 'Removed.'],
-  reset: ['Undo all that was changed of this bridge while the broker ran? The config file decides again.', 'Undo changes', 'Undone.'],
+  pause: ['Pause this bridge? It disconnects and queues outbound messages until you resume it.', 'Pause', 'Paused.'],
+  resume: ['Resume this bridge?', 'Resume', 'Resumed.'],
+  drain: ['Drain this bridge? It stops accepting messages, forwards its backlog and then disconnects.', 'Drain', 'Draining.'],
+  remove: ['Remove this bridge? Its queued messages will be deleted.', 'Remove', 'Removed.'],
+  reset: ['Undo all runtime changes to this bridge? The settings in the configuration file will apply again.', 'Undo changes', 'Changes undone.'],
 };
 
 /** Does one of the actions after a question. */
@@ -133,40 +133,40 @@ function showBridge(bridge, connection, queue, losses) {
   connection.update([
     ['State', { ...stateOf(bridge) }],
     ...(bridge.node ? [['Node', { name: bridge.node, href: `#/nodes/${segment(bridge.node)}` }]] : []),
-    ['In this state since', { text: ago(bridge.since), title: fullTime(bridge.since) }],
-    ['Set to', words(bridge.mode)],
+    ['Last state change', { text: ago(bridge.since), title: fullTime(bridge.since) }],
+    ['Mode', words(bridge.mode)],
     ['Address', { name: bridge.address }],
     ['Addresses', { name: bridge.addresses.join(', ') }],
-    ['Speaks', bridge.speaks || '–'],
-    ...(bridge.certificate_expires ? [['Its certificate ends', fullTime(bridge.certificate_expires)]] : []),
-    ['The remote lacks', bridge.limitations.length ? { name: bridge.limitations.join(', '), mark: 'is-warn' } : 'nothing'],
-    ['Out, in', `${rate(moving.sent)}, ${rate(moving.received)}`],
-    ['Connected so far', `${count(bridge.connects)} times`],
-    ['Failed so far', `${count(bridge.failures)} times`],
+    ['Protocol', bridge.speaks || '–'],
+    ...(bridge.certificate_expires ? [['Client certificate expires', fullTime(bridge.certificate_expires)]] : []),
+    ['Remote limitations', bridge.limitations.length ? { name: bridge.limitations.join(', '), mark: 'is-warn' } : 'none'],
+    ['Messages out, in', `${rate(moving.sent)}, ${rate(moving.received)}`],
+    ['Successful connections', count(bridge.connects)],
+    ['Connection failures', count(bridge.failures)],
     ['Last error', lastError(bridge)],
-    ...(bridge.last_error_at ? [['It was', { text: ago(bridge.last_error_at), title: fullTime(bridge.last_error_at) }]] : []),
-    ...(bridge.retry_at ? [['Tried again', { text: ago(bridge.retry_at), title: fullTime(bridge.retry_at) }]] : []),
-    ...(bridge.changed.length ? [['Changed while running', bridge.changed.join(', ')]] : []),
+    ...(bridge.last_error_at ? [['Last error time', { text: ago(bridge.last_error_at), title: fullTime(bridge.last_error_at) }]] : []),
+    ...(bridge.retry_at ? [['Next retry', { text: ago(bridge.retry_at), title: fullTime(bridge.retry_at) }]] : []),
+    ...(bridge.changed.length ? [['Runtime changes', bridge.changed.join(', ')]] : []),
   ]);
   queue.update([
     ['Messages', { text: count(bridge.queue.messages), mark: bridge.queue.messages ? 'is-warn' : '' }],
     ['Bytes', bytes(bridge.queue.bytes)],
-    ['The oldest waits for', oldest(bridge.queue)],
-    ...(bridge.queue.waits_for ? [['They need', { name: bridge.queue.waits_for }]] : []),
-    ['Under way', count(bridge.queue.under_way)],
+    ['Oldest message age', oldest(bridge.queue)],
+    ...(bridge.queue.waits_for ? [['Waiting for', { name: bridge.queue.waits_for }]] : []),
+    ['In flight', count(bridge.queue.under_way)],
     ['Acknowledged', count(bridge.acknowledged)],
   ]);
   const loss = (label, number) => [label, { text: count(number), mark: number ? 'is-warn' : '' }];
   losses.update([
-    loss('Dropped, the queue was full', bridge.queue.dropped),
-    loss('Set aside: too large for the remote', bridge.set_aside.too_large),
-    loss('Set aside: refused by the remote', bridge.set_aside.refused),
-    loss('Set aside: the remote closed at it', bridge.set_aside.closed_at),
-    loss('Not taken here: too large', bridge.not_taken.too_large),
-    loss('Not taken here: refused', bridge.not_taken.refused),
-    ['Carried by no rule any more', count(bridge.unmatched)],
-    ['Sent back by the remote', count(bridge.echoes)],
-    ['Filters that the remote refuses', bridge.refused_filters.length ? { name: bridge.refused_filters.join(', '), mark: 'is-bad' } : 'none'],
+    loss('Dropped: queue full', bridge.queue.dropped),
+    loss('Dead letters: too large', bridge.set_aside.too_large),
+    loss('Dead letters: rejected', bridge.set_aside.refused),
+    loss('Dead letters: disconnects or timeouts', bridge.set_aside.closed_at),
+    loss('Inbound: too large', bridge.not_taken.too_large),
+    loss('Inbound: rejected', bridge.not_taken.refused),
+    ['No longer matched by a rule', count(bridge.unmatched)],
+    ['Echoed by the remote broker', count(bridge.echoes)],
+    ['Rejected subscriptions', bridge.refused_filters.length ? { name: bridge.refused_filters.join(', '), mark: 'is-bad' } : 'none'],
   ]);
 }
 
@@ -189,12 +189,12 @@ export function bridge(root, id) {
     { title: 'Bytes out', number: true, value: (row) => bytes(row.sent.bytes) },
     { title: 'In', number: true, value: (row) => count(row.received.messages) },
     { title: 'Bytes in', number: true, value: (row) => bytes(row.received.bytes) },
-  ], { key: (row) => String(row.number), empty: 'It has no rule.' });
+  ], { key: (row) => String(row.number), empty: 'This bridge has no rules.' });
   const known = h('div', { class: 'stack' },
     h('div', { class: 'columns' }, panel('Connection', connection.element),
-      h('div', { class: 'stack' }, panel('Waiting for the remote', queue.element), panel('Not carried', losses.element))),
+      h('div', { class: 'stack' }, panel('Outbound queue', queue.element), panel('Not forwarded', losses.element))),
     panel('Rules', rules.element), mapper(id));
-  const unknown = h('p', { class: 'panel empty', hidden: true }, 'There is no bridge of this name.');
+  const unknown = h('p', { class: 'panel empty', hidden: true }, 'Bridge not found.');
   root.append(
     h('p', { class: 'path' }, h('a', { href: '#/bridges' }, 'Bridges'), ' / ', state),
     h('div', { class: 'heading' }, h('h1', {}, name(id, { class: 'whole' })), h('div', { class: 'row' }, Object.values(buttons))),

@@ -75,5 +75,5 @@ export function legend(marks) {
 /** Whose share the charts lack, and when. */
 export function gaps(all) {
   const told = all.slice(-6).map((gap) => `${visible(gap.node)} from ${fullTime(gap.since)} to ${fullTime(gap.until)}`);
-  return told.length ? `No figures of ${told.join(', of ')}.` : '';
+  return told.length ? `No data for ${told.join('; ')}.` : '';
 }

@@ -20,8 +20,8 @@ function plain(value, before = '') {
 /** Asks whether this client may use a topic, and what became of it. */
 function explainer(client) {
   const topic = field('Topic', { placeholder: 'plant/7/temperature', required: true });
-  const action = field('Question', {}, [
-    ['receive', 'May it receive this, and would it?'], ['publish', 'May it publish this?'], ['subscribe', 'May it subscribe to this?']]);
+  const action = field('Action', {}, [
+    ['receive', 'Receive from this topic'], ['publish', 'Publish to this topic'], ['subscribe', 'Subscribe to this topic']]);
   const result = outcome();
   const answer = facts();
   const button = h('button', {}, 'Explain');
@@ -32,12 +32,12 @@ function explainer(client) {
       result.show('');
       const asked = { client: client.id, topic: topic.input.value };
       const rule = await api('rules/test', { parameters: { ...asked, user: client.user, action: action.input.value } });
-      const pairs = [['By the rules', { text: rule.allowed ? '✓ allowed' : '✕ refused', mark: rule.allowed ? 'is-good' : 'is-bad' }]];
-      if (rule.why) pairs.push(['Because', visible(rule.why)]);
+      const pairs = [['Authorization', { text: rule.allowed ? '✓ allowed' : '✕ denied', mark: rule.allowed ? 'is-good' : 'is-bad' }]];
+      if (rule.why) pairs.push(['Reason', visible(rule.why)]);
       if (rule.rule) pairs.push([`${rule.rule.file}, line ${rule.rule.line}`, { name: rule.rule.text }]);
       if (action.input.value === 'receive') {
         const story = await api('explain', { parameters: asked }).catch(answerOf);
-        if (story) pairs.push(['In a sentence', visible(`${story.receives ? 'yes' : 'no'}: ${story.summary}`)], ...steps(story));
+        if (story) pairs.push(['Receives messages', visible(`${story.receives ? 'yes' : 'no'}: ${story.summary}`)], ...steps(story));
       }
       answer.update(pairs);
     });
@@ -49,7 +49,7 @@ export function client(root, id) {
   const result = outcome();
   const state = h('span', { class: 'state' });
   const disconnect = h('button', { type: 'button', class: 'danger', hidden: true }, 'Disconnect');
-  const end = h('button', { type: 'button', class: 'danger', hidden: true }, 'Delete the session');
+  const end = h('button', { type: 'button', class: 'danger', hidden: true }, 'Delete session');
   const connection = facts();
   const session = facts();
   const flow = facts();
@@ -59,13 +59,13 @@ export function client(root, id) {
     { title: 'Filter', value: (row) => ({ name: row.filter }) },
     { title: 'QoS', number: true, value: (row) => row.qos },
     { title: 'Options', value: options },
-  ], { key: (row) => row.filter, empty: 'It has no subscription.' });
+  ], { key: (row) => row.filter, empty: 'This client has no subscriptions.' });
   const drops = table('Dropped', [
-    { title: 'When', value: (row) => ({ text: ago(row.at), title: fullTime(row.at) }) },
+    { title: 'Time', value: (row) => ({ text: ago(row.at), title: fullTime(row.at) }) },
     { title: 'Topic', value: (row) => ({ name: row.topic }) },
     { title: 'Reason', value: (row) => words(row.reason) },
     { title: 'Messages', number: true, value: (row) => count(row.count) },
-  ], { key: (row) => `${row.at}${row.topic}${row.reason}`, empty: 'Nothing that was on its way to it was dropped on this connection.' });
+  ], { key: (row) => `${row.at}${row.topic}${row.reason}`, empty: 'No messages to this client have been dropped on this connection.' });
   const about = { id, user: '' };
   // What would be lost by an action.
   let its = null;
@@ -73,16 +73,16 @@ export function client(root, id) {
   const bridge = bridgeOf(id);
   const limitsPanel = panel('Limits', limits.element);
   const connected = h('div', { class: 'stack' },
-    h('div', { class: 'columns' }, panel('Connection', connection.element), panel('Under way', flow.element)), limitsPanel);
+    h('div', { class: 'columns' }, panel('Connection', connection.element), panel('Traffic', flow.element)), limitsPanel);
   const dropsPanel = panel('Not delivered', drops.element);
   const known = h('div', { class: 'stack' }, connected,
-    h('div', { class: 'columns' }, panel('Session', session.element), panel('Will', will.element)),
+    h('div', { class: 'columns' }, panel('Session', session.element), panel('Last will', will.element)),
     panel('Subscriptions', subscriptions.element), dropsPanel, explainer(about));
-  const unknown = h('p', { class: 'panel empty', hidden: true }, 'No client and no persistent session has this identifier.', h('span', {}));
+  const unknown = h('p', { class: 'panel empty', hidden: true }, 'No client or persistent session has this identifier.', h('span', {}));
   root.append(
     h('p', { class: 'path' }, h('a', { href: '#/clients' }, 'Clients'), ' / ', state),
     h('div', { class: 'heading' }, h('h1', {}, name(id, { class: 'whole' })), h('div', { class: 'row' }, disconnect, end)),
-    bridge === null ? '' : h('p', { class: 'note' }, 'This is the session of ', h('a', { href: `#/bridges/${segment(bridge)}` }, 'the bridge ', name(bridge)), '.'),
+    bridge === null ? '' : h('p', { class: 'note' }, 'This session belongs to ', h('a', { href: `#/bridges/${segment(bridge)}` }, 'the bridge ', name(bridge)), '.'),
     // Somebody who was never let in has a story too.
     result.element, unknown, story.element, known);
 
@@ -93,7 +93,7 @@ export function client(root, id) {
     connection.update([
       ...(c.node ? [['Node', { name: c.node, href: `#/nodes/${segment(c.node)}` }]] : []),
       ['User', { name: c.user }],
-      ['Known by', c.method],
+      ['Authentication method', c.method],
       ['TLS', c.tls || 'no'],
       ['Address', c.address],
       ['Listener', `${c.listener}, ${c.transport}`],
@@ -103,16 +103,16 @@ export function client(root, id) {
       ['Clean start', c.clean_start ? 'yes' : 'no'],
     ]);
     flow.update([
-      ['Messages received from it', count(c.received)],
-      ['Messages sent to it', count(c.sent)],
-      ['In flight to it', `${count(c.inflight_out)} of ${count(c.window)}`],
-      ['In flight from it', count(c.inflight_in)],
-      ['Waits in memory to be sent', bytes(c.outbox_bytes)],
+      ['Messages received from client', count(c.received)],
+      ['Messages sent to client', count(c.sent)],
+      ['In flight to client', `${count(c.inflight_out)} of ${count(c.window)}`],
+      ['In flight from client', count(c.inflight_in)],
+      ['Send buffer', bytes(c.outbox_bytes)],
       ['Queued', count(c.queued)],
     ]);
     const bounds = Object.entries(c.limits || {});
     limitsPanel.hidden = bounds.length === 0;
-    limits.update(bounds.map(([key, value]) => [words(key), key.endsWith('_size') && value === null ? 'not told' : bound(value)]));
+    limits.update(bounds.map(([key, value]) => [words(key), key.endsWith('_size') && value === null ? 'not specified' : bound(value)]));
     drops.update([...(c.drops || [])].reverse());
   }
 
@@ -120,7 +120,7 @@ export function client(root, id) {
     let elsewhere = '';
     const c = await api(item('clients', id)).catch((error) => {
       const silent = error.status === 502 ? error.message : (error.body?.missing || []).map((node) => `${node.node} ${node.why}`).join(', ');
-      if (silent) elsewhere = visible(` It may be connected where nobody can look: ${silent}.`);
+      if (silent) elsewhere = visible(` The client may be connected to an unavailable node: ${silent}.`);
       return error.status === 502 ? null : answerOf(error);
     });
     const s = c ? null : await api(item('sessions', id)).catch(answerOf);
@@ -138,13 +138,13 @@ export function client(root, id) {
     end.hidden = !its?.persistent || bridge !== null;
     if (!its) return told;
     session.update([
-      ['Kind', its.persistent ? 'persistent: survives a restart of either side' : 'ends with the connection'],
-      ...(c ? [['Was there at connect', its.present ? 'yes' : 'no']] : []),
-      ['Ends', its.persistent ? ends(its) : 'with the connection'],
+      ['Type', its.persistent ? 'persistent: survives client and broker restarts' : 'transient: deleted on disconnect'],
+      ...(c ? [['Resumed on connect', its.present ? 'yes' : 'no']] : []),
+      ['Expires', its.persistent ? ends(its) : 'on disconnect'],
       ['Queued', `${count(its.queued)} messages, ${bytes(its.queued_bytes)}`],
     ]);
     const lastWords = (c || s).will;
-    will.update([...(lastWords ? plain(lastWords) : [['Will', 'none']]), ...(s?.will_due ? [['Due', ago(s.will_due)]] : [])]);
+    will.update([...(lastWords ? plain(lastWords) : [['Last will', 'none']]), ...(s?.will_due ? [['Due', ago(s.will_due)]] : [])]);
     const rows = (c || s).subscriptions;
     subscriptions.update(Array.isArray(rows) ? rows : []);
     return told;

@@ -12,10 +12,10 @@ function listed(title, items) {
 
 export function config(root) {
   const text = h('pre', { class: 'toml', tabindex: '0', 'aria-label': 'Configuration as TOML' });
-  const reload = h('button', { type: 'button' }, 'Reload the files');
+  const reload = h('button', { type: 'button' }, 'Reload configuration');
   const reloaded = outcome();
   const mistakes = h('ul', { class: 'mistakes' });
-  const level = field('Log level', { hint: 'Holds until the next start or reload.' }, LEVELS);
+  const level = field('Log level', { hint: 'Applies until the next restart or reload.' }, LEVELS);
   const set = outcome();
   const scope = h('p', { class: 'note' });
   const leave = h('button', { type: 'button' }, 'Log out');
@@ -24,11 +24,11 @@ export function config(root) {
   root.append(
     heading,
     h('div', { class: 'columns' },
-      panel('Reload', h('p', { class: 'note' }, 'This node reads its configuration and the files it names again. One mistake, and nothing changes.'),
+      panel('Reload', h('p', { class: 'note' }, 'Reloads the configuration and the files that it references on this node. If there is an error, no changes are applied.'),
         reload, reloaded.element, mistakes),
-      panel('Log', level.element, set.element),
-      panel('This page', scope, leave, left.element)),
-    panel('In effect', h('p', { class: 'note' }, 'Every setting with its value, secrets masked.'), text));
+      panel('Logging', level.element, set.element),
+      panel('Dashboard access', scope, leave, left.element)),
+    panel('Effective configuration', h('p', { class: 'note' }, 'All settings and their current values. Secrets are masked.'), text));
 
   reload.addEventListener('click', () => run(reload, reloaded, async () => {
     mistakes.replaceChildren();
@@ -37,8 +37,8 @@ export function config(root) {
       mistakes.replaceChildren(...(done.warnings || []).map((warning) => h('li', { class: 'is-warn' }, `Warning: ${warning}`)));
       await read();
       return [listed('Applied', done.applied), listed('Takes effect after a restart', done.needs_restart),
-        listed('Fixed since the data folder was made, so without effect', done.fixed)]
-        .filter(Boolean).join(' ') || 'Nothing had changed.';
+        listed('Ignored (cannot change after the data directory or cluster is created)', done.fixed)]
+        .filter(Boolean).join(' ') || 'No changes.';
     } catch (error) {
       const told = (error.body?.mistakes || []).map((m) => h('li', {}, typeof m === 'string' ? m : JSON.stringify(m)));
       mistakes.replaceChildren(...told);
@@ -51,7 +51,7 @@ export function config(root) {
     choices += 1;
     const wanted = level.input.value;
     await api('log', { method: 'PUT', body: { level: wanted } });
-    return `The log now tells ${wanted} and above.`;
+    return `Log level set to ${wanted}.`;
   }));
 
   leave.addEventListener('click', () => run(leave, left, async () => {
@@ -62,7 +62,7 @@ export function config(root) {
   async function read() {
     const before = choices;
     const [effective, log, who] = await Promise.all([api('config'), api('log'), api('login')]);
-    say(scope, who.scope === 'read' ? 'You may look at everything and change nothing.' : 'You may look and change.');
+    say(scope, who.scope === 'read' ? 'You have read-only access.' : 'You have read and write access.');
     say(text, effective.toml);
     ownNode().then((node) => node && say(heading, `Configuration of ${visible(node)}`), () => {});
     const now = String(log.level).toLowerCase();

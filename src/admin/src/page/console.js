@@ -13,11 +13,11 @@ function shown(message) {
   const text = utf8(message.payload);
   if (text === null) return h('pre', {}, hex(message.payload, 256));
   const long = text.length > 2000;
-  return h('pre', {}, h('bdi', {}, long ? text.slice(0, 2000) : text), long ? ` … ${bytes(message.payload.length)} in all` : '');
+  return h('pre', {}, h('bdi', {}, long ? text.slice(0, 2000) : text), long ? ` … ${bytes(message.payload.length)} total` : '');
 }
 
 function line(message) {
-  const marks = [`QoS ${message.qos}`, message.retain ? 'retained' : '', message.again ? 'sent again' : ''].filter(Boolean).join(', ');
+  const marks = [`QoS ${message.qos}`, message.retain ? 'retained' : '', message.again ? 'redelivered' : ''].filter(Boolean).join(', ');
   return h('li', {},
     h('div', { class: 'head' }, h('time', {}, clockTime(message.at)), ' ', name(message.topic, { class: 'whole' }), ' ',
       h('small', {}, `${marks}, ${bytes(message.payload.length)}`)), shown(message));
@@ -30,7 +30,7 @@ export function console_(root) {
   const filter = field('Topic filter', { value: '#', required: true });
   const filterQos = field('QoS', {}, QOS);
   const subscribe = h('button', {}, 'Subscribe');
-  const subscriptions = h('ul', { class: 'chips', 'aria-label': 'Subscribed' });
+  const subscriptions = h('ul', { class: 'chips', 'aria-label': 'Subscriptions' });
   const topic = field('Topic', { placeholder: 'plant/7/temperature', required: true });
   const body = field('Payload', { rows: 3 });
   const qos = field('QoS', {}, QOS);
@@ -55,8 +55,8 @@ export function console_(root) {
   }
 
   function showNumber() {
-    const held = missed ? `, ${count(missed)} of them not shown while paused` : '';
-    say(number, `${count(seen)} messages${held}, the last ${MOST} are kept`);
+    const held = missed ? `, ${count(missed)} skipped while paused` : '';
+    say(number, `${count(seen)} messages${held}. Only the last ${MOST} are kept.`);
   }
 
   function start() {
@@ -126,7 +126,7 @@ export function console_(root) {
   pause.addEventListener('click', () => {
     paused = !paused;
     pause.setAttribute('aria-pressed', String(paused));
-    say(pause, paused ? 'Go on' : 'Pause');
+    say(pause, paused ? 'Resume' : 'Pause');
   });
   clear.addEventListener('click', () => {
     log.clear();

@@ -29,7 +29,7 @@ async function copy(text) {
   }
   const area = h('textarea', { rows: 12, readonly: true, 'aria-label': 'CSV', value: text });
   const dialog = h('dialog', { class: 'ask', 'aria-label': 'CSV to copy' }, h('form', { method: 'dialog' },
-    h('p', {}, 'This browser does not let the page use the clipboard: copy it from here.'), area, h('div', { class: 'row end' }, h('button', {}, 'Close'))));
+    h('p', {}, 'The browser blocked clipboard access. Copy the text below.'), area, h('div', { class: 'row end' }, h('button', {}, 'Close'))));
   dialog.addEventListener('close', () => dialog.remove());
   document.body.append(dialog);
   dialog.showModal();
@@ -53,7 +53,7 @@ export function copyButton(ask) {
     } while (cursor !== null && items.length < MOST);
     const isPlain = (value) => value === null || [value].flat().every((one) => typeof one !== 'object');
     const fields = [...new Set(items.flatMap((item) => Object.keys(item)))].filter((field) => items.every((item) => isPlain(item[field])));
-    const more = cursor === null ? '' : ` There are more than ${MOST.toLocaleString('en')}: filter them.`;
+    const more = cursor === null ? '' : ` The list has more than ${MOST.toLocaleString('en')} rows. Use a filter to narrow it.`;
     const rest = more + (missing && ` ${missing}`);
     if (await copy(csv(fields, items))) return `Copied ${items.length} rows.${rest}`;
     told.show(rest);

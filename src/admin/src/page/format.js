@@ -8,7 +8,7 @@ export function count(value) {
 
 /** The value of a limit; what is larger than any number of things is none. */
 export function bound(value) {
-  return typeof value === 'number' && value < Number.MAX_SAFE_INTEGER ? count(value) : 'any number';
+  return typeof value === 'number' && value < Number.MAX_SAFE_INTEGER ? count(value) : 'unlimited';
 }
 
 /** Three digits at most: 0, 0.4, 12, 3.4 k, 120 M. */
@@ -107,7 +107,7 @@ export function told(text) {
 
 /** Which nodes are not in an answer; empty if all are. */
 export function without(missing = []) {
-  return visible(missing.map((node) => `Without those of ${node.node}, which ${node.why}.`).join(' '));
+  return visible(missing.map((node) => `Results exclude ${node.node}, which ${node.why}.`).join(' '));
 }
 
 /** JSON with a value on each line. Only white space changes: a number keeps its digits, and a key may be there twice. */
@@ -143,7 +143,7 @@ export function hex(data, most = 4096) {
     const text = part.map((b) => (b > 31 && b < 127 ? String.fromCharCode(b) : '.')).join('');
     lines.push(`${at.toString(16).padStart(6, '0')}  ${codes.padEnd(47)}  ${text}`);
   }
-  if (data.length > most) lines.push(`… ${count(data.length - most)} bytes more`);
+  if (data.length > most) lines.push(`… ${count(data.length - most)} more bytes`);
   return lines.join('\n');
 }
 

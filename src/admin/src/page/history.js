@@ -3,7 +3,7 @@
 import { api } from './api.js';
 
 /** The spans to choose from, in seconds. */
-export const SPANS = [['600', 'Last 10 minutes'], ['3600', 'Last hour'], ['86400', 'Last day']];
+export const SPANS = [['600', 'Last 10 minutes'], ['3600', 'Last hour'], ['86400', 'Last 24 hours']];
 
 /** Asks for the charts' figures, no more often than there are new ones. */
 export function figures() {

@@ -51,15 +51,15 @@ export function list(root, { title, note, path, filters, columns, key, empty, pa
     filtered();
   } });
   // The headings are not there on a narrow screen.
-  const by = field('Sort by', {}, [['', 'as they come'], ...columns.filter((c) => c.sort).map((c) => [c.sort, c.title])]);
+  const by = field('Sort by', {}, [['', 'default'], ...columns.filter((c) => c.sort).map((c) => [c.sort, c.title])]);
   by.element.classList.add('narrow');
   by.input.value = order.sort;
   const way = field('Order', {}, [['', 'ascending'], ['desc', 'descending']]);
   way.element.classList.add('narrow');
   way.input.value = order.order;
   const inputs = filters.map((f) => [f, field(f.label, { value: parameters.get(f.name) || '', placeholder: f.placeholder, type: 'search' })]);
-  const back = h('button', { type: 'button', class: 'small' }, 'Back');
-  const more = h('button', { type: 'button', class: 'small' }, 'More');
+  const back = h('button', { type: 'button', class: 'small' }, 'Previous');
+  const more = h('button', { type: 'button', class: 'small' }, 'Next');
   const place = h('span', { class: 'place' });
   const missing = h('p', { class: 'note', role: 'status', hidden: true });
   // The cursors of the pages before this one, and where each page began. The browser keeps them for whoever comes back.
@@ -85,7 +85,7 @@ export function list(root, { title, note, path, filters, columns, key, empty, pa
     back.hidden = before.length === 0;
     more.hidden = next === null;
     // The broker looks at so much for one page; what fits may come later.
-    place.textContent = shown ? `${count(first + 1)} to ${count(first + shown)}` : next === null ? '' : 'none so far';
+    place.textContent = shown ? `${count(first + 1)} to ${count(first + shown)}` : next === null ? '' : 'No matches on this page';
     missing.hidden = !answer.missing?.length;
     missing.textContent = without(answer.missing);
   }
@@ -143,25 +143,25 @@ export function list(root, { title, note, path, filters, columns, key, empty, pa
   return { title, refresh, close: () => clearTimeout(timer) };
 }
 
-const messages = (n) => (n === 1 ? '1 message' : `${count(n)} messages`);
+const messages = (n) => (n === 1 ? '1 queued message' : `${count(n)} queued messages`);
 
 /** A button that disconnects a client after a question. `its` is what is known of the client. */
 export async function kick(id, its, button, result) {
-  const will = its?.will ? ' Its will is published.' : '';
+  const will = its?.will ? ' Its last will message will be published.' : '';
   const lost = its?.persistent
-    ? `Its session stays, with ${messages(its.queued)} that wait.${will} It may connect again at once.`
-    : `Its subscriptions end, and ${messages(its?.queued || 0)} that wait are lost.${will} It may connect again at once.`;
+    ? `Its session and ${messages(its.queued)} will be kept.${will} The client can reconnect immediately.`
+    : `Its subscriptions and ${messages(its?.queued || 0)} will be deleted.${will} The client can reconnect immediately.`;
   if (!(await confirm('Disconnect this client?', 'Disconnect', id, { lost }))) return false;
   return run(button, result, async () => {
     await api(item('clients', id), { method: 'DELETE' });
-    return 'Disconnected. A client that connects again by itself may be back already.';
+    return 'Disconnected. The client may reconnect automatically.';
   });
 }
 
 /** A button that deletes a session after a question. */
 export async function endSession(id, its, button, result) {
   const subscriptions = its?.subscriptions === 1 ? '1 subscription' : `${count(its?.subscriptions || 0)} subscriptions`;
-  const lost = `${messages(its?.queued || 0)} that wait and ${subscriptions} are lost for good.`;
+  const lost = `${messages(its?.queued || 0)} and ${subscriptions} will be permanently deleted.`;
   if (!(await confirm('Delete this session?', 'Delete', id, { lost }))) return false;
   return run(button, result, async () => {
     await api(item('sessions', id), { method: 'DELETE' });
@@ -174,10 +174,10 @@ const nodeColumn = { title: 'Node', sort: 'node', value: (row) => (row.node ? { 
 export function clients(root, _rest, parameters) {
   const node = parameters.get('node');
   return list(root, {
-    title: node ? `Clients of ${node}` : 'Clients', path: 'clients', parameters, key: (row) => `${row.client_id}\u0001${row.node}`, empty: 'No client like that is connected.',
+    title: node ? `Clients on ${node}` : 'Clients', path: 'clients', parameters, key: (row) => `${row.client_id}\u0001${row.node}`, empty: 'No connected clients found.',
     fixed: node ? { node } : { nodes: 'all' },
     filters: [
-      { name: 'match', label: 'Client identifier', placeholder: 'any part of it' },
+      { name: 'match', label: 'Client identifier', placeholder: 'partial match' },
       { name: 'user', label: 'User' },
       { name: 'address', label: 'Address', placeholder: '192.0.2.7' },
       { name: 'listener', label: 'Listener' },
@@ -199,14 +199,14 @@ export function clients(root, _rest, parameters) {
 
 export function sessions(root, _rest, parameters) {
   return list(root, {
-    title: 'Sessions', path: 'sessions', parameters, key: (row) => row.client_id, empty: 'There is no persistent session like that.',
-    note: 'Persistent sessions, whether their client is connected or not. Messages with QoS 1 and 2 wait in them.',
-    filters: [{ name: 'match', label: 'Client identifier', placeholder: 'any part of it' }],
+    title: 'Sessions', path: 'sessions', parameters, key: (row) => row.client_id, empty: 'No persistent sessions found.',
+    note: 'Persistent sessions of connected and offline clients. These sessions queue QoS 1 and 2 messages.',
+    filters: [{ name: 'match', label: 'Client identifier', placeholder: 'partial match' }],
     columns: [
       { title: 'Client', sort: 'client_id', value: (row) => clientLink(row.client_id) },
       { title: 'User', sort: 'user', value: (row) => ({ name: row.user }) },
       { title: 'Connected', sort: 'connected', value: (row) => (row.connected ? 'yes' : 'no') },
-      { title: 'Ends', sort: 'expires_at', value: ends },
+      { title: 'Expires', sort: 'expires_at', value: ends },
       { title: 'Queued', sort: 'queued', number: true, value: (row) => ({ text: count(row.queued), mark: row.queued ? 'is-warn' : '' }) },
       { title: 'Queued bytes', sort: 'queued_bytes', number: true, value: (row) => bytes(row.queued_bytes) },
       { title: 'Subscriptions', sort: 'subscriptions', number: true, value: (row) => count(row.subscriptions) },
@@ -224,7 +224,7 @@ export function ends(session) {
   if (session.connected) {
     const seconds = session.expiry_seconds;
     if (seconds === undefined) return 'not while connected';
-    return seconds === null || seconds === FOREVER ? 'never' : `${duration(seconds)} after it disconnects`;
+    return seconds === null || seconds === FOREVER ? 'never' : `${duration(seconds)} after disconnect`;
   }
   return 'never';
 }
@@ -234,18 +234,18 @@ export function options(row) {
   const told = [];
   if (row.no_local) told.push('no local');
   if (row.retain_as_published) told.push('retain as published');
-  if (row.retain_handling) told.push(row.retain_handling === 1 ? 'retained if new' : 'no retained');
+  if (row.retain_handling) told.push(row.retain_handling === 1 ? 'retained messages on first subscribe' : 'no retained messages');
   if (row.identifier) told.push(`identifier ${row.identifier}`);
   return told.join(', ') || '–';
 }
 
 export function subscriptions(root, _rest, parameters) {
   return list(root, {
-    title: 'Subscriptions', path: 'subscriptions', parameters, empty: 'No subscription like that.', fixed: { nodes: 'all' },
+    title: 'Subscriptions', path: 'subscriptions', parameters, empty: 'No subscriptions found.', fixed: { nodes: 'all' },
     key: (row) => `${row.client_id}\u0001${row.filter}`,
     filters: [
-      { name: 'topic', label: 'Matching this topic', placeholder: 'plant/7/temperature' },
-      { name: 'client', label: 'Client identifier', placeholder: 'the whole of it' },
+      { name: 'topic', label: 'Matches topic', placeholder: 'plant/7/temperature' },
+      { name: 'client', label: 'Client identifier', placeholder: 'exact match' },
     ],
     columns: [
       { title: 'Client', sort: 'client_id', value: (row) => clientLink(row.client_id) },

@@ -6,14 +6,14 @@ const RECEIVE_MAXIMUM = 100;
 const LARGEST = 4 * 1024 * 1024;
 
 const REASONS = {
-  0x00: 'success', 0x04: 'disconnected with its will', 0x10: 'no matching subscribers', 0x11: 'no subscription existed',
-  0x80: 'unspecified error', 0x81: 'malformed packet', 0x82: 'protocol error', 0x83: 'refused by the implementation',
+  0x00: 'success', 0x04: 'disconnect with will message', 0x10: 'no matching subscribers', 0x11: 'no subscription existed',
+  0x80: 'unspecified error', 0x81: 'malformed packet', 0x82: 'protocol error', 0x83: 'implementation specific error',
   0x84: 'unsupported protocol version', 0x85: 'client identifier not valid', 0x86: 'bad user name or password',
   0x87: 'not authorized', 0x88: 'server unavailable', 0x89: 'server busy', 0x8a: 'banned', 0x8b: 'server shutting down',
   0x8d: 'keep alive timeout', 0x8e: 'session taken over', 0x8f: 'topic filter invalid', 0x90: 'topic name invalid',
   0x91: 'packet identifier in use', 0x92: 'packet identifier not found', 0x93: 'receive maximum exceeded',
   0x94: 'topic alias invalid', 0x95: 'packet too large', 0x96: 'message rate too high', 0x97: 'quota exceeded',
-  0x98: 'ended by an administrator', 0x99: 'payload format invalid', 0x9a: 'retain not supported', 0x9b: 'QoS not supported',
+  0x98: 'administrative action', 0x99: 'payload format invalid', 0x9a: 'retain not supported', 0x9b: 'QoS not supported',
   0x9e: 'shared subscriptions not supported', 0xa2: 'wildcard subscriptions not supported',
 };
 
@@ -46,7 +46,7 @@ const two = (value) => [value >> 8, value & 0xff];
 
 function text(value) {
   const data = TEXT.encode(value);
-  if (data.length > 65535) throw new Error('longer than 65535 bytes');
+  if (data.length > 65535) throw new Error('the value exceeds 65535 bytes');
   return [...two(data.length), ...data];
 }
 
@@ -72,7 +72,7 @@ class Reader {
   }
 
   take(length) {
-    if (length > this.left) throw new Error('the packet ends early');
+    if (length > this.left) throw new Error('truncated packet');
     this.at += length;
     return this.data.subarray(this.at - length, this.at);
   }
@@ -90,7 +90,7 @@ class Reader {
       value += (b & 0x7f) * factor;
       if (b < 0x80) return value;
     }
-    throw new Error('a length of more than four bytes');
+    throw new Error('variable byte integer exceeds four bytes');
   }
 
   properties() {
@@ -98,7 +98,7 @@ class Reader {
     const found = {};
     while (inner.left) {
       const [name, kind] = PROPERTIES[inner.variable()] || [];
-      if (!name) throw new Error('an unknown property');
+      if (!name) throw new Error('unknown property');
       if (kind === 'pair') (found[name] ||= []).push([inner.text(), inner.text()]);
       else if (kind === 'data') found[name] = inner.datum();
       else found[name] = inner[kind]();
@@ -213,7 +213,7 @@ export class Client {
 
   #ended() {
     clearInterval(this.timer);
-    this.why ??= 'the connection ended';
+    this.why ??= 'connection closed';
     for (const one of [...this.pending.values(), ...this.waiting]) one.reject(new Error(this.why));
     this.pending.clear();
     this.waiting = [];
@@ -239,7 +239,7 @@ export class Client {
         at += head.at;
       }
     } catch (error) {
-      this.#fail(`not understood: ${error.message}`);
+      this.#fail(`invalid packet: ${error.message}`);
       return;
     }
     this.received = all.subarray(at);
@@ -263,7 +263,7 @@ export class Client {
         const told = fields.left ? fields.properties().reasonString : null;
         return this.#fail(`the broker disconnected: ${told || reason(code)}`);
       }
-      default: throw new Error(`a packet of type ${first >> 4}`);
+      default: throw new Error(`unexpected packet type ${first >> 4}`);
     }
   }
 
@@ -272,13 +272,13 @@ export class Client {
     const code = fields.byte();
     const properties = fields.properties();
     if (code !== 0) {
-      this.#fail(`refused: ${properties.reasonString || reason(code)}`);
+      this.#fail(`connection rejected: ${properties.reasonString || reason(code)}`);
       return;
     }
     this.window = properties.receiveMaximum ?? 65535;
     const every = properties.serverKeepAlive ?? this.keepAlive;
     if (every) this.timer = setInterval(() => {
-      if (this.pongs < this.pings) this.#fail('the broker no longer answers');
+      if (this.pongs < this.pings) this.#fail('the broker stopped responding');
       this.pings += 1;
       this.#send(packet(0xc0, []));
     }, every * 500);

@@ -7,18 +7,18 @@ import { inBrowser, list } from './lists.js';
 import { facts, h, name, panel, say, table } from './ui.js';
 
 function state(node) {
-  if (node.figures) return node.figures.ready ? { text: '✓ serves', mark: 'is-good' } : { text: '! not ready', mark: 'is-warn' };
+  if (node.figures) return node.figures.ready ? { text: '✓ ready', mark: 'is-good' } : { text: '! not ready', mark: 'is-warn' };
   if (node.up) return { text: `! ${node.why}`, mark: 'is-warn' };
-  return { text: `✕ ${node.why}${node.last_seen ? `, last heard of ${ago(node.last_seen)}` : ''}`, mark: 'is-bad' };
+  return { text: `✕ ${node.why}${node.last_seen ? `, last seen ${ago(node.last_seen)}` : ''}`, mark: 'is-bad' };
 }
 
 const figure = (read) => (node) => (node.figures ? read(node.figures) : '–');
 
 const COLUMNS = [
-  { title: 'Node', sort: 'name', value: (node) => (node.name ? { name: node.name, href: `#/nodes/${segment(node.name)}` } : 'this one') },
+  { title: 'Node', sort: 'name', value: (node) => (node.name ? { name: node.name, href: `#/nodes/${segment(node.name)}` } : 'this node') },
   { title: 'State', sort: 'ready', value: state },
   { title: 'Version', sort: 'version', value: figure((of) => of.version) },
-  { title: 'Busy CPUs', sort: 'processors', number: true, value: figure((of) => of.processors.toFixed(2)) },
+  { title: 'CPU (cores)', sort: 'processors', number: true, value: figure((of) => of.processors.toFixed(2)) },
   { title: 'Messages in, out', sort: 'messages_in', number: true, value: figure((of) => `${perSecond(of.messages_in)}, ${perSecond(of.messages_out)}`) },
   { title: 'Clients', sort: 'clients', number: true, value: (node) => (node.figures && node.name
     ? { text: count(node.figures.clients), href: `#/clients?node=${encodeURIComponent(node.name)}` } : figure((of) => count(of.clients))(node)) },
@@ -34,15 +34,15 @@ const key = (node) => node.name || 'this';
 
 /** All nodes in a table. */
 export function nodeTable() {
-  return table('Nodes', COLUMNS, { key, empty: 'No node has answered.' });
+  return table('Nodes', COLUMNS, { key, empty: 'No nodes responded.' });
 }
 
 export function nodes(root, _rest, parameters) {
   const all = async () => (await api('nodes')).map((node) => ({ ...node, ...node.figures }));
   return list(root, {
-    title: 'Nodes', parameters, columns: COLUMNS, key, empty: 'No node like that.', ask: inBrowser(all, key),
-    note: 'Each node has all sessions and retained messages, and the connections of its own clients. Sessions that end with their connection are counted here, and are not in the list of sessions.',
-    filters: [{ name: 'match', label: 'Name', placeholder: 'any part of it' }],
+    title: 'Nodes', parameters, columns: COLUMNS, key, empty: 'No nodes found.', ask: inBrowser(all, key),
+    note: 'Sessions and retained messages are available on every node. Clients are counted on the node that they are connected to. Session counts include transient sessions, which the Sessions tab does not list.',
+    filters: [{ name: 'match', label: 'Name', placeholder: 'partial match' }],
   });
 }
 
@@ -57,16 +57,16 @@ function certificate(listener) {
 
 const REASONS = {
   dropped: {
-    slow: 'Receiver too slow (QoS 0)', queue_full: 'Queue full', too_large: 'Larger than the receiver takes',
-    expired: 'Expired before it was sent', denied: 'Receiver has no right to it', loop: 'Came by another way already',
+    slow: 'Slow subscriber (QoS 0)', queue_full: 'Queue full', too_large: 'Too large for the subscriber',
+    expired: 'Expired before delivery', denied: 'Subscriber not authorized', loop: 'Duplicate (bridge loop)',
   },
   refused: {
-    credentials: 'Wrong credentials', owner: 'Session of another user', user: 'Too many connections of a user',
-    takeover: 'Taken over too often', connect: 'Not allowed by the settings', connections: 'Too many connections',
-    address: 'Too many connections of an address', quota: 'A limit of messages, memory or disk',
+    credentials: 'Invalid credentials', owner: 'Session owned by another user', user: 'Per-user connection limit',
+    takeover: 'Too many session takeovers', connect: 'Not allowed by the configuration', connections: 'Too many connections',
+    address: 'Per-address connection limit', quota: 'Message, memory or disk limit',
     subscriptions: 'Too many subscriptions',
   },
-  denied: { publish: 'No right to publish', subscribe: 'No right to subscribe' },
+  denied: { publish: 'Not authorized to publish', subscribe: 'Not authorized to subscribe' },
 };
 
 /** What happened at all, what happens now first. */
@@ -81,43 +81,43 @@ function reasons(status, rates, kinds) {
 function reasonTable(title, empty) {
   return table(title, [
     { title: 'Reason', value: (row) => row.text },
-    { title: 'Now', number: true, value: (row) => ({ text: perSecond(row.rate), mark: row.rate ? 'is-warn' : '' }) },
-    { title: 'Since start', number: true, value: (row) => count(row.total) },
+    { title: 'Rate', number: true, value: (row) => ({ text: perSecond(row.rate), mark: row.rate ? 'is-warn' : '' }) },
+    { title: 'Since startup', number: true, value: (row) => count(row.total) },
   ], { key: (row) => row.key, compact: true, empty });
 }
 
 /** A node with an expired certificate is ready as long as another listener serves. */
 function checked(check) {
   if (!check.ok) return { text: '✕ failed', mark: 'is-bad' };
-  return check.detail.startsWith('expired') ? { text: '! others serve', mark: 'is-warn' } : { text: '✓ ok', mark: 'is-good' };
+  return check.detail.startsWith('expired') ? { text: '! degraded', mark: 'is-warn' } : { text: '✓ ok', mark: 'is-good' };
 }
 
 /** What one node drops and refuses, its listeners, checks and disk; `of` names another node than the one that is asked. */
 export function nodeDetails(of) {
   const parameters = of ? { node: of } : {};
   const rates = recent();
-  const drops = reasonTable('Dropped messages by reason', 'This node has dropped nothing since its start.');
-  const refusals = reasonTable('Refusals by reason', 'This node has refused no CONNECT, PUBLISH or SUBSCRIBE since its start.');
+  const drops = reasonTable('Dropped messages by reason', 'This node has not dropped any messages since startup.');
+  const refusals = reasonTable('Rejected requests by reason', 'This node has not rejected any CONNECT, PUBLISH or SUBSCRIBE packets since startup.');
   const checks = table('Readiness', [
     { title: 'Check', value: (row) => words(row.name) },
     { title: 'State', value: checked },
     { title: 'Detail', value: (row) => visible(row.detail) || '–' },
-  ], { key: (row) => row.name, compact: true, empty: 'The broker names no checks.' });
+  ], { key: (row) => row.name, compact: true, empty: 'No readiness checks reported.' });
   const listeners = table('Listeners', [
     { title: 'Name', value: (row) => ({ name: row.name }) },
     { title: 'Address', value: (row) => row.address },
-    { title: 'Speaks', value: (row) => [row.transports].flat().join(', ') || '–' },
+    { title: 'Transports', value: (row) => [row.transports].flat().join(', ') || '–' },
     { title: 'TLS', value: (row) => (row.tls ? 'yes' : 'no') },
-    { title: 'Anonymous', value: (row) => (row.anonymous ? { text: 'allowed', mark: 'is-warn' } : 'refused') },
+    { title: 'Anonymous', value: (row) => (row.anonymous ? { text: 'allowed', mark: 'is-warn' } : 'denied') },
     { title: 'Connections', number: true, value: (row) => `${count(row.connections)} of ${bound(row.max_connections)}` },
     { title: 'Certificate expires', value: certificate },
-  ], { key: (row) => row.name, empty: 'No listener is open.' });
+  ], { key: (row) => row.name, empty: 'No open listeners.' });
   const journal = facts();
   const about = facts();
   const element = h('div', { class: 'stack' },
     h('div', { class: 'columns' },
-      panel('Messages dropped, by reason', drops.element),
-      panel('Refused, by reason', refusals.element)),
+      panel('Dropped messages by reason', drops.element),
+      panel('Rejected requests by reason', refusals.element)),
     panel('Listeners', listeners.element),
     h('div', { class: 'columns' }, panel('Readiness', checks.element), panel('Journal and disk', journal.element)),
     panel('Broker', about.element));
@@ -130,20 +130,20 @@ export function nodeDetails(of) {
       checks.update(status.checks || []);
       const { journal: j = {}, clients = {} } = status;
       journal.update([
-        ['Acknowledged', { sync: 'when it is on the disk', interval: 'before the disk has it', memory: 'while it is in memory only' }[status.durability]],
-        ['Waiting to be synced', bytes(j.waiting_bytes)],
+        ['Messages acknowledged', { sync: 'after disk sync', interval: 'before disk sync', memory: 'when stored in memory' }[status.durability]],
+        ['Unsynced data', bytes(j.waiting_bytes)],
         ['Syncs', count(j.syncs)],
-        ['A sync takes', `${milliseconds(j.sync_p50_us)}, p99 ${milliseconds(j.sync_p99_us)}`],
-        ['Journal on disk', bytes(j.journal_bytes)],
+        ['Sync latency', `p50 ${milliseconds(j.sync_p50_us)}, p99 ${milliseconds(j.sync_p99_us)}`],
+        ['Journal size', bytes(j.journal_bytes)],
         ['Disk free', bytes(j.disk_free_bytes)],
       ]);
       about.update([
         ['Version', status.version],
-        ['Broker', status.node_id],
-        ['Running for', duration(status.uptime_seconds)],
+        ['Broker ID', status.node_id],
+        ['Uptime', duration(status.uptime_seconds)],
         ['Started', fullTime(status.started_at)],
-        ['Data folder', { name: status.data_folder }],
-        ['Not yet introduced', `${count(clients.half_open)} connections`],
+        ['Data directory', { name: status.data_folder }],
+        ['Awaiting CONNECT', `${count(clients.half_open)} connections`],
       ]);
     },
     async refresh() {

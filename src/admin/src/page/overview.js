@@ -23,7 +23,7 @@ function tile(title, href) {
 
 /** The charts with the choice of their span. It is kept, so that the next look is the same. */
 function charts() {
-  const span = field('Time', { class: 'short' }, SPANS);
+  const span = field('Time range', { class: 'short' }, SPANS);
   span.input.value = sessionStorage.getItem('span') || '3600';
   const all = [
     [chart('Messages in', perSecond), 'publish_received'],
@@ -33,13 +33,13 @@ function charts() {
     [chart('Dropped', perSecond), 'dropped'],
     [chart('Connections', short), 'connected'],
     [chart('Queued messages', short), 'queued'],
-    [chart('Busy CPUs', (v) => v.toFixed(2)), 'processors'],
+    [chart('CPU (cores)', (v) => v.toFixed(2)), 'processors'],
   ];
-  const marks = h('ul', { class: 'marks', 'aria-label': 'Marks in the charts' });
+  const marks = h('ul', { class: 'marks', 'aria-label': 'Chart markers' });
   const lacking = h('p', { class: 'note' });
   const [begin, end] = [h('span'), h('span', {}, 'now')];
   // One moment for all charts, by mouse, finger or keyboard.
-  const reader = field('Read the figures at', { type: 'range', min: 0, max: 360, value: 360 });
+  const reader = field('Show values at', { type: 'range', min: 0, max: 360, value: 360 });
   const source = figures();
   async function refresh() {
     const seconds = Number(span.input.value);
@@ -50,7 +50,7 @@ function charts() {
     const readAt = back ? now - back * seconds * 1000 : null;
     const values = all.map(([c, name]) => c.update(series(answer, name), { span: seconds * 1000, step, marks: shown, now, readAt }));
     const moment = readAt ? fullTime(readAt) : 'now';
-    say(reader.element.firstChild, `Read the figures at: ${moment}`);
+    say(reader.element.firstChild, `Show values at: ${moment}`);
     reader.input.setAttribute('aria-valuetext', `${moment}: ${values.join(', ')}`);
     say(begin, fullTime(now - seconds * 1000));
     say(lacking, gaps(answer.gaps || []));
@@ -62,14 +62,14 @@ function charts() {
     sessionStorage.setItem('span', span.input.value);
     refresh().catch(() => {});
   });
-  const element = panel('Over time, all nodes together', h('div', { class: 'filters' }, span.element),
+  const element = panel('History (all nodes)', h('div', { class: 'filters' }, span.element),
     h('div', { class: 'charts' }, all.map(([c]) => c.element)), h('div', { class: 'reader' }, reader.element, h('div', { class: 'axis' }, begin, end)), marks, lacking);
   return { element, refresh };
 }
 
 export function overview(root) {
   const top = headline();
-  const about = field('Why does a device get nothing, or get nothing through?', { type: 'search', placeholder: 'a client identifier, a user, an address or a topic' });
+  const about = field('Diagnose a connection or delivery problem', { type: 'search', placeholder: 'client identifier, user, address or topic' });
   const search = h('form', { class: 'panel filters wide', role: 'search' }, about.element, h('button', {}, 'Explain'));
   search.addEventListener('submit', (event) => {
     event.preventDefault();
@@ -104,17 +104,17 @@ export function overview(root) {
       nodes.update(all);
       nodesPanel.hidden = all.length < 2;
       own.hidden = all.length < 2;
-      say(own, `This node alone: ${all.find((node) => node.this)?.name || ''}`);
+      say(own, `This node: ${all.find((node) => node.this)?.name || ''}`);
       const of = all.map((node) => node.figures).filter(Boolean);
       const sum = (read) => of.reduce((total, node) => total + read(node), 0);
       const most = (read) => Math.max(0, ...of.map(read));
       const { clients = {}, retained = {}, queued = {}, shared_subscriptions: shared } = status;
-      tiles.connected.update(count(sum((node) => node.clients)), of.length > 1 ? `at ${of.length} nodes` : `at most ${count(clients.maximum)} so far`);
-      tiles.sessions.update(count(most((node) => node.sessions)), `${count(clients.disconnected)} not connected`);
-      tiles.subscriptions.update(count(most((node) => node.subscriptions)), of.length > 1 ? 'most at one node' : `${count(shared)} shared`);
+      tiles.connected.update(count(sum((node) => node.clients)), of.length > 1 ? `on ${of.length} nodes` : `peak: ${count(clients.maximum)}`);
+      tiles.sessions.update(count(most((node) => node.sessions)), `${count(clients.disconnected)} offline`);
+      tiles.subscriptions.update(count(most((node) => node.subscriptions)), of.length > 1 ? 'highest count on any node' : `${count(shared)} shared`);
       tiles.retained.update(count(most((node) => node.retained)), bytes(retained.bytes));
       tiles.queued.update(count(queued.messages), bytes(queued.bytes));
-      tiles.memory.update(bytes(sum((node) => node.memory_bytes)), of.length > 1 ? 'all nodes together' : '');
+      tiles.memory.update(bytes(sum((node) => node.memory_bytes)), of.length > 1 ? 'cluster total' : '');
     },
   };
 }

@@ -5,10 +5,10 @@ import { ago, bytes, count, fromBase64, fullTime, hex, indented, utf8, visible, 
 import { list } from './lists.js';
 import { confirm, facts, field, h, name, outcome, panel, run } from './ui.js';
 
-const NOTIFY = 'Tell connected subscribers, by an empty message';
+const NOTIFY = 'Notify connected subscribers with an empty message';
 
 async function remove(topic, button, result) {
-  const { yes, chosen } = await confirm('Delete this retained message?', 'Delete', topic, { lost: 'New subscribers get nothing from then on.', choice: NOTIFY });
+  const { yes, chosen } = await confirm('Delete this retained message?', 'Delete', topic, { lost: 'New subscribers will no longer receive this message.', choice: NOTIFY });
   if (!yes) return false;
   return run(button, result, async () => {
     await api(item('retained', topic), { method: 'DELETE', parameters: { notify: chosen } });
@@ -21,11 +21,11 @@ async function removeAll(filter, button, result) {
   let many = '';
   const isKnown = await run(button, result, async () => {
     const page = await api('retained', { parameters: { filter, limit: 1000 } });
-    many = `${page.next ? 'At least ' : ''}${page.items.length === 1 ? '1 message is' : `${count(page.items.length)} messages are`}`;
+    many = `${page.next ? 'At least ' : ''}${page.items.length === 1 ? '1 message' : `${count(page.items.length)} messages`}`;
   });
   if (!isKnown) return;
-  const question = filter === '#' ? 'Delete every retained message of the broker?' : 'Delete every retained message that this filter matches?';
-  const { yes, chosen } = await confirm(question, 'Delete them all', filter, { lost: `${many} lost for good.`, choice: NOTIFY });
+  const question = filter === '#' ? 'Delete all retained messages on the broker?' : 'Delete all retained messages that match this filter?';
+  const { yes, chosen } = await confirm(question, 'Delete all', filter, { lost: `${many} will be permanently deleted.`, choice: NOTIFY });
   if (!yes) return;
   await run(button, result, async () => {
     let total = 0;
@@ -40,20 +40,20 @@ async function removeAll(filter, button, result) {
 
 export function retained(root, _rest, parameters) {
   return list(root, {
-    title: 'Retained messages', path: 'retained', parameters, key: (row) => row.topic, empty: 'No retained message like that.',
+    title: 'Retained messages', path: 'retained', parameters, key: (row) => row.topic, empty: 'No retained messages found.',
     // They come shard by shard.
     usual: '',
     filters: [{ name: 'filter', label: 'Topic filter', placeholder: 'plant/+/temperature or plant/#' }],
     columns: [
       { title: 'Topic', sort: 'topic', value: (row) => ({ name: row.topic, href: `#/retained/${segment(row.topic)}` }) },
-      { title: 'Payload', sort: 'payload_preview', value: (row) => (row.payload_preview === null ? { text: '(not text)', mark: 'none' } : { name: row.payload_preview }) },
+      { title: 'Payload', sort: 'payload_preview', value: (row) => (row.payload_preview === null ? { text: '(binary)', mark: 'none' } : { name: row.payload_preview }) },
       { title: 'Size', sort: 'bytes', number: true, value: (row) => bytes(row.bytes) },
       { title: 'QoS', sort: 'qos', number: true, value: (row) => row.qos },
       { title: 'Retained', sort: 'retained_at', value: (row) => ({ text: ago(row.retained_at), title: fullTime(row.retained_at) }) },
       { title: 'Expires', sort: 'expires_at', value: (row) => (row.expires_at ? { text: ago(row.expires_at), title: fullTime(row.expires_at) } : 'never') },
     ],
     tools: (wanted, result, now) => {
-      const button = h('button', { type: 'button', class: 'small danger' }, 'Delete all that match');
+      const button = h('button', { type: 'button', class: 'small danger' }, 'Delete all matches');
       button.addEventListener('click', async () => {
         await removeAll(wanted().filter || '#', button, result);
         now();
@@ -134,7 +134,7 @@ export function message(root, topic) {
   let begun = '';
   const gone = h('p', { class: 'panel empty', hidden: true }, 'This topic has no retained message.');
   root.append(
-    h('p', { class: 'path' }, h('a', { href: '#/retained' }, 'Retained messages'), ' / ', h('a', { href: `#/topics/${segment(topic)}` }, 'who publishes, who receives')),
+    h('p', { class: 'path' }, h('a', { href: '#/retained' }, 'Retained messages'), ' / ', h('a', { href: `#/topics/${segment(topic)}` }, 'Publishers and subscribers')),
     h('div', { class: 'heading' }, h('h1', {}, name(topic, { class: 'whole' })), h('div', { class: 'row' }, edit, button)), result.element, gone, there);
   button.addEventListener('click', async () => { if (await remove(topic, button, result)) refresh().catch(() => {}); });
   const close = () => { form.hidden = true; edit.focus(); };
@@ -151,7 +151,7 @@ export function message(root, topic) {
       await api(item('retained', topic), { method: 'PUT', body: { payload: asItWas(text.input.value, begun) } });
       close();
       await refresh();
-      return 'Published: it is the retained message now, and on its way to the subscribers.';
+      return 'The retained message was updated and published to subscribers.';
     });
   });
 

@@ -4,12 +4,12 @@ import { api, segment } from './api.js';
 import { ago, fullTime, told, visible, words } from './format.js';
 import { field, h, keyed, name, outcome, panel, run, say, setLink, setName } from './ui.js';
 
-const MARKS = { true: ['✓', 'is-good', 'fine'], false: ['✕', 'is-bad', 'in the way'], null: ['·', '', 'note'] };
+const MARKS = { true: ['✓', 'is-good', 'OK'], false: ['✕', 'is-bad', 'problem'], null: ['·', '', 'note'] };
 
 function sentence() {
   const mark = h('span', { class: 'mark', role: 'img' });
   const [text, when, node, client] = [h('span', { class: 'said' }), h('time'), h('span'), name('')];
-  const more = h('a', { class: 'behind' }, 'More of ', client);
+  const more = h('a', { class: 'behind' }, 'Details for ', client);
   const element = h('li', {}, mark, h('div', {}, text, ' ', h('small', {}, when, node, more)));
   return {
     element,
@@ -21,7 +21,7 @@ function sentence() {
       say(text, told(one.text));
       say(when, one.at ? ago(one.at) : '');
       [when.dateTime, when.title] = one.at ? [one.at, fullTime(one.at)] : ['', ''];
-      say(node, one.node ? ` at ${visible(one.node)}` : '');
+      say(node, one.node ? ` on ${visible(one.node)}` : '');
       setLink(more, one.client_id && `#/clients/${segment(one.client_id)}`);
       setName(client, one.client_id || '');
     },
@@ -38,7 +38,7 @@ export function sentences(label) {
 /** The nodes that have not said what they know. */
 function lacking(found) {
   const missing = (found.missing || []).map((node) => `${node.node} ${node.why}`).join(', ');
-  return missing ? visible(`Not all is known: ${missing}.`) : '';
+  return missing ? visible(`This report is incomplete: ${missing}.`) : '';
 }
 
 /** What the broker knows; no answers if it knows nothing. */
@@ -54,10 +54,10 @@ async function known(parameters) {
 const KINDS = { client: 'Client', user: 'User', address: 'Address', topic: 'Topic', share: 'Shared subscription' };
 
 function links(answer) {
-  if (answer.kind === 'client') return h('a', { href: `#/clients/${segment(answer.name)}` }, 'All about this client');
-  if (answer.kind === 'share') return h('a', { href: '#/subscriptions?sort=filter' }, 'The subscriptions');
-  if (answer.kind === 'topic') return h('a', { href: `#/topics/${segment(answer.name)}` }, 'All about this topic');
-  return h('a', { href: `#/clients?${answer.kind}=${encodeURIComponent(answer.name)}` }, 'Its clients');
+  if (answer.kind === 'client') return h('a', { href: `#/clients/${segment(answer.name)}` }, 'Client details');
+  if (answer.kind === 'share') return h('a', { href: '#/subscriptions?sort=filter' }, 'View subscriptions');
+  if (answer.kind === 'topic') return h('a', { href: `#/topics/${segment(answer.name)}` }, 'Topic details');
+  return h('a', { href: `#/clients?${answer.kind}=${encodeURIComponent(answer.name)}` }, 'View clients');
 }
 
 /** The screen with the one field. */
@@ -79,9 +79,9 @@ export function explain(root, _rest, parameters) {
     // A space at the end may be a part of the name, or have been copied with it.
     if (!found.answers.length && wanted.trim() && wanted.trim() !== wanted) found = await known({ about: wanted.trim() });
     say(note, lacking(found));
-    if (!found.answers.length) result.show('nothing of that name is connected, has a session or was heard of lately. A device that fails in the TLS handshake has told no name: ask for its address', true);
+    if (!found.answers.length) result.show('no connection, session or recent event matches this name. If the device fails the TLS handshake, search for its IP address.', true);
     answers.replaceChildren(...found.answers.map((answer) => {
-      const list = sentences(`What is known of ${answer.name}`);
+      const list = sentences(`Diagnostics for ${answer.name}`);
       list.update(answer.sentences, answer.kind === 'client' ? answer.name : null);
       return h('section', { class: 'panel' }, h('h2', {}, `${KINDS[answer.kind]} `, name(answer.name)), list.element, h('p', { class: 'more' }, links(answer)));
     }));
@@ -91,7 +91,7 @@ export function explain(root, _rest, parameters) {
     history.replaceState(null, '', `#/explain?${new URLSearchParams({ about: about.input.value })}`);
     ask();
   });
-  root.append(h('h1', {}, 'Why does a device get nothing, or get nothing through?'), form, result.element, note, answers);
+  root.append(h('h1', {}, 'Diagnose a connection or delivery problem'), form, result.element, note, answers);
   ask();
   return { title: 'Explain' };
 }
@@ -110,13 +110,13 @@ export function steps(explanation) {
 
 /** What is known of one subject, as a panel that is kept up to date. */
 export function storyPanel(kind, subject) {
-  const list = sentences(`What is known of ${subject}`);
-  const none = h('p', { class: 'empty' }, 'Nothing is known yet.');
+  const list = sentences(`Diagnostics for ${subject}`);
+  const none = h('p', { class: 'empty' }, 'No activity recorded yet.');
   const note = h('p', { class: 'note' });
   let asked = 0;
   let seen;
   return {
-    element: panel(kind === 'topic' ? 'Who publishes, who receives' : 'What happens to it', note, list.element, none),
+    element: panel(kind === 'topic' ? 'Publishers and subscribers' : 'Diagnostics', note, list.element, none),
     /** Each look asks all nodes, and a story changes slowly: unless `state`, which is shown beside it, has changed. */
     async refresh(state, now = Date.now()) {
       if (now - asked < 8000 && state === seen) return;

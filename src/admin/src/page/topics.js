@@ -19,13 +19,13 @@ function rate(level, before) {
 function last(level) {
   const { message } = level;
   if (!message) return '';
-  if (message.payload_preview === null) return `${count(message.bytes)} bytes that are no text`;
+  if (message.payload_preview === null) return `${count(message.bytes)} bytes of binary data`;
   return message.bytes > new TextEncoder().encode(message.payload_preview).length ? `${visible(message.payload_preview)} …` : visible(message.payload_preview);
 }
 
 function publisher({ message }) {
   if (!message) return '';
-  return visibleName(message.client_id) || (message.is_will ? '(a will)' : '(the API)');
+  return visibleName(message.client_id) || (message.is_will ? '(last will)' : '(API)');
 }
 
 export function topics(root) {
@@ -34,9 +34,9 @@ export function topics(root) {
   // Where the page of each long branch begins.
   const cursors = new Map();
   const body = h('tbody');
-  const none = h('p', { class: 'empty' }, 'Nothing has moved since you look.');
-  const heads = ['Topic', 'Last value', 'Rate', 'Last message', 'Published by', 'Receivers'];
-  const grid = h('table', { class: 'tree', 'aria-label': 'Topics that move' }, h('thead', {}, h('tr', {}, heads.map((text) => h('th', { scope: 'col' }, text)))), body);
+  const none = h('p', { class: 'empty' }, 'No messages have been published since you opened this page.');
+  const heads = ['Topic', 'Last value', 'Rate', 'Last message', 'Published by', 'Subscribers'];
+  const grid = h('table', { class: 'tree', 'aria-label': 'Active topics' }, h('thead', {}, h('tr', {}, heads.map((text) => h('th', { scope: 'col' }, text)))), body);
   const note = h('p', { class: 'note', role: 'status' });
   let rows = new Map();
 
@@ -47,7 +47,7 @@ export function topics(root) {
     button.addEventListener('click', () => {
       if (open.has(topic)) [...open].filter((one) => one === topic || one.startsWith(`${topic}/`)).forEach((one) => open.delete(one));
       else if (open.size < MOST_OPEN) open.add(topic);
-      else say(note, `No more than ${MOST_OPEN} branches are open at a time: close one.`);
+      else say(note, `You can expand up to ${MOST_OPEN} branches at a time. Collapse a branch first.`);
       refresh().catch(() => {});
     });
     const branch = h('td', { class: 'branch' }, button, title, h('small'));
@@ -71,7 +71,7 @@ export function topics(root) {
     row.style.setProperty('--depth', depth);
     button.hidden = !isBranch;
     button.setAttribute('aria-expanded', String(open.has(level.topic)));
-    button.setAttribute('aria-label', `${open.has(level.topic) ? 'Close' : 'Open'} ${visible(level.topic)}`);
+    button.setAttribute('aria-label', `${open.has(level.topic) ? 'Collapse' : 'Expand'} ${visible(level.topic)}`);
     say(button, open.has(level.topic) ? '▾' : '▸');
     say(more, isBranch ? ` ${count(level.topics)} topics` : '');
     const values = [last(level), perSecond(rate(level, before.get(level.topic))), ago(level.last_at), publisher(level), level.message ? count(level.message.receivers) : ''];
@@ -107,7 +107,7 @@ export function topics(root) {
       const turner = rows.get(key) || makeTurner(under);
       turner.next = page.next;
       turner.row.style.setProperty('--depth', depth);
-      say(turner.button, page.next ? `The next ${LIMIT} of this branch` : 'To the beginning of this branch');
+      say(turner.button, page.next ? `Next ${LIMIT} in this branch` : 'First page of this branch');
       put(key, turner);
     };
     add(null, 0);
@@ -116,13 +116,13 @@ export function topics(root) {
     for (const { items } of answers) for (const level of items) before.set(level.topic, { messages: level.messages, since_ms: level.since_ms });
     grid.hidden = rows.size === 0;
     none.hidden = rows.size > 0;
-    const cut = answers[0].too_many ? 'More topics move than are followed: those that were quiet longest are left out. ' : '';
+    const cut = answers[0].too_many ? 'There are too many active topics to track. The least recently active topics are omitted. ' : '';
     const silent = without(answers[0].missing);
     if (cut + silent || open.size < MOST_OPEN) say(note, cut + silent);
   }
 
   root.append(h('h1', {}, 'Live topics'),
-    h('p', { class: 'note' }, 'What is published while you look. It is collected only meanwhile.'),
+    h('p', { class: 'note' }, 'Topics appear as messages are published. The broker collects this data only while the page is open.'),
     note, h('section', { class: 'panel' }, h('div', { class: 'table' }, grid), none));
   return { title: 'Topics', refresh };
 }
@@ -134,10 +134,10 @@ export function topic(root, id) {
     { title: 'Filter', value: (row) => ({ name: row.filter }) },
     { title: 'QoS', number: true, value: (row) => row.qos },
     { title: 'Node', value: (row) => (row.node ? { name: row.node } : '–') },
-  ], { key: (row) => `${row.client_id}\u0001${row.filter}`, empty: 'Nobody has subscribed to it.' });
+  ], { key: (row) => `${row.client_id}\u0001${row.filter}`, empty: 'No subscriptions match this topic.' });
   root.append(
-    h('p', { class: 'path' }, h('a', { href: '#/topics' }, 'Live topics'), ' / ', h('a', { href: `#/retained/${segment(id)}` }, 'its retained message')),
-    h('h1', {}, name(id, { class: 'whole' })), story.element, panel('Subscriptions that match', receivers.element));
+    h('p', { class: 'path' }, h('a', { href: '#/topics' }, 'Live topics'), ' / ', h('a', { href: `#/retained/${segment(id)}` }, 'Retained message')),
+    h('h1', {}, name(id, { class: 'whole' })), story.element, panel('Matching subscriptions', receivers.element));
   return {
     title: visible(id),
     async refresh() {

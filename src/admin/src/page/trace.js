@@ -62,7 +62,7 @@ export function trace(root, _rest, parameters) {
   const client = field('Client identifier', { value: parameters.get('client') || '' });
   const topic = field('Topic filter', { value: parameters.get('topic') || '', placeholder: 'plant/#' });
   const address = field('Address', { value: parameters.get('address') || '' });
-  const seconds = field('For', {}, [['60', '1 minute'], ['300', '5 minutes'], ['600', '10 minutes']]);
+  const seconds = field('Duration', {}, [['60', '1 minute'], ['300', '5 minutes'], ['600', '10 minutes']]);
   const button = h('button', {}, 'Start');
   const result = outcome();
   const log = bounded('Events, newest first', line);
@@ -78,7 +78,7 @@ export function trace(root, _rest, parameters) {
     }
     const wanted = { client: client.input.value, topic: topic.input.value, address: address.input.value };
     if (!Object.values(wanted).some(Boolean)) {
-      result.show('name a client, a topic or an address', true);
+      result.show('enter a client identifier, topic filter or address', true);
       return;
     }
     running = new AbortController();
@@ -94,19 +94,19 @@ export function trace(root, _rest, parameters) {
         seen += 1;
         say(number, `${seen} events`);
       });
-      result.show('The time is over.');
+      result.show('Trace finished.');
     } catch (error) {
       if (running.signal.aborted) result.show('Stopped.');
-      else result.show(error.status === undefined ? 'the connection to the broker broke' : error.message, true);
+      else result.show(error.status === undefined ? 'the connection to the broker was lost' : error.message, true);
     }
     running = null;
     say(button, 'Start');
   });
 
   const where = h('span');
-  ownNode().then((node) => node && say(where, ` Only what happens at ${visible(node)} is seen: open the page of the node that the client is connected to.`), () => {});
+  ownNode().then((node) => node && say(where, ` Only events on ${visible(node)} are shown. To trace a client on another node, open the dashboard of that node.`), () => {});
   root.append(h('h1', {}, 'Trace'),
-    h('p', { class: 'note' }, 'What the broker does for one client, topic or address, as it happens. Payloads are never part of it.', where),
+    h('p', { class: 'note' }, 'Shows live broker events for a client, topic or address. Payloads are never included.', where),
     form, result.element, panel('Events', number, log.element));
   return { title: 'Trace', close: () => running?.abort() };
 }

@@ -230,7 +230,7 @@ function fill(cell, value) {
  * Columns: `{ title, value(item), number, sort }`, where `sort` names what the broker sorts by; actions:
  * `{ title, danger, run(item, button) }`. `onSort(field)` is called when the heading of a column is chosen.
  */
-export function table(caption, columns, { key, actions = [], empty = 'Nothing here.', compact = false, onSort }) {
+export function table(caption, columns, { key, actions = [], empty = 'No entries.', compact = false, onSort }) {
   const heads = columns.map((c) => {
     // On a narrow screen the headings are only heard, and are no buttons.
     const title = onSort && c.sort ? h('button', { type: 'button', class: 'sort', onclick: () => onSort(c.sort) }, c.title) : null;

@@ -14,7 +14,7 @@ const KINDS = {
 /** What an ACL is about: mosquitto's word and ours. */
 const ACTIONS = [
   ['publishClientSend', 'publish'], ['publishClientReceive', 'receive'], ['subscribePattern', 'subscribe'],
-  ['subscribeLiteral', 'subscribe to exactly'], ['unsubscribePattern', 'unsubscribe'], ['unsubscribeLiteral', 'unsubscribe from exactly'],
+  ['subscribeLiteral', 'subscribe (literal)'], ['unsubscribePattern', 'unsubscribe'], ['unsubscribeLiteral', 'unsubscribe (literal)'],
 ];
 
 const address = (kind, name) => `${KINDS[kind].path}/${segment(name)}`;
@@ -71,7 +71,7 @@ function listOutcome() {
 
 /** Deletes an object after confirmation. Returns whether it was deleted. */
 async function remove(kind, name, button, result) {
-  if (!(await confirm(`Delete this ${kind}? Affected clients are disconnected.`, 'Delete', name))) return false;
+  if (!(await confirm(`Delete this ${kind}? Affected clients will be disconnected.`, 'Delete', name))) return false;
   return run(button, result, async () => {
     deletion = await send({ command: KINDS[kind].remove, [KINDS[kind].title]: name });
   });
@@ -85,8 +85,8 @@ function userFields(user = {}) {
     password: field('Password', { type: 'password', autocomplete: 'new-password' }),
     roles: field('Roles', { value: held(user.roles, 'role'), ...LISTS }),
     groups: field('Groups', { value: held(user.groups, 'group'), ...LISTS }),
-    client: field('Only client identifier', { value: user.clientid || '', placeholder: 'any' }),
-    until: field('Ends', { value: user.expires || '', placeholder: '2027-01-31' }),
+    client: field('Required client identifier', { value: user.clientid || '', placeholder: 'any' }),
+    until: field('Expires', { value: user.expires || '', placeholder: '2027-01-31' }),
   };
 }
 
@@ -122,7 +122,7 @@ async function switchOff(result) {
 function beginning(result, refresh) {
   const user = field('User name', { value: 'admin', required: true });
   const password = field('Password', { type: 'password', required: true, autocomplete: 'new-password' });
-  const element = form('Users, groups and roles are switched off', [user, password], 'Begin with this administrator', result, async () => {
+  const element = form('Set up dynamic security', [user, password], 'Create administrator', result, async () => {
     await enable(result, { username: user.input.value, password: password.input.value });
     password.input.value = '';
     await refresh();
@@ -146,7 +146,7 @@ function byName(kind, values) {
   return (wanted) => (wanted.match || wanted.sort || wanted.order ? sorted(wanted) : api(path, { parameters: wanted }));
 }
 
-const NAME_FILTER = [{ name: 'match', label: 'Name', placeholder: 'any part of it' }];
+const NAME_FILTER = [{ name: 'match', label: 'Name', placeholder: 'partial match' }];
 
 export function users(root, _rest, parameters) {
   const result = listOutcome();
@@ -155,8 +155,8 @@ export function users(root, _rest, parameters) {
       roles: (row) => held(row.roles, 'role'), groups: (row) => held(row.groups, 'group'),
       disabled: (row) => `${Boolean(row.disabled)} ${row.expires || 'never'}`, connections: (row) => (row.connections || []).length,
     }),
-    title: 'Users', parameters, filters: NAME_FILTER, key: (row) => row.username, empty: 'There is no user yet.',
-    note: 'Users, groups and roles that change while the broker runs. Those of a password file are not among them.',
+    title: 'Users', parameters, filters: NAME_FILTER, key: (row) => row.username, empty: 'No users found.',
+    note: 'Dynamic security users and groups. Users from a password file are not listed.',
     columns: [
       { title: 'User', sort: 'username', value: (row) => link('user', row.username) },
       { title: 'Roles', sort: 'roles', value: (row) => ({ name: held(row.roles, 'role') || null }) },
@@ -178,10 +178,10 @@ export function users(root, _rest, parameters) {
     { title: 'Group', value: (row) => link('group', row.groupname) },
     { title: 'Roles', value: (row) => ({ name: held(row.roles, 'role') || null }) },
     { title: 'Users', number: true, value: (row) => count((row.clients || []).length) },
-  ], { key: (row) => row.groupname, empty: 'There is no group.' });
+  ], { key: (row) => row.groupname, empty: 'No groups found.' });
   const group = field('Group', { required: true });
-  const groupRoles = field('Roles of the group', LISTS);
-  const addGroup = form('Add or change a group', [group, groupRoles], 'Save', result, async () => {
+  const groupRoles = field('Group roles', LISTS);
+  const addGroup = form('Add or edit a group', [group, groupRoles], 'Save', result, async () => {
     const wanted = { groupname: group.input.value, roles: parsed(groupRoles.input.value, 'role') };
     const effect = await send({ command: 'modifyGroup', ...wanted }).catch((error) => {
       if (error.message !== 'Group not found') throw error;
@@ -222,11 +222,11 @@ export function user(root, name) {
     report(result, effect, now.disabled ? 'Disabled.' : 'Enabled.');
   }));
   gone.addEventListener('click', async () => { if (await remove('user', name, gone, result)) location.hash = '#/users'; });
-  root.append(h('h1', {}, `User ${visibleName(name)}`), panel('Now', shown.element, h('div', { class: 'row' }, disable, gone)), place, result.element);
+  root.append(h('h1', {}, `User ${visibleName(name)}`), panel('Details', shown.element, h('div', { class: 'row' }, disable, gone)), place, result.element);
 
   function change() {
     const fields = userFields(now);
-    return form('Change', Object.values(fields), 'Save', result, async () => {
+    return form('Edit user', Object.values(fields), 'Save', result, async () => {
       const effect = await send({ command: 'modifyClient', username: name, ...userBody(fields) });
       fields.password.input.value = '';
       await refresh();
@@ -254,9 +254,9 @@ export function user(root, name) {
 export function group(root, name) {
   const result = outcome();
   const shown = facts();
-  const gone = h('button', { type: 'button', class: 'danger' }, 'Delete the group');
+  const gone = h('button', { type: 'button', class: 'danger' }, 'Delete group');
   gone.addEventListener('click', async () => { if (await remove('group', name, gone, result)) location.hash = '#/users'; });
-  root.append(h('h1', {}, `Group ${visibleName(name)}`), panel('Now', shown.element, h('div', { class: 'row' }, gone)), result.element);
+  root.append(h('h1', {}, `Group ${visibleName(name)}`), panel('Details', shown.element, h('div', { class: 'row' }, gone)), result.element);
   return {
     title: visible(name),
     async refresh() {
@@ -274,8 +274,8 @@ export function roles(root, _rest, parameters) {
   const result = listOutcome();
   const all = list(root, {
     ask: byName('role', { acls: (row) => (row.acls || []).length }),
-    title: 'Roles', parameters, filters: NAME_FILTER, key: (row) => row.rolename, empty: 'There is no role yet.',
-    note: 'A role allows and denies topics to the users and groups that have it.',
+    title: 'Roles', parameters, filters: NAME_FILTER, key: (row) => row.rolename, empty: 'No roles found.',
+    note: 'A role is a set of ACLs that allow or deny access to topics. Assign roles to users and groups.',
     columns: [
       { title: 'Role', sort: 'rolename', value: (row) => link('role', row.rolename) },
       { title: 'ACLs', sort: 'acls', number: true, value: (row) => count((row.acls || []).length) },
@@ -299,7 +299,7 @@ export function role(root, name) {
     report(result, effect, done);
   }
   async function removeAcl({ allow, acltype, topic }, button) {
-    const lost = `It no longer ${allow ? 'allows' : 'denies'} its users to ${words(acltype)} there.`;
+    const lost = `This ACL ${allow ? 'allows' : 'denies'} ${words(acltype)} access to the topic filter above.`;
     if (await confirm('Remove this ACL from the role?', 'Remove', topic, { lost })) run(button, result, () => change({ command: 'removeRoleACL', acltype, topic }, 'Removed.'));
   }
   const rows = table('ACLs', [
@@ -308,20 +308,20 @@ export function role(root, name) {
     { title: 'Topic filter', value: (row) => ({ name: row.topic }) },
     { title: 'Priority', number: true, value: (row) => row.priority },
   ], {
-    key: (row) => `${row.acltype}\u0001${row.topic}`, empty: 'It allows nothing yet.',
+    key: (row) => `${row.acltype}\u0001${row.topic}`, empty: 'This role has no ACLs.',
     actions: [{ title: 'Remove', danger: true, run: removeAcl }],
   });
   const decision = field('Decision', {}, ['allow', 'deny']);
   const action = field('Action', {}, ACTIONS);
   const topic = field('Topic filter', { required: true, placeholder: 'plant/%u/#' });
   const priority = field('Priority', { type: 'number', value: 0 });
-  const gone = h('button', { type: 'button', class: 'danger' }, 'Delete the role');
+  const gone = h('button', { type: 'button', class: 'danger' }, 'Delete role');
   gone.addEventListener('click', async () => { if (await remove('role', name, gone, result)) location.hash = '#/roles'; });
   root.append(
     h('h1', {}, `Role ${visibleName(name)}`),
-    h('p', { class: 'note' }, '%u and %c stand for user name and client identifier, as a whole level of a filter.'),
-    panel('What it allows', rows.element, h('div', { class: 'row' }, gone)),
-    form('Add', [decision, action, topic, priority], 'Add', result, async () => {
+    h('p', { class: 'note' }, 'In a topic filter, %u is the user name and %c is the client identifier. Each placeholder must be a whole topic level.'),
+    panel('Permissions', rows.element, h('div', { class: 'row' }, gone)),
+    form('Add an ACL', [decision, action, topic, priority], 'Add', result, async () => {
       await change({
         command: 'addRoleACL', acltype: action.input.value, topic: topic.input.value, allow: decision.input.value === 'allow',
         priority: Number(priority.input.value),
