@@ -22,7 +22,7 @@ fn run(sources: &Sources) -> Result<(), Failure> {
     let outcome = node::run(sources, loaded).map_err(Failure::from);
     // The standard error gets it in any case.
     if let (Err(failure), true) = (&outcome, has_file) {
-        error!(%failure, "nightjar ends");
+        error!(%failure, "exiting after a fatal error");
     }
     outcome
 }
@@ -31,12 +31,12 @@ fn run(sources: &Sources) -> Result<(), Failure> {
 fn announce(sources: &Sources, config: &Config) {
     let version = env!("CARGO_PKG_VERSION");
     match sources.file() {
-        Some(path) => info!(version, config = %path.display(), "nightjar starts"),
-        None => info!(version, config = "none, built-in defaults", "nightjar starts"),
+        Some(path) => info!(version, config = %path.display(), "starting nightjar"),
+        None => info!(version, config = "none, built-in defaults", "starting nightjar"),
     }
     info!(data = %config.node.data.display(), durability = %config.store.durability, "store");
     if config.store.durability != Durability::Sync {
-        warn!(durability = %config.store.durability, "acknowledged messages can be lost by a power cut, as configured");
+        warn!(durability = %config.store.durability, "with this store.durability, a power failure can lose acknowledged messages");
     }
     if config.access.rules.is_none() && config.access.mosquitto_acl.is_none() {
         info!("there are no access rules: every client may publish and subscribe to every topic");

@@ -17,6 +17,7 @@ use nightjar_config::{Changes, Config, Level};
 use nightjar_policy::{Rights, Subject};
 use std::collections::BTreeMap;
 use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -208,8 +209,34 @@ pub(super) fn start_admin_api(shared: &Arc<NodeShared>) -> io::Result<()> {
     if let (Some(member), Some(handler)) = (&shared.member, server.take_query_handler()) {
         member.on_query(handler);
     }
+    if let Some(address) = server.address() {
+        log_admin_access(&shared.state.lock().loaded.config, address);
+    }
     *shared.admin.lock() = Some(server);
     Ok(())
+}
+
+/// Logs the dashboard URL and where to find the admin token.
+fn log_admin_access(config: &Config, address: SocketAddr) {
+    let dashboard = config.admin.page.then(|| tracing::field::display(dashboard_url(address)));
+    if config.admin.token.is_some() {
+        tracing::info!(dashboard, "log in with the token from admin.token or admin.token_file in the configuration");
+    } else {
+        tracing::info!(dashboard, token_file = %token_path(config).display(), "log in with the admin token");
+    }
+}
+
+/// Browsers cannot open a wildcard address, so the URL has the loopback address instead.
+fn dashboard_url(mut address: SocketAddr) -> String {
+    if address.ip().is_unspecified() {
+        address.set_ip(if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+    }
+    format!("http://{address}/")
+}
+
+/// The file that stores the generated admin token.
+fn token_path(config: &Config) -> PathBuf {
+    config.node.data.join("admin.token")
 }
 
 /// The Unix socket of the admin API.
@@ -225,7 +252,7 @@ fn admin_socket(config: &Config) -> Option<PathBuf> {
 pub(super) fn reloadable_settings(config: &Config) -> ReloadableSettings {
     let admin = &config.admin;
     let token = admin.token.as_ref().map(|token| token.reveal().to_owned()).or_else(|| {
-        let path = config.node.data.join("admin.token");
+        let path = token_path(config);
         match file_token(&path) {
             Ok(token) => Some(token),
             Err(error) => {
@@ -241,5 +268,17 @@ pub(super) fn reloadable_settings(config: &Config) -> ReloadableSettings {
         open_metrics: admin.open_metrics,
         page: admin.page,
         max_body: admin.max_body,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_dashboard_url_has_no_wildcard_address() {
+        assert_eq!(dashboard_url((Ipv4Addr::UNSPECIFIED, 9883).into()), "http://127.0.0.1:9883/");
+        assert_eq!(dashboard_url((Ipv6Addr::UNSPECIFIED, 9883).into()), "http://[::1]:9883/");
+        assert_eq!(dashboard_url(([192, 0, 2, 1], 9883).into()), "http://192.0.2.1:9883/");
     }
 }

@@ -192,7 +192,7 @@ fn warn_of_useless_origins(listener: &nightjar_config::Listener) {
     for origin in listener.origins.iter().flatten().filter(is_more) {
         tracing::warn!(
             listener = %listener.name, origin,
-            "no page has this origin: expected scheme, host and perhaps port, without a path or wildcard"
+            "this origin can never match: expected a scheme, a host and an optional port, without a path or wildcard"
         );
     }
 }

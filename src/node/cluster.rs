@@ -210,7 +210,7 @@ pub(super) async fn prepare_bridges(
                 let status = member.status();
                 let (nodes, up, what) = (status.nodes.len(), status.nodes_up(), waiting_for(&status));
                 if told != what {
-                    tracing::warn!(nodes, up, "{what}: until then no client is let in");
+                    tracing::warn!(nodes, up, "{what}; not accepting clients yet");
                     told = what;
                 }
             }
@@ -230,7 +230,7 @@ pub(super) async fn prepare_bridges(
         task::sleep(SESSION_POLL_INTERVAL).await;
     }
     if !handle.catch_up_with_users(USERS_TIMEOUT).await {
-        tracing::warn!("users, groups and roles may have changed since this node was up: it has not heard of it yet");
+        tracing::warn!("this node has not caught up with the cluster: its users, groups and roles may be outdated");
     }
     shared.make_first_administrator().await;
     Ok(())

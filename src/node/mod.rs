@@ -124,7 +124,7 @@ pub fn run(sources: &Sources, loaded: Loaded) -> Result<(), Error> {
         Ok(()) => tracing::info!("stopped"),
         // Like a crash, which loses nothing that was acknowledged.
         Err(RecvTimeoutError::Timeout) => {
-            tracing::warn!(?deadline, "stopped before all was tidied: the next start does it")
+            tracing::warn!(deadline = %format_args!("{}s", deadline.as_secs_f64()), "shutdown timed out: the next start will recover the data")
         }
         Err(RecvTimeoutError::Disconnected) => return Err(std::io::Error::other("the stop has failed").into()),
     }
@@ -180,18 +180,18 @@ impl NodeShared {
 }
 
 impl NodeShared {
-    /// Has the first administrator of the users made that change while the broker runs, if the configuration has a password
-    /// for one. Before there is one, an open listener would let everybody do everything.
+    /// Creates the initial dynamic-security administrator if `auth.admin_password` is set. Until that user exists, an anonymous
+    /// listener would give every client full access.
     async fn make_first_administrator(&self) {
         let Some(password) = self.state.lock().loaded.config.auth.admin_password.clone() else { return };
         let handle = Handle::new(Arc::clone(&self.broker));
         let making = task::spawn(async move {
             if let Err(why) = handle.ensure_administrator("admin", password.reveal()).await {
-                tracing::error!(%why, "auth.admin_password makes no administrator");
+                tracing::error!(%why, "cannot create the initial administrator from auth.admin_password");
             }
         });
         if task::timeout(ADMINISTRATOR_TIMEOUT, making).await.is_err() {
-            tracing::warn!("the first administrator cannot be made durable yet: clients are let in without users");
+            tracing::warn!("the initial administrator is not stored yet: accepting clients without dynamic security");
         }
     }
 }
@@ -216,11 +216,7 @@ impl Node {
         let mounts = mounts::Mounts::read();
         let (watcher, parts) = watcher::Watcher::start(config, || build_parts(&loaded, &clock, None))?;
         reload::log_warnings(&parts.warnings);
-        tracing::info!(
-            limit = open_files::limit(),
-            connections = parts.limits.max_sockets(),
-            "open files, and the connections that they leave room for"
-        );
+        tracing::info!(limit = open_files::limit(), connections = parts.limits.max_sockets(), "file descriptor limit");
         parts.access.warn_of_unproved_names();
         let (opened, member) = cluster::open_store(store_config(config), parts.cluster, &clock)?;
         if let Some(member) = &member {
@@ -232,7 +228,7 @@ impl Node {
         let is_closed =
             |listener: &&nightjar_config::Listener| listener.anonymous && broker.access().auth.closes(&listener.name);
         for listener in config.listeners.iter().filter(is_closed) {
-            tracing::info!(name = %listener.name, "users are on: this listener is open only to who proves a name");
+            tracing::info!(name = %listener.name, "dynamic security is enabled: this listener accepts only authenticated clients");
         }
         let workers = config.node.worker_count();
         let (commands, inboxes): (Vec<_>, Vec<_>) = (0..workers).map(|_| channel(MAX_PENDING_COMMANDS)).unzip();
@@ -473,7 +469,7 @@ fn run_loop(
                             Ok(acceptor) => {
                                 thread.accept_until(acceptor, listener, async move { in_use.closed().await })
                             }
-                            Err(error) => tracing::error!(%error, name = %listener.name, "a thread cannot accept"),
+                            Err(error) => tracing::error!(%error, name = %listener.name, "a worker thread cannot accept connections on this listener"),
                         },
                     }
                 }

@@ -24,7 +24,7 @@ fn protect_all(path: &Path) {
     if mode & 0o077 != 0
         && let Err(error) = fs::set_permissions(path, Permissions::from_mode(mode & 0o700))
     {
-        tracing::warn!(file = %path.display(), %error, "others have access to this, and that cannot be changed");
+        tracing::warn!(file = %path.display(), %error, "cannot restrict this file's permissions to its owner");
     }
     if found.is_dir() {
         fs::read_dir(path).into_iter().flatten().flatten().for_each(|entry| protect_all(&entry.path()));

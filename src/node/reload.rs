@@ -20,7 +20,7 @@ pub enum ReloadError {
     #[error(transparent)]
     Mistakes(#[from] ConfigErrors),
     /// The listeners of this node have not opened yet.
-    #[error("this node has not let anybody in yet; try again when it is ready")]
+    #[error("this node is not accepting clients yet; try again when it is ready")]
     NotOpen,
     /// A new listener cannot be opened.
     #[error("{0}")]
@@ -79,7 +79,7 @@ impl NodeShared {
                     "reloaded, but some settings need a restart or can no longer change"
                 );
             }
-            Err(error) => tracing::error!(%error, "not reloaded: everything stays as it was"),
+            Err(error) => tracing::error!(%error, "not reloaded: the previous configuration remains in effect"),
         }
         result
     }

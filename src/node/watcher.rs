@@ -190,7 +190,7 @@ impl NodeShared {
                 tls = listener.tls();
                 if let Some(end) = tls.as_ref().and_then(|tls| tls.take_ended_revocation_list(now)) {
                     let days = now.0.saturating_sub(end.0) / DAY_MILLIS;
-                    tracing::warn!(listener = %name, days, "a revocation list has ended: certificates revoked since are accepted");
+                    tracing::warn!(listener = %name, days, "a revocation list has expired: certificates revoked after it was issued are still accepted");
                 }
             }
             if watched.changes.poll(FileVersions::of(&watched.paths), watched.error.is_some()) {

@@ -111,7 +111,7 @@ fn a_refused_login_names_the_client_and_no_token() {
     }
     Connect::v5("meter-1").user(&token, None).open(&broker).ping();
     assert_ne!(Connect::v5("boiler-7").user("ann", Some(b"wrong")).open_any(&broker).1, 0);
-    broker.wait_log(&["refused", "boiler-7", "ann"]);
+    broker.wait_log(&["refused address=127.0.0.1:", " client=\"boiler-7\" user=\"ann\""]);
     let signature = token.rsplit('.').next().unwrap();
     assert!(!broker.log().contains(&token[5..60]) && !broker.log().contains(signature), "{}", broker.log());
 }

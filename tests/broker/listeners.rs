@@ -3,7 +3,7 @@
 use crate::support::broker::free_port;
 use crate::support::secrets::Authority;
 use crate::support::stream::frame;
-use crate::support::{Broker, Client, Connect, Packet, Publish, Stream, V5, V311, need};
+use crate::support::{Broker, Client, Connect, Packet, Publish, Stream, V5, V311, WAIT_TIMEOUT, need, wait_until};
 use std::io::Write as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
@@ -162,7 +162,7 @@ fn a_listener_only_accepts_its_configured_protocols() {
          protocols = [\"websocket\"]\npaths = [\"/mqtt\"]\norigins = [\"https://app.example/\", \"https://*.example\"]\n"
     );
     let broker = Broker::configured(&config, &[]);
-    broker.wait_log(&["WARN", "no page has this origin", "https://*.example"]);
+    broker.wait_log(&["WARN", "this origin can never match", "https://*.example"]);
     let (_, answer) = Stream::tcp(broker.port()).upgrade("/mqtt", "");
     assert!(answer.starts_with("HTTP/1.1 400 "), "{answer}");
     broker.v5("mqtt").ping();
@@ -406,7 +406,7 @@ fn a_revocation_list_that_has_ended_is_told() {
     let (mut broker, authority, _) = secured("client_ca = \"{folder}/ca.crt\"\ncrl = \"{folder}/crl\"\n");
     broker.write("crl", &authority.revocations_until(2021, &[]));
     broker.restart();
-    broker.wait_log(&["WARN", "a revocation list has ended", "listener=tls"]);
+    broker.wait_log(&["WARN", "a revocation list has expired", "listener=tls"]);
 }
 
 #[test]
@@ -424,13 +424,42 @@ fn checks_of_a_load_balancer_fill_no_log() {
     let broker = Broker::configured(&format!("{PLAIN}proxy_protocol = true\ntrusted_proxies = [\"127.0.0.1\"]\n"), &[]);
     let local = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
     let (itself, client) = (b"PROXY TCP4 127.0.0.1 127.0.0.1 1 2\r\n", b"PROXY TCP4 192.0.2.7 127.0.0.1 1 2\r\n");
-    for header in [&b""[..], local, itself] {
-        Client::over(Stream::tcp(broker.port()).after_sending(header), V311).rst();
-        let mut closing = Client::over(Stream::tcp(broker.port()).after_sending(header), V311);
-        closing.stream().socket().shutdown(std::net::Shutdown::Write).unwrap();
-        closing.expect_closed();
+    for header in [&b""[..], local, itself, client] {
+        probe(broker.port(), header);
     }
-    Client::over(Stream::tcp(broker.port()).after_sending(client), V311).fin();
+    // A client that has begun its CONNECT is not a probe.
+    Client::over(Stream::tcp(broker.port()).after_sending(client).after_sending(&[0x10]), V311).fin();
     broker.wait_log(&["refused", "closed before CONNECT"]);
     assert_eq!(broker.log().matches(" refused ").count(), 1, "{}", broker.log());
+}
+
+/// Opens two connections that send only `header`. Resets the first and closes the second.
+fn probe(port: u16, header: &[u8]) {
+    Client::over(Stream::tcp(port).after_sending(header), V311).rst();
+    let mut closing = Client::over(Stream::tcp(port).after_sending(header), V311);
+    closing.stream().socket().shutdown(std::net::Shutdown::Write).unwrap();
+    closing.expect_closed();
+}
+
+#[test]
+fn port_probes_are_logged_only_at_debug_level() {
+    let (broker, _authority, tls_port) = secured("[log]\nlevel = \"debug\"\n");
+    probe(broker.port(), b"");
+    probe(tls_port, b"");
+    wait_until("four probes", WAIT_TIMEOUT, || broker.log().matches("DEBUG refused ").count() >= 4);
+    assert!(!broker.log().contains("INFO refused "), "{}", broker.log());
+    // An abandoned handshake can indicate a certificate problem.
+    Client::over(Stream::tcp(tls_port).after_sending(&[0x16]), V311).fin();
+    broker.wait_log(&["INFO refused ", "listener=tls", "closed before CONNECT"]);
+}
+
+#[test]
+fn probes_of_a_proxy_listener_from_an_untrusted_address_are_logged_once() {
+    let config = format!("{PLAIN}proxy_protocol = true\ntrusted_proxies = [\"192.0.2.1\"]\n[log]\nlevel = \"debug\"\n");
+    let broker = Broker::configured(&config, &[]);
+    for _ in 0..10 {
+        broker.socket().fin();
+    }
+    wait_until("ten probes", WAIT_TIMEOUT, || broker.log().matches("only trusted_proxies").count() >= 10);
+    assert_eq!(broker.log().matches("INFO refused ").count(), 1, "{}", broker.log());
 }

@@ -1,5 +1,6 @@
 //! What the log says, and what it never says.
 
+use crate::support::broker::free_port;
 use crate::support::{Broker, Connect, Publish, VERSIONS, WAIT_TIMEOUT, wait_until};
 
 #[test]
@@ -115,4 +116,38 @@ fn refused_messages_are_logged_with_the_setting_that_decides() {
     let broker = Broker::configured(config, &[("rules", "allow everyone to all on open/#\n")]);
     assert_eq!(broker.v5("sensor").publish("closed", "x", 1), 0x87);
     broker.wait_log(&["refused", "client=\"sensor\"", "listener=main", "PUBLISH", "topic=\"closed\"", "access.rules"]);
+}
+
+#[test]
+fn a_takeover_logs_the_old_connection_first() {
+    const CONNECTIONS: usize = 200;
+    let broker = Broker::start();
+    let mut current = broker.v5("device");
+    for _ in 1..CONNECTIONS {
+        std::mem::replace(&mut current, broker.v5("device")).fin();
+    }
+    current.disconnect();
+    let event = "connected client=\"device\"";
+    wait_until("all events", WAIT_TIMEOUT, || broker.log().matches(event).count() == 2 * CONNECTIONS);
+    for (index, line) in broker.log().lines().filter(|line| line.contains(event)).enumerate() {
+        assert_eq!(line.contains("INFO disconnected"), index % 2 == 1, "event {index}: {line}");
+    }
+}
+
+#[test]
+fn the_startup_log_has_the_dashboard_url_and_the_token_file() {
+    let port = free_port();
+    let broker = Broker::with(&[&format!("admin.address=127.0.0.1:{port}")]);
+    let file = broker.data().join("admin.token");
+    broker.wait_log(&[&format!("dashboard=http://127.0.0.1:{port}/"), &format!("token_file={}", file.display())]);
+    assert!(!broker.log().contains(std::fs::read_to_string(file).unwrap().trim()));
+}
+
+#[test]
+fn the_startup_log_omits_a_disabled_dashboard_and_a_configured_token() {
+    let address = format!("admin.address=127.0.0.1:{}", free_port());
+    let broker = Broker::with(&[&address, "admin.page=false", "admin.token=canary-0123456789"]);
+    let line = broker.wait_log(&["log in with the token from admin.token"]);
+    assert!(!line.contains("dashboard=") && !line.contains("token_file="), "{line}");
+    assert!(!broker.log().contains("canary"));
 }

@@ -83,7 +83,7 @@ pub enum AcceptError {
     /// The client closed it.
     #[error("closed before CONNECT")]
     Closed,
-    /// A load balancer has checked whether the port is open.
+    /// A port probe: the peer closed the connection without sending anything but a PROXY header.
     #[error("a balancer's check")]
     HealthCheck,
     /// The socket failed.
@@ -155,8 +155,8 @@ impl AcceptError {
         }
     }
 
-    /// The error of a balancer's connection for which it has named no client. A check ends with a close, or with a reset.
-    fn of_a_check(self) -> Self {
+    /// Classifies an error that precedes the client's first byte. A port probe ends with a close or a reset.
+    fn before_first_byte(self) -> Self {
         match self {
             Self::Closed => Self::HealthCheck,
             Self::Io(error) if error.kind() == io::ErrorKind::ConnectionReset => Self::HealthCheck,
@@ -200,20 +200,18 @@ pub async fn accept_within(
     };
     let direct = remote;
     let mut common_name = None;
-    let (mut is_check, mut is_relayed) = (false, false);
+    let mut is_relayed = false;
     if options.proxy_protocol {
         if !is_trusted(&direct, options) {
             return Err(AcceptError::Untrusted);
         }
-        match proxy::read_header(&raw).await.map_err(AcceptError::of_a_check)? {
+        match proxy::read_header(&raw).await.map_err(AcceptError::before_first_byte)? {
             ProxyHeader::Client { address, common_name: name } => {
-                // Version 1 has no word for a check: the balancer names itself.
-                is_check = direct.ip() == Some(address.ip());
                 remote = ClientAddress::Ip(address);
                 common_name = name;
             }
-            ProxyHeader::Local => is_check = true,
-            ProxyHeader::Unknown => (is_check, is_relayed) = (true, true),
+            ProxyHeader::Local => {}
+            ProxyHeader::Unknown => is_relayed = true,
         }
     }
     let layered = LayeredHandshake::new(raw, may_hold);
@@ -222,7 +220,7 @@ pub async fn accept_within(
         true => pending.read_first_byte().await,
         false => peek_first_byte(&pending.layered.raw).await,
     };
-    let first = first.map_err(|error| if is_check { error.of_a_check() } else { error })?;
+    let first = first.map_err(AcceptError::before_first_byte)?;
     if options.tls.is_some() {
         if first != TLS_HANDSHAKE {
             // A client with plain MQTT could not read an alert, but an HTTP client can read a response.

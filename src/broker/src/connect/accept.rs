@@ -12,15 +12,20 @@ use crate::refusal::ConnectRefused;
 use crate::{Broker, stats, trace};
 use nightjar_platform::task;
 use nightjar_telemetry::{LogThrottle, escape};
-use nightjar_transport::{AcceptError, NewSocket};
+use nightjar_transport::{AcceptError, ClientAddress, NewSocket};
 use std::future::poll_fn;
+use std::net::IpAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tracing::field;
 
 /// So often it is logged that there are no files for more connections.
 static NO_FILES: LogThrottle = LogThrottle::new(Duration::from_secs(60));
+/// A PROXY listener closes connections from untrusted addresses without reading, so it cannot tell port probes from clients.
+/// There is one throttle for each last byte of an address: memory is bounded, and a regular probe rarely hides another host.
+static UNTRUSTED_PROXY: [LogThrottle; 256] = [const { LogThrottle::new(Duration::from_secs(60)) }; 256];
 
 /// Lets a socket in, or closes it if there are too many.
 pub(crate) fn admit(broker: &Arc<Broker>, event_loop: &Arc<EventLoop>, listener: &Arc<Listener>, socket: NewSocket) {
@@ -97,15 +102,33 @@ async fn open(
     }
     match result {
         Ok((connection, places)) => Some((Box::new(connection), places)),
-        Err(refusal) if refusal.is_quiet() => {
-            tracing::debug!(address = %remote, listener = %name, reason = %escape(&refusal.to_string()), "refused");
-            None
-        }
         Err(refusal) => {
-            tracing::info!(address = %remote, listener = %name, reason = %escape(&refusal.to_string()), "refused");
+            log_refused(&broker, &remote, &name, &refusal);
             None
         }
     }
+}
+
+fn untrusted_proxy_throttle(address: &ClientAddress) -> &'static LogThrottle {
+    let last_byte = match address.ip() {
+        Some(IpAddr::V4(ip)) => ip.octets()[3],
+        Some(IpAddr::V6(ip)) => ip.octets()[15],
+        None => 0,
+    };
+    &UNTRUSTED_PROXY[usize::from(last_byte)]
+}
+
+fn log_refused(broker: &Broker, address: &ClientAddress, listener: &str, refusal: &ConnectRefused) {
+    let is_throttled = matches!(refusal, ConnectRefused::Transport(AcceptError::Untrusted));
+    let held_back = if is_throttled { untrusted_proxy_throttle(address).admit(broker.clock.tick()) } else { None };
+    if refusal.is_quiet() || (is_throttled && held_back.is_none()) {
+        tracing::debug!(%address, %listener, reason = %escape(&refusal.reason()), "refused");
+        return;
+    }
+    let client = refusal.client_id().filter(|id| !id.is_empty()).map(|id| field::display(escape(id)));
+    let user = refusal.user().map(|user| field::display(escape(user)));
+    // Text from the client follows the address, so a log filter that takes the first `address=` cannot be misled.
+    tracing::info!(%address, %listener, reason = %escape(&refusal.reason()), client, user, held_back, "refused");
 }
 
 async fn enter(
@@ -114,7 +137,7 @@ async fn enter(
     listener: Arc<Listener>,
     place: Arrival,
     socket: NewSocket,
-    remote: &mut nightjar_transport::ClientAddress,
+    remote: &mut ClientAddress,
 ) -> Result<(Connection, Places), ConnectRefused> {
     let settings = listener.settings().clone();
     let half_open = Counted::new(&broker.counts.half_open);

@@ -60,7 +60,7 @@ pub(super) async fn client(
         Err(Failed::Method) => {
             let refused = ConnAck::new(false, ReasonCode::BadAuthenticationMethod);
             applicant.answer(&refused).await;
-            Err(ConnectRefused::Refused("no such authentication method here"))
+            Err(refused_login(access, connect, "no such authentication method here".to_owned()))
         }
         Err(Failed::Socket(refusal)) => Err(refusal),
     }
@@ -157,9 +157,13 @@ enum Failed {
 
 /// Refuses a client for its credentials.
 async fn deny(access: &Access, applicant: Applicant<'_>, reason: ReasonCode, why: String) -> ConnectRefused {
-    let connect = applicant.connect;
     stats::add(|s| &s.refused_credentials, 1);
     applicant.answer(&ConnAck::new(false, reason)).await;
+    refused_login(access, applicant.connect, why)
+}
+
+/// A refusal that names the client and the user, unless the user name may be a token.
+fn refused_login(access: &Access, connect: &Connect, why: String) -> ConnectRefused {
     let (client_id, user) =
         (connect.client_id.clone(), connect.username.as_deref().map(|user| access.auth.shown_refused(user)));
     ConnectRefused::Denied { client_id, user: user.unwrap_or_default().to_owned(), reason: why }

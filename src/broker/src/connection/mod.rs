@@ -166,8 +166,7 @@ impl Connection {
             }
             forwarded.await;
         }
-        self.finish(&end);
-        self.finished = true;
+        // Logged first: `finish` releases the client ID, and the next connection then logs `connected` from its own thread.
         if trace::is_enabled() {
             trace::disconnected(self.broker.clock.now(), self.client.traced(), end.describe());
         }
@@ -175,6 +174,8 @@ impl Connection {
             client = %escape(&self.client.client_id), address = %self.client.info.ingress.client_address, listener = %self.client.info.ingress.listener.name,
             version = self.client.version as u8, reason = %escape(&end.describe()), "disconnected"
         );
+        self.finish(&end);
+        self.finished = true;
         if self.lingers(&end) {
             // A timeout means that the client does not close, and it had its time.
             let _ = task::timeout(DISCONNECT_TIMEOUT, discard(Arc::clone(&self.client))).await;
