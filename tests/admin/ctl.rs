@@ -101,7 +101,7 @@ fn long_names_neither_hide_clients_nor_fill_the_terminal() {
     let mut status = String::new();
     wait_until("it is told", secs(10), || {
         status = ctl_output(&admin, &["ctl", "status"]);
-        status.contains("was thrown out 3 times")
+        status.contains("was disconnected 3 times")
     });
     assert!(status.len() < 1_000 && !status.contains('\u{202e}'), "{status}");
     let alerts = admin.get("/api/v1/alerts").json();

@@ -71,7 +71,7 @@ fn a_full_queue_in_memory_is_told_and_then_what_it_has_lost() {
         assert!(alert["next"].as_str().unwrap().contains("session.transient_queue_messages"), "{alert}");
         assert!(!sentences(&explain(&admin, "slow"), "dropped").is_empty(), "{filter}");
         slow.disconnect();
-        told(&admin, "queue_full", "did not get 40 messages");
+        told(&admin, "queue_full", "missed 40 messages");
     }
 }
 
@@ -92,7 +92,7 @@ fn messages_that_a_connected_client_does_not_get_are_told() {
     let mut small = Connect::v5("small").prop(prop::maximum_packet_size(100)).open(&admin.broker);
     small.subscribe("big/#", 1);
     publish(&admin, |_| "big/1".into(), 10);
-    told(&admin, "messages_dropped", "small did not get 10 messages, last on big/1");
+    told(&admin, "messages_dropped", "small missed 10 messages, most recently on big/1");
     for about in ["small", "big/1"] {
         let dropped = sentences(&explain(&admin, about), "dropped").join("");
         assert!(dropped.starts_with("10 messages on big/1 for small were dropped: larger"), "{about}: {dropped}");
@@ -111,13 +111,13 @@ fn refusals_are_counted_whatever_the_identifier_and_the_topic() {
     for id in ["", "", "", "new-1", "new-2", "new-3"] {
         assert_ne!(Connect::v5(id).user("gate", Some(b"wrong")).open_any(&admin.broker).1, 0);
     }
-    let alert = told(&admin, "client_refused", "A client at 127.0.0.1, as gate, failed to connect 6 times");
+    let alert = told(&admin, "client_refused", "A client at 127.0.0.1 (user gate) failed to connect 6 times");
     assert_eq!(alert["command"], "nightjar ctl explain 127.0.0.1");
     let mut gateway = Connect::v5("gateway").user("gate", Some(b"right")).open(&admin.broker);
     for number in 0..60 {
         assert_eq!(gateway.publish(&format!("job/{number}"), "x", 1), 0x87);
     }
-    told(&admin, "client_refused", "gateway was refused 60 times to publish, last on job/59");
+    told(&admin, "client_refused", "gateway failed to publish 60 times, most recently on job/59");
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn a_device_with_an_expired_certificate_is_told() {
         let answer = stream.write_all(&Connect::v5("scale").encode()).and_then(|()| stream.read(&mut [0]));
         assert!(!matches!(answer, Ok(1)));
     }
-    let alert = told(&admin, "client_refused", "A client at 127.0.0.1, as scale, failed to connect 5 times");
+    let alert = told(&admin, "client_refused", "A client at 127.0.0.1 (user scale) failed to connect 5 times");
     assert!(alert["text"].as_str().unwrap().ends_with("certificate expired."), "{alert}");
     assert_eq!(sentences(&explain(&admin, "127.0.0.1"), "refused_connect").len(), 1);
 }
@@ -158,9 +158,10 @@ fn what_a_reload_leaves_undone_is_told_until_it_is_done() {
         "{main}[listeners.tls]\naddress = \"127.0.0.1:{port}\"\ncertificate = \"{{folder}}/crt\"\nkey = \"{{folder}}/key\"\n\
          client_ca = \"{{folder}}/ca\"\ncrl = \"{{folder}}/crl\"\n[sys]\npresence = true\n"
     ));
-    for (list, part) in
-        [(authority.revocations_until(2021, &[]), "has ended"), (Authority::new().revocations(&[]), "not in client_ca")]
-    {
+    for (list, part) in [
+        (authority.revocations_until(2021, &[]), "has expired"),
+        (Authority::new().revocations(&[]), "not in client_ca"),
+    ] {
         admin.broker.write("crl", &list);
         admin.broker.reload();
         told(&admin, "revocation_list", part);
@@ -180,7 +181,7 @@ fn a_node_that_is_refused_for_its_shards_is_told() {
         [format!("cluster.listen={address}"), format!("{nodes},{address}"), insecure, "store.shards=2".into()];
     let mut other = Broker::prepare(&settings.each_ref().map(String::as_str));
     other.launch();
-    told(&admin, "node_refused", &format!("{address} may not join: it has 2 shards, and the cluster has 3"));
+    told(&admin, "node_refused", &format!("{address} cannot join: it has 2 shards, and the cluster has 3"));
 }
 
 #[test]
@@ -211,10 +212,10 @@ fn a_bridge_that_carries_nothing_is_told() {
     let address = format!("mqtt://127.0.0.1:{}", remote.port());
     let bridge = json!({"address": address, "topics": ["up/# out 1", "down/# in 1"], "start": "once"});
     assert_eq!(admin.send("PUT", "/api/v1/bridges/hub", &bridge).status, 200);
-    told(&admin, "bridge_refused", "its remote refuses the subscription to down/#");
+    told(&admin, "bridge_refused", "the remote broker rejected the subscription to down/#");
     publish(&admin, |_| "up/1".into(), 3);
-    told(&admin, "bridge_refused", "its remote did not accept 3 messages");
-    assert!(sentences(&explain(&admin, "up/1"), "receivers")[0].contains("does not carry all"));
+    told(&admin, "bridge_refused", "the remote broker rejected 3 messages");
+    assert!(sentences(&explain(&admin, "up/1"), "receivers")[0].contains("is not forwarding all messages"));
     remote.kill();
     assert!(told(&admin, "bridge_down", "hub is not connected")["next"].as_str().unwrap().contains("only once"));
 }

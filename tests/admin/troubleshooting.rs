@@ -56,7 +56,7 @@ fn a_refused_publisher_is_found_from_all_sides() {
     assert_eq!((&alert["subject"], &alert["link"]), (&json!("press-1"), &json!("#/clients/press-1")), "{alert}");
     // Whoever has no token learns no name.
     let health = admin.ask("GET", "/readyz", &[], None).text();
-    assert!(health.contains("a client is refused again and again") && !health.contains("press-1"), "{health}");
+    assert!(health.contains("a client was rejected repeatedly") && !health.contains("press-1"), "{health}");
     let metrics = admin.get("/metrics").text();
     assert!(metrics.contains("nightjar_alerts{alert=\"client_refused\"} 1"), "{metrics}");
     // A message that comes through is the last word about the topic.

@@ -27,7 +27,7 @@ fn every_node_has_the_same_headline_and_its_commands_work_there() {
     for node in &nodes {
         wait_until("the health answer has both", CLUSTER_TIMEOUT, || {
             let told = get(node, "/readyz")["attention"].to_string();
-            told.contains("a bridge is not connected") && told.contains("two clients use one client identifier")
+            told.contains("a bridge is not connected") && told.contains("two clients use the same client ID")
         });
         let alerts = get(node, "/api/v1/alerts")["alerts"].take();
         let of = |kind: &str| alerts.as_array().unwrap().iter().filter(|of| of["kind"] == kind).collect::<Vec<_>>();
@@ -109,7 +109,7 @@ fn the_topics_of_presence_stay_until_no_node_keeps_them() {
         nodes[at].launch();
         nodes[at].wait_formed(3);
         wait_until("it is told", CLUSTER_TIMEOUT, || {
-            at == 0 || ctl(&nodes[0], &["status", "--figures"]).contains("sys.presence is set at")
+            at == 0 || ctl(&nodes[0], &["status", "--figures"]).contains("sys.presence is enabled on")
         });
     }
     wait_until("they are removed", CLUSTER_TIMEOUT, || topics(&nodes[0]).trim() == "[]");

@@ -140,7 +140,7 @@ pub(super) async fn authorize(State(state): State<Arc<AdminState>>, mut request:
         }
         Ok(None) if is_public(&state, request.uri().path()) => next.run(request).await,
         Ok(None) => {
-            ApiError::new(StatusCode::UNAUTHORIZED, "a token is needed: Authorization: Bearer …").into_response()
+            ApiError::new(StatusCode::UNAUTHORIZED, "a token is required: Authorization: Bearer …").into_response()
         }
         Err(failure) => {
             task::sleep(WRONG_TOKEN_DELAY).await;

@@ -39,34 +39,34 @@ macro_rules! kinds {
 }
 
 kinds! {
-    Critical "not_durable" "the journal cannot be written, so nothing is acknowledged";
-    Critical "not_acknowledging" "a node acknowledges nothing";
-    Critical "not_serving" "a node serves no clients";
-    Critical "shard_without_leader" "a part of the sessions and retained messages has no leader";
+    Critical "not_durable" "the journal cannot be written, so messages are not acknowledged";
+    Critical "not_acknowledging" "a node cannot acknowledge messages";
+    Critical "not_serving" "a node is not serving clients";
+    Critical "shard_without_leader" "a shard has no leader";
     Critical "node_missing" "a node does not answer";
     Critical "certificate_expired" "a certificate has expired";
-    Warning "limit_reached" "a limit of the broker refuses what clients ask for";
+    Warning "limit_reached" "a broker limit has been reached";
     Warning "disk_filling" "a disk is nearly full";
     Warning "certificate_expiring" "a certificate expires soon";
     Warning "credentials_stale" "certificates or token keys cannot be refreshed";
-    Warning "revocation_list" "a list of revoked certificates has ended, or is that of an unknown authority";
-    Warning "backup_failed" "the backups that are due cannot be made";
-    Warning "shard_without_replica" "a part of the sessions and retained messages has fewer copies than it should";
-    Warning "node_unheard" "a node has not said what needs attention there";
-    Warning "node_refused" "a node may not join the cluster";
+    Warning "revocation_list" "a certificate revocation list has expired or is from an unknown CA";
+    Warning "backup_failed" "a scheduled backup failed";
+    Warning "shard_without_replica" "a shard is under-replicated";
+    Warning "node_unheard" "a node has not reported its alerts";
+    Warning "node_refused" "a node cannot join the cluster";
     Warning "node_drained" "a node is drained";
     Warning "bridge_down" "a bridge is not connected";
-    Warning "bridge_nowhere" "no node runs a bridge";
-    Warning "bridge_refused" "a bridge does not carry all that it should";
-    Warning "publishers_held_back" "publishers wait for the store";
-    Warning "memory_high" "memory is near or above its mark";
-    Warning "queue_full" "the queue of a client is full, or was a moment ago";
-    Warning "messages_dropped" "messages for a client are dropped";
-    Warning "client_refused" "a client is refused again and again";
-    Warning "client_taken_over" "two clients use one client identifier";
-    Warning "restart_pending" "a setting that was reloaded waits for a restart";
-    Warning "presence_differs" "only some nodes publish the presence of their clients";
-    Warning "acknowledged_early" "messages are acknowledged before they are on the disk";
+    Warning "bridge_nowhere" "a bridge is not running on any node";
+    Warning "bridge_refused" "a bridge is not forwarding all messages";
+    Warning "publishers_held_back" "storage is applying backpressure to publishers";
+    Warning "memory_high" "memory use is near or above the high watermark";
+    Warning "queue_full" "a queue is full or was full recently";
+    Warning "messages_dropped" "messages for a client were dropped";
+    Warning "client_refused" "a client was rejected repeatedly";
+    Warning "client_taken_over" "two clients use the same client ID";
+    Warning "restart_pending" "a changed setting requires a restart";
+    Warning "presence_differs" "client presence is enabled on only some nodes";
+    Warning "acknowledged_early" "messages are acknowledged before they are written to disk";
 }
 
 /// Something that needs attention.
@@ -130,8 +130,8 @@ pub(super) fn headline(alerts: &[Alert], nodes: usize, missing: usize) -> String
     };
     match more {
         0 => format!("{at}{}{up}", first.text),
-        1 => format!("{at}{} One more thing needs attention.{up}", first.text),
-        more => format!("{at}{} {more} more things need attention.{up}", first.text),
+        1 => format!("{at}{} There is 1 more alert.{up}", first.text),
+        more => format!("{at}{} There are {more} more alerts.{up}", first.text),
     }
 }
 
@@ -226,12 +226,11 @@ mod tests {
     fn all_is_well_only_if_there_is_nothing() {
         assert!(headline(&[], 1, 0).starts_with("All is well") && headline(&[], 3, 0).contains("3 nodes"));
         assert_eq!(public_headline(&[]), "all is well");
-        let two =
-            [alert("not_serving", "No client is let in.", "x.").at_node(Some("n2")), alert("queue_full", "a.", "b.")];
-        assert_eq!(
-            headline(&two, 3, 1),
-            "n2: No client is let in. One more thing needs attention. 2 of 3 nodes answer."
-        );
+        let two = [
+            alert("not_serving", "Clients cannot connect.", "x.").at_node(Some("n2")),
+            alert("queue_full", "a.", "b."),
+        ];
+        assert_eq!(headline(&two, 3, 1), "n2: Clients cannot connect. There is 1 more alert. 2 of 3 nodes answer.");
         assert!(!public_headline(&two).contains("n2"));
     }
 

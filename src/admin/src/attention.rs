@@ -81,7 +81,7 @@ impl AdminState {
         troubled.extend(unnamed(
             Trouble::Dropped,
             &facts.lately.dropped,
-            "too slow for them, or they were too large",
+            "the subscriber was too slow, or the messages were too large",
             facts.now,
         ));
         let running = facts.bridges.iter().filter(|bridge| bridge.mode == "running");
@@ -215,7 +215,7 @@ pub(super) async fn end_presence(state: Arc<AdminState>) {
             if missing.is_empty() && !reports.iter().any(|report| report.publishes_presence) {
                 let handle = state.handle.clone();
                 if let Err(error) = task::blocking("presence", move || handle.remove_presence_topics()).await {
-                    tracing::warn!(%error, "the topics of sys.presence cannot be removed");
+                    tracing::warn!(%error, "cannot remove the sys.presence topics");
                 }
             }
         }

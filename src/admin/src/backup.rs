@@ -31,7 +31,7 @@ pub(super) async fn make(
     Extension(caller): Extension<Caller>,
 ) -> Result<Response, ApiError> {
     caller.audit("make a backup", "");
-    let missing = || ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "this program makes no backups".to_owned());
+    let missing = || ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "this binary does not support backups".to_owned());
     let backup = state.node.backups().ok_or_else(missing)?.begin().await.map_err(|error| match error {
         BackupError::Busy => ApiError::new(StatusCode::CONFLICT, error.to_string()),
         error => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
@@ -40,7 +40,7 @@ pub(super) async fn make(
     let (sender, mut chunks) = channel(MAX_WAITING);
     let write = move || {
         if let Err(error) = backup.write(ChunkWriter(sender.clone())) {
-            tracing::error!(%error, "a backup was not finished");
+            tracing::error!(%error, "backup did not complete");
             // The answer is cut off, so that nobody takes it for a whole one.
             let _ = sender.blocking_send(Err(io::Error::other(error.to_string())));
         }
@@ -63,7 +63,7 @@ struct ChunkWriter(Sender<io::Result<Bytes>>);
 impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let sent = self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes)));
-        sent.map(|()| bytes.len()).map_err(|_| io::Error::new(io::ErrorKind::BrokenPipe, "the receiver has left"))
+        sent.map(|()| bytes.len()).map_err(|_| io::Error::new(io::ErrorKind::BrokenPipe, "the receiver disconnected"))
     }
 
     fn flush(&mut self) -> io::Result<()> {

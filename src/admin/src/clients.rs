@@ -104,9 +104,10 @@ async fn ask_its_node(
 /// The error for a client that is not connected to this node. Names the other node if there is one.
 pub(super) fn not_on_this_node(state: &AdminState, client_id: &str, what: &str) -> ApiError {
     match state.handle.node_of(client_id) {
-        Some(node) => {
-            ApiError::new(StatusCode::NOT_FOUND, format!("the client is connected to node {node}: ask that node"))
-        }
+        Some(node) => ApiError::new(
+            StatusCode::NOT_FOUND,
+            format!("the client is connected to node {node}: send the request to that node"),
+        ),
         None => ApiError::not_found(what).without(state.nodes_down()),
     }
 }
@@ -186,7 +187,7 @@ pub(super) async fn end_session(
         return Err(ApiError::not_found("session"));
     }
     if client_id.starts_with(BRIDGE_PREFIX) {
-        return Err(ApiError::new(StatusCode::CONFLICT, "this is a bridge's session: remove the bridge instead"));
+        return Err(ApiError::new(StatusCode::CONFLICT, "this session belongs to a bridge: remove the bridge instead"));
     }
     caller.audit("end session", &client_id);
     forget_login(&state, caller, &uri, &client_id).await;

@@ -29,7 +29,7 @@ fn command_error(error: &CommandError, nodes: &[NodeStatus]) -> ApiError {
 }
 
 fn standalone_error() -> ApiError {
-    ApiError::new(StatusCode::NOT_FOUND, "this is a standalone node: a cluster needs the setting cluster.listen")
+    ApiError::new(StatusCode::NOT_FOUND, "this is a standalone node: set cluster.listen to enable clustering")
 }
 
 /// Whom a node asks to be let in.

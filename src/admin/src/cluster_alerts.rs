@@ -92,7 +92,7 @@ const TROUBLES: [Trouble; 7] = [
 ];
 
 fn unheard(Missing { node, why }: &Missing) -> Alert {
-    let next = "What needs attention there is not known here: ask that node itself.";
+    let next = "The node's alerts are missing from this list. Query the node directly.";
     alert("node_unheard", format!("{} {why}.", named(node)), next)
         .subject(node)
         .command("nightjar ctl nodes")
@@ -102,9 +102,10 @@ fn unheard(Missing { node, why }: &Missing) -> Alert {
 fn bridges_nowhere(reports: &[Report]) -> Vec<Alert> {
     let all: BTreeSet<&String> = reports.iter().flat_map(|report| report.bridges.keys()).collect();
     let is_run = |name: &String| reports.iter().any(|report| report.bridges.get(name) == Some(&true));
-    let next = "If its node is silent, it moves after cluster.grace_period. Otherwise, configure it on every node.";
+    let next = "If its node is unreachable, the bridge fails over after cluster.grace_period. Otherwise, \
+         configure the bridge on every node.";
     let alert = |name: &String| {
-        alert("bridge_nowhere", format!("No node runs the bridge {}.", named(name)), next).of_bridge(name)
+        alert("bridge_nowhere", format!("The bridge {} is not running on any node.", named(name)), next).of_bridge(name)
     };
     all.into_iter().filter(|name| !is_run(name)).map(alert).collect()
 }
@@ -112,9 +113,13 @@ fn bridges_nowhere(reports: &[Report]) -> Vec<Alert> {
 fn presence(reports: &[Report]) -> Option<Alert> {
     let off = reports.iter().find(|report| !report.publishes_presence)?.node.as_deref()?;
     let on = reports.iter().find(|report| report.publishes_presence)?.node.as_deref()?;
-    let text =
-        format!("sys.presence is set at {} and not at {}, whose clients' topics are wrong.", named(on), named(off));
-    let alert = alert("presence_differs", text, "Set it alike at all nodes, and restart those that change.");
+    let text = format!(
+        "sys.presence is enabled on {} but not on {}, so some presence topics are incorrect.",
+        named(on),
+        named(off)
+    );
+    let alert =
+        alert("presence_differs", text, "Use the same value on every node, and restart the nodes that you change.");
     Some(alert.subject(off).command(format!("nightjar ctl --node {} config", word(off))).link("#/nodes"))
 }
 
@@ -135,7 +140,7 @@ fn queue_alert(all: &[&FullQueue]) -> Option<Alert> {
     let settings: BTreeSet<String> =
         all.iter().take(1 + NAMED).map(|queue| queue_settings(&queue.name, queue.is_stored)).collect();
     let settings = Vec::from_iter(settings).join("; ");
-    let next = format!("Whoever takes them is away, or too slow: look at that, or raise the limit ({settings}).");
+    let next = format!("Check whether the consumer is offline or too slow, or raise the limit ({settings}).");
     Some(
         subject.tell(alert("queue_full", text, next), others.iter().map(|queue| Subject::Named(&queue.name)).collect()),
     )
@@ -187,30 +192,34 @@ fn trouble_alert(all: &[Troubled]) -> Option<Alert> {
     let (subject, count, last) = (Subject::of(first), streak.count, streak.last);
     let on = topic.as_deref().map_or_else(String::new, |topic| format!(" on {}", named(topic)));
     let who = subject.phrase();
-    let mend = "Allow it in the access rules, raise the limit, or mend the client.";
+    let fix = "Change the access rule or limit that caused the rejection, or fix the client.";
     let (kind, what, next) = match trouble {
-        Trouble::Publish => ("client_refused", format!("was refused {count} times to publish, last{on}"), mend),
-        Trouble::Subscribe => ("client_refused", format!("was refused {count} times to subscribe, last{on}"), mend),
-        Trouble::Connect => {
-            ("client_refused", format!("failed to connect {count} times, last"), refusal_advice::for_reason(reason))
-        }
-        Trouble::ThrownOut => {
-            ("client_refused", format!("was thrown out {count} times, last"), "Mend the client, or change the setting.")
-        }
+        Trouble::Publish => ("client_refused", format!("failed to publish {count} times, most recently{on}"), fix),
+        Trouble::Subscribe => ("client_refused", format!("failed to subscribe {count} times, most recently{on}"), fix),
+        Trouble::Connect => (
+            "client_refused",
+            format!("failed to connect {count} times, most recently"),
+            refusal_advice::for_reason(reason),
+        ),
+        Trouble::ThrownOut => (
+            "client_refused",
+            format!("was disconnected {count} times, most recently"),
+            "Fix the client, or change the setting that it violates.",
+        ),
         Trouble::TakenOver => (
             "client_taken_over",
-            format!("was thrown out {count} times, last"),
-            "Give each client an identifier of its own.",
+            format!("was disconnected {count} times, most recently"),
+            "Give each client a unique client ID.",
         ),
         Trouble::QueueFull => (
             "queue_full",
-            format!("did not get {}, last{on}", messages(count)),
-            "Whoever takes them was away, or too slow: look at that, or raise the limit of the queue.",
+            format!("missed {}, most recently{on}", messages(count)),
+            "Check whether the consumer was offline or too slow, or raise the queue limit.",
         ),
         Trouble::Dropped => (
             "messages_dropped",
-            format!("did not get {}, last{on}", messages(count)),
-            "Look at the client, and at what is published for it.",
+            format!("missed {}, most recently{on}", messages(count)),
+            "Check that the client reads fast enough and that the messages fit its Maximum Packet Size.",
         ),
     };
     let (head, tail) = who.split_at(if matches!(subject, Subject::Named(name) if who == named(name)) { 0 } else { 1 });
@@ -246,7 +255,7 @@ impl<'a> Subject<'a> {
                 None => named(name),
             },
             Self::From(address, None) => format!("a client at {address}"),
-            Self::From(address, Some(user)) => format!("a client at {address}, as {},", named(user)),
+            Self::From(address, Some(user)) => format!("a client at {address} (user {})", named(user)),
             Self::Unknown => "a subscriber".to_owned(),
         }
     }
@@ -283,7 +292,7 @@ impl<'a> Subject<'a> {
             more => names.push(format!("and {more} more")),
         }
         if !alert.others.is_empty() {
-            alert.text += &format!(" The same for {}.", names.join(", "));
+            alert.text += &format!(" Also affected: {}.", names.join(", "));
         }
         let Some(Other { name, link }) = self.other() else { return alert.command("nightjar ctl status --figures") };
         if link.starts_with("#/bridges/") {
@@ -322,10 +331,13 @@ mod tests {
     #[test]
     fn what_happens_to_a_client_is_added_up_over_the_nodes_and_ends() {
         let twin = || vec![vec![troubled(Trouble::TakenOver, Some("twin"), 2)]; 3];
-        assert_eq!(texts(twin(), 0), ["twin was thrown out 6 times, last at T: why."]);
+        assert_eq!(texts(twin(), 0), ["twin was disconnected 6 times, most recently at T: why."]);
         assert_eq!(texts(twin(), 120_000), [""; 0]);
         let lost = vec![vec![troubled(Trouble::QueueFull, Some("$bridge/hub"), 100)]; 3];
-        assert_eq!(texts(lost, 0), ["The bridge hub did not get 100 messages, last on \"hall/press 1\" at T: why."]);
+        assert_eq!(
+            texts(lost, 0),
+            ["The bridge hub missed 100 messages, most recently on \"hall/press 1\" at T: why."]
+        );
     }
 
     #[test]
@@ -333,7 +345,7 @@ mod tests {
         let each = |trouble| vec![(0..5).map(|id| troubled(trouble, Some(&id.to_string()), 1)).collect()];
         assert_eq!(
             texts(each(Trouble::Connect), 0),
-            ["A client at 10.0.0.1 failed to connect 5 times, last at T: why."]
+            ["A client at 10.0.0.1 failed to connect 5 times, most recently at T: why."]
         );
         assert_eq!(texts(each(Trouble::TakenOver), 0), [""; 0], "devices behind one address come back now and then");
     }
@@ -351,7 +363,7 @@ mod tests {
         let [alert] = &alerts(&[report.clone(), report], &[], Wall(0))[..] else { panic!("one alert") };
         assert_eq!(
             alert.text,
-            "The queue of the bridge cloud is full with 9 messages: c. The same for archiver, $share/g/a."
+            "The queue of the bridge cloud is full with 9 messages: c. Also affected: archiver, $share/g/a."
         );
         for setting in ["bridges.cloud.queue_messages", "session.queue_messages"] {
             assert!(alert.next.contains(setting), "{}", alert.next);

@@ -26,11 +26,11 @@ pub(super) async fn mqtt(
         return Err(ApiError::new(StatusCode::FORBIDDEN, "this token is read-only"));
     }
     let CallerAddress::Address(address) = caller.from else {
-        return Err(ApiError::invalid("WebSockets need admin.address, they do not work on the Unix socket"));
+        return Err(ApiError::invalid("WebSockets require admin.address and are not supported on the Unix socket"));
     };
     let key = websocket_key(request.headers()).ok_or_else(|| ApiError::invalid("expected a WebSocket handshake"))?;
     let Some(upgrade) = request.extensions_mut().remove::<OnUpgrade>() else {
-        return Err(ApiError::invalid("this connection cannot become a WebSocket"));
+        return Err(ApiError::invalid("this connection cannot be upgraded to a WebSocket"));
     };
     caller.audit("console", "connects by MQTT");
     task::spawn_isolated(async move {

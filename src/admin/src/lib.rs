@@ -225,7 +225,7 @@ pub trait NodeApi: Send + Sync {
 
     /// Asks the admin API of another node, by its id. The error says why it has not answered.
     fn query(&self, _node: &str, _question: Bytes) -> BoxFuture<Result<Bytes, String>> {
-        Box::pin(future::ready(Err("this node asks no others".to_owned())))
+        Box::pin(future::ready(Err("this node cannot query other nodes".to_owned())))
     }
 
     /// Runs an operator command; `None` if this node is standalone.

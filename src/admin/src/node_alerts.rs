@@ -102,23 +102,27 @@ pub(super) fn alerts(facts: &Facts) -> Vec<Alert> {
 fn store(facts: &Facts, found: &mut Vec<Alert>) {
     match &facts.health {
         Health::Failed { why } => {
-            let text = format!("Nothing is acknowledged: the journal could not be written ({}).", escape(why));
-            let next = "Mend the disk, then restart the broker. Publishers keep what they sent with QoS 1 and 2.";
+            let text = format!("Messages are not acknowledged because a journal write failed ({}).", escape(why));
+            let next =
+                "Repair the disk, then restart the broker. Publishers keep their unacknowledged QoS 1 and 2 messages.";
             found.push(alert("not_durable", text, next).command(FIGURES));
         }
         Health::Stalled { why, .. } => {
-            let text = format!("Nothing is acknowledged: the journal cannot be written now ({}).", escape(why));
-            let next = "Free some space on the disk: everything continues by itself.";
+            let text = format!(
+                "Messages are not acknowledged because the journal is temporarily unwritable ({}).",
+                escape(why)
+            );
+            let next = "Free some disk space. The broker resumes automatically.";
             found.push(alert("not_durable", text, next).command(FIGURES));
         }
         Health::Writable if facts.holds_publishers_back && facts.checkpoint_held => {
             let text = "Publishers are blocked: the remaining disk space is reserved for delivering stored messages.";
-            let next = "They continue when more space is free.";
+            let next = "Free some disk space. Publishing resumes automatically.";
             found.push(alert("publishers_held_back", text, next).command("nightjar ctl store"));
         }
         Health::Writable if facts.holds_publishers_back => {
-            let text = "Publishers wait: the store does not keep up with them.";
-            let next = "Look at how long a sync takes, and at what is published.";
+            let text = "Publishers are under backpressure because storage cannot keep up.";
+            let next = "Check the disk's sync latency and the busiest topics.";
             found.push(alert("publishers_held_back", text, next).command(FIGURES).link("#/topics"));
         }
         Health::Writable => {}
@@ -129,11 +133,16 @@ fn store(facts: &Facts, found: &mut Vec<Alert>) {
         return found.push(alert("acknowledged_early", text, next).command("nightjar ctl config").link("#/config"));
     }
     let text = match facts.durability {
-        "memory" => "Acknowledgements are not durable: everything is in memory only.",
-        "interval" => "Acknowledgements come before the disk has the message: a power cut loses the last ones.",
+        "memory" => "Acknowledgements are not durable: all data is kept only in memory.",
+        "interval" => {
+            "Messages are acknowledged before they are written to disk, so a power failure can lose recent messages."
+        }
         _ => return,
     };
-    let next = format!("store.durability is \"{}\". With \"sync\" every acknowledgement is durable.", facts.durability);
+    let next = format!(
+        "store.durability is \"{}\". Set it to \"sync\" to make every acknowledgement durable.",
+        facts.durability
+    );
     found.push(alert("acknowledged_early", text, next).command("nightjar ctl config").link("#/config"));
 }
 
@@ -141,16 +150,19 @@ fn clients_served(facts: &Facts, found: &mut Vec<Alert>) {
     // A node that starts while it is drained opens its listeners when it is resumed.
     let is_draining = facts.cluster.as_ref().is_some_and(|cluster| cluster.state == "draining");
     if !facts.loops_run {
-        let next = "Its log says more. A service manager restarts it when it does not recover.";
-        found.push(alert("not_serving", "No client is served: the event loops stand still.", next).command(FIGURES));
+        let next = "Check the log. Restart the broker if it does not recover.";
+        found.push(
+            alert("not_serving", "The node is not serving clients: an event loop is stalled.", next).command(FIGURES),
+        );
     } else if facts.listeners.is_empty() && !facts.is_stopping && !is_draining {
-        let next = "A node of a cluster opens its listeners once it reaches a majority of the nodes.";
-        found.push(alert("not_serving", "No client is let in: no listener is open.", next).command(FIGURES));
+        let next = "Check that a majority of the nodes is reachable. A cluster node opens its listeners only \
+             after it has quorum.";
+        found.push(alert("not_serving", "Clients cannot connect: no listener is open.", next).command(FIGURES));
     }
     if let Some(why) = facts.cluster.as_ref().filter(|_| !is_draining).and_then(Status::unready) {
-        let text = format!("This node acknowledges nothing: {}.", plain(&why));
-        let next =
-            "Its clients are disconnected after cluster.grace_period. Start the missing nodes, or repair the network.";
+        let text = format!("This node cannot acknowledge messages: {}.", plain(&why));
+        let next = "Start any offline nodes, or repair the network. This node disconnects its clients after \
+             cluster.grace_period.";
         found.push(alert("not_acknowledging", text, next).command("nightjar ctl cluster status").link("#/nodes"));
     }
 }
@@ -169,7 +181,7 @@ fn disk(facts: &Facts, found: &mut Vec<Alert>) {
     if free < limit || facts.checkpoint_held {
         found.push(alert(format!("The disk has {megabytes} MiB left.")));
     } else if let Some(hours) = facts.full_in_hours.filter(|hours| *hours < SOON_HOURS) {
-        found.push(alert(format!("The disk is full in about {hours:.0} hours, if it goes on to fill as it does.")));
+        found.push(alert(format!("The disk will be full in about {hours:.0} hours at the current growth rate.")));
     }
 }
 
@@ -177,8 +189,9 @@ fn memory(facts: &Facts, found: &mut Vec<Alert>) {
     let Memory { resident_bytes, mark_bytes, .. } = facts.memory;
     // Where the first refusals begin.
     if resident_bytes > mark_bytes - mark_bytes / 4 {
-        let text = "Memory is near or above its mark: new retained topics are refused first, then subscriptions and connections.";
-        let next = "Raise limits.memory_high_watermark, or find out who takes so much: slow clients, most often.";
+        let text = "Memory use is near or above the high watermark. The broker rejects new retained topics \
+             first, then subscriptions and connections.";
+        let next = "Check for slow consumers, or raise limits.memory_high_watermark.";
         let alert = alert("memory_high", text, next).command("nightjar ctl clients list");
         found.push(alert.link("#/clients?sort=queued&order=desc"));
     }
@@ -191,8 +204,11 @@ fn limit(limit: &FullLimit) -> Alert {
         _ if setting.contains("subscriptions") => ("subscriptions", "#/subscriptions"),
         _ => ("sessions", LONGEST_QUEUES),
     };
-    let alert =
-        alert("limit_reached", format!("{setting} is reached: {consequence}."), "Make room, or change the limit.");
+    let alert = alert(
+        "limit_reached",
+        format!("{setting} has been reached: {consequence}."),
+        "Reduce usage, or change the limit.",
+    );
     alert.subject(setting).command(format!("nightjar ctl {list} list")).link(link)
 }
 
@@ -200,10 +216,10 @@ fn own_limits(facts: &Facts, found: &mut Vec<Alert>) {
     found.extend(facts.full_limits.iter().filter(|limit| !limit.is_of_cluster).map(limit));
     if let Some(closed) = facts.lately.closed_connections.going_on(facts.now) {
         let text = format!(
-            "{} connections were closed as they came, last at {}: there were too many, or too many at once.",
+            "{} connections were rejected by a connection limit or rate limit, most recently at {}.",
             closed.count, closed.last
         );
-        let next = "Compare the connections of each listener with its limits, and with the limit on open files.";
+        let next = "Compare each listener's connection count with its limits and with the file descriptor limit.";
         let alert = alert("limit_reached", text, next).subject("connections").since(closed.since);
         found.push(alert.command("nightjar ctl listeners").link("#/"));
     }
@@ -248,36 +264,52 @@ fn concerns(facts: &Facts, found: &mut Vec<Alert>) {
     };
     found.extend(facts.concerns.iter().map(|concern| match concern {
         Concern::RestartPending(settings) => {
-            let text = format!("Not in force before a restart: {}.", settings.join(", "));
-            let alert = alert("restart_pending", text, "Restart the broker, or take the change back and reload.");
+            let text = format!("Changes to these settings require a restart: {}.", settings.join(", "));
+            let alert = alert("restart_pending", text, "Restart the broker, or revert the changes and reload.");
             alert.command("nightjar ctl config").link("#/config")
         }
         Concern::ListEnded { listener, at } => {
-            let next = "Put a new one in its place: it is taken up without a restart.";
-            of_list(listener, "has ended: what was revoked since is let in".to_owned(), next).since(*at)
+            let next = "Install a current CRL. The broker loads it automatically.";
+            of_list(listener, "has expired, so recently revoked certificates are still accepted".to_owned(), next)
+                .since(*at)
         }
         Concern::ForeignList { listener, issuer } => {
-            let next = "Put the right one in its place. If clients come with that authority, name it in intermediates.";
-            of_list(listener, format!("is that of {}, which is not in client_ca", plain(issuer)), next)
+            let next = "Install the correct CRL. If its issuer is an intermediate CA of your clients, add that CA to \
+                 intermediates.";
+            of_list(listener, format!("was issued by {}, which is not in client_ca", plain(issuer)), next)
         }
         Concern::OtherShards { address, shards } => {
             let own = facts.cluster.as_ref().map_or(0, |cluster| cluster.shards);
-            let text = format!("{} may not join: it has {shards} shards, and the cluster has {own}.", named(address));
-            let next = format!("Set store.shards = {own} there, and start it with an empty data folder.");
+            let text = format!("{} cannot join: it has {shards} shards, and the cluster has {own}.", named(address));
+            let next = format!("Set store.shards = {own} on that node, and start it with an empty data directory.");
             alert("node_refused", text, next).subject(address).command("nightjar ctl cluster status").link("#/nodes")
         }
     }));
 }
 
 fn nodes(cluster: &Status, found: &mut Vec<Alert>) {
+    // `has_quorum` stays true for a moment after the other nodes fail.
+    let can_replace = cluster.has_quorum && cluster.nodes_up() * 2 > cluster.nodes.len();
     for node in &cluster.nodes {
         let (name, word) = (named(&node.name), word(&node.name));
         let alert = if !node.up && !node.this {
-            let next = format!("Start it. Only if it is lost for good: nightjar ctl cluster replace {word}.");
+            let next = if can_replace {
+                format!("Start the node. If it is permanently lost, run: nightjar ctl cluster replace {word}.")
+            } else {
+                "Start the node, or repair the network. If most nodes are permanently lost, see docs/cluster.md."
+                    .to_owned()
+            };
             alert("node_missing", format!("{name} does not answer."), next).since(node.last_seen.unwrap_or(node.since))
         } else if node.stage == "draining" {
-            let next = format!("When its work is done: nightjar ctl cluster resume {word}, or leave {word}.");
-            alert("node_drained", format!("{name} is drained, and takes no clients."), next)
+            let mut text = format!("{name} is drained and does not accept clients.");
+            if cluster.replicas == 1 {
+                text += " Each shard has a single voter, so an acknowledged message may be on only one disk.";
+            }
+            let next = format!(
+                "Return the node to service (nightjar ctl cluster resume {word}), \
+                 or remove it (nightjar ctl cluster leave {word})."
+            );
+            alert("node_drained", text, next)
         } else {
             continue;
         };
@@ -291,13 +323,14 @@ fn shards(cluster: &Status, found: &mut Vec<Alert>) {
     let (unled, thin) = (cluster.shards_without_leader.len(), cluster.shards_missing_replicas.len());
     let shards = cluster.shards;
     if unled > 0 {
-        let text = format!("{unled} of {shards} shards have no leader: what they keep is not acknowledged.");
-        let next = "An election takes two seconds. If it lasts, a majority of their nodes is missing: start them.";
+        let text = format!("{unled} of {shards} shards have no leader, so their messages are not acknowledged.");
+        let next =
+            "An election takes about two seconds. If the alert persists, start the offline nodes to restore quorum.";
         add(alert("shard_without_leader", text, next));
     }
     if thin > 0 {
-        let text = format!("{thin} of {shards} shards have fewer copies than they should.");
-        let next = "Stop no other node until they have all again: start the nodes that are missing, or replace them.";
+        let text = format!("{thin} of {shards} shards are under-replicated.");
+        let next = "Start any offline nodes. Do not stop another node until all replicas are restored.";
         add(alert("shard_without_replica", text, next));
     }
 }
@@ -306,29 +339,31 @@ fn bridges(facts: &Facts, found: &mut Vec<Alert>) {
     for bridge in &facts.bridges {
         let (name, lately) = (named(&bridge.name), facts.lately.bridges.get(&bridge.name));
         if bridge.is_late() {
-            let why = plain(bridge.last_error.as_deref().unwrap_or("it does not say why"));
+            let why = plain(bridge.last_error.as_deref().unwrap_or("no error was reported"));
             let advice = match bridge.state {
-                "ended" => "It was to connect only once: pause it, then resume it.",
-                _ => "The remote's own log may say more.",
+                "ended" => "The bridge is configured to connect only once. To reconnect, pause it and then resume it.",
+                _ => "Check the connection settings and the remote broker's log.",
             };
-            let next = format!("Its queue on the disk has {}. {advice}", messages(bridge.queue.messages));
+            let next = format!("The bridge has {} queued. {advice}", messages(bridge.queue.messages));
             let alert = alert("bridge_down", format!("The bridge {name} is not connected: {why}."), next);
             found
                 .push(alert.of_bridge(&bridge.name).since(lately.and_then(|of| of.down_since).unwrap_or(bridge.since)));
         }
         let mut wrongs = Vec::new();
         if let Some(filter) = bridge.refused_filters.first().filter(|_| bridge.is_connected()) {
-            wrongs.push(format!("its remote refuses the subscription to {}", named(filter)));
+            wrongs.push(format!("the remote broker rejected the subscription to {}", named(filter)));
         }
         for (counter, what) in lately.iter().flat_map(|of| {
-            [(&of.set_aside, "its remote did not accept"), (&of.not_taken, "this broker did not take from its remote")]
+            [(&of.set_aside, "the remote broker rejected"), (&of.not_taken, "the local broker rejected")]
         }) {
             let streak = counter.going_on(facts.now);
-            wrongs.extend(streak.map(|streak| format!("{what} {}, last at {}", messages(streak.count), streak.last)));
+            wrongs.extend(
+                streak.map(|streak| format!("{what} {}, most recently at {}", messages(streak.count), streak.last)),
+            );
         }
         if !wrongs.is_empty() {
-            let text = format!("The bridge {name} does not carry all: {}.", wrongs.join("; "));
-            let next = "Look at the access rules and limits on both sides. The log names the topics.";
+            let text = format!("The bridge {name} is not forwarding all messages: {}.", wrongs.join("; "));
+            let next = "Check the access rules and limits on both brokers. The log lists the affected topics.";
             found.push(alert("bridge_refused", text, next).of_bridge(&bridge.name));
         }
     }
@@ -336,14 +371,15 @@ fn bridges(facts: &Facts, found: &mut Vec<Alert>) {
 
 fn backups(facts: &Facts, found: &mut Vec<Alert>) {
     let Some((at, why)) = &facts.failed_backup else { return };
-    let text = format!("The backup that was due could not be made: {}.", plain(why));
-    let next = "Clear what is in the way: it is tried again every minute.";
+    let text = format!("The scheduled backup failed: {}.", plain(why));
+    let next = "Fix the cause. The broker retries every minute.";
     found.push(alert("backup_failed", text, next).command(FIGURES).since(*at));
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use nightjar_cluster::NodeStatus;
 
     const DAY_MILLIS: u64 = 86_400_000;
 
@@ -383,6 +419,74 @@ mod tests {
             concerns: Vec::new(),
             credential_errors: BTreeMap::new(),
             failed_backup: None,
+        }
+    }
+
+    /// A healthy cluster of `count` nodes, as seen by the first.
+    fn cluster(count: usize) -> Status {
+        let node = |number: usize| NodeStatus {
+            id: number.to_string(),
+            name: format!("n{number}"),
+            address: String::new(),
+            clients: None,
+            this: number == 1,
+            stage: "active",
+            up: true,
+            since: Time(Wall(0)),
+            last_seen: None,
+            version: 1,
+            control: "voter",
+            leads: 0,
+            votes: 1,
+            drained: false,
+            replaceable: false,
+        };
+        Status {
+            cluster: Some("c".into()),
+            node: "1".into(),
+            name: "n1".into(),
+            address: String::new(),
+            state: "active",
+            waiting_for: None,
+            in_touch: true,
+            has_quorum: true,
+            control_leader: None,
+            replicas: 3,
+            shards: 1,
+            protocol: 1,
+            nodes: (1..=count).map(node).collect(),
+            shards_led: 0,
+            shards_without_leader: Vec::new(),
+            shards_missing_replicas: Vec::new(),
+            advice: Vec::new(),
+            behind_entries: 0,
+            forward_waiting_bytes: 0,
+            cannot_acknowledge: None,
+            lack_of_room: None,
+        }
+    }
+
+    #[test]
+    fn replacing_a_node_is_advised_only_with_a_majority() {
+        for (count, up, has_quorum, expected) in
+            [(3, 2, true, true), (3, 1, false, false), (3, 1, true, false), (5, 3, false, false)]
+        {
+            let mut status = Status { has_quorum, shards_missing_replicas: vec![0], ..cluster(count) };
+            status.nodes[up..].iter_mut().for_each(|node| node.up = false);
+            let found = alerts(&Facts { cluster: Some(status), ..well() });
+            assert_eq!(found[0].kind, "node_missing");
+            assert_eq!(found.iter().any(|alert| alert.next.contains("replace")), expected, "{found:#?}");
+        }
+    }
+
+    #[test]
+    fn a_drained_node_warns_of_single_voters() {
+        for (count, replicas, expected) in [(3, 1, true), (4, 3, false)] {
+            let mut status = Status { replicas, ..cluster(count) };
+            status.nodes[2].stage = "draining";
+            let found = alerts(&Facts { cluster: Some(status), ..well() });
+            assert_eq!(found[0].kind, "node_drained");
+            assert_eq!(found[0].text.contains("single voter"), expected, "{found:#?}");
         }
     }
 

@@ -108,8 +108,9 @@ pub(super) async fn nodes(
     let known = state.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default();
     let summary = |FromNode { name, answer }: FromNode| {
         let of: Option<&NodeStatus> = known.iter().find(|node| Some(&node.name) == name.as_ref());
-        let read =
-            |value| serde_json::from_value::<NodeFigures>(value).map_err(|error| format!("answered oddly: {error}"));
+        let read = |value| {
+            serde_json::from_value::<NodeFigures>(value).map_err(|error| format!("sent an invalid response: {error}"))
+        };
         let answer = answer.and_then(read);
         NodeSummary {
             this: of.is_none_or(|node| node.this),

@@ -59,41 +59,41 @@ macro_rules! operations {
 
 operations! {
     "/livez" in health {
-        /// Whether the process lives. If this fails or is not answered, it is to be restarted.
+        /// Liveness probe. Restart the process if this request fails or times out.
         get livez = health::livez {
-            200: HealthReport => "The process answers, and all its event loops run.",
-            503: HealthReport => "An event loop stands still.",
+            200: HealthReport => "The process is responding, and all event loops are running.",
+            503: HealthReport => "An event loop is stalled.",
         }
     }
     "/readyz" in health {
-        /// Whether clients can be served. If not, they are to be sent to other nodes.
+        /// Readiness probe. Direct clients to other nodes if this request fails.
         get readyz = health::readyz {
             200: HealthReport => "Clients can connect, and their messages are acknowledged.",
-            503: HealthReport => "Clients are not served now: the checks with `ok: false` say why.",
+            503: HealthReport => "The node is not ready to serve clients. The checks with `ok: false` give the reason.",
         }
     }
     "/startupz" in health {
-        /// Whether the start is over. The store is recovered before the admin API opens.
+        /// Startup probe. The admin API opens only after the store has been recovered.
         get startupz = health::startupz {
             200: HealthReport => "The listeners are open.",
             503: HealthReport => "No listener is open yet.",
         }
     }
     "/metrics" in health {
-        /// All metrics of this node, for Prometheus. They need a token only with `admin.open_metrics = false`.
+        /// Returns this node's Prometheus metrics. A token is required only with `admin.open_metrics = false`.
         get metrics = openmetrics::metrics {
             200: MetricsText => "The metrics as OpenMetrics 1.0, or in Prometheus's text format 0.0.4 if `Accept` prefers that.",
         }
     }
 
     "/api/v1/login" in login {
-        /// What the caller may do.
+        /// Returns the caller's permissions.
         get who = login::current_login {
             200 => "The scope of the caller's token or cookie.",
         }
-        /// Logs in. The answer sets a cookie that stands for the token.
+        /// Logs in. The response sets a cookie that can be used instead of the token.
         post login = login::login {
-            200: LoggedIn => "The token is right, and `Set-Cookie` has the cookie.",
+            200: LoggedIn => "The token is valid. `Set-Cookie` contains the login cookie.",
         }
         /// Logs out. A copy of the cookie stays valid until the login expires.
         delete logout = login::logout {
@@ -102,175 +102,176 @@ operations! {
     }
 
     "/api/v1/status" in status {
-        /// The state of this node.
+        /// Returns the status of this node.
         get status = status::status {
-            200 => "Its figures at this moment, and its counters since the start.",
+            200 => "The node's current statistics, and its counters since startup.",
         }
     }
     "/api/v1/alerts" in broker {
-        /// What needs attention in the whole cluster.
+        /// Lists the active alerts of the whole cluster.
         get attention = attention::attention {
-            200 => "The alerts, the worst first, each with its next step; none if all is well.",
+            200 => "The active alerts, most severe first, each with a recommended action.",
         }
     }
     "/api/v1/nodes" in cluster {
-        /// All nodes with their figures.
+        /// Lists all nodes with their statistics.
         get nodes = nodes::nodes {
-            200 => "One item for each node, those that do not answer too. A standalone node is the only one.",
+            200 => "One item per node, including unreachable nodes. A standalone node returns one item.",
         }
     }
     "/api/v1/history" in broker {
-        /// Figures over the last hours, of all nodes together.
+        /// Returns cluster-wide statistics for the last few hours.
         get history = history::history {
-            200 => "A series of values for each figure, the oldest first.",
+            200 => "A time series for each statistic, oldest value first.",
         }
     }
     "/api/v1/listeners" in status {
-        /// The open listeners.
+        /// Lists the open listeners.
         get listeners = status::listeners {
-            200: Vec<AtNode<ListenerStatus>> => "Those of this node; with `nodes=all` those of every node that answers.",
+            200: Vec<AtNode<ListenerStatus>> => "The listeners of this node, or of every reachable node with `nodes=all`.",
             422 => BAD_NODES,
         }
     }
 
     "/api/v1/clients" in clients {
-        /// Connected clients.
+        /// Lists connected clients.
         get clients = clients::clients {
             sort = Handle::CLIENT_COLUMNS;
-            200: Merged<ClientSummary> => "A page of the clients that match, by client identifier unless `sort` is given.",
+            200: Merged<ClientSummary> => "A page of matching clients, sorted by client ID unless `sort` is given.",
             422 => "`sort`, `order` or `nodes` has an unknown value.",
         }
     }
     "/api/v1/clients/{client_id}" in clients {
-        /// All about one connected client. It may be at any node.
+        /// Returns the details of a client that is connected to any node.
         get client = clients::client {
             200: ClientDetail => "The client's connection, session, limits and subscriptions.",
             404 => NO_CLIENT,
         }
-        /// Disconnects a client. It may be at any node. MQTT 5 clients are told 0x98 (administrative action).
+        /// Disconnects a client from any node. MQTT 5 clients receive reason code 0x98 (administrative action).
         delete kick = clients::kick {
-            204 => "The connection is being closed. The session stays, and the will is published.",
+            204 => "The connection is being closed. The session is kept, and the last will is published.",
             404 => NO_CLIENT,
         }
     }
     "/api/v1/sessions" in sessions {
-        /// Persistent sessions, connected or not. Each node has all of them.
+        /// Lists online and offline persistent sessions. Every node has the complete list.
         get sessions = clients::sessions {
             sort = Handle::SESSION_COLUMNS;
-            200 => "A page of the sessions that match, by client identifier unless `sort` is given.",
+            200 => "A page of matching sessions, sorted by client ID unless `sort` is given.",
             422 => "`sort` or `order` has an unknown value.",
         }
     }
     "/api/v1/sessions/{client_id}" in sessions {
-        /// All about one persistent session.
+        /// Returns the details of a persistent session.
         get session = clients::session {
-            200 => "The session's queue, subscriptions and will.",
+            200 => "The session's queue, subscriptions and last will.",
             404 => NO_SESSION,
         }
-        /// Ends a session for good. A connected client is disconnected.
+        /// Deletes a session permanently. A connected client is disconnected.
         delete end_session = clients::end_session {
-            204 => "The session is gone, with its queue and its subscriptions.",
+            204 => "The session was deleted, including its queue and subscriptions.",
             404 => NO_SESSION,
-            409 => "It is the session of a bridge: remove the bridge instead.",
+            409 => "The session belongs to a bridge. Remove the bridge instead.",
         }
     }
     "/api/v1/subscriptions" in subscriptions {
-        /// Subscriptions of persistent sessions, and of this node's clients.
+        /// Lists the subscriptions of persistent sessions and of this node's clients.
         get subscriptions = subscriptions::subscriptions {
             sort = Handle::SUBSCRIPTION_COLUMNS;
             200: Merged<SubscriptionSummary> =>
-                "A page of the subscriptions that match, by client identifier and filter unless `sort` is given.",
-            422 => "`topic` is no topic name, or `sort`, `order` or `nodes` has an unknown value.",
+                "A page of matching subscriptions, sorted by client ID and filter unless `sort` is given.",
+            422 => "`topic` is not a valid topic name, or `sort`, `order` or `nodes` has an unknown value.",
         }
     }
 
     "/api/v1/topics" in watch {
-        /// The levels below a topic on which something is published. They are collected for 15 seconds after each request.
+        /// Lists the active topic levels below a topic. Topics are recorded for 15 seconds after each request.
         get topics = topics::topics {
-            200 => "A page of the levels that all nodes have seen while somebody looked. The first answer may be empty.",
+            200 => "A page of topic levels from all nodes. Topics are recorded only while they are being viewed, \
+                 so the first response may be empty.",
         }
     }
     "/api/v1/retained" in retained {
-        /// Retained messages. Without `sort`, their order is the same each time, and has no meaning.
+        /// Lists retained messages. Without `sort`, the order is arbitrary but stable.
         get list = retained::list {
             sort = Handle::RETAINED_COLUMNS;
-            200 => "A page of the messages that match. It may be short or empty and still have a `next`: only so many topics \
-                    are looked at for one answer.",
-            422 => "`filter` is no topic filter or matches too many messages to sort, or `sort` or `order` has an unknown value.",
+            200 => "A page of matching messages. Each request scans a limited number of topics, so a short or \
+                 empty page can still have a `next`.",
+            422 => "`filter` is invalid or matches too many messages to sort, or `sort` or `order` has an unknown value.",
         }
         /// Deletes all retained messages that a filter matches.
         delete forget_all = retained::delete_all {
-            200 => "So many messages are deleted. With `more: true` some are left: ask again.",
-            409 => "A limit has refused the deletion of a message. Others may be deleted.",
-            422 => "`filter` is missing, is no topic filter, or names the broker's own topics.",
+            200 => "The number of deleted messages. If `more` is true, repeat the request to delete the rest.",
+            409 => "A limit prevented the deletion of a message. Other messages may have been deleted.",
+            422 => "`filter` is missing, is invalid, or names reserved topics.",
             503 => LOST_TOUCH,
         }
     }
     "/api/v1/retained/{topic}" in retained {
-        /// The retained message of a topic.
+        /// Returns the retained message of a topic.
         get read = retained::read {
-            200 => "The message, with its whole payload and its properties.",
+            200 => "The message, with its full payload and properties.",
             404 => NO_RETAINED,
         }
-        /// Replaces the payload of a retained message. Subscribers get it; everything else of the message stays.
+        /// Replaces the payload of a retained message. Its other fields are kept, and subscribers receive the update.
         put edit = retained::edit {
-            200 => "The message has the new payload. The reason code is that of a PUBACK.",
+            200 => "The payload was updated. The response contains a PUBACK reason code.",
             404 => NO_RETAINED,
-            409 => "A limit leaves no room: the message stays as it was.",
-            422 => "The payload is empty, given twice or no base64, or the topic is the broker's own.",
+            409 => "A limit was reached. The message is unchanged.",
+            422 => "The payload is empty, given twice or not valid base64, or the topic is reserved.",
             503 => LOST_TOUCH,
         }
-        /// Deletes the retained message of a topic. Subscribers are told only with `notify=true`.
+        /// Deletes the retained message of a topic. Subscribers are notified only with `notify=true`.
         delete forget = retained::delete {
-            204 => "The topic has no retained message any more.",
+            204 => "The retained message was deleted.",
             404 => NO_RETAINED,
-            409 => "A limit has refused the deletion: the message stays.",
-            422 => "The topic is the broker's own, and is one of presence or `notify` is set.",
+            409 => "A limit prevented the deletion. The message is unchanged.",
+            422 => "The topic is a presence topic, or `notify` is set for a reserved topic.",
             503 => LOST_TOUCH,
         }
     }
     "/api/v1/publish" in publish {
         /// Publishes a message. Access rules do not apply.
         post publish = publish::publish {
-            200 => "What a PUBACK would say, when it would come: what it says is durable. `code` tells whether the message \
-                    was accepted.",
+            200 => "The result of the publish, with the same timing and durability as a PUBACK. `code` indicates \
+                 whether the message was accepted.",
             422 => "The topic is invalid, reserved, or exceeds `mqtt.max_topic_length` or `mqtt.max_topic_levels`; the \
                     payload is given twice or is not base64; or `qos` is above 2.",
         }
     }
 
     "/api/v1/bridges" in bridges {
-        /// All bridges. Each runs at one node of a cluster: with `nodes=all` that node tells how it is.
+        /// Lists all bridges. With `nodes=all`, each status comes from the node that runs the bridge.
         get bridges = bridges::bridges {
             200: Vec<AtNode<BridgeStatus>> => "The status of each bridge, sorted by name.",
             422 => BAD_NODES,
         }
     }
     "/api/v1/bridges/{bridge}" in bridges {
-        /// One bridge.
+        /// Returns the status of a bridge.
         get bridge = bridges::bridge {
-            200 => "The bridge's status at this node.",
+            200 => "The bridge's status on this node.",
             404 => NO_BRIDGE,
         }
-        /// Adds a bridge. It is stored in the data folder, and overrides the config file.
+        /// Adds a bridge. The bridge is stored in the data directory and overrides the configuration file.
         put add = bridges::add {
-            200 => "The bridge is added. Its status may not show a connection yet.",
-            409 => "There is a bridge of this name, or the config file has one that was removed, or the cluster refuses \
-                    the change.",
+            200 => "The bridge was added. It may not be connected yet.",
+            409 => "The name belongs to an existing bridge or to a removed bridge in the configuration file, or \
+                 the cluster rejected the change.",
             422 => BAD_BRIDGE,
             503 => NOT_AGREED,
         }
-        /// Changes settings of a bridge. The others stay, and `null` restores the value of the config file.
+        /// Changes the given settings of a bridge. `null` restores the value from the configuration file.
         patch set = bridges::set {
-            200 => "The settings are stored and in force; `changed` names all that were changed at run time.",
+            200 => "The settings were stored and applied. `changed` lists all settings that were changed at run time.",
             404 => NO_BRIDGE,
             409 => CHANGE_REFUSED,
             422 => BAD_BRIDGE,
             503 => NOT_AGREED,
         }
-        /// Removes a bridge. One of the config file stays removed until its settings are reset.
+        /// Removes a bridge. A bridge from the configuration file stays removed until its settings are reset.
         delete remove = bridges::remove {
-            204 => "The bridge is removed, with all that waited for its remote.",
+            204 => "The bridge and its queued messages were removed.",
             404 => NO_BRIDGE,
             409 => CHANGE_REFUSED,
             422 => BAD_BRIDGE,
@@ -278,19 +279,20 @@ operations! {
         }
     }
     "/api/v1/bridges/{bridge}/settings" in bridges {
-        /// Undoes all changes of a bridge, its removal too.
+        /// Reverts all run-time changes to a bridge, including its removal.
         delete reset = bridges::reset {
-            200 => "The bridge is as the config file has it.",
+            200 => "The bridge was reset to its settings in the configuration file.",
             404 => NO_BRIDGE,
-            409 => "The config file has no bridge of this name, or the cluster refuses the change.",
+            409 => "The configuration file has no bridge with this name, or the cluster rejected the change.",
             422 => BAD_BRIDGE,
             503 => NOT_AGREED,
         }
     }
     "/api/v1/bridges/{bridge}/settings/{setting}" in bridges {
-        /// Undoes the change of one setting of a bridge.
+        /// Reverts the run-time change to one bridge setting.
         delete reset_one = bridges::reset_setting {
-            200 => "The setting has the value of the config file, or else its default.",
+            200 => "The setting was reset to its value in the configuration file, or to its default if the file \
+                 has none.",
             404 => NO_BRIDGE,
             409 => CHANGE_REFUSED,
             422 => BAD_BRIDGE,
@@ -298,7 +300,7 @@ operations! {
         }
     }
     "/api/v1/bridges/{bridge}/pause" in bridges {
-        /// Disconnects a bridge. What is published meanwhile waits.
+        /// Pauses a bridge. The bridge disconnects, and outgoing messages are queued.
         post pause = bridges::pause {
             200 => "The bridge's `mode` is `paused`.",
             404 => NO_BRIDGE,
@@ -310,7 +312,7 @@ operations! {
     "/api/v1/bridges/{bridge}/resume" in bridges {
         /// Reconnects a bridge that is paused or draining.
         post resume = bridges::resume {
-            200 => "The bridge's `mode` is `running`; `state` tells whether it is connected yet.",
+            200 => "The bridge's `mode` is `running`; `state` indicates whether it is connected.",
             404 => NO_BRIDGE,
             409 => CHANGE_REFUSED,
             422 => BAD_BRIDGE,
@@ -318,7 +320,7 @@ operations! {
         }
     }
     "/api/v1/bridges/{bridge}/drain" in bridges {
-        /// Sends what waits for the remote of a bridge and takes nothing new; then it disconnects.
+        /// Drains a bridge. The bridge stops accepting messages, forwards its backlog and then disconnects.
         post drain = bridges::drain {
             200 => "The bridge's `mode` is `draining`; its `state` becomes `drained` when the queue is empty.",
             404 => NO_BRIDGE,
@@ -328,16 +330,16 @@ operations! {
         }
     }
     "/api/v1/bridges/{bridge}/map" in bridges {
-        /// What becomes of a topic, by the rules of a bridge that are in force.
+        /// Shows how a bridge's current rules map a topic.
         get map = bridges::map_topic {
-            200 => "The topic's name on the other side, for each direction in which a rule carries it.",
+            200 => "The mapped topic name for each direction in which a rule forwards the topic.",
             404 => NO_BRIDGE,
-            422 => "`topic` is no topic name.",
+            422 => "`topic` is not a valid topic name.",
         }
     }
 
     "/api/v1/store" in operate {
-        /// The disk usage of this node.
+        /// Returns the disk usage of this node.
         get store_status = store::status {
             200 => "Live and allocated bytes, and the state of the compaction.",
         }
@@ -349,115 +351,120 @@ operations! {
         }
     }
     "/api/v1/backup" in operate {
-        /// The state of this node's backups.
+        /// Returns the backup status of this node.
         get backup_status = backup::status {
-            200 => "Whether one is being made, the schedule, and how the last one ended.",
+            200 => "Whether a backup is running, the schedule, and the result of the last backup.",
         }
-        /// Makes a backup of the whole state, and streams it. It holds all messages, and the passwords of bridges.
+        /// Creates and streams a full backup. The backup contains all stored messages and bridge passwords.
         post backup = backup::make {
-            200: Binary => "The file that `nightjar store restore` takes; it is whole if that command says so. The header \
-                            `nightjar-expected-bytes` says about how long it is.",
-            409 => "Another backup is being made.",
-            503 => "This node of a cluster may lack what others have acknowledged.",
+            200: Binary => "A backup file for `nightjar store restore`, which verifies that the file is complete. The \
+                 `nightjar-expected-bytes` header gives the approximate size.",
+            409 => "Another backup is in progress.",
+            503 => "This cluster node may be missing data that other nodes have acknowledged.",
         }
     }
 
     "/api/v1/cluster" in cluster {
-        /// The cluster as this node sees it.
+        /// Returns the cluster status as seen by this node.
         get cluster = cluster::cluster {
-            200 => "Its nodes and shards, and what an operator can do. A node that waits for its cluster answers too.",
+            200 => "The cluster's nodes and shards, with recommended actions. Also available while the node is \
+                 waiting for its cluster.",
             404 => STANDALONE,
         }
     }
     "/api/v1/cluster/join" in cluster {
-        /// Has this node, which waits to be told, join the cluster of the node at an address.
+        /// Joins the cluster at an address. This node must be waiting for manual cluster formation.
         post join = cluster::join {
-            200 => "The cluster has let this node in; `state` tells how far it is.",
+            200 => "The cluster accepted this node. `state` shows its progress.",
             404 => STANDALONE,
-            409 => "This node belongs to a cluster, or its configuration names one; or the cluster refuses it, and it goes on \
-                    asking.",
-            422 => "`address` is no host with a port.",
-            503 => "No node of a cluster answers at the address. This node goes on asking.",
+            409 => "This node already belongs to a cluster or is configured for one, or the cluster rejected it. \
+                 A rejected node keeps retrying.",
+            422 => "`address` is not a valid host and port.",
+            503 => "No cluster node responds at the address. This node keeps retrying.",
         }
     }
     "/api/v1/cluster/form" in cluster {
-        /// Makes this node, which waits to be told, the first of a cluster. It keeps its data.
+        /// Forms a new cluster with this node's data. This node must be waiting for manual cluster formation.
         post form = cluster::form {
-            200 => "The cluster is formed, and other nodes can join.",
+            200 => "The cluster was formed, and other nodes can join.",
             404 => STANDALONE,
-            409 => "This node belongs to a cluster, or its configuration names one.",
+            409 => "This node already belongs to a cluster or is configured for one.",
             503 => NOT_AGREED,
         }
     }
     "/api/v1/cluster/replicas" in cluster {
         /// Sets how many nodes vote on each shard.
         post replicas = cluster::replicas {
-            200 => "The cluster has agreed on the number. The votes move afterwards.",
+            200 => "The replica count was committed. Voters are reassigned in the background.",
             404 => STANDALONE,
-            409 => "This node belongs to no cluster yet, or another change came first.",
-            422 => "`replicas` is not from 1 to 7.",
+            409 => "This node does not belong to a cluster yet, or a concurrent change was committed first.",
+            422 => "`replicas` is not between 1 and 7.",
             503 => NOT_AGREED,
         }
     }
     "/api/v1/cluster/nodes/{node}/drain" in cluster {
-        /// Has a node give up what it leads, what it votes for, and its clients.
+        /// Drains a node. Its leader roles, votes and clients move to other nodes.
         post drain_node = cluster::drain {
-            200 => "The node's `stage` is `draining`. It has nothing left when its `drained` is true.",
+            200 => "The node's `stage` is `draining`. The drain is complete when `drained` is true.",
             404 => NO_NODE,
-            409 => "The node cannot be drained: it is still joining, say, or the last active one that is up.",
+            409 => "The node cannot be drained, for example because it is still joining or is the last active \
+                 node online.",
             503 => NOT_AGREED,
         }
     }
     "/api/v1/cluster/nodes/{node}/resume" in cluster {
-        /// Has a node that is being drained stay after all.
+        /// Cancels a drain and returns the node to service.
         post resume_node = cluster::resume {
             200 => "The node's `stage` is `active`.",
             404 => NO_NODE,
-            409 => "The node cannot become active: it is down, say, or still joining.",
+            409 => "The node cannot become active, for example because it is down or still joining.",
             503 => NOT_AGREED,
         }
     }
     "/api/v1/cluster/nodes/{node}/leave" in cluster {
-        /// Takes a node that is drained or down out of the cluster, for good.
+        /// Permanently removes a drained or offline node from the cluster.
         post leave = cluster::leave {
-            200 => "The node has left, and is not among `nodes` any more.",
+            200 => "The node has left the cluster and is no longer listed in `nodes`.",
             404 => NO_NODE,
-            409 => "The node cannot leave: it is up and not drained, say, or the others would have no majority.",
+            409 => "The node cannot leave, for example because it is online and not drained, or the cluster \
+                 would lose quorum.",
             503 => NOT_AGREED,
         }
     }
     "/api/v1/cluster/nodes/{node}/replace" in cluster {
-        /// Has another node take the place of one that is down, for good.
+        /// Permanently replaces an offline node with another node.
         post replace = cluster::replace {
-            200 => "With `by`, the old node is gone. Without, it is `replaceable` by the next new node at its address.",
+            200 => "With `by`, the old node was removed. Otherwise, it is marked `replaceable`, and the next new \
+                 node at its address replaces it.",
             404 => NO_NODE,
-            409 => "The node cannot be replaced: it is up, say, or the node of `by` is down or draining.",
+            409 => "The node cannot be replaced, for example because it is online, or the node named in `by` is \
+                 down or draining.",
             503 => NOT_AGREED,
         }
     }
 
     "/api/v1/dynsec" in users {
-        /// Whether users, groups and roles count.
+        /// Returns the status of dynamic security.
         get dynsec = users::summary {
-            200 => "Whether they are on, and how many there are.",
+            200 => "Whether dynamic security is enabled, and the number of users, groups and roles.",
         }
-        /// Does any commands of `$CONTROL/dynamic-security/v1`.
+        /// Runs `$CONTROL/dynamic-security/v1` commands.
         post dynsec_request = users::request {
-            200 => "An entry for each command, in order. Those that have failed have `error`.",
+            200 => "One entry per command, in order. The entry of a failed command contains `error`.",
         }
-        /// Switches users, groups and roles on or off. All that there is stays.
+        /// Enables or disables dynamic security. Existing users, groups and roles are kept.
         patch dynsec_switch = users::switch {
-            200 => "The switch is set at all nodes.",
-            422 => "There is no user yet, or the change cannot be committed now.",
+            200 => "The setting was applied on all nodes.",
+            422 => "No user exists yet, or the change cannot be committed now.",
         }
     }
     "/api/v1/dynsec/init" in users {
-        /// Switches users, groups and roles on, with a first administrator, who has the role `admin`.
+        /// Enables dynamic security and creates the initial administrator with the role `admin`.
         post dynsec_init = users::initialize {
-            200 => "They are on, and the administrator can log in.",
-            409 => "They are on already, or there is such a user.",
-            422 => "The name or the password is not allowed, a role `admin` lacks the right to administer, or the change cannot \
-                    be committed now.",
+            200 => "Dynamic security is enabled, and the administrator can log in.",
+            409 => "Dynamic security is already enabled, or the user already exists.",
+            422 => "The name or password is invalid, an existing `admin` role lacks administrative permissions, \
+                 or the change cannot be committed now.",
         }
     }
     "/api/v1/dynsec/preview" in users {
@@ -474,148 +481,149 @@ operations! {
         }
     }
     "/api/v1/dynsec/limits" in users {
-        /// The size limit of an import.
+        /// Returns the size limit for imports.
         get dynsec_limits = users::limits {
-            200 => "The limit at this node.",
+            200 => "The limit on this node.",
         }
     }
     "/api/v1/dynsec/file" in users {
-        /// All users, groups and roles as mosquitto's `dynamic-security.json`. Needs the full token.
+        /// Exports all users, groups and roles as mosquitto's `dynamic-security.json`. Requires the full token.
         get dynsec_export = users::export {
-            200 => "The file, and notes on what mosquitto would take differently.",
-            403 => "The token is read-only, and the file holds hashes of passwords.",
+            200 => "The exported file, with notes on anything that mosquitto would interpret differently.",
+            403 => "A read-only token cannot export the file, because it contains password hashes.",
             422 => "`mosquitto` is neither `2.0` nor `2.1`.",
         }
-        /// Replaces all users, groups and roles by those of mosquitto's `dynamic-security.json`, at once, and switches them on.
+        /// Imports a `dynamic-security.json`. Atomically replaces all users, groups and roles, and enables them.
         put dynsec_import = users::import {
-            200 => "The file's content is in force, with notes on what was left out or means something else.",
-            422 => "It is no such file, and nothing has changed; or the change cannot be committed now.",
+            200 => "The file was imported. The notes list entries that were skipped or are interpreted differently.",
+            422 => "The file is invalid and nothing was changed, or the change cannot be committed now.",
         }
     }
     "/api/v1/users" in users {
-        /// All users.
+        /// Lists users.
         get users = users::users {
             200 => "A page of the users, sorted by name.",
         }
     }
     "/api/v1/users/{user}" in users {
-        /// All about a user.
+        /// Returns the details of a user.
         get user = users::user {
             200: UserView => "The user, with its roles, groups and connections.",
             404 => NO_USER,
         }
-        /// Makes a user, or changes the given fields of one.
+        /// Creates a user, or updates the given fields of an existing user.
         put put_user = users::put_user {
-            200: UserView => "The user as it is now.",
+            200: UserView => "The created or updated user.",
             422 => BAD_FIELDS,
         }
         /// Removes a user.
         delete delete_user = users::delete_user {
-            200 => "The user is removed at all nodes.",
+            200 => "The user was removed on all nodes.",
             404 => NO_USER,
             422 => NOT_COMMITTED,
         }
     }
     "/api/v1/groups" in users {
-        /// All groups.
+        /// Lists groups.
         get groups = users::groups {
             200 => "A page of the groups, sorted by name.",
         }
     }
     "/api/v1/groups/{group}" in users {
-        /// All about a group.
+        /// Returns the details of a group.
         get group = users::group {
             200: GroupView => "The group, with its members and roles.",
             404 => NO_GROUP,
         }
-        /// Makes a group, or changes the given fields of one.
+        /// Creates a group, or updates the given fields of an existing group.
         put put_group = users::put_group {
-            200: GroupView => "The group as it is now.",
+            200: GroupView => "The created or updated group.",
             422 => BAD_FIELDS,
         }
         /// Removes a group.
         delete delete_group = users::delete_group {
-            200 => "The group is removed at all nodes. Its members stay users.",
+            200 => "The group was removed on all nodes. Its users were kept.",
             404 => NO_GROUP,
-            422 => "It is the group of anonymous clients, or the change cannot be committed now.",
+            422 => "The group is assigned to anonymous clients, or the change cannot be committed now.",
         }
     }
     "/api/v1/roles" in users {
-        /// All roles.
+        /// Lists roles.
         get roles = users::roles {
             200 => "A page of the roles, sorted by name.",
         }
     }
     "/api/v1/roles/{role}" in users {
-        /// All about a role.
+        /// Returns the details of a role.
         get role = users::role {
             200: RoleView => "The role, with its rules.",
             404 => NO_ROLE,
         }
-        /// Makes a role, or changes the given fields of one.
+        /// Creates a role, or updates the given fields of an existing role.
         put put_role = users::put_role {
-            200: RoleView => "The role as it is now.",
+            200: RoleView => "The created or updated role.",
             422 => BAD_FIELDS,
         }
         /// Removes a role.
         delete delete_role = users::delete_role {
-            200 => "The role is removed at all nodes, and no user or group has it any more.",
+            200 => "The role was removed on all nodes, and from every user and group.",
             404 => NO_ROLE,
             422 => NOT_COMMITTED,
         }
     }
 
     "/api/v1/rules/test" in operate {
-        /// Whether a client may do something, and by which rule.
+        /// Checks whether a client is authorized for an action, and shows the deciding rule.
         get test_rule = node::test_rule {
-            200 => "The verdict, whether it allows or denies.",
-            422 => "`action` is unknown, `qos` is above 2, or `topic` is no topic name or filter.",
+            200 => "The authorization decision: allow or deny.",
+            422 => "`action` is unknown, `qos` is above 2, or `topic` is not a valid topic name or filter.",
         }
     }
     "/api/v1/config" in operate {
-        /// The configuration in force.
+        /// Returns the active configuration.
         get config = node::effective_config {
-            200 => "The settings of this node, as the text of a config file.",
+            200 => "The settings of this node, in configuration file format.",
         }
     }
     "/api/v1/reload" in operate {
-        /// Reads the configuration and the files that it names again, and puts them in force: all of it or nothing.
+        /// Reloads the configuration and the files that it references. A failed reload changes nothing.
         post reload = node::reload {
-            200 => "This node has reloaded. The lists name the settings that have changed, and `others` the nodes that \
-                    have reloaded too, or have not.",
-            422 => "Everything stays as it was, for the `mistakes`: in the configuration, an address that is taken, or a node \
-                    that is not ready. Or `nodes` is not `all`.",
+            200 => "This node reloaded its configuration. The lists name the changed settings, and `others` \
+                 gives the result for each other node.",
+            422 => "Nothing was changed. Either `nodes` is not `all`, or `mistakes` gives the cause: a \
+                 configuration error, an address in use, or a node that is not ready.",
         }
     }
     "/api/v1/log" in operate {
-        /// How much is logged.
+        /// Returns the log level.
         get level = node::log_level {
-            200 => "The log level in force at this node.",
+            200 => "The current log level of this node.",
         }
         /// Sets the log level, until the next reload or start.
         put set_level = node::set_level {
-            200 => "The new level is in force.",
-            422 => "There is no such level.",
+            200 => "The new log level was applied.",
+            422 => "The log level is unknown.",
         }
     }
     "/api/v1/trace" in watch {
-        /// What happens at this node, as it happens. An event must meet all conditions that are given.
+        /// Streams this node's events in real time. An event must match all of the given conditions.
         /// With `nodes=all` or `node=`, each event also has the name of its node in `node`, and the events `tracing` and
         /// `not_tracing` report which nodes are covered.
         get trace = trace::trace {
-            200: Lines<TraceEvent> => "One JSON object a line, until the time is over. Empty lines keep the connection alive.",
+            200: Lines<TraceEvent> => "One JSON object per line, until the trace ends. Empty lines keep the connection alive.",
             404 => "`node` is not a node of the cluster.",
             422 => "None of `client`, `topic` and `address` is given, or `topic`, `address` or `nodes` is invalid.",
-            503 => "As many traces are running as may: one has to end first.",
+            503 => "The maximum number of concurrent traces has been reached.",
         }
     }
     "/api/v1/explain" in watch {
-        /// What all nodes know of a client, a user, an address or a topic; or whether, and why, a client would receive a
-        /// message on a topic.
+        /// Diagnoses a client, user, address or topic across all nodes. With `client` and `topic`, explains whether
+        /// the client would receive a message on that topic.
         get explain = explain::explain {
             200 => "`Explanation` for `client` with `topic`, otherwise `Answers`.",
-            404 => "Nothing of that name is connected, has a session or was heard of lately.",
-            422 => "No parameter is given, `about` is not alone, or the `topic` of a `client` is no topic name.",
+            404 => "No connection, session or recent event matches the name.",
+            422 => "No parameter is given, `about` is combined with another parameter, or `client` is given with \
+                 an invalid `topic`.",
         }
     }
 }
@@ -625,19 +633,19 @@ operations! {
 pub(super) mod meanings {
     /// The parameters in the paths.
     pub(crate) const PATH_PARAMETERS: &[(&str, &str)] = &[
-        ("client_id", "The client identifier."),
+        ("client_id", "The client ID."),
         ("topic", "The topic, with `/` written as `%2F`."),
         ("bridge", "The name of the bridge."),
         ("setting", "The key of the setting, such as `keep_alive`."),
-        ("node", "The id, name or address of the node."),
+        ("node", "The ID, name or address of the node."),
         ("user", "The name of the user."),
         ("group", "The name of the group."),
         ("role", "The name of the role."),
     ];
 
     pub(super) const NO_CLIENT: &str =
-        "No such client is connected; `missing` names nodes that are down and may have it.";
-    pub(super) const NO_SESSION: &str = "There is no session of this client identifier.";
+        "No such client is connected. `missing` lists unreachable nodes that the client may be connected to.";
+    pub(super) const NO_SESSION: &str = "No session exists for this client ID.";
     pub(super) const NO_RETAINED: &str = "The topic has no retained message.";
     pub(super) const NO_BRIDGE: &str = "There is no such bridge.";
     pub(super) const NO_NODE: &str = "The cluster has no such node, or this is a standalone node.";
@@ -646,11 +654,15 @@ pub(super) mod meanings {
     pub(super) const NO_ROLE: &str = "There is no such role.";
     pub(super) const STANDALONE: &str = "This is a standalone node: `cluster.listen` is not set.";
     pub(super) const BAD_NODES: &str = "`nodes` is not `all`.";
-    pub(super) const BAD_BRIDGE: &str = "The configuration would have `mistakes`: everything stays as it was.";
-    pub(super) const BAD_FIELDS: &str =
-        "A field is unknown, is wrong or names something that there is not; or the change cannot be committed now.";
-    pub(super) const CHANGE_REFUSED: &str = "The cluster refuses the change: this node belongs to none yet, say.";
+    pub(super) const BAD_BRIDGE: &str =
+        "The resulting configuration is invalid, so nothing was changed. `mistakes` lists the errors.";
+    pub(super) const BAD_FIELDS: &str = "A field is unknown, is invalid or refers to an object that does not exist, or the change \
+         cannot be committed now.";
+    pub(super) const CHANGE_REFUSED: &str =
+        "The cluster rejected the change, for example because this node has not joined yet.";
     pub(super) const NOT_COMMITTED: &str = "The change cannot be committed now.";
-    pub(super) const NOT_AGREED: &str = "The cluster has not agreed on it in time. It may still be done.";
-    pub(super) const LOST_TOUCH: &str = "The node has lost touch with its cluster meanwhile: it may not be done.";
+    pub(super) const NOT_AGREED: &str =
+        "The cluster did not commit the change in time. The change may still be applied.";
+    pub(super) const LOST_TOUCH: &str =
+        "The node lost contact with the cluster during the request. The change may not have been applied.";
 }

@@ -31,6 +31,7 @@ const MAX_AT_A_TIME: usize = 8;
 /// The largest answer to another node, in bytes.
 const MAX_ANSWER: usize = 4 << 20;
 /// What a node says in place of a larger one.
+// Other nodes, including older releases, match this text to retry with a smaller page.
 pub(super) const TOO_LARGE: &str = "the answer is too large: ask for less at a time";
 /// How the error for an unknown path ends. Older releases are recognized by this text, so it must not change.
 pub(super) const UNKNOWN_PATH: &str = "path: this node's program may be older";
@@ -83,7 +84,7 @@ pub(super) fn channel() -> (QueryHandler, mpsc::Receiver<Asked>) {
         let sent = sender.try_send(Asked(question, reply)).is_ok();
         let answer = async move {
             if !sent {
-                return Err("too many questions wait already".to_owned());
+                return Err("too many requests are pending".to_owned());
             }
             answer.await.unwrap_or_else(|_| Err("it stops".to_owned()))
         };
@@ -102,7 +103,7 @@ pub(super) async fn answer_all(state: Arc<AdminState>, mut asked: mpsc::Receiver
         task::spawn_isolated(async move {
             let answer = match serde_json::from_slice::<Question>(&question) {
                 Ok(question) => answer(&state, question, MAX_ANSWER).await,
-                Err(error) => Err(format!("the question cannot be read: {error}")),
+                Err(error) => Err(format!("invalid request: {error}")),
             };
             // Whoever asked may have given up.
             let _ = reply.send(answer.map(|(status, body)| {
@@ -132,7 +133,7 @@ pub(super) fn is_answered(method: &Method, path: &str) -> bool {
 async fn answer(state: &Arc<AdminState>, question: Question, most_bytes: usize) -> Result<(StatusCode, Bytes), String> {
     let method = Method::from_bytes(question.method.as_bytes()).map_err(|error| error.to_string())?;
     if !is_answered(&method, &question.path) {
-        return Err("this has to be asked of the node itself".to_owned());
+        return Err("this request must be sent directly to the node".to_owned());
     }
     let mut request = Request::new(Body::from(question.body.unwrap_or_default()));
     *request.method_mut() = method;
@@ -155,7 +156,7 @@ impl AdminState {
         }
         let question = serde_json::to_vec(&question).map_err(|error| error.to_string())?;
         let answer = self.node.query(&node.id, question.into()).await?;
-        let (status, body) = answer.split_at_checked(2).ok_or("answered with nothing")?;
+        let (status, body) = answer.split_at_checked(2).ok_or("sent an empty response")?;
         let status = StatusCode::from_u16(u16::from_le_bytes([status[0], status[1]])).map_err(|e| e.to_string())?;
         Ok((status, answer.slice_ref(body)))
     }
@@ -241,7 +242,7 @@ impl AdminState {
 /// The JSON of an answer that is no error.
 fn read(answer: Result<(StatusCode, Bytes), String>) -> Result<Value, String> {
     let (status, body) = answer?;
-    let value: Value = serde_json::from_slice(&body).map_err(|error| format!("did not answer: {error}"))?;
+    let value: Value = serde_json::from_slice(&body).map_err(|error| format!("sent an invalid response: {error}"))?;
     match status.is_success() {
         true => Ok(value),
         false => Err(format!("did not answer: {}", value["error"].as_str().unwrap_or(status.as_str()))),
@@ -252,8 +253,9 @@ fn read(answer: Result<(StatusCode, Bytes), String>) -> Result<Value, String> {
 pub(super) fn read_all<T: DeserializeOwned>(all: Vec<FromNode>) -> (Vec<(Option<String>, T)>, Vec<Missing>) {
     let (mut answers, mut missing) = (Vec::new(), Vec::new());
     for FromNode { name, answer } in all {
-        match answer.and_then(|value| serde_json::from_value(value).map_err(|error| format!("answered oddly: {error}")))
-        {
+        match answer.and_then(|value| {
+            serde_json::from_value(value).map_err(|error| format!("sent an invalid response: {error}"))
+        }) {
             Ok(answer) => answers.push((name, answer)),
             Err(why) => missing.push(Missing { node: name.unwrap_or_else(|| "this node".to_owned()), why }),
         }

@@ -67,10 +67,12 @@ impl Published {
 /// Refuses the topics that only the broker publishes.
 pub(super) fn check_not_reserved(state: &AdminState, topic: &str) -> Result<(), ApiError> {
     if topic == "$SYS" || topic.starts_with("$SYS/") {
-        return Err(ApiError::invalid("topic: $SYS is the broker's own"));
+        return Err(ApiError::invalid("topic: $SYS is reserved for the broker"));
     }
     if state.handle.directory().has_been_on() && nightjar_dynsec::is_control_topic(topic) {
-        return Err(ApiError::invalid("topic: $CONTROL is the broker's own: /api/v1/dynsec takes such requests"));
+        return Err(ApiError::invalid(
+            "topic: $CONTROL is reserved for the broker; send these requests to /api/v1/dynsec",
+        ));
     }
     Ok(())
 }

@@ -7,10 +7,13 @@ const ADVICE: &[(&[&str], &str)] = &[
     // The wording of rustls for an alert that the other side has sent.
     (
         &["received fatal alert"],
-        "It is the client that refuses: look at the listener's certificate, and at whom the client trusts.",
+        "The client rejected the TLS handshake. Check the listener's certificate and the client's trusted CAs.",
     ),
-    (&["certificate expired"], "Its certificate has ended: give it a new one."),
-    (&["new connections of this address"], "Make it connect less often, or raise limits.connect_rate_per_address."),
+    (&["certificate expired"], "Renew the client's certificate."),
+    (
+        &["new connections of this address"],
+        "Make the client connect less often, or raise limits.connect_rate_per_address.",
+    ),
     (&["connections of this address"], "Close unused connections, or raise limits.connections_per_address."),
     (&["connections of this user"], "Close unused connections, or raise limits.connections_per_user."),
     (&["connections of this listener"], "Close unused connections, or raise the listener's max_connections."),
@@ -22,12 +25,12 @@ const ADVICE: &[(&[&str], &str)] = &[
         "The node had no quorum. Check that it has recovered: nightjar ctl cluster status.",
     ),
     (&["to check at once"], "The node is busy with other logins: make clients retry with a backoff."),
-    (&["too many failures"], "Correct its credentials, then wait until the throttling ends."),
-    (&["taken over too often", "others use the client id"], "Give each client a unique identifier."),
-    (&["mqtt.", "limits."], "Change the client, or the setting that the reason names."),
+    (&["too many failures"], "Correct the client's credentials, then wait until the throttling ends."),
+    (&["taken over too often", "others use the client id"], "Give each client a unique client ID."),
+    (&["mqtt.", "limits."], "Fix the client, or change the setting named in this alert."),
     (
         &["password", "credentials", "user", "token", "login", "certificate", "authenticat", "anonymous"],
-        "Look at its credentials and at what is configured for it.",
+        "Check the client's credentials and the broker's authentication settings.",
     ),
 ];
 

@@ -53,7 +53,7 @@ impl ApiError {
     /// Adds that something may be at a node that has not answered.
     pub(super) fn without(mut self, missing: Vec<Missing>) -> Self {
         for Missing { node, why } in &missing {
-            self.body.error += &format!("; it may be at {node}, which {why}");
+            self.body.error += &format!("; it may be on {node}, which {why}");
         }
         self.body.missing = missing;
         self
@@ -64,16 +64,16 @@ impl ApiError {
     }
 
     pub(super) fn invalid_config(mistakes: Vec<String>) -> Self {
-        Self::with_mistakes("the configuration has mistakes", mistakes)
+        Self::with_mistakes("the configuration is invalid", mistakes)
     }
 
     /// An address that is taken, or a node that is not ready, is no mistake in the file.
     pub(super) fn not_reloaded(mistakes: Vec<String>) -> Self {
-        Self::with_mistakes("the configuration has mistakes, or cannot be applied now", mistakes)
+        Self::with_mistakes("the configuration is invalid or cannot be applied now", mistakes)
     }
 
     fn with_mistakes(what: &str, mistakes: Vec<String>) -> Self {
-        let error = format!("{what}: everything stays as it was");
+        let error = format!("{what}: nothing was changed");
         Self {
             status: StatusCode::UNPROCESSABLE_ENTITY,
             body: ErrorBody { error, mistakes: Some(mistakes), missing: Vec::new() },

@@ -40,7 +40,7 @@ pub(super) async fn list(
         Some(order) => state.handle.retained_by(&order, &filter, cursor.as_deref(), limit),
     };
     let found = found.map_err(|error| ApiError::internal(&error))?;
-    let many = || ApiError::invalid("filter: it matches too many messages to sort them: name more levels");
+    let many = || ApiError::invalid("filter: too many messages to sort; use a narrower filter");
     Ok(Json(encode_cursor(found.ok_or_else(many)?)))
 }
 
@@ -63,12 +63,12 @@ pub(super) async fn edit(
 ) -> ApiResult<Published> {
     let payload = payload_of(body.payload, body.payload_base64)?;
     if payload.is_empty() {
-        return Err(ApiError::invalid("payload: an empty one would delete the message: use DELETE"));
+        return Err(ApiError::invalid("payload: must not be empty; use DELETE to remove the message"));
     }
     check_not_reserved(&state, &topic)?;
     let edited = state.handle.edit_retained(&topic, &payload).await.map_err(|error| ApiError::internal(&error))?;
     let reason = edited.ok_or_else(|| ApiError::not_found("retained message"))?;
-    check_done(reason, "the message stays as it was")?;
+    check_done(reason, "the message was not changed")?;
     caller.audit("edit retained message", &topic);
     Ok(Json(Published::new(reason)))
 }
@@ -77,12 +77,12 @@ pub(super) async fn edit(
 fn check_done(code: ReasonCode, otherwise: &str) -> Result<(), ApiError> {
     match code {
         ReasonCode::QuotaExceeded => {
-            let text = format!("a limit leaves no room, and {otherwise}: `nightjar ctl status` names it");
+            let text = format!("a limit was reached, so {otherwise}; `nightjar ctl status` shows which limit");
             Err(ApiError::new(StatusCode::CONFLICT, text))
         }
         _ if code.is_error() => {
-            let text =
-                "this node has lost touch with its cluster meanwhile, so it may not be done: look, and ask again";
+            let text = "this node lost contact with the cluster, so the change may not have been applied; check the \
+                 result before retrying";
             Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, text))
         }
         _ => Ok(()),
@@ -125,7 +125,7 @@ const DELETE_TIME: Duration = Duration::from_secs(20);
 /// Deletes the retained message of one topic.
 async fn delete_one(state: &AdminState, topic: &str, notify: bool) -> Result<bool, ApiError> {
     let code = state.handle.delete_retained(topic, notify).await.map_err(|error| ApiError::internal(&error))?;
-    code.map_or(Ok(false), |code| check_done(code, "the message stays").map(|()| true))
+    code.map_or(Ok(false), |code| check_done(code, "the message was not deleted").map(|()| true))
 }
 
 /// Deletes all retained messages below a filter.
@@ -136,7 +136,8 @@ pub(super) async fn delete_all(
     Query(NotifyQuery { notify }): Query<NotifyQuery>,
 ) -> ApiResult<Deleted> {
     let filter = query.filter.filter(|filter| !filter.is_empty());
-    let filter = filter.ok_or_else(|| ApiError::invalid("filter: expected the topics to delete, # for all"))?;
+    let filter = filter
+        .ok_or_else(|| ApiError::invalid("filter: expected a topic filter; use # to delete all retained messages"))?;
     topic::validate_filter(&filter).map_err(|error| ApiError::invalid(format!("filter: {error}")))?;
     if filter.starts_with('$') {
         check_not_reserved(&state, &filter)?;

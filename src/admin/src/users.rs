@@ -253,7 +253,7 @@ pub(super) async fn export(
     if !caller.is_full() {
         return Err(ApiError::new(
             StatusCode::FORBIDDEN,
-            "the file holds hashes of passwords: a read-only token gets none",
+            "a read-only token cannot export the file, because it contains password hashes",
         ));
     }
     caller.audit("export users", "");

@@ -18,10 +18,10 @@ use handlers::Handler;
 use schemas::Schemas;
 use serde_json::{Map, Value, json};
 
-const ABOUT: &str = "Health, metrics, and what an operator sees and does. Errors are `{\"error\": \"…\"}`. Lists are \
-    `{\"items\": […], \"next\": …}`: send `next` as `cursor=` until it is `null`. In a cluster, `node=` has another node \
-    answer. In place of the token, a request may have the cookie of a login, or come from the broker's own user or root by the \
-    Unix socket.";
+const ABOUT: &str = "Health checks, metrics and broker administration. Errors have the form `{\"error\": \"…\"}`. \
+     Lists have the form `{\"items\": […], \"next\": …}`; pass `next` as `cursor=` until it is \
+     `null`. In a cluster, `node=` forwards a request to another node. Authenticate with a token \
+     or a login cookie. On the Unix socket, root and the broker's own user need neither.";
 
 /// An error that does not depend on the handler.
 struct CommonError {
@@ -36,13 +36,13 @@ const COMMON_ERRORS: &[CommonError] = &[
     CommonError {
         status: "400",
         name: "Unreadable",
-        meaning: "A query parameter is missing, repeated or cannot be read, or the body is no JSON.",
+        meaning: "A query parameter is missing, repeated or invalid, or the body is not valid JSON.",
         applies: |operation| operation.request.is_some() || operation.parameters.iter().any(|of| of["in"] == "query"),
     },
     CommonError {
         status: "401",
         name: "NoToken",
-        meaning: "The token is wrong, or missing where one is needed.",
+        meaning: "The token is invalid, or a required token is missing.",
         applies: |_| true,
     },
     CommonError {
@@ -54,7 +54,7 @@ const COMMON_ERRORS: &[CommonError] = &[
     CommonError {
         status: "404",
         name: "UnknownNode",
-        meaning: "`node` names no node of the cluster.",
+        meaning: "`node` is not a member of the cluster.",
         applies: |operation| operation.is_forwarded(),
     },
     CommonError {
@@ -72,21 +72,21 @@ const COMMON_ERRORS: &[CommonError] = &[
     CommonError {
         status: "422",
         name: "WrongBody",
-        meaning: "The body lacks a field, or has one of the wrong type.",
+        meaning: "A field in the body is missing or has the wrong type.",
         applies: |operation| operation.request.is_some(),
     },
     CommonError {
         status: "502",
         name: "SilentNode",
-        meaning: "The node that has to answer does not.",
+        meaning: "The target node does not answer.",
         applies: |operation| operation.is_forwarded(),
     },
     CommonError {
         status: "default",
         name: "OtherError",
-        meaning: "421: the API listens on loopback, and `Host` names another machine. 422: `node` is given where only the node \
-                  itself can answer. 500: the broker has failed, and its log says how. 504: there was no answer in time, and \
-                  the request may still be completed.",
+        meaning: "421: the API listens on loopback, and `Host` names another host. 422: `node` was given for a \
+             request that cannot be forwarded. 500: an internal error occurred; see the broker's log. \
+             504: the request timed out, but may still complete.",
         applies: |_| true,
     },
 ];

@@ -78,7 +78,7 @@ impl Collector {
 
     async fn poll(&self, last: bool) -> Result<Batch, String> {
         match self.state.ask_one(&self.node, format!("{}&last={last}", self.path)).await {
-            Ok(batch) => serde_json::from_value(batch).map_err(|error| format!("sent an invalid answer: {error}")),
+            Ok(batch) => serde_json::from_value(batch).map_err(|error| format!("sent an invalid response: {error}")),
             Err(why) if why.ends_with(UNKNOWN_PATH) => Err("runs an older release: run the trace on that node".into()),
             Err(why) => Err(why),
         }
