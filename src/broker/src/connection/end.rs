@@ -61,6 +61,10 @@ impl Connection {
             self.broker.cluster.deferred_detaches.push(&self.broker.store, detach);
         }
         submit_after_pending(&self.broker, ops, last);
+    }
+
+    /// Allows the next connection with this client ID to proceed. Call it after [`Self::finish`].
+    pub(super) fn release_client_id(&self, end: &DisconnectCause) {
         self.broker.registry.disconnected(&self.client);
         self.broker.presence.ended(&self.client, end, &self.broker.clock);
         self.client.set_closed();

@@ -128,6 +128,7 @@ impl Drop for Connection {
             };
             tracing::warn!(client = %escape(&self.client.client_id), reason = end.describe(), "cut off");
             self.finish(&end);
+            self.release_client_id(&end);
         }
         // Released before the client can see the socket close.
         self.user_quota = None;
@@ -166,7 +167,7 @@ impl Connection {
             }
             forwarded.await;
         }
-        // Logged first: `finish` releases the client ID, and the next connection then logs `connected` from its own thread.
+        self.finish(&end);
         if trace::is_enabled() {
             trace::disconnected(self.broker.clock.now(), self.client.traced(), end.describe());
         }
@@ -174,7 +175,8 @@ impl Connection {
             client = %escape(&self.client.client_id), address = %self.client.info.ingress.client_address, listener = %self.client.info.ingress.listener.name,
             version = self.client.version as u8, reason = %escape(&end.describe()), "disconnected"
         );
-        self.finish(&end);
+        // Released after the log line, so that a successor's `connected` follows it.
+        self.release_client_id(&end);
         self.finished = true;
         if self.lingers(&end) {
             // A timeout means that the client does not close, and it had its time.
