@@ -122,7 +122,7 @@ fn a_mistake_is_refused_with_its_line() {
         (queued(r#","state":"sent""#), "lines:2: packet_id"),
         (queued("") + "\n" + session, "lines:3: this line would remove"),
         (queued("").replacen("\"c\"", "\"typo\"", 1), "lines:2: \"c\" has no session"),
-        (r#"{"type":"queued","topic":"a","payload":"x"}"#.to_owned(), "lines:1: its session"),
+        (r#"{"type":"queued","topic":"a","payload":"x"}"#.to_owned(), "lines:1: the message's session"),
         (session.replace("\"c\"", r#""\u0000""#), "lines:1: client_id"),
         (session.replace('}', r#","expiry_seconds":0}"#), "lines:1: expiry_seconds"),
         (format!("{head}\n{}", retained("")), "lines:3: expected the line of type \"end\""),
@@ -211,7 +211,7 @@ fn an_export_says_what_it_lacks_and_a_bridge_that_is_not_there_gathers_nothing()
     broker.terminate();
     let exported = run(&[&"store", &"export", &"--data", &data]);
     let (export, said) = (String::from_utf8(exported.stdout).unwrap(), String::from_utf8(exported.stderr).unwrap());
-    assert!(said.contains("users, groups and roles are not") && said.contains("only the queues"), "{said}");
+    assert!(said.contains("users, groups and roles are not") && said.contains("no bridge settings"), "{said}");
     assert_eq!(of_type(&parse(&export), "queued")[0]["client_id"], "$bridge/hub");
     let no_subscribers = 0x10;
     assert_eq!(start_imported(&export).v5("p").publish("a/1", "x", 1), no_subscribers);

@@ -51,8 +51,7 @@ fn what_a_server_does_not_take_is_named_and_holds_nothing_up() {
     write_lines(&file, messages.map(retain));
     let output = run(&[&"store", &"import", &file, &"--to", &address(port)]);
     let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    for part in
-        [": 2 retained", "1 were left out", "3 were refused", "line 2, \"shut\"", "packet too large", "line 4, "]
+    for part in [": 2 retained", "1 were skipped", "3 were refused", "line 2, \"shut\"", "packet too large", "line 4, "]
     {
         assert!(output.status.code() == Some(1) && said.contains(part), "{part}: {said}");
     }
@@ -76,7 +75,7 @@ fn an_old_server_confirms_nothing_and_one_that_goes_away_leaves_a_count() {
     write_lines(&file, ["a", "b"].map(retain));
     for (answers, expected) in [
         (2, ["2 of them without expiry and properties", "MQTT 3.1.1"]),
-        (1, ["of 2 messages it has taken 1", "the first without an answer is line 2, \"b\""]),
+        (1, ["of 2 messages, the server accepted 1", "the first unacknowledged message is line 2, \"b\""]),
     ] {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();

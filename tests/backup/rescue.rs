@@ -12,7 +12,7 @@ fn rescue(data: &Path) -> (String, usize) {
     let output = run(&[&"store", &"export", &"--data", &data]);
     let (export, said) = (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap());
     let lines = parse(&export);
-    assert!(output.status.success() && said.contains("of a damaged folder"), "{said}");
+    assert!(output.status.success() && said.contains("from a damaged store"), "{said}");
     assert!(!of_type(&lines, "damage").is_empty());
     let count = of_type(&lines, "retained").len();
     (export, count)
@@ -57,7 +57,7 @@ fn a_damaged_page_costs_its_own_rows() {
     let file = folder.path().join("lines");
     fs::write(&file, export).unwrap();
     let imported = run(&[&"store", &"import", &file, &"--data", &folder.path().join("new")]);
-    assert!(imported.status.success() && String::from_utf8(imported.stderr).unwrap().contains("of a damaged folder"));
+    assert!(imported.status.success() && String::from_utf8(imported.stderr).unwrap().contains("from a damaged store"));
 }
 
 #[test]

@@ -15,7 +15,7 @@ fn without_a_word_only_programs_on_this_machine_need_no_name() {
          proxy_protocol = true\ntrusted_proxies = [\"127.0.0.1\"]\n"
     );
     let broker = Broker::configured(&config, &[]);
-    broker.wait_log(&["listener", "name=main", "open_to=\"programs on this machine\""]);
+    broker.wait_log(&["listener", "name=main", "open_to=\"local clients\""]);
     let code = |stream: Stream| Connect::v5("c").open_any_over(stream).1;
     let by_proxy = |header: &str| code(Stream::tcp(balanced).after_sending(header.as_bytes()));
     assert_eq!(code(Stream::tcp(broker.port())), 0);

@@ -45,7 +45,7 @@ fn lose(cluster: &mut Cluster, lost: &[usize]) {
     session.disconnect();
 }
 
-/// The table in `docs/cluster.md`.
+/// The table in `docs/failover.md`.
 #[test]
 fn a_cluster_bears_the_losses_that_the_manual_says() {
     for (nodes, losses) in [(3, 1), (4, 1), (5, 2)] {

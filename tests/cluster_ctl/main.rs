@@ -295,7 +295,7 @@ fn a_single_remaining_node_can_recover_the_cluster() {
     );
     let warned = one.run(&["store", "recover"]);
     assert_eq!(warned.status.code(), Some(1));
-    assert!(text(&warned).contains("What may be lost"), "{}", text(&warned));
+    assert!(text(&warned).contains("sessions are lost if"), "{}", text(&warned));
     let done = one.run(&["store", "recover", "--i-may-lose-acknowledged-messages"]);
     assert!(
         done.status.success() && ["\"n2\"", "\"n3\""].iter().all(|name| text(&done).contains(name)),
@@ -346,7 +346,7 @@ fn a_reload_loads_new_certificates() {
     alone.launch();
     alone.wait_status("that it waits", |seen| seen["state"] == "waiting");
     let early = alone.run(&["ctl", "reload"]);
-    assert!(!early.status.success() && text(&early).contains("has not let anybody in yet"), "{}", text(&early));
+    assert!(!early.status.success() && text(&early).contains("is not accepting clients yet"), "{}", text(&early));
 }
 
 /// Another node gets a certificate of the same authority.

@@ -111,7 +111,7 @@ fn files_are_only_replaced_with_force() {
         let again = dev(dir, options);
         assert_eq!(again.status.code(), Some(1));
         assert!(
-            output_text(&again).contains(&format!("{file} is there already; --force replaces it")),
+            output_text(&again).contains(&format!("{file} already exists; use --force to overwrite it")),
             "{}",
             output_text(&again)
         );

@@ -42,7 +42,7 @@ fn only_hashes_of_the_configured_hasher_are_imported() {
         let import = setup(options, None);
         for arguments in [&["--dry-run"][..], &[]] {
             let report = import.report(arguments);
-            assert!(!report.contains("before it can start"), "{report}");
+            assert!(!report.contains("fix these errors"), "{report}");
         }
         assert!(!import.config().listeners[0].anonymous);
         for user in ["ann", "bob", "cid", "dan"] {
@@ -122,7 +122,7 @@ fn converted_files_are_replaced_only_with_force() {
     let import = setup("", None);
     fs::create_dir(import.path("out")).unwrap();
     fs::write(import.path("out/go-auth-rules"), "").unwrap();
-    assert!(import.refused(1, &[]).contains("go-auth-rules: is there already"));
+    assert!(import.refused(1, &[]).contains("go-auth-rules: already exists"));
     import.report(&["--force"]);
     assert!(rights(&import, "ann").publish("t", AtMostOnce, true));
 }

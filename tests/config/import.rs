@@ -107,10 +107,10 @@ fn existing_files_are_not_replaced() {
     moving.database();
     moving.report(&[]);
     let output = moving.refused(1, &[]);
-    assert!(output.contains("out/nightjar.toml: is there already; --force replaces it"), "{output}");
-    assert!(output.contains("out/data: holds something already"), "{output}");
+    assert!(output.contains("out/nightjar.toml: already exists; --force replaces it"), "{output}");
+    assert!(output.contains("out/data: is not empty"), "{output}");
     let output = moving.refused(1, &["--force"]);
-    assert!(!output.contains("nightjar.toml") && output.contains("out/data: holds something already"), "{output}");
+    assert!(!output.contains("nightjar.toml") && output.contains("out/data: is not empty"), "{output}");
     assert!(moving.report(&["--dry-run"]).contains("in the way: out/data"));
     // Without an old store, --force is enough.
     fs::remove_dir_all(moving.path("out/data")).unwrap();
@@ -127,7 +127,7 @@ fn mistakes_in_the_configuration_are_reported_by_line() {
         output,
         "mosquitto.conf:3: max_qos: expected a whole number from 0 to 2, found \"3\"\n\
          mosquitto.conf:4: expected an option of mosquitto 2.0 or 2.1, a space, and its value\n\
-         nothing was imported: 2 mistakes in mosquitto's configuration\n"
+         nothing was imported: 2 errors in mosquitto's configuration\n"
     );
     assert!(!moving.path("out").exists());
     fs::remove_file(moving.path("mosquitto.conf")).unwrap();
@@ -160,7 +160,7 @@ fn a_database_named_by_an_option_must_exist() {
     let other = Import::of(CONF);
     assert!(other.refused(2, &["--db", other.path("none").to_str().unwrap()]).starts_with("none: is not there"));
     // The configured database may not exist yet, which is reported.
-    assert!(other.report(&[]).contains("NO DATA WAS FOUND: mosquitto.db is not there"));
+    assert!(other.report(&[]).contains("NO DATA WAS FOUND: mosquitto.db does not exist"));
 }
 
 #[test]
@@ -170,7 +170,7 @@ fn a_missing_password_file_is_created() {
     assert!(report.contains("nightjar passwd add out/passwords NAME"), "{report}");
     assert_eq!(moving.config().auth.password_file, Some(moving.path("out/passwords")));
     assert!(report.contains("EVERYTHING IS DENIED by out/rules"), "{report}");
-    assert!(!report.contains("must be mended"), "{report}");
+    assert!(!report.contains("fix these errors"), "{report}");
     assert_eq!(moving.config().access.rules, Some(moving.path("out/rules")));
     let rules = fs::read_to_string(moving.path("out/rules")).unwrap();
     let rules = Rules::parse("rules", &rules).unwrap();
@@ -188,7 +188,7 @@ fn mistakes_of_the_new_configuration_are_reported() {
     let moving = Import::of("listener 1883 127.0.0.1\npassword_file {folder}/none\nacl_file {folder}/acl\n");
     fs::write(moving.path("acl"), "user ann\ntopic sometimes a/#\n").unwrap();
     let report = moving.report(&[]);
-    assert!(report.contains("before it can start, this must be mended:"), "{report}");
+    assert!(report.contains("fix these errors before starting the broker:"), "{report}");
     assert!(report.contains("none: is not there") && report.contains("acl:2: expected read, write"), "{report}");
 }
 
@@ -237,7 +237,7 @@ fn the_port_of_the_admin_api_is_told_before_anything_is_written() {
         report.contains("listener: changed: ") && report.contains("admin.address = \"127.0.0.1:9884\""),
         "{report}"
     );
-    assert!(!moving.report(&[]).contains("must be mended"));
+    assert!(!moving.report(&[]).contains("fix these errors"));
     assert_eq!(moving.config().admin.address.unwrap().port(), 9884);
 }
 

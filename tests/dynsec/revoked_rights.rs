@@ -57,7 +57,7 @@ fn users_close_a_listener_that_was_open_only_for_lack_of_a_method() {
         broker.restart();
         assert_eq!(Connect::v5("c").open_any(&broker).1, code);
         if code != 0 {
-            broker.wait_log(&["open only to who proves a name", "main"]);
+            broker.wait_log(&["accepts only authenticated clients", "main"]);
         }
         told(&broker, &["user", "off"]);
         broker.v5("c").ping();

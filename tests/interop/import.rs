@@ -235,7 +235,7 @@ fn a_bridge_continues_with_its_imported_queue() {
     publisher.disconnect();
     mosquitto.stop();
     let report = import(&broker, &[]);
-    assert!(report.contains("bridge up goes on with its queue, 2 messages"), "{report}");
+    assert!(report.contains("bridge up keeps its queue of 2 messages"), "{report}");
 
     let _other = Mosquitto::start(&remote, "");
     let mut subscriber = remote.v311("subscriber");

@@ -86,7 +86,7 @@ fn the_service_takes_the_place_of_mosquittos() {
         "#,
     );
     for told in [
-        "mosquitto runs (process ",
+        "mosquitto is running (process ",
         "systemctl stop nightjar",
         // What starts at a boot changes last.
         "systemctl stop mosquitto\nsystemctl start nightjar\nsystemctl enable nightjar\nsystemctl disable mosquitto\n",
@@ -114,7 +114,7 @@ fn an_import_for_the_service_that_fails_leaves_everything_as_it_was() {
         echo "there is:" $(ls /etc/nightjar) "and" $(ls /var/lib/nightjar)
         "#,
     );
-    for told in ["journalctl -u nightjar", "as before: systemctl start mosquitto", "# of the package"] {
+    for told in ["journalctl -u nightjar", "rolled back: systemctl start mosquitto", "# of the package"] {
         assert!(said.contains(told), "{told}:\n{said}");
     }
     assert!(said.contains("there is: nightjar.toml and\n") && !said.contains("able "), "{said}");
@@ -140,5 +140,5 @@ fn mistakes_and_losses_are_found_before_anything_is_stopped() {
     let exits: Vec<&str> = said.lines().filter_map(|line| line.strip_prefix("exit ")).collect();
     assert_eq!(exits, ["2", "2", "1", "1"], "{said}");
     let left = said.rsplit("Left to do:\n").next().unwrap();
-    assert!(said.contains("passwords:2") && left.lines().next().unwrap().contains("left out"), "{said}");
+    assert!(said.contains("passwords:2") && left.lines().next().unwrap().contains("omitted"), "{said}");
 }

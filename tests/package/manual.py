@@ -139,7 +139,7 @@ def backups(start):
     """The service writes to a folder for backups only with the lines that the manual adds to its unit."""
     broker = start("broker")
     install(broker)
-    config, lines_of_unit = blocks("backup-and-upgrade.md", "Backups by themselves")
+    config, lines_of_unit = blocks("backup-and-upgrade.md", "Scheduled backups")
     folder = re.search('folder = "(.*)"', config)[1]
     broker.run("sudo install -d -o nightjar " + folder)
     broker.write(CONFIG, broker.read(CONFIG) + re.sub('every = ".*"', 'every = "1s"', config))
@@ -202,7 +202,7 @@ def move_with_obstacles(start):
     before = process()
 
     # Mistakes and losses are found before anything is stopped, by the dry run too.
-    for file, line, code, why in (("passwords", "old:plain", 2, "passwords:2"), ("conf.d/own.conf", "mount_point a/", 1, "left out")):
+    for file, line, code, why in (("passwords", "old:plain", 2, "passwords:2"), ("conf.d/own.conf", "mount_point a/", 1, "omitted")):
         path = "/etc/mosquitto/" + file
         good = broker.read(path)
         broker.write(path, good + line + "\n")
@@ -298,7 +298,7 @@ def cluster(start):
         wait_until(node.name + " is up", lambda: node.works("systemctl is-active nightjar"))
         assert knocks(node), "a node that is up serves"
     assert publishes(nodes[0], "-r", "-t", "kept", "-m", "hello") and receives(nodes[2], "-t", "kept") == "hello"
-    status = nodes[0].run("sudo " + blocks("cluster.md", "Watch it")[0])
+    status = nodes[0].run("sudo " + blocks("cluster.md", "Monitor the cluster")[0])
     assert all(node.name in status for node in nodes), status
 
     listener, section = blocks("transports.md", "Behind a load balancer")

@@ -124,7 +124,7 @@ async function main(program, many, ports) {
     // The headline of one node tells what all of them know.
     const alerts = page.getByRole('list', { name: 'Alerts' });
     await alerts.getByText('The bridge hub is not connected').waitFor();
-    await alerts.getByText('press-1 was refused 4 times to publish, last on hall/press/temp').waitFor();
+    await alerts.getByText('press-1 failed to publish 4 times, most recently on hall/press/temp').waitFor();
     await row('n3').getByText('✓ ready').waitFor();
 
     // The question of the night: the panel gets nothing. It is at another node than this page, the machine at a third.

@@ -143,7 +143,7 @@ fn a_stop_ends_within_the_ten_seconds_of_docker_although_the_disk_hangs() {
     reads.wait_until_met();
     broker.signal_term();
     assert!(broker.wait_exit(secs(10)).success());
-    broker.wait_log(&["stopped before all was tidied"]);
+    broker.wait_log(&["shutdown timed out"]);
     reading.join().unwrap();
 }
 

@@ -346,7 +346,7 @@ def compare(nightjar, copy):
         return 3
     out = copy.folder / "out"
     done = subprocess.run([nightjar, "import", "mosquitto", "--conf", copy.conf, "--out", out], capture_output=True, text=True)
-    if done.returncode or "must be mended" in done.stdout:
+    if done.returncode or "fix these errors" in done.stdout:
         print("the import fails:", done.stdout[-600:], done.stderr)
         return 1
     if re.search(r'address = "(0\.0\.0\.0|\[::\])', (out / "nightjar.toml").read_text()):

@@ -1,4 +1,4 @@
-//! Measures what the same load costs Nightjar and other MQTT brokers. `docs/performance.md` says how to use it.
+//! Measures what the same load costs Nightjar and other MQTT brokers. See `docs/dev/benchmarks.md` for usage.
 //!
 //! ```text
 //! rows     the loads by name, with their goals

@@ -13,22 +13,22 @@ macro_rules! drop_reasons {
             $($before)*
             // variant, counter, name, the alert unless somebody wants it so; what it means; why, as it is said of one client
             Slow, dropped_slow, "slow", Some(Trouble::Dropped),
-                "The receiver reads too slowly (QoS 0), or the node that it is connected to does.",
+                "The subscriber reads too slowly (QoS 0), or its cluster node is slow or unreachable.",
                 "it read too slowly";
             QueueFull, dropped_queue_full, "queue_full", Some(Trouble::QueueFull),
-                "The receiver's queue is at its limit.",
+                "The subscriber's queue is full.",
                 "its queue was full";
             TooLarge, dropped_too_large, "too_large", Some(Trouble::Dropped),
-                "The message is larger than the receiver's Maximum Packet Size.",
+                "The message exceeds the subscriber's Maximum Packet Size.",
                 "larger than it takes (its Maximum Packet Size)";
             Expired, dropped_expired, "expired", None,
-                "The message has expired before it could be sent.",
+                "The message expired before it could be sent.",
                 "expired before it could be sent";
             Denied, dropped_denied, "denied", None,
-                "The receiver has no right to the message.",
+                "The subscriber is not authorized to receive the message.",
                 "it may not receive that";
             Loop, dropped_loop, "loop", None,
-                "The message has come to this broker by another way already.",
+                "The message had already reached this broker by another route.",
                 "it had come by another way already";
         }
     };

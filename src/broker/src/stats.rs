@@ -86,27 +86,27 @@ crate::drop_reason::drop_reasons!(counters, {
     publish_bytes_sent,
     /// Messages without subscribers.
     unmatched,
-    /// PUBLISH packets that their publishers had no right to.
+    /// PUBLISH packets denied by authorization.
     denied_publish,
-    /// Filters in SUBSCRIBE packets that were refused for want of a right.
+    /// Topic filters in SUBSCRIBE packets denied by authorization.
     denied_subscribe,
     /// CONNECT packets refused: the credentials are missing or wrong, or cannot be checked.
     refused_credentials,
     /// CONNECT packets refused: the session belongs to another user.
     refused_owner,
-    /// CONNECT packets refused: too many connections of the user.
+    /// CONNECT packets refused: the user has reached the connection limit.
     refused_user,
-    /// CONNECT packets refused: taken over too often.
+    /// CONNECT packets refused: the client ID was taken over too often.
     refused_takeover,
-    /// CONNECT packets refused: anything else that the settings do not allow.
+    /// CONNECT packets refused: the configuration disallows the connection for another reason.
     refused_connect,
-    /// Connections closed as they came: too many, or too many at once, of a listener or without CONNECT.
+    /// Connections closed on accept: a listener's connection or rate limit, or the half-open limit, was reached.
     refused_connections,
-    /// Connections closed as they came: too many, or too many at once, of an address.
+    /// Connections closed on accept: the source address reached its connection or rate limit.
     refused_address,
-    /// Messages refused: a limit of retained or queued messages, of memory or of the disk.
+    /// Messages refused: a limit on retained messages, queues, memory or disk space was reached.
     refused_quota,
-    /// Filters refused: too many subscriptions.
+    /// Topic filters refused: a subscription limit was reached.
     refused_subscriptions,
     /// Times that a client was not read because it published too much.
     throttled,

@@ -139,7 +139,7 @@ fn check_order(
 }
 
 /// Whether a node may have skipped an expired message and sent the publisher's message number `newer` instead. If that node is
-/// lost, the next one must assume that both were sent, and repeats the older one (docs/queues.md, "Expired messages").
+/// lost, the next one must assume that both were sent, and repeats the older one (see docs/limitations.md).
 fn may_have_been_skipped(client: &ClientRecord, older: Publication, message: &PublishedMessage, newer: u64) -> bool {
     let (Some(late), Some(early)) = (client.arrivals.get(&older), client.arrivals.get(&(older.0, newer))) else {
         return false;

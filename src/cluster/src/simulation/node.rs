@@ -169,7 +169,7 @@ impl SimulatedNode {
     }
 
     /// Whether the only voter has started alone, and no majority has confirmed its clock yet. Until then, stored messages do
-    /// not expire (docs/cluster.md, "Clocks").
+    /// not expire (docs/failover.md, "Clocks").
     pub(super) fn awaits_clock_confirmation(&self) -> bool {
         let has_one_voter = self.groups().is_some_and(|groups| groups.control().members().voters.len() == 1);
         has_one_voter && self.broker.untrusted_time() > 0
