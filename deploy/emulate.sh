@@ -1,10 +1,10 @@
 #!/bin/sh
-# Runs a binary built for another architecture under QEMU.
+# Runs a program that was built for another processor.
 #
 #   deploy/emulate.sh TRIPLE PROGRAM [ARGUMENT...]
 #
-# All libraries must come from the cross compiler. If some come from an installed libc6:arm64, the first spawned thread
-# never starts.
+# All of its libraries are the cross compiler's. Where some come from an installed libc6:arm64, the first thread that a
+# program starts never begins.
 triple=$1
 shift
 exec "qemu-${triple%%-*}" -L "/usr/$triple" -E "LD_LIBRARY_PATH=/usr/$triple/lib" "$@"

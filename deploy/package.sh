@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Builds the release artifacts in target/package: an archive and a Debian package, each with its checksum.
+# Builds what a release consists of, in target/package: an archive and a Debian package, each with its checksum.
 #
-#   deploy/package.sh [ARCH...]     amd64, arm64; defaults to the host architecture
+#   deploy/package.sh [ARCH...]     amd64, arm64; this machine's if none is named
 #
-# To test the packaging, use PROFILE=release for a faster build or PROGRAM=FILE for an existing binary. Another
+# To try the packaging, PROFILE=release packs a build that takes less time, and PROGRAM=FILE one that is there. Another
 # architecture needs its cross compiler and Rust's standard library for it (docs/dev/releasing.md).
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -12,11 +12,11 @@ profile=${PROFILE:-dist}
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 here=$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')
 out=$PWD/target/package
-# A fixed timestamp makes archives and packages reproducible.
+# Archives and packages of the same commit are the same to the last byte.
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || date +%s)}
 export SOURCE_DATE_EPOCH
 
-# Finds a Rust toolchain that supports the target: the one on PATH, or Debian's.
+# The Rust that can build for a target: the one on PATH, or Debian's.
 toolchain() {
     for folder in "$(dirname "$(command -v cargo)")" /usr/bin; do
         if [ -x "$folder/cargo" ] && ls "$("$folder/rustc" --print target-libdir --target "$1")"/libstd-* >/dev/null 2>&1; then
@@ -39,7 +39,7 @@ build() {
     if [ "$1" != "$here" ]; then
         cross=(--target "$target")
         tools=$triple-
-        # The binary generates the man pages and completions, so it must run under emulation.
+        # Man pages and completions come from the program itself.
         run="deploy/emulate.sh $triple"
         linker=CARGO_TARGET_$(echo "$target" | tr a-z- A-Z_)_LINKER
         export "$linker=${tools}gcc"
@@ -50,11 +50,11 @@ build() {
     binary=${CARGO_TARGET_DIR:-target}/${cross[1]:+$target/}$profile/nightjar
 }
 
-# Collects the release files in directory $1.
+# Everything that belongs to a release, in the folder $1.
 stage() {
     rm -rf "$1"
     mkdir -p "$1/man" "$1/completions" "$1/docs"
-    # Debug symbols go to a separate file, which debuggers find through the binary's debug link.
+    # The symbols lie beside the packages: a debugger finds them by the link that stays.
     "${tools}objcopy" --only-keep-debug "$binary" "$out/$name.debug"
     "${tools}objcopy" --strip-all --add-gnu-debuglink="$out/$name.debug" "$binary" "$1/nightjar"
     $run "$1/nightjar" man "$1/man"
@@ -68,7 +68,7 @@ archive() {
         -C "$out" -czf "$out/$name.tar.gz" "$name"
 }
 
-# Builds a Debian package for architecture $2 from directory $1.
+# The folder $1 as a Debian package for the architecture $2.
 debian() {
     root=$out/deb-$2
     rm -rf "$root"
@@ -85,7 +85,7 @@ debian() {
     install -m 644 docs/*.md "$doc/docs"
     cat LICENSE-MIT LICENSE-APACHE >"$doc/copyright"
     gzip -9n <CHANGELOG.md >"$doc/changelog.gz"
-    # The newest glibc symbol version that the binary requires.
+    # The newest version of the C library that the program asks for.
     libc=$("${tools}objdump" -T "$binary" | sed -n 's/.*GLIBC_\([0-9.]*\).*/\1/p' | sort -V | tail -n 1)
     mkdir "$root/DEBIAN"
     cat >"$root/DEBIAN/control" <<END

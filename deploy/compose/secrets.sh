@@ -1,9 +1,11 @@
 #!/bin/sh
-# Generates the passwords, admin token and node certificates for docker-compose.yml. Existing files are kept.
+# Makes the secrets that docker-compose.yml names: random ones, and certificates for the nodes, in files, in a folder of
+# their own. What is there already is kept.
 #
-#   sh deploy/compose/secrets.sh [DIRECTORY]
+#   sh deploy/compose/secrets.sh [FOLDER]
 #
-# Only the owner can access the directory. The files are world-readable, because the containers run with other user IDs.
+# The folder lets in its owner alone. The files in it can be read by all, for each is mounted into containers whose users
+# have other numbers than yours.
 set -eu
 top=$(cd "$(dirname "$0")/../.." && pwd)
 folder=${1:-$top/deploy/compose/secrets}
@@ -13,7 +15,7 @@ mkdir -p "$folder"
 chmod 700 "$folder"
 umask 022
 
-# make NAME [MODE]: writes standard input to the file atomically.
+# make NAME [MODE]: what comes in becomes the file, whole or not at all.
 make() {
     rm -f "$folder/.new"
     cat >"$folder/.new"
@@ -26,8 +28,8 @@ random() {
     head -c 24 /dev/urandom | base64 | tr '+/' '-_'
 }
 
-# hashed USER=FILE …: prints a password file in mosquitto's format, which Nightjar also reads. The low iteration count
-# is safe because the passwords are random.
+# hashed USER=FILE …: a password file for these users, as mosquitto writes it. Nightjar reads it as it is. The few
+# rounds of its hash are no weakness where passwords are random.
 hashed() {
     for pair in "$@"; do
         printf '%s %s\n' "${pair%%=*}" "$(cat "$folder/${pair#*=}")"
@@ -39,7 +41,7 @@ hashed() {
 }
 hash='file=$(mktemp); while read -r user password; do mosquitto_passwd -b "$file" "$user" "$password" || exit 1; done; cat "$file"; rm -f "$file"'
 
-# Generates the cluster CA and the node certificates with the Nightjar image. Builds the image if it is missing.
+# The authority of the nodes, and a certificate for each: by Nightjar's own image, which is built if it is not there.
 certificates() {
     docker image inspect "$nightjar" >/dev/null 2>&1 ||
         docker build -f "$top/deploy/docker/Dockerfile" -t "$nightjar" "$top"
@@ -50,7 +52,7 @@ certificates() {
         make "${node}_certificate" <"$made/$node.pem"
         make "${node}_key" <"$made/$node.key"
     done
-    # The CA key is needed only to add nodes. No container mounts it, because it grants access to the cluster.
+    # For one more node, some day. No container has it: whoever does can make a node.
     make cluster_ca_key 400 <"$made/cluster-ca.key"
     make cluster_ca <"$made/cluster-ca.pem"
 }
@@ -60,11 +62,11 @@ for name in nightjar_admin_token nightjar_client_password mosquitto_bridge_passw
     grafana_password; do
     [ -e "$folder/$name" ] || random | make "$name"
 done
-# Both brokers have the user `client`. mosquitto also has the user `nightjar` for the bridge.
+# Clients of Nightjar: `client`. Clients of mosquitto: `client`, and Nightjar's bridge.
 [ -e "$folder/nightjar_passwords" ] || hashed client=nightjar_client_password | make nightjar_passwords
 [ -e "$folder/mosquitto_passwords" ] ||
     hashed client=mosquitto_client_password nightjar=mosquitto_bridge_password | make mosquitto_passwords
-# cluster_ca is written last, so all certificates exist if it does.
+# The last one that is made says that all are there.
 [ -e "$folder/cluster_ca" ] || certificates
 
 # share DIRECTORY NAME …: moves files into a directory that containers mount, so that they see replaced files. A symlink

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Demonstrates the bridge in docker-compose.yml: sends one message from node 2 to mosquitto, and one back.
+# Shows what docker-compose.yml has brought up at work: a message through node 2 to mosquitto, and one back.
 #
 #   sh deploy/compose/show.sh
 set -eu
@@ -14,7 +14,7 @@ compose() {
     if docker compose version >/dev/null 2>&1; then docker compose "$@"; else docker-compose "$@"; fi
 }
 
-# The mosquitto container has the client tools and can reach both brokers.
+# Mosquitto's container has clients, and reaches both brokers.
 client() {
     compose exec -T mosquitto "$@"
 }
@@ -29,7 +29,7 @@ at_mosquitto() {
     client "$program" -u client -P "$(secret mosquitto_client_password)" "$@"
 }
 
-# wait_for AT: waits until the broker accepts clients.
+# wait_for AT: until it lets clients in. It may only have been started.
 wait_for() {
     tries=120
     until "$1" mosquitto_pub -q 1 -t show -m here >/dev/null 2>&1; do
@@ -39,7 +39,7 @@ wait_for() {
     done
 }
 
-# carry FROM TOPIC TO TOPIC MESSAGE: creates the subscriber's session first, so that the message is queued for it.
+# carry FROM TOPIC TO TOPIC MESSAGE: the receiver has a session first, in which the message then waits for it.
 carry() {
     "$3" mosquitto_sub -i show -c -q 1 -t "$4" -E
     echo "published at ${1#at_}: $2 $5"
