@@ -89,14 +89,14 @@ fn cluster_settings_can_come_from_environment_and_set() {
 #[test]
 fn values_out_of_range_are_refused() {
     for (more, told) in [
-        ("replicas = 0", "cluster.replicas: expected a whole number from 1 to 7, found 0"),
-        ("replicas = 8", "cluster.replicas: expected a whole number from 1 to 7, found 8"),
-        ("dns = \"a:1\"\nmembers = 65", "cluster.members: expected a whole number from 1 to 64, found 65"),
+        ("replicas = 0", "cluster.replicas: expected an integer from 1 to 7, found 0"),
+        ("replicas = 8", "cluster.replicas: expected an integer from 1 to 7, found 8"),
+        ("dns = \"a:1\"\nmembers = 65", "cluster.members: expected an integer from 1 to 64, found 65"),
         ("advertise = \"node1\"", "cluster.advertise: expected a host and a port, as"),
         ("clients = \"mqtt://a:1883\"", "cluster.clients: expected a host and a port, as"),
         ("dns = \"nodes\"", "cluster.dns: expected a host and a port, as"),
         ("nodes = [\"10.0.0.1:7883\", \"b\"]", "cluster.nodes: expected a list of hosts and ports, as"),
-        ("name = \"\"", "cluster.name: expected a text"),
+        ("name = \"\"", "cluster.name: expected a string"),
         ("heartbeat = \"49ms\"", "cluster.heartbeat: expected a duration from 50ms to 10s"),
         ("election = \"2m\"", "cluster.election: expected a duration from 100ms to 1m"),
         ("ca = 5", "cluster.ca: expected a path, or \"none\", found 5"),
@@ -114,7 +114,7 @@ fn values_out_of_range_are_refused() {
 
 #[test]
 fn incompatible_settings_are_refused() {
-    let among = "expected this node, \"10.0.0.1:7883\", among them, as cluster.advertise says it";
+    let among = "expected the list to include this node's advertised address, \"10.0.0.1:7883\" (cluster.advertise)";
     for (more, told) in [
         ("nodes = [\"a:1\", \"b:1\"]", format!("FILE:4: cluster.nodes: {among}")),
         ("nodes = [\"10.0.0.1:7884\"]", format!("FILE:4: cluster.nodes: {among}")),
@@ -133,27 +133,27 @@ fn incompatible_settings_are_refused() {
         ),
         (
             "[store]\ndurability = \"memory\"",
-            "FILE:5: store.durability: expected \"sync\" or \"interval\" where cluster.listen is set".to_owned(),
+            "FILE:5: store.durability: expected \"sync\" or \"interval\" when cluster.listen is set".to_owned(),
         ),
         (
             "[mqtt]\nmax_packet_size = \"unlimited\"",
-            "FILE:5: mqtt.max_packet_size: expected at most 16MiB where cluster.listen is set".to_owned(),
+            "FILE:5: mqtt.max_packet_size: expected at most 16MiB when cluster.listen is set".to_owned(),
         ),
         (
             "[mqtt]\nmax_connect_size = \"17MiB\"",
-            "FILE:5: mqtt.max_connect_size: expected at most 16MiB where cluster.listen is set".to_owned(),
+            "FILE:5: mqtt.max_connect_size: expected at most 16MiB when cluster.listen is set".to_owned(),
         ),
         (
             "[listeners.a]\naddress = \"127.0.0.1:1883\"\nmax_packet_size = 16777217",
-            "FILE:6: listeners.a.max_packet_size: expected at most 16MiB where cluster.listen is set".to_owned(),
+            "FILE:6: listeners.a.max_packet_size: expected at most 16MiB when cluster.listen is set".to_owned(),
         ),
         (
             "[listeners.a]\naddress = \"10.0.0.1:7883\"\nanonymous = true",
-            "FILE:2: cluster.listen: 10.0.0.1:7883 is taken by listeners.a".to_owned(),
+            "FILE:2: cluster.listen: 10.0.0.1:7883 is already used by listeners.a".to_owned(),
         ),
         (
             "[admin]\naddress = \"10.0.0.1:7883\"",
-            "FILE:2: cluster.listen: 10.0.0.1:7883 is taken by admin.address".to_owned(),
+            "FILE:2: cluster.listen: 10.0.0.1:7883 is already used by admin.address".to_owned(),
         ),
     ] {
         let mistakes = with(more).mistakes();
@@ -173,7 +173,7 @@ fn an_unreachable_listen_address_needs_an_advertised_one() {
         let file = format!("[cluster]\nlisten = \"{listen}\"\ninsecure = true\nnodes = [\"a:1\"]\n");
         let mistakes = Setup::file(&file).mistakes();
         assert_eq!(mistakes.len(), 1, "{mistakes:?}");
-        assert!(mistakes[0].contains(": cluster.advertise: missing: others cannot reach "), "{mistakes:?}");
+        assert!(mistakes[0].contains(": cluster.advertise: missing: other nodes cannot connect to "), "{mistakes:?}");
         Setup::file(&file).set("cluster.advertise=a:1").config();
     }
 }
@@ -190,7 +190,7 @@ fn a_cluster_listener_needs_tls_or_an_explicit_setting() {
     Setup::file(tls).config();
     let both = Setup::file(&format!("{tls}insecure = true\n")).mistakes();
     assert_eq!(both.len(), 1, "{both:?}");
-    assert!(both[0].starts_with("FILE:6: cluster.insecure: expected false where cluster.ca"), "{both:?}");
+    assert!(both[0].starts_with("FILE:6: cluster.insecure: expected false when cluster.ca"), "{both:?}");
     for key in ["ca", "certificate", "key"] {
         let without: String =
             tls.lines().filter(|line| !line.starts_with(&format!("{key} ="))).collect::<Vec<_>>().join("\n");

@@ -76,7 +76,7 @@ fn f68_value_of_the_wrong_type() {
     let setup = Setup::file("[store]\nshards = \"many\"\n");
     let reported = refused_by_both(&setup.path());
     assert!(
-        reported.contains("nightjar.toml:2: store.shards: expected a whole number from 1 to 1024, found \"many\""),
+        reported.contains("nightjar.toml:2: store.shards: expected an integer from 1 to 1024, found \"many\""),
         "{reported}"
     );
 }
@@ -87,7 +87,7 @@ fn f68_two_listeners_on_one_port() {
         Setup::file("[listeners.a]\naddress = \"127.0.0.1:1883\"\n[listeners.b]\naddress = \"127.0.0.1:1883\"\n");
     let reported = refused_by_both(&setup.path());
     assert!(
-        reported.contains("nightjar.toml:4: listeners.b.address: 127.0.0.1:1883 is taken by listeners.a"),
+        reported.contains("nightjar.toml:4: listeners.b.address: 127.0.0.1:1883 is already used by listeners.a"),
         "{reported}"
     );
 }

@@ -14,11 +14,11 @@ fn all_mistakes_are_reported_in_file_order() {
         [
             "FILE:2: node.data: expected a path, found 5",
             "FILE:5: store.shard: no such setting; did you mean store.shards?",
-            "FILE:6: store.shards: expected a whole number from 1 to 1024, found 0",
-            "FILE:8: mqtt.max_qos: expected a whole number from 0 to 2, found 3",
+            "FILE:6: store.shards: expected an integer from 1 to 1024, found 0",
+            "FILE:8: mqtt.max_qos: expected an integer from 0 to 2, found 3",
             "FILE:10: log.format: expected one of \"text\", \"json\", found \"xml\"",
             "environment NIGHTJAR_LOG__LEVLE: log.levle: no such setting; did you mean log.level?",
-            "--set: limits.half_open: expected a whole number from 1 up, or \"unlimited\", found \"many\"",
+            "--set: limits.half_open: expected an integer of at least 1, or \"unlimited\", found \"many\"",
         ]
     );
 }
@@ -26,18 +26,18 @@ fn all_mistakes_are_reported_in_file_order() {
 #[test]
 fn an_invalid_value_is_reported_with_the_expected_one() {
     for (file, told) in [
-        ("[store]\nshards = \"16\"", "store.shards: expected a whole number from 1 to 1024, found \"16\""),
-        ("[store]\nshards = 16.5", "store.shards: expected a whole number from 1 to 1024, found 16.5"),
-        ("[store]\nshards = [16]", "store.shards: expected a whole number from 1 to 1024, found a list"),
+        ("[store]\nshards = \"16\"", "store.shards: expected an integer from 1 to 1024, found \"16\""),
+        ("[store]\nshards = 16.5", "store.shards: expected an integer from 1 to 1024, found 16.5"),
+        ("[store]\nshards = [16]", "store.shards: expected an integer from 1 to 1024, found a list"),
         ("[mqtt]\nallow_v31 = \"yes\"", "mqtt.allow_v31: expected true or false, found \"yes\""),
         ("[mqtt]\nallow_v31 = 1", "mqtt.allow_v31: expected true or false, found 1"),
-        ("[limits]\nwrite_timeout = 20", "with its unit, as \"5s\", found 20"),
+        ("[limits]\nwrite_timeout = 20", "with a unit, such as \"5s\", found 20"),
         ("[limits]\nwrite_timeout = \"0s\"", "expected a duration from 1ms to 1h"),
         ("[limits]\noutbox_max = \"64 pounds\"", "expected a size from 1KiB to 1TiB"),
-        ("[session]\nqueue_messages = 0", "expected a whole number from 1 up, or \"unlimited\", found 0"),
+        ("[session]\nqueue_messages = 0", "expected an integer of at least 1, or \"unlimited\", found 0"),
         ("[session]\nqueue_messages = -1", "or \"unlimited\", found -1"),
         ("[node]\ndata = \"\"", "node.data: expected a path, found \"\""),
-        ("[listeners.a]\naddress = \"localhost\"", "expected an IP address and a port, as \"127.0.0.1:1883\""),
+        ("[listeners.a]\naddress = \"localhost\"", "expected an IP address and a port, such as \"127.0.0.1:1883\""),
         ("[listeners.a]\naddress = \"127.0.0.1:65536\"", "expected an IP address and a port"),
         ("[listeners.a]\nstrict = true", "listeners.a.address: missing: expected an IP address and a port"),
     ] {
@@ -55,8 +55,14 @@ fn an_unknown_key_is_reported_with_a_similar_one() {
         ("shards = 1", "FILE:1: shards: no such setting; did you mean store.shards?"),
         ("[node]\nshards = 1", "FILE:2: node.shards: no such setting; did you mean store.shards?"),
         ("[listener.a]\naddress = 1", "FILE:2: listener.a.address: no such setting; did you mean listeners.a.address?"),
-        ("[listener]\naddress = 1", "FILE:2: listener.address: expected below a listener's name: [listeners.NAME]"),
-        ("[listeners]\naddress = \"0.0.0.0:1\"", "FILE:2: listeners.address: expected below a listener's name"),
+        (
+            "[listener]\naddress = 1",
+            "FILE:2: listener.address: expected in a table with a listener's name: [listeners.NAME]",
+        ),
+        (
+            "[listeners]\naddress = \"0.0.0.0:1\"",
+            "FILE:2: listeners.address: expected in a table with a listener's name",
+        ),
         (
             "[listener]\nport = 1883",
             "FILE:2: listener.port: no such setting; for mosquitto's port, use listeners.NAME.address",
@@ -65,7 +71,7 @@ fn an_unknown_key_is_reported_with_a_similar_one() {
             "[[listener]]\nport = 1883",
             "FILE:1: listener: no such setting: a listener is a table [listeners.NAME], with",
         ),
-        ("[bridge]\ntopics = []", "FILE:2: bridge.topics: expected below a bridge's name: [bridges.NAME]"),
+        ("[bridge]\ntopics = []", "FILE:2: bridge.topics: expected in a table with a bridge's name: [bridges.NAME]"),
         ("[store.shards]\nnumber = 1", "FILE:2: store.shards.number: no such setting"),
         (
             "[listeners.a]\nadress = \"127.0.0.1:1\"",
@@ -73,7 +79,10 @@ fn an_unknown_key_is_reported_with_a_similar_one() {
         ),
         ("[tls]\n", "FILE:1: tls: no such setting"),
         ("store = 5", "FILE:1: store: expected a table of settings, found 5"),
-        ("listeners = [1]", "FILE:1: listeners: expected tables, as [listeners.main] or [[listeners]], found a list"),
+        (
+            "listeners = [1]",
+            "FILE:1: listeners: expected tables, such as [listeners.main] or [[listeners]], found a list",
+        ),
         ("[[listeners]]\nstrict = true", "FILE:2: listeners.1.address: missing: expected an IP address and a port"),
         ("[[listeners]]\nadress = 1", "FILE:2: listeners.1.adress: no such setting; did you mean listeners.1.address?"),
         (
@@ -87,9 +96,9 @@ fn an_unknown_key_is_reported_with_a_similar_one() {
     let mistakes = Setup::without_file().variable("NIGHTJAR_DATA", "/tmp").mistakes();
     assert_eq!(mistakes, ["environment NIGHTJAR_DATA: data: no such setting; did you mean node.data?"]);
     let mistakes = Setup::without_file().variable("NIGHTJAR_STORE", "/tmp").mistakes();
-    assert_eq!(mistakes, ["environment NIGHTJAR_STORE: store: expected a table of settings, found a text"]);
+    assert_eq!(mistakes, ["environment NIGHTJAR_STORE: store: expected a table of settings, found a string"]);
     let mistakes = Setup::without_file().set("store.shards").mistakes();
-    assert_eq!(mistakes, ["--set: expected KEY=VALUE, as store.shards=16, found no \"=\""]);
+    assert_eq!(mistakes, ["--set: expected KEY=VALUE, such as store.shards=16, found no \"=\""]);
 }
 
 #[test]
@@ -100,9 +109,12 @@ fn incompatible_settings_are_refused() {
     assert_eq!(store, ["FILE:2: store.journal_budget: expected at least four times store.segment_size"]);
     let listeners = "[listeners.a]\naddress = \"127.0.0.1:1883\"\n[listeners.b]\naddress = \"127.0.0.1:1883\"";
     let listeners = Setup::file(listeners).mistakes();
-    assert_eq!(listeners, ["FILE:4: listeners.b.address: 127.0.0.1:1883 is taken by listeners.a"]);
+    assert_eq!(listeners, ["FILE:4: listeners.b.address: 127.0.0.1:1883 is already used by listeners.a"]);
     let list = "[[listeners]]\naddress = \"127.0.0.1:1883\"\n[[listeners]]\naddress = \"127.0.0.1:1883\"";
-    assert_eq!(Setup::file(list).mistakes(), ["FILE:4: listeners.2.address: 127.0.0.1:1883 is taken by listeners.1"]);
+    assert_eq!(
+        Setup::file(list).mistakes(),
+        ["FILE:4: listeners.2.address: 127.0.0.1:1883 is already used by listeners.1"]
+    );
     // Each of these gets its own port.
     Setup::without_file().listen("127.0.0.1:0").listen("127.0.0.1:0").config();
 }

@@ -64,7 +64,7 @@ impl PasswordFile {
         let problem = |text: String| FileError { key: "auth.password_file", text: format!("{}{text}", path.display()) };
         let text = access::read_text(path).map_err(|why| vec![problem(format!(": {why}"))])?;
         if fs::metadata(path).is_ok_and(|found| found.mode() & 0o004 != 0) {
-            tracing::warn!(file = %path.display(), "the password file can be read by everybody on this machine: chmod o-r it");
+            tracing::warn!(file = %path.display(), "the password file is world-readable; restrict access with chmod o-r");
         }
         Self::parse(&text)
             .map_err(|all| all.into_iter().map(|(line, why)| problem(format!(":{line}: {why}"))).collect())
@@ -114,7 +114,7 @@ impl PasswordFile {
             None => user.password.replace(hash).is_some(),
         };
         if is_duplicate {
-            return Err(format!("user {name:?} has a line already"));
+            return Err(format!("user {name:?} is listed more than once"));
         }
         user.fingerprint = fingerprint(&[&user.fingerprint.to_le_bytes(), name.as_bytes(), text.as_bytes()]);
         user.digest = hmac_sha256(&user.digest, text.as_bytes());

@@ -90,7 +90,7 @@ impl Hash {
         let parts: Vec<&str> = text.splitn(7, '$').collect();
         match parts[..] {
             ["", "argon2id", "v=19", costs, salt, hash] => {
-                let costs = argon2_costs(costs).ok_or("expected m=…,t=…,p=… within reason")?;
+                let costs = argon2_costs(costs).ok_or("expected m=…,t=…,p=… within the supported limits")?;
                 // The usual parser limits salts to 48 bytes, but mosquitto writes 64.
                 let (salt, hash) = (decode(&STANDARD_NO_PAD, salt)?, decode(&STANDARD_NO_PAD, hash)?);
                 if salt.len() < 8 || !(16..=128).contains(&hash.len()) {
@@ -100,7 +100,7 @@ impl Hash {
             }
             ["", "7", iterations, salt, hash] => {
                 let iterations = iterations.parse().ok().filter(|n: &NonZeroU32| n.get() <= MAX_ITERATIONS);
-                let iterations = iterations.ok_or("expected a number of iterations behind $7$")?;
+                let iterations = iterations.ok_or("expected an iteration count after $7$")?;
                 let (salt, hash) = (decode(&STANDARD, salt)?, sha512(hash)?);
                 Ok(Self::Pbkdf2 { iterations, salt, hash })
             }

@@ -73,7 +73,7 @@ pub(crate) fn read_response(
 fn system_roots() -> Result<Vec<Certificate<'static>>, String> {
     let roots = rustls_native_certs::load_native_certs().certs;
     if roots.is_empty() {
-        return Err("the system trust store is empty: install ca-certificates, or name a CA file".to_owned());
+        return Err("the system trust store is empty: install ca-certificates, or specify a CA file".to_owned());
     }
     Ok(roots.iter().map(|der| Certificate::from_der(der).to_owned()).collect())
 }

@@ -21,7 +21,7 @@ pub fn check_hashes(commands: &mut [Command], notes: &mut FileNotes) {
         let wrong = details.password.as_ref().and_then(|PasswordHash(text)| StoredHash::parse(text).err());
         if let Some(why) = wrong {
             details.password = None;
-            notes.notes.push(format!("user {name:?} cannot log in until it gets a new password: {why}"));
+            notes.notes.push(format!("user {name:?} cannot log in until a new password is set: {why}"));
         }
     }
 }

@@ -22,7 +22,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 const MAX_EXPIRY: Duration = Duration::from_secs(u32::MAX as u64 - 1);
 const MAX_PACKET_BYTES: u32 = 268_435_455;
 
-const RULES: Texts = Texts { each: |line| !line.trim().is_empty(), what: "lines, as \"sensors/# out 1\"" };
+const RULES: Texts = Texts { each: |line| !line.trim().is_empty(), what: "lines, such as \"sensors/# out 1\"" };
 const PROTOCOLS: Texts = Texts { each: |name| !name.is_empty() && name.len() < 256, what: "protocol names" };
 
 /// The operating mode of a bridge.

@@ -98,8 +98,8 @@ impl Cluster {
             return;
         };
         if config.store.durability == Durability::Memory {
-            let problem = "expected \"sync\" or \"interval\" where cluster.listen is set: what the nodes have agreed on \
-                is lost if a node that starts again has forgotten it";
+            let problem = "expected \"sync\" or \"interval\" when cluster.listen is set: committed data \
+                           can be lost if a node restarts without its journal entries";
             reader.mistake("store.durability", problem.to_owned());
         }
         check_listen_address(listen, config, reader);
@@ -128,7 +128,7 @@ impl Cluster {
         let is_known = is_reachable || self.advertise.is_some();
         let is_wrong = reader.is_wrong("cluster.advertise");
         if !is_known && !is_wrong {
-            let problem = format!("missing: others cannot reach {listen}: expected {}", HostPort.expected());
+            let problem = format!("missing: other nodes cannot connect to {listen}: expected {}", HostPort.expected());
             reader.mistake("cluster.advertise", problem);
         }
         if self.dns.is_some() && !self.nodes.is_empty() {
@@ -147,7 +147,10 @@ impl Cluster {
         }
         let own = self.advertised().filter(|_| is_known && !is_wrong && !self.nodes.is_empty());
         if let Some(own) = own.filter(|own| !self.nodes.contains(own)) {
-            let problem = format!("expected this node, {}, among them, as cluster.advertise says it", quote(&own));
+            let problem = format!(
+                "expected the list to include this node's advertised address, {} (cluster.advertise)",
+                quote(&own)
+            );
             reader.mistake("cluster.nodes", problem);
         }
     }
@@ -162,12 +165,13 @@ impl Cluster {
         let files = files.map(|(key, is_set)| (key, is_set || reader.is_wrong(key)));
         let has_some = files.iter().any(|(_, is_set)| *is_set);
         for (key, _) in files.iter().filter(|(_, is_set)| has_some && !is_set) {
-            let problem = "missing: expected a path: cluster.ca, cluster.certificate and cluster.key go together";
+            let problem =
+                "missing: expected a path: cluster.ca, cluster.certificate and cluster.key must be set together";
             reader.mistake(key, problem.to_owned());
         }
         if has_some && self.insecure {
-            let problem = "expected false where cluster.ca, cluster.certificate and cluster.key are set: they are for \
-                TLS, and this is for doing without";
+            let problem = "expected false when cluster.ca, cluster.certificate and cluster.key are set: \
+                           those settings enable TLS";
             reader.mistake("cluster.insecure", problem.to_owned());
         }
         if !has_some && !self.insecure && !reader.is_wrong("cluster.insecure") {
@@ -186,10 +190,10 @@ fn check_listen_address(listen: SocketAddr, config: &Config, reader: &mut Reader
     }
     let listener = config.listeners.iter().find(|listener| listener.address == ListenAddress::Ip(listen));
     if let Some(listener) = listener {
-        reader.mistake("cluster.listen", format!("{listen} is taken by listeners.{}", listener.name));
+        reader.mistake("cluster.listen", format!("{listen} is already used by listeners.{}", listener.name));
     }
     if config.admin.address == Some(listen) {
-        reader.mistake("cluster.listen", format!("{listen} is taken by admin.address"));
+        reader.mistake("cluster.listen", format!("{listen} is already used by admin.address"));
     }
 }
 
@@ -207,7 +211,7 @@ fn check_packets(config: &Config, reader: &mut Reader) {
     for (key, size) in of_all.into_iter().chain(of_listeners) {
         if size > LARGEST_CLUSTER_PACKET {
             let limit = show_size(LARGEST_CLUSTER_PACKET.into());
-            reader.mistake(&key, format!("expected at most {limit} where cluster.listen is set"));
+            reader.mistake(&key, format!("expected at most {limit} when cluster.listen is set"));
         }
     }
 }
@@ -252,7 +256,7 @@ impl ValueType<String> for HostPort {
     }
 
     fn expected(&self) -> String {
-        "a host and a port, as \"node1.example.org:7883\" or \"10.0.0.1:7883\"".to_owned()
+        "a host and a port, such as \"node1.example.org:7883\" or \"10.0.0.1:7883\"".to_owned()
     }
 }
 
@@ -270,7 +274,7 @@ impl ValueType<Vec<String>> for HostPorts {
     }
 
     fn expected(&self) -> String {
-        "a list of hosts and ports, as [\"node1.example.org:7883\", \"10.0.0.2:7883\"]".to_owned()
+        "a list of hosts and ports, such as [\"node1.example.org:7883\", \"10.0.0.2:7883\"]".to_owned()
     }
 }
 
@@ -288,7 +292,7 @@ impl ValueType<String> for NodeName {
     }
 
     fn expected(&self) -> String {
-        "a text of at most 128 bytes without control characters".to_owned()
+        "a string of at most 128 bytes without control characters".to_owned()
     }
 }
 

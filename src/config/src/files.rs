@@ -14,7 +14,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 /// What is wrong with `${…}` in a secret, without its text.
-const SECRET_VARIABLE: &str = "expected ${NAME} to name a variable that is set; write $${ for a ${ that is meant";
+const SECRET_VARIABLE: &str = "expected ${NAME} to name a variable that is set; write $${ for a literal ${";
 /// The top-level key with more files to read.
 const INCLUDE: &str = "include";
 /// The secrets that are sent in an HTTP header, which cannot contain surrounding whitespace.
@@ -35,7 +35,7 @@ pub(super) fn read(
         RawValue::List(list) => list,
         RawValue::Text(pattern) | RawValue::Bare(pattern) => vec![pattern],
         other => {
-            let problem = format!("expected a list of files, as [\"conf.d/*.toml\"], found {}", other.describe());
+            let problem = format!("expected a list of files, such as [\"conf.d/*.toml\"], found {}", other.describe());
             raw.mistakes.push(ConfigError { origin: Some(origin), key: INCLUDE.to_owned(), problem });
             return Ok(());
         }
@@ -55,7 +55,7 @@ pub(super) fn read(
                 mistakes.push(mistake);
             }
             if let Some((_, origin)) = raw.values.remove(INCLUDE) {
-                let problem = "an included file includes no others".to_owned();
+                let problem = "an included file cannot include other files".to_owned();
                 mistakes.push(ConfigError { origin: Some(origin), key: INCLUDE.to_owned(), problem });
             }
         }
@@ -148,13 +148,17 @@ fn substitute(text: &str, environment: &[(OsString, OsString)]) -> Result<String
         }
         filled.push_str(&rest[..at]);
         let Some((variable, later)) = rest[at + 2..].split_once('}') else {
-            return Err("expected } behind the name of a variable; write $${ for a ${ that is meant".to_owned());
+            return Err("expected } after the variable name; write $${ for a literal ${".to_owned());
         };
         let (name, default) = variable.split_once(":-").map_or((variable, None), |(name, or)| (name, Some(or)));
         let set = environment.iter().find(|(of, _)| of == name).and_then(|(_, value)| value.to_str());
         match set.or(default) {
             Some(value) => filled.push_str(value),
-            None => return Err(format!("expected the variable {name} to be set; ${{{name}:-default}} needs none")),
+            None => {
+                return Err(format!(
+                    "expected the variable {name} to be set; use ${{{name}:-default}} to provide a default"
+                ));
+            }
         }
         rest = later;
     }

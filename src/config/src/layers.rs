@@ -129,7 +129,7 @@ fn apply_set_flags(settings: &[String], raw: &mut RawConfig) {
                 origin: Some(Origin::Flag("--set")),
                 key: String::new(),
                 // Without the text, which may be a secret with the wrong sign before it.
-                problem: "expected KEY=VALUE, as store.shards=16, found no \"=\"".to_owned(),
+                problem: "expected KEY=VALUE, such as store.shards=16, found no \"=\"".to_owned(),
             }),
         }
     }

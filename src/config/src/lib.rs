@@ -199,7 +199,7 @@ impl Config {
                 && (address.ip() == admin.ip() || address.ip().is_unspecified() || admin.ip().is_unspecified())
                 && address.is_ipv4() == admin.is_ipv4()
             {
-                let text = format!("{address} is taken by admin.address: give one of them another port");
+                let text = format!("{address} is already used by admin.address: give one of them another port");
                 reader.mistake(&key, text);
             }
             let has_port = !matches!(listener.address, ListenAddress::Ip(address) if address.port() == 0);
@@ -209,7 +209,7 @@ impl Config {
                     && !reader.is_invalid(&format!("listeners.{}.address", other.name))
             };
             if let Some(other) = self.listeners[..position].iter().find(same) {
-                reader.mistake(&key, format!("{} is taken by listeners.{}", listener.address, other.name));
+                reader.mistake(&key, format!("{} is already used by listeners.{}", listener.address, other.name));
             }
         }
         self.bridges.iter().for_each(|bridge| bridge.check(reader));
@@ -225,7 +225,10 @@ impl Config {
         if record > u64::from(u32::MAX) {
             reader.mistake(
                 "mqtt.max_packet_size",
-                format!("times store.shards it comes to {record} bytes, expected less than 4 GiB: lower one of them"),
+                format!(
+                    "this value multiplied by store.shards is {record} bytes, expected less than 4 GiB: \
+                     lower one of them"
+                ),
             );
         }
         if self.limits.outbox_high > self.limits.outbox_max {

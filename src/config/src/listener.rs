@@ -20,8 +20,8 @@ pub(super) const BUILT_IN: &str = "main";
 const NUMBER: OrUnlimited<usize, Count<usize>> = OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));
 const PROTOCOLS: Texts =
     Texts { each: |text| text == "mqtt" || text == "websocket", what: "\"mqtt\" and \"websocket\"" };
-const ORIGINS: Texts = Texts { each: |text| text.contains("://"), what: "origins, as \"https://example.org\"" };
-const WEB_PATHS: Texts = Texts { each: |text| text.starts_with('/'), what: "paths, as \"/mqtt\"" };
+const ORIGINS: Texts = Texts { each: |text| text.contains("://"), what: "origins, such as \"https://example.org\"" };
+const WEB_PATHS: Texts = Texts { each: |text| text.starts_with('/'), what: "paths, such as \"/mqtt\"" };
 
 /// Which part of a client certificate is the user name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -258,7 +258,7 @@ impl Listener {
         let lacks_ca = self.client_ca.is_empty() && !bad_ca;
         let lacks_proxies = self.trusted_proxies.is_empty() && !bad_proxies;
         if self.certificate.len() != self.key.len() && !bad_certificate && !bad_key {
-            let problem = "expected as many keys as certificates, each for the certificate in the same place";
+            let problem = "expected as many keys as certificates, in the same order";
             let field = if self.certificate.is_empty() { "key" } else { "certificate" };
             reader.mistake(&key(field), problem.to_owned());
         }
@@ -266,7 +266,7 @@ impl Listener {
             if list.len() > 1 {
                 reader.mistake(
                     &key(field),
-                    "expected one file; several certificates or lists can stand in it".to_owned(),
+                    "expected one file; the file may contain several certificates or CRLs".to_owned(),
                 );
             }
         }
@@ -282,7 +282,7 @@ impl Listener {
             reader.mistake(&key("identity"), "expected client_ca to be set as well".to_owned());
         }
         if self.proxy_protocol && lacks_proxies && !matches!(self.address, ListenAddress::Unix(_)) {
-            reader.mistake(&key("proxy_protocol"), "expected trusted_proxies to name the balancers".to_owned());
+            reader.mistake(&key("proxy_protocol"), "expected trusted_proxies to list the load balancers".to_owned());
         }
         if self.protocols.is_empty() {
             reader.mistake(&key("protocols"), format!("expected {}, or both", PROTOCOLS.expected()));

@@ -274,9 +274,11 @@ fn to_raw_value(value: &Value) -> Result<Option<RawValue>, String> {
         Value::String(text) => RawValue::Text(text.clone()),
         Value::Array(list) => {
             let texts: Option<Vec<String>> = list.iter().map(text).collect();
-            RawValue::List(texts.ok_or("expected a list of texts")?)
+            RawValue::List(texts.ok_or("expected a list of strings")?)
         }
-        Value::Object(_) => return Err("expected a text, a number, true, false or a list, found an object".to_owned()),
+        Value::Object(_) => {
+            return Err("expected a string, a number, true, false or a list, found an object".to_owned());
+        }
     }))
 }
 
@@ -345,7 +347,7 @@ mod tests {
         for (bridge, settings, problems) in [
             ("hub", json!({"mod": "paused"}), "bridges.hub.mod: no such setting; did you mean bridges.hub.mode?"),
             ("hub", json!({"removed": true}), "bridges.hub.removed: no such setting"),
-            ("hub", json!({"topics": [["x"]]}), "bridges.hub.topics: expected a list of texts"),
+            ("hub", json!({"topics": [["x"]]}), "bridges.hub.topics: expected a list of strings"),
             ("hub", json!({"topics": {}}), "found an object"),
             ("hub", json!({"queue_messages": u64::MAX}), "below 2^63"),
             ("a]b", json!({"mode": "paused"}), "a bridge's name"),

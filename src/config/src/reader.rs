@@ -124,7 +124,7 @@ impl Reader {
         for (key, (found, origin)) in &self.raw.values {
             // A secret that was written as a table: the names in it may be the secret.
             if let Some(secret) = secret_above(key) {
-                let problem = "expected a text, found a table".to_owned();
+                let problem = "expected a string, found a table".to_owned();
                 self.raw.mistakes.push(ConfigError { origin: Some(origin.clone()), key: secret.to_owned(), problem });
                 continue;
             }
@@ -163,8 +163,10 @@ impl NamedTables {
     fn without_name(&self, field: &str) -> String {
         let Self { kind, one, .. } = self;
         match self.keys.contains(&field) {
-            true => format!("expected below {one}'s name: [{kind}.NAME], as [{kind}.main]"),
-            false => format!("no such setting: {one} is a table [{kind}.NAME], with an `address` that has the port"),
+            true => format!("expected in a table with {one}'s name: [{kind}.NAME], such as [{kind}.main]"),
+            false => {
+                format!("no such setting: {one} is a table [{kind}.NAME], with an `address` that includes the port")
+            }
         }
     }
 }
@@ -173,10 +175,10 @@ const NAMED_TABLES: &[NamedTables] = &[
     NamedTables {
         kind: "listeners",
         keys: listener::KEYS,
-        tables: "tables, as [listeners.main] or [[listeners]]",
+        tables: "tables, such as [listeners.main] or [[listeners]]",
         one: "a listener",
     },
-    NamedTables { kind: "bridges", keys: bridge::KEYS, tables: "tables, as [bridges.hub]", one: "a bridge" },
+    NamedTables { kind: "bridges", keys: bridge::KEYS, tables: "tables, such as [bridges.hub]", one: "a bridge" },
 ];
 
 fn check_key(key: &str, found: &RawValue, known: &[String], suggest: bool) -> Option<String> {
@@ -189,7 +191,7 @@ fn check_key(key: &str, found: &RawValue, known: &[String], suggest: bool) -> Op
     if is_section || named.is_some_and(|named| named.kind == key) {
         let wanted = named.map_or("a table of settings", |named| named.tables);
         // A text may be a secret that was meant for a setting of the section.
-        let shown = if found.text().is_some() { "a text".to_owned() } else { found.describe() };
+        let shown = if found.text().is_some() { "a string".to_owned() } else { found.describe() };
         return (*found != RawValue::Table).then(|| format!("expected {wanted}, found {shown}"));
     }
     let Some(named) = named else {

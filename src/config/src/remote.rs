@@ -110,7 +110,7 @@ impl ValueType<Vec<Remote>> for Remotes {
     }
 
     fn expected(&self) -> String {
-        "an address, or a list of addresses, as \"mqtt://hub.example\", \"mqtts://10.0.0.1:8883\" or \
+        "an address, or a list of addresses, such as \"mqtt://hub.example\", \"mqtts://10.0.0.1:8883\" or \
          \"wss://hub.example/mqtt\""
             .to_owned()
     }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 /// Users, members and ACLs after which the further questions of a request are refused: each may ask for everything.
 const MAX_TOLD: usize = 200_000;
-const TOO_MUCH: Refusal = Refusal::invalid("The answer is too large: ask for this in another request");
+const TOO_MUCH: Refusal = Refusal::invalid("The response is too large: send this command in a separate request");
 
 /// A question.
 #[derive(Clone, Debug, PartialEq, Eq)]

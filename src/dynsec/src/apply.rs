@@ -413,17 +413,17 @@ impl State {
             |user| self.roles.get(ADMIN).is_some_and(|role| !role.allows(user, Act::Send, Endpoint::Users.topic()));
         match command {
             Command::Switch(true) if self.users.is_empty() => {
-                Err(Refusal::invalid("there is no user yet: begin with a first administrator"))
+                Err(Refusal::invalid("no users exist yet: create the first administrator"))
             }
             Command::Initialize { .. } if self.settings.is_on && !self.users.is_empty() => {
-                Err(Refusal::exists("dynamic security is on already: an administrator can make more users"))
+                Err(Refusal::exists("dynamic security is already enabled: an administrator can create more users"))
             }
             Command::Initialize { user, .. } if self.users.contains_key(user) => {
                 Err(Refusal::exists("Client already exists"))
             }
             // Adding the permission would grant it to every holder of the role.
             Command::Initialize { user, .. } if is_powerless(user) => Err(Refusal::invalid(
-                "there is a role admin, which may not publish on $CONTROL/#: allow that, or remove the role",
+                "the existing role admin may not publish to $CONTROL/#: grant that permission, or remove the role",
             )),
             _ => Ok(()),
         }

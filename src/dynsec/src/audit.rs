@@ -72,7 +72,7 @@ impl State {
 fn counts(commands: &[Command]) -> String {
     let count = |is: fn(&Command) -> bool| commands.iter().filter(|command| is(command)).count();
     format!(
-        "{} users, {} groups and {} roles in the place of all",
+        "{} users, {} groups and {} roles, replacing all existing ones",
         count(|command| matches!(command, Command::CreateUser(..))),
         count(|command| matches!(command, Command::CreateGroup(..))),
         count(|command| matches!(command, Command::CreateRole(..))),

@@ -172,7 +172,7 @@ fn why_unchanged(command: &Command) -> String {
         Command::ModifyUser(name, details) => match details.disabled {
             Some(true) => format!("user {name} is already disabled"),
             Some(false) => format!("user {name} is already enabled"),
-            None if **details == UserDetails::default() => "the command names nothing to change".to_owned(),
+            None if **details == UserDetails::default() => "the command specifies nothing to change".to_owned(),
             None => format!("user {name} already has these settings"),
         },
         Command::RemoveUserRole { user, role } => format!("user {user} does not have role {role}"),

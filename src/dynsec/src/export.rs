@@ -150,12 +150,16 @@ impl Users {
             !user.disabled && user.expires.is_some_and(|end| self.now < end)
         });
         match self.edition {
-            Edition::V21 => note("only a mosquitto 2.1 that has argon2 reads the passwords of these", &|user| {
-                user.password.as_ref().is_some_and(|PasswordHash(hash)| hash.starts_with("$argon2id$"))
-            }),
-            Edition::V20 => note("these need a new password, since mosquitto 2.0 cannot read their hashes", &|user| {
-                user.password.is_some() && FilePassword::of(user, Edition::V20).is_none()
-            }),
+            Edition::V21 => {
+                note("the password hashes of these users require mosquitto 2.1 with argon2 support", &|user| {
+                    user.password.as_ref().is_some_and(|PasswordHash(hash)| hash.starts_with("$argon2id$"))
+                })
+            }
+            Edition::V20 => {
+                note("these users need a new password, since mosquitto 2.0 cannot read their hashes", &|user| {
+                    user.password.is_some() && FilePassword::of(user, Edition::V20).is_none()
+                })
+            }
         }
     }
 }
@@ -195,20 +199,20 @@ impl State {
 fn old_role(role: &Role, notes: &mut FileNotes) -> RoleView {
     let mut note = |text: String| notes.add(format!("role {:?}: {text}", role.name));
     if !role.allows_wildcards {
-        note("mosquitto 2.0 does not know allowwildcardsubs, and grants filters with wildcards".to_owned());
+        note("mosquitto 2.0 does not support allowwildcardsubs and allows wildcard subscriptions".to_owned());
     }
     let mut acls = Vec::with_capacity(role.acls.len());
     for acl in &role.acls {
         let mut acl = acl.clone();
         if has_name(&acl) && acl.allow {
-            note(format!("{acl} allows nothing of use: %c and %u are letters to mosquitto 2.0"));
+            note(format!("{acl} will not match the intended topics: mosquitto 2.0 matches %c and %u literally"));
         } else if has_name(&acl) {
             let any = levels(&acl.topic).map(|level| if matches!(level, "%c" | "%u") { "+" } else { level });
             let topic: Arc<str> = any.collect::<Vec<_>>().join("/").into();
-            note(format!("{acl} is written as {topic}: %c and %u are letters to mosquitto 2.0"));
+            note(format!("{acl} is written as {topic}: mosquitto 2.0 matches %c and %u literally"));
             acl = Acl { topic, ..acl };
         } else if is_wide(&acl) {
-            note(format!("{acl} reaches $SYS, $CONTROL and $share as well with mosquitto 2.0"));
+            note(format!("{acl} also matches $SYS, $CONTROL and $share in mosquitto 2.0"));
         }
         acls.push(acl);
     }

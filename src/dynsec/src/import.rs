@@ -53,7 +53,7 @@ pub fn read_file(text: &str) -> Result<(Vec<Command>, FileNotes), String> {
     reader.groups(file, &mut commands);
     reader.users(file, &mut commands);
     if reader.users.is_empty() {
-        return Err("it has no user: nobody could change anything any more".to_owned());
+        return Err("the file has no users, so no administrator would remain".to_owned());
     }
     let mut anonymous = file.fields().text("anonymousGroup").filter(|name| !name.is_empty());
     if let Some(name) = anonymous.take_if(|name| !reader.groups.contains(*name)) {

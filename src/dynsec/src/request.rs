@@ -408,7 +408,7 @@ fn check_fields(kind: ObjectKind, fields: Fields<'_>) -> Result<(), Refusal> {
     let known = [own, &["textname", "textdescription"]].concat();
     let wrong = |text: String| Err(Refusal::invalid_because(text));
     if let Some(other) = fields.names().find(|name| !known.iter().any(|known| known.eq_ignore_ascii_case(name))) {
-        return wrong(format!("{other:?} is no field of it: expected {}", known.join(", ")));
+        return wrong(format!("{other:?} is not a known field: expected {}", known.join(", ")));
     }
     let is_no_list = |list: &&str| fields.get(list).is_some_and(|value| !value.is_array());
     if let Some(list) = ["roles", "groups", "clients", "acls"].into_iter().find(is_no_list) {

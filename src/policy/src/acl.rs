@@ -66,7 +66,7 @@ impl Acl {
         let typo = |text| suspicious_text(text).map(|problem| FileError { line: number, problem });
         let rest = rest.trim();
         match keyword {
-            "user" if rest.is_empty() => Err("expected a name behind user".to_owned()),
+            "user" if rest.is_empty() => Err("expected a name after user".to_owned()),
             "user" => {
                 self.users.entry(rest.to_owned()).or_default();
                 self.typos.extend(typo(rest));
@@ -75,7 +75,8 @@ impl Acl {
             }
             "topic" | "pattern" => {
                 let (access, filter) = parse_access(rest)?;
-                topic::validate_filter(filter).map_err(|error| format!("{filter:?} is no topic filter: {error}"))?;
+                topic::validate_filter(filter)
+                    .map_err(|error| format!("{filter:?} is not a valid topic filter: {error}"))?;
                 self.typos.extend(typo(filter));
                 if keyword == "topic" && (filter.contains("%u") || filter.contains("%c")) {
                     let problem = format!("{filter:?} is matched literally: %u and %c need a pattern line");

@@ -126,7 +126,7 @@ impl TopicRule {
         for filter in [self.local_filter(), self.remote_filter()] {
             topic::validate_filter(filter).map_err(|error| format!("{filter:?}: {error}"))?;
             if filter.starts_with("$share/") {
-                return Err(format!("{filter:?}: a bridge is no member of a group"));
+                return Err(format!("{filter:?}: a bridge cannot use a shared subscription"));
             }
         }
         Ok(())
@@ -230,14 +230,17 @@ impl TopicRules {
         }
         for out in &unique {
             if let Some(back) = unique.iter().find(|back| out.loops_with(back)) {
-                return Err(format!("what {out} sends comes back by {back} under another name, and goes out again"));
+                return Err(format!(
+                    "messages forwarded by {out} return through {back} on a different topic and are forwarded again"
+                ));
             }
         }
         let rules = Self(unique);
         match rules.find_endless_loop() {
-            Some(name) => {
-                Err(format!("what is on {name:?} here goes out and comes back under other names, without end"))
-            }
+            Some(name) => Err(format!(
+                "messages on the local topic {name:?} are forwarded and return on different \
+                             topics in an endless loop"
+            )),
             None => Ok(rules),
         }
     }
@@ -329,7 +332,7 @@ mod tests {
             ("\"\" out 0 x", "a local and a remote topic"),
             ("a out 0 +/ \"\"", "without wildcards"),
             ("a/#/b", "a/#/b"),
-            ("$share/g/a in", "no member of a group"),
+            ("$share/g/a in", "cannot use a shared subscription"),
             ("a out 0 b c d", "PATTERN"),
             ("a out 0 b c retain=later", "retain=keep"),
         ] {
@@ -363,8 +366,8 @@ mod tests {
         assert!(rules(&["b/# out 1 a/ x/", "# in 1 a/b/ x/b/"]).is_ok());
         let four = ["# out 1 a/ p/", "# in 1 b/ p/", "# out 1 b/ q/", "# in 1 a/ q/"];
         assert!(rules(&four[..3]).is_ok());
-        assert!(rules(&four).expect_err("a circle").contains("without end"));
+        assert!(rules(&four).expect_err("a circle").contains("endless loop"));
         let error = rules(&["# out 1 \"\" a/", "# in 1 b/ \"\""]).expect_err("a circle");
-        assert!(error.contains("under another name"), "{error}");
+        assert!(error.contains("on a different topic"), "{error}");
     }
 }

@@ -17,12 +17,12 @@ impl Pattern {
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         if topic::is_shared(text) {
             return Err(format!(
-                "expected a filter without $share: what is behind the share name is what rules are compared with; \
+                "expected a filter without $share: rules are matched against the filter after the share name; \
                  write {:?}",
                 text.splitn(3, '/').nth(2).unwrap_or("#")
             ));
         }
-        topic::validate_filter(text).map_err(|error| format!("{text:?} is no topic filter: {error}"))?;
+        topic::validate_filter(text).map_err(|error| format!("{text:?} is not a valid topic filter: {error}"))?;
         Ok(Self { text: text.into(), has_placeholders: text.contains("%u") || text.contains("%c") })
     }
 

@@ -60,7 +60,7 @@ fn quoted(rest: &str) -> Result<(String, usize), String> {
             '"' => return Ok((text, at + 1)),
             '\\' => match characters.next() {
                 Some((_, escaped @ ('"' | '\\'))) => text.push(escaped),
-                _ => return Err("expected \\\" or \\\\ behind a backslash in quotes".to_owned()),
+                _ => return Err("expected \\\" or \\\\ after a backslash in quotes".to_owned()),
             },
             plain => text.push(plain),
         }

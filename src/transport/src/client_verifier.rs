@@ -242,7 +242,7 @@ impl RevocationLists {
                 Signed { der: &der, content: list.tbs_cert_list.as_ref(), signature: &list.signature_value.data };
             if !is_signed(&signed, list.issuer().as_raw(), trusted, algorithms) {
                 if list.version().is_none() {
-                    let text = format!("no certificate in client_ca has signed the list of {}", list.issuer());
+                    let text = format!("no certificate in client_ca has signed the CRL issued by {}", list.issuer());
                     return Err(problem("crl", path, text));
                 }
                 // It may be that of an authority which clients send, and then the library checks it.
@@ -305,7 +305,7 @@ mod tests {
         }
         let other = settings(folder.path(), Some(FILE), valid);
         let error = ClientVerifier::new(&other, &[]).unwrap_err().to_string();
-        assert!(error.contains("no certificate in client_ca has signed the list of CN=Test CA"), "{error}");
+        assert!(error.contains("no certificate in client_ca has signed the CRL issued by CN=Test CA"), "{error}");
         let damaged = FILE.replace("BEGIN X509 CRL", "BEGIN CRL");
         assert!(ClientVerifier::new(&settings(folder.path(), Some(&damaged), authority), &[]).is_err());
     }

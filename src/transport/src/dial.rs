@@ -48,7 +48,7 @@ pub enum DialError {
     #[error("TLS: {}", describe(.0))]
     Tls(#[from] rustls::Error),
     /// `server_name` is not a valid host name.
-    #[error("TLS: {0:?} is no host name")]
+    #[error("TLS: {0:?} is not a valid host name")]
     Name(String),
     /// The WebSocket handshake failed.
     #[error("WebSocket: {0}")]
@@ -127,7 +127,7 @@ fn parse_response(bytes: &[u8], key: &str) -> Result<Option<usize>, String> {
     let length = match answer.parse(bytes) {
         Ok(httparse::Status::Complete(length)) => length,
         Ok(httparse::Status::Partial) if bytes.len() < MAX_HEAD_BYTES => return Ok(None),
-        Ok(httparse::Status::Partial) => return Err("the answer's header is too long".to_owned()),
+        Ok(httparse::Status::Partial) => return Err("the response header is too long".to_owned()),
         Err(error) => return Err(format!("the response is not HTTP: {error}")),
     };
     let code = answer.code.unwrap_or_default();

@@ -94,7 +94,7 @@ fn load_roots(ca: Option<&Path>) -> Result<(RootCertStore, Vec<CertificateDer<'s
     // Some of the system's certificates may be unsupported; the others are enough.
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     if roots.is_empty() {
-        let text = "this system has no certificates of authorities: install ca-certificates, or name a file";
+        let text = "the system trust store is empty: install ca-certificates, or specify a CA file";
         return Err(TlsProblem { key: "ca", text: text.to_owned() });
     }
     Ok((roots, Vec::new()))
@@ -145,8 +145,8 @@ impl RemoteVerifier {
             let verified = verify_server_name(&ParsedCertificate::try_from(leaf)?, name);
             return match names.too_wide_wildcard(&name.to_str()) {
                 Some(wildcard) if verified.is_err() => Err(refused(format!(
-                    "its certificate is for {wildcard:?}, which covers no name: behind the star there must be two labels, or \
-                     the full name; `fingerprint = \"{}\"` accepts it",
+                    "the server certificate is for {wildcard:?}, which matches no host: a wildcard must \
+                     be followed by at least two labels; `fingerprint = \"{}\"` accepts it",
                     hex(&certificate::fingerprint(leaf))
                 ))),
                 _ => verified,
@@ -159,10 +159,14 @@ impl RemoteVerifier {
         }
         let fingerprint = hex(&certificate::fingerprint(leaf));
         Err(refused(if common_name {
-            format!("its certificate is for {common:?}, not for {name:?}; `fingerprint = \"{fingerprint}\"` accepts it")
+            format!(
+                "the server certificate is for {common:?}, not for {name:?}; `fingerprint = \
+                     \"{fingerprint}\"` accepts it"
+            )
         } else {
             format!(
-                "no alternative names; `common_name = true` takes {common:?} (weaker), `fingerprint = \"{fingerprint}\"`"
+                "no alternative names; `common_name = true` takes {common:?} (weaker), `fingerprint = \
+                 \"{fingerprint}\"`"
             )
         }))
     }
@@ -182,7 +186,10 @@ impl ServerCertVerifier for RemoteVerifier {
             Acceptance::Fingerprint(wanted) => {
                 let found = certificate::fingerprint(leaf);
                 if found != *wanted {
-                    return Err(refused(format!("its certificate has another fingerprint: {}", hex(&found))));
+                    return Err(refused(format!(
+                        "the server certificate has a different fingerprint: {}",
+                        hex(&found)
+                    )));
                 }
             }
             Acceptance::Authorities { verifier, trusted, common_name } => {

@@ -289,8 +289,8 @@ pub(super) fn read_file(key: &'static str, path: &Path) -> Result<Vec<u8>, TlsPr
         let mut start = [0; 2];
         let is_der = fs::File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok()
             && matches!(start, [0x30, 0x81 | 0x82]);
-        let der =
-            "expected PEM, found DER: `openssl x509 -inform der`, or `pkey` or `crl` in place of `x509`, converts it";
+        let der = "expected PEM, found DER: convert the file with `openssl x509 -inform der` (replace `x509` \
+             with `pkey` for a key or `crl` for a CRL)";
         problem(key, path, if is_der { der } else { &why })
     })
 }
@@ -302,7 +302,7 @@ pub(super) fn load_pair(
     provider: &CryptoProvider,
 ) -> Result<CertifiedKey, TlsProblem> {
     let (chain, key) = (certificates("certificate", chain_path)?, private_key("key", key_path)?);
-    let kinds = "expected a key of RSA with 2048 to 4096 bits, of ECDSA on P-256 or P-384, or of Ed25519";
+    let kinds = "expected an RSA (2048 to 4096 bits), ECDSA (P-256 or P-384) or Ed25519 key";
     let signing = provider.key_provider.load_private_key(key).map_err(|_| problem("key", key_path, kinds))?;
     let of_key = signing.public_key();
     let of_certificate = certificate::public_key(&chain[0]).map_err(|why| problem("certificate", chain_path, why))?;
@@ -344,7 +344,7 @@ fn load(settings: &TlsSettings) -> Result<LoadedTls, TlsProblem> {
             certificate::expiry_and_hosts(&certified.cert[0]).map_err(|why| problem("certificate", chain_path, why))?;
         if names.is_empty() {
             let file = chain_path.display();
-            tracing::warn!(%file, "this certificate has no alternative names: many clients refuse it or check no name");
+            tracing::warn!(%file, "this certificate has no alternative names: many clients reject it or skip host name verification");
         }
         expires = Some(expires.map_or(until, |before| before.min(until)));
         resolver.certificates.push(ServerCertificate { names, certified: Arc::new(certified) });
@@ -354,7 +354,7 @@ fn load(settings: &TlsSettings) -> Result<LoadedTls, TlsProblem> {
     let untold_end = Mutex::new(verifier.as_ref().and_then(|verifier| verifier.lists_end));
     if let (Some(issuer), Some(file)) = (verifier.as_ref().and_then(|of| of.foreign_list.as_ref()), &settings.crl) {
         let file = file.display();
-        tracing::warn!(%file, issuer, "no authority in client_ca or intermediates has signed this revocation list");
+        tracing::warn!(%file, issuer, "no CA in client_ca or intermediates has signed this revocation list");
     }
     let builder = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS12, &rustls::version::TLS13])
@@ -413,7 +413,7 @@ pub fn private_key(key: &'static str, path: &Path) -> Result<PrivateKeyDer<'stat
     let private = PrivateKeyDer::from_pem_slice(&text)
         .map_err(|error| problem(key, path, format!("expected a private key in PEM: {error}")))?;
     if fs::metadata(path).is_ok_and(|found| found.mode() & 0o004 != 0) {
-        tracing::warn!(key = %path.display(), "this private key can be read by everybody on this machine: chmod o-r it");
+        tracing::warn!(key = %path.display(), "this private key is world-readable; restrict access with chmod o-r");
     }
     Ok(private)
 }

@@ -39,7 +39,8 @@ impl ClaimReader {
         };
         if let Some(name) = binding.filter(|name| find(claims, name).is_none_or(|bound| bound != client_id)) {
             return Err(format!(
-                "the token's {name} claim is not the client identifier (auth.jwt_client_id_claim = \"none\" allows that)"
+                "the token's {name} claim is not the client identifier (auth.jwt_client_id_claim = \
+                 \"none\" allows that)"
             ));
         }
         let seconds = claims["exp"].as_f64().unwrap_or_default();
@@ -93,7 +94,8 @@ impl ClaimReader {
             self.missing_permissions_log.call_once(|| {
                 tracing::warn!(
                     claim,
-                    "a token lacks the configured permission claim; only access rules can allow it anything"
+                    "a token lacks the configured permission claim; only access rules can grant \
+                     permissions to the client"
                 );
             });
             return Ok(Some(Grants::default()));

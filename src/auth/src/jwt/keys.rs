@@ -70,9 +70,9 @@ pub(super) fn parse_key_set(set: &Value, is_private: bool) -> Result<Vec<Key>, S
 
 fn parse_jwk(json: &Value, is_private: bool) -> Result<Key, String> {
     // The library's error may repeat a part of the key.
-    let jwk: Jwk = serde_json::from_value(json.clone()).map_err(|_| "it is not a supported key")?;
+    let jwk: Jwk = serde_json::from_value(json.clone()).map_err(|_| "the key is not supported")?;
     if jwk.common.public_key_use.as_ref().is_some_and(|purpose| *purpose != PublicKeyUse::Signature) {
-        return Err("it is not for signatures".to_owned());
+        return Err("the key is not a signing key".to_owned());
     }
     if json["kty"] == "oct" && !is_private {
         return Err("a symmetric key must not be published".to_owned());

@@ -8,7 +8,7 @@ use ring::hmac;
 use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 
 static PROVIDER: CryptoProvider = CryptoProvider {
-    signer_factory: |_, _| Err(ErrorKind::Provider("the broker signs no tokens".to_owned()).into()),
+    signer_factory: |_, _| Err(ErrorKind::Provider("the broker does not sign tokens".to_owned()).into()),
     verifier_factory: |algorithm, key| {
         if key.family() != algorithm.family() {
             return Err(ErrorKind::InvalidAlgorithm.into());

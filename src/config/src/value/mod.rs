@@ -107,9 +107,9 @@ where
 
     fn expected(&self) -> String {
         if (*self.0.end()).try_into().is_ok_and(|end: i128| end > MAX_SHOWN_BOUND) {
-            return format!("a whole number from {} up", self.0.start());
+            return format!("an integer of at least {}", self.0.start());
         }
-        format!("a whole number from {} to {}", self.0.start(), self.0.end())
+        format!("an integer from {} to {}", self.0.start(), self.0.end())
     }
 }
 
@@ -146,7 +146,7 @@ where
 
     fn expected(&self) -> String {
         let [from, to] = [self.0.start(), self.0.end()].map(|end| show_size((*end).try_into().unwrap_or(u64::MAX)));
-        format!("a size from {from} to {to}, as \"64KiB\", \"2MB\" or a number of bytes")
+        format!("a size from {from} to {to}, such as \"64KiB\", \"2MB\" or a number of bytes")
     }
 }
 
@@ -170,7 +170,7 @@ impl ValueType<Duration> for Span {
 
     fn expected(&self) -> String {
         format!(
-            "a duration from {} to {} with its unit, as {}",
+            "a duration from {} to {} with a unit, such as {}",
             show_span(self.0),
             show_span(self.1),
             self.show(&EXAMPLE_SPAN.clamp(self.0, self.1))
@@ -194,7 +194,7 @@ impl ValueType<u16> for KeepAlive {
     }
 
     fn expected(&self) -> String {
-        "a duration of whole seconds from 1s to 65535s, as \"60s\"".to_owned()
+        "a duration of whole seconds from 1s to 65535s, such as \"60s\"".to_owned()
     }
 }
 
@@ -288,7 +288,7 @@ impl ValueType<String> for Plain {
     }
 
     fn expected(&self) -> String {
-        "a text".to_owned()
+        "a string".to_owned()
     }
 }
 
@@ -306,7 +306,7 @@ impl ValueType<String> for TopicPrefix {
     }
 
     fn expected(&self) -> String {
-        "the beginning of a topic, without wildcards".to_owned()
+        "a topic prefix without wildcards".to_owned()
     }
 }
 

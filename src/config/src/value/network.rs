@@ -62,7 +62,7 @@ impl ValueType<ListenAddress> for Address {
     }
 
     fn expected(&self) -> String {
-        "an IP address and a port, as \"127.0.0.1:1883\" or \"[::1]:1883\", or \"unix:/path\"".to_owned()
+        "an IP address and a port, such as \"127.0.0.1:1883\" or \"[::1]:1883\", or \"unix:/path\"".to_owned()
     }
 }
 
@@ -79,7 +79,7 @@ impl ValueType<SocketAddr> for IpAddress {
     }
 
     fn expected(&self) -> String {
-        "an IP address and a port, as \"127.0.0.1:9883\"".to_owned()
+        "an IP address and a port, such as \"127.0.0.1:9883\"".to_owned()
     }
 }
 
@@ -112,7 +112,7 @@ impl ValueType<String> for WebAddress {
     }
 
     fn expected(&self) -> String {
-        "a text".to_owned()
+        "a string".to_owned()
     }
 }
 
@@ -241,7 +241,7 @@ impl ValueType<Vec<IpNet>> for Networks {
     }
 
     fn expected(&self) -> String {
-        "a list of addresses and networks, as [\"10.0.0.1\", \"192.168.0.0/16\"]".to_owned()
+        "a list of addresses and networks, such as [\"10.0.0.1\", \"192.168.0.0/16\"]".to_owned()
     }
 }
 
@@ -258,7 +258,7 @@ impl ValueType<u32> for Mode {
     }
 
     fn expected(&self) -> String {
-        "a file mode in octal digits, as \"0660\"".to_owned()
+        "a file mode in octal digits, such as \"0660\"".to_owned()
     }
 }
 

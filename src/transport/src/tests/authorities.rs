@@ -154,7 +154,7 @@ fn files_in_another_form_are_told_as_such() {
     let files = Files::new();
     let encrypted = "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n";
     for (file, content, why) in [
-        ("server.key", encrypted.replace("ENCRYPTED ", "").into_bytes(), "expected a key of RSA with 2048"),
+        ("server.key", encrypted.replace("ENCRYPTED ", "").into_bytes(), "expected an RSA (2048"),
         ("server.key", encrypted.into(), "without a passphrase"),
         ("server.crt", make("root", None, YEAR).der().to_vec(), "expected PEM, found DER"),
     ] {
