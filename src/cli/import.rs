@@ -104,7 +104,7 @@ pub(super) fn run(command: Command) -> Result<(), Failure> {
     print(&format!("{}{}{}", plan.report, summary(&plan), losses(&plan)))?;
     if dry_run {
         print(&check_unwritten(&plan)?)?;
-        let obstacles: String = obstacles.iter().map(|line| format!("in the way: {line}\n")).collect();
+        let obstacles: String = obstacles.iter().map(|line| format!("conflict: {line}\n")).collect();
         return print(&format!("{obstacles}nothing was written (--dry-run)\n"));
     }
     plan.write()?;
@@ -116,7 +116,11 @@ pub(super) fn run(command: Command) -> Result<(), Failure> {
 /// What clients would notice, if anything.
 pub(super) fn losses(plan: &ImportPlan) -> String {
     let lines: String = plan.report.losses.iter().map(|line| format!("- {line}\n")).collect();
-    if lines.is_empty() { lines } else { format!("Not as with mosquitto, for clients or their messages:\n{lines}") }
+    if lines.is_empty() {
+        lines
+    } else {
+        format!("Differences from mosquitto that affect clients or messages:\n{lines}")
+    }
 }
 
 /// The mistakes that a start would report with a configuration that is not written.
@@ -142,8 +146,8 @@ pub(super) fn summary(plan: &ImportPlan) -> String {
         (subscriptions, "subscriptions"),
         (queued, "queued messages"),
         (in_flight, "messages in flight to clients"),
-        (to_release, "messages of QoS 2 that clients have, to be released"),
-        (from_clients, "messages of QoS 2 from clients, to be released by them"),
+        (to_release, "outgoing QoS 2 messages awaiting PUBCOMP"),
+        (from_clients, "incoming QoS 2 messages awaiting PUBREL"),
         (retained, "retained messages"),
     ] {
         let _ = writeln!(text, "  {number:>10} {what}");

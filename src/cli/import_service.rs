@@ -74,8 +74,10 @@ pub(super) fn run(conf: PathBuf, db: Option<PathBuf>, options: &Options) -> Resu
     match moving.take_over(&user, &interrupted, &mut undo) {
         Ok(plan) => {
             let at_boot = moving.change_boot();
-            let runs =
-                format!("The service {SERVICE} runs with {} and {DATA_FOLDER}.", plan.import.config_path().display());
+            let runs = format!(
+                "The {SERVICE} service is running with configuration {} and data in {DATA_FOLDER}.",
+                plan.import.config_path().display()
+            );
             print(&format!("{}\n{runs}\n{}{}{WAY_BACK}", plan.report(), undo.kept(), plan.left_to_do(at_boot)))
         }
         Err(failure) => {
@@ -119,7 +121,7 @@ impl Move<'_> {
         let plan = self.plan(user.as_ref().ok())?;
         print(&format!("{}{}", plan.report(), plan.left_to_do(Vec::new())))?;
         if let Err(why) = user {
-            print(&format!("not checked as the user of the service: {why}\n"))?;
+            print(&format!("not checked as the service user: {why}\n"))?;
         }
         // Looking into it would change it, and the service may have it open.
         if !self.options.force && has_store() {
@@ -142,8 +144,7 @@ impl Move<'_> {
         }
         systemctl(&["stop", SERVICE])?;
         if let Some(what) = if self.options.force { None } else { stored()? } {
-            let text =
-                format!("{DATA_FOLDER} holds {what} that this service had: --force keeps them beside the new data");
+            let text = format!("{DATA_FOLDER} already contains {what}: use --force to move the existing data aside");
             return Err(refusal(text));
         }
         go_on()?;
@@ -169,21 +170,22 @@ impl Move<'_> {
         // Without systemd, or as another unit, it may go on.
         let Some(process) = process_of(&self.request.conf) else { return Ok(()) };
         let why = stopped.err().map_or_else(String::new, |error| format!(" ({error})"));
-        Err(refusal(format!("mosquitto still runs (process {process}){why}: stop it, and import again")))
+        Err(refusal(format!("mosquitto is still running (process {process}){why}: stop it, and import again")))
     }
 
     /// Has the service start at a boot in place of mosquitto. Clients are served already, so what fails is only told.
     fn change_boot(&self) -> Vec<String> {
         let mut left = Vec::new();
         if let Err(error) = systemctl(&["enable", SERVICE]) {
-            left.push(format!("the service does not start at the next boot: {error}"));
+            left.push(format!("the service will not start at the next boot: {error}"));
         }
         if self.options.stop_mosquitto {
             let _ = systemctl(&["disable", "mosquitto"]);
         }
         if systemctl(&["is-enabled", "--quiet", "mosquitto"]).is_ok() {
             left.push(
-                "mosquitto starts at the next boot, and may take the ports: `systemctl disable mosquitto`".to_owned(),
+                "mosquitto will start at the next boot and may occupy the ports: run `systemctl disable mosquitto`"
+                    .to_owned(),
             );
         }
         left
@@ -223,19 +225,27 @@ impl ServicePlan {
         let (report, mut lines) = (&self.import.report, first);
         lines.extend(report.losses.iter().cloned());
         for (from, to) in &self.sockets {
-            lines.push(format!("{} becomes {}: tell its clients, and set its unix_mode", from.display(), to.display()));
+            lines.push(format!(
+                "{} becomes {}: update the path in clients, and set the listener's unix_mode",
+                from.display(),
+                to.display()
+            ));
         }
         for (from, to) in &self.copies {
             let (from, to) = (from.display(), to.display());
             lines.push(format!(
-                "{to} is a copy of {from}, which the service may not read: what renews or changes the one must write to the other"
+                "{to} is a copy of {from}, which the service cannot read: apply future changes and renewals to the copy"
             ));
         }
         let unsupported = report.entries.iter().filter(|entry| entry.outcome == OptionOutcome::Unsupported);
         let rest = unsupported.map(ToString::to_string).chain(report.notes.iter().cloned());
         lines.extend(rest.filter(|line| !report.losses.contains(line)));
         let list: String = lines.iter().map(|line| format!("- {line}\n")).collect();
-        if list.is_empty() { "Nothing is left to do.\n".to_owned() } else { format!("Left to do:\n{list}") }
+        if list.is_empty() {
+            "No further steps are required.\n".to_owned()
+        } else {
+            format!("Remaining steps:\n{list}")
+        }
     }
 }
 
@@ -259,7 +269,7 @@ fn stored() -> Result<Option<String>, Failure> {
     let folder = Path::new(DATA_FOLDER);
     let held = Store::open(StoreConfig::new(folder)).map(|opened| {
         if opened.is_replicated() {
-            return Some("a node of a cluster, with the sessions and messages".to_owned());
+            return Some("the sessions and messages of a cluster node".to_owned());
         }
         let held = opened.totals();
         let ShardTotals { sessions, retained, users, .. } = held;

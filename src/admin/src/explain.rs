@@ -120,7 +120,7 @@ fn join(kind: &'static str, name: &str, stories: Vec<(Option<String>, Story)>) -
     }
     if here.is_some() && kind == "client" {
         for lost in replicated.iter_mut().filter(|sentence| sentence.about == "disconnected") {
-            (lost.ok, lost.text) = (None, format!("{} It has connected again since.", lost.text));
+            (lost.ok, lost.text) = (None, format!("{} The client has since reconnected.", lost.text));
         }
     }
     sentences.extend(replicated);
@@ -133,14 +133,15 @@ fn join(kind: &'static str, name: &str, stories: Vec<(Option<String>, Story)>) -
         sentences.extend(why_nothing_arrives(&sentences, last.flatten().as_deref()));
     }
     if kind == "topic" && !sentences.iter().any(|sentence| sentence.about == "receivers") {
-        sentences.push(Sentence::new("receivers", false, "Nobody has subscribed to it."));
+        sentences.push(Sentence::new("receivers", false, "The topic has no subscribers."));
     }
     for (count, ok, what) in [
-        (unnamed.hindered, Some(false), "have subscribed, and something is in their way"),
-        (unnamed.served, None, "have subscribed, and get it"),
-        (unnamed.unexamined, None, "have subscribed, and may receive it"),
+        (unnamed.hindered, Some(false), "with a delivery problem"),
+        (unnamed.served, None, "that receive this topic"),
+        (unnamed.unexamined, None, "that are authorized (delivery not checked)"),
     ] {
-        sentences.extend((count > 0).then(|| Sentence::new("receivers", ok, format!("And {count} more {what}."))));
+        sentences
+            .extend((count > 0).then(|| Sentence::new("receivers", ok, format!("Other subscribers {what}: {count}."))));
     }
     let connected = (!["topic", "share"].contains(&kind)).then_some(here.is_some());
     Some(Answer { kind, name: name.to_owned(), node, connected, sentences })
@@ -151,11 +152,13 @@ fn why_nothing_arrives(sentences: &[Sentence], published: Option<&str>) -> Optio
     match refused_since(sentences, published) {
         Some(refused) => {
             let who = refused.client_id.as_deref().map_or_else(|| "its publisher".to_owned(), named);
-            let text = format!("The last message for it has reached nobody: {who} was refused.");
+            let text = format!("The last message on this topic was not delivered: {who} was refused.");
             Some(Sentence { client_id: refused.client_id.clone(), ..Sentence::new("published", false, text) })
         }
         None if sentences.iter().any(|of| of.about == "retained") => None,
-        None => published.is_none().then(|| Sentence::new("published", None, "No message on it is known.")),
+        None => published
+            .is_none()
+            .then(|| Sentence::new("published", None, "The broker has no record of a message on this topic.")),
     }
 }
 
@@ -191,7 +194,7 @@ async fn ask(state: &Arc<AdminState>, kind: &'static str, name: &str) -> (Option
     let Some(mut answer) = join(kind, name, stories) else { return (None, missing) };
     if let Some(Missing { node, why }) = silent_node.filter(|_| answer.node.is_none()) {
         (answer.node, answer.connected) = (Some(node.clone()), Some(true));
-        answer.sentences.push(Sentence::new("connection", false, format!("Its node {node} {why}.")));
+        answer.sentences.push(Sentence::new("connection", false, format!("The client's node {node} {why}.")));
     }
     answer.sentences.extend(last_matched(state, &filters, &missing).await);
     add_bridge_alerts(state, &mut answer).await;
@@ -214,7 +217,8 @@ async fn last_matched(state: &Arc<AdminState>, filters: &[String], missing: &[Mi
     let (answers, _) = read_all::<Vec<Option<Sentence>>>(state.ask_each(path, Some(&json!(filters))).await);
     let last = |(index, filter): (usize, &String)| {
         let found = answers.iter().filter_map(|(_, sentences)| sentences.get(index)?.as_ref()).max_by_key(|of| &of.at);
-        let none = || Sentence::new("matched", None, format!("No message on {} is known.", named(filter)));
+        let none =
+            || Sentence::new("matched", None, format!("The broker has no record of a message on {}.", named(filter)));
         found.cloned().or_else(|| (!topic::has_wildcard(filter)).then(none))
     };
     filters.iter().enumerate().filter_map(last).collect()
@@ -240,7 +244,7 @@ async fn add_bridge_alerts(state: &Arc<AdminState>, answer: &mut Answer) {
         if itself == Some(name) {
             answer.sentences.push(Sentence::new("connection", false, alert.text.clone()));
         } else if may_use_one && itself.is_none() {
-            let text = format!("If its messages come or go by a bridge: {}", alert.text);
+            let text = format!("A bridge problem may affect this client: {}", alert.text);
             answer.sentences.push(Sentence::new("receivers", None, text));
         }
     }
@@ -268,7 +272,7 @@ pub(super) async fn explain(
         (Some(about), None, None) => (about, &["client", "user", "address", "topic", "share"][..]),
         (None, Some(client), None) => (client, &["client"][..]),
         (None, None, Some(topic)) => (topic, &["topic"][..]),
-        _ => return Err(ApiError::invalid("expected about, or client and topic")),
+        _ => return Err(ApiError::invalid("specify either `about` alone, or one or both of `client` and `topic`")),
     };
     Ok(Json(Explained::About(explain_about(&state, about, kinds).await?)))
 }
@@ -287,8 +291,8 @@ async fn explain_about(state: &Arc<AdminState>, about: String, kinds: &[&'static
         }
     }
     if answers.is_empty() {
-        let what = "client, user, address or topic is known: nothing of that name is connected, has a session or was heard of lately. A device that fails in the TLS handshake has told no name: \
-                    ask for its address";
+        let what = "client, user, address or topic: the name matches no connection, session or recent activity. \
+                    If a device fails the TLS handshake, look it up by IP address";
         return Err(ApiError::not_found(what).without(missing));
     }
     Ok(Answers { about, answers, missing })
@@ -344,7 +348,7 @@ async fn explain_pair(state: &Arc<AdminState>, caller: Caller, client: &str, nam
         pair.steps.push(PairStep {
             what: "node".into(),
             ok: None,
-            detail: format!("{node} {why}: what it knows is not in this"),
+            detail: format!("{node} {why}, so this result may be incomplete"),
         });
     }
     Ok(pair)
@@ -382,7 +386,7 @@ fn add_publishers(pair: &mut Pair, sentences: &[Sentence]) {
         (None, None) => return,
     };
     if ok.is_none() && pair.summary == "nothing stands between them" {
-        pair.summary = format!("it would, but publishers: {detail}");
+        pair.summary = format!("deliverable with a caveat (publishers): {detail}");
     }
     pair.steps.push(PairStep { what: "publishers".into(), ok, detail });
 }
@@ -410,7 +414,7 @@ mod tests {
         let replicated = vec![Sentence::new("disconnected", false, "Lost.")];
         let back = Story { is_here: true, is_known: true, replicated, ..Story::default() };
         let told = join("client", "lamp", vec![(None, back)]).expect("it is known").sentences;
-        assert_eq!(told, [Sentence::new("disconnected", None, "Lost. It has connected again since.")]);
+        assert_eq!(told, [Sentence::new("disconnected", None, "Lost. The client has since reconnected.")]);
         assert_eq!((answer.node.as_deref(), answer.connected), (Some("n2"), Some(true)));
         assert!(join("client", "x", vec![(None, Story::default())]).is_none());
     }
@@ -430,7 +434,7 @@ mod tests {
         };
         let mut answer =
             join("topic", "t", vec![story("fine", true, "1"), story("denied", false, "2")]).expect("it is known");
-        assert_eq!(texts(&mut answer), ["2", "denied", "fine", "And 388 more have subscribed, and get it."]);
+        assert_eq!(texts(&mut answer), ["2", "denied", "fine", "Other subscribers that receive this topic: 388."]);
     }
 
     #[test]
@@ -442,7 +446,7 @@ mod tests {
         let refused = sentence("refused_publish", "press-1 was refused", old);
         let mut only = explanation();
         add_publishers(&mut only, std::slice::from_ref(&refused));
-        assert_eq!(only.summary, "it would, but publishers: press-1 was refused");
+        assert_eq!(only.summary, "deliverable with a caveat (publishers): press-1 was refused");
         let mut both = explanation();
         add_publishers(&mut both, &[sentence("published", "press-2 published last.", new), refused]);
         assert_eq!((both.summary.as_str(), both.steps[0].ok), (nothing, Some(true)));

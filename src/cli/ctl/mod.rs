@@ -403,8 +403,9 @@ pub(super) fn run(ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Result<()
 fn reload_by_signal(sources: &Sources, process: i32) -> Result<(), Failure> {
     let clock = Clock::machine();
     let checked = node::load(sources, &clock).and_then(|loaded| node::build_parts(&loaded, &clock, None));
-    let parts = checked
-        .map_err(|mistakes| Failure::Input(format!("{mistakes}\nnot reloaded: everything stays as it was").into()))?;
+    let parts = checked.map_err(|mistakes| {
+        Failure::Input(format!("{mistakes}\nnot reloaded: the previous configuration remains in effect").into())
+    })?;
     signal::request_reload(process).map_err(|error| Failure::Other(format!("process {process}: {error}").into()))?;
     let warnings: String = parts.warnings.iter().map(|warning| warning_line(warning)).collect();
     super::print(&format!("the broker was sent SIGHUP: see its log for the result\n{warnings}"))

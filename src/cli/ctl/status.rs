@@ -61,8 +61,8 @@ fn format_attention(attention: &Value, shown: usize) -> String {
     let of_nodes =
         if nodes > 1 { format!("; {} of {nodes} nodes answer", nodes - missing as u64) } else { String::new() };
     let mut text = match alerts.len() {
-        1 => format!("1 thing needs attention{of_nodes}\n"),
-        count => format!("{count} things need attention{of_nodes}\n"),
+        1 => format!("1 alert needs attention{of_nodes}\n"),
+        count => format!("{count} alerts need attention{of_nodes}\n"),
     };
     for alert in alerts.iter().take(shown) {
         let severity = if alert["severity"] == "critical" { "CRITICAL" } else { "warning " };
@@ -94,7 +94,7 @@ mod tests {
         let text = format_attention(&many, SHOWN);
         assert_eq!(text.lines().count(), 10, "{text}");
         assert!(text.starts_with(
-            "20 things need attention; 2 of 3 nodes answer\nCRITICAL  n1: The diskis full. Free some. [df]\n"
+            "20 alerts need attention; 2 of 3 nodes answer\nCRITICAL  n1: The diskis full. Free some. [df]\n"
         ));
         assert!(text.ends_with("and 12 more: nightjar ctl status --figures\n"));
     }

@@ -117,7 +117,7 @@ pub(super) fn format_explanation(answer: &Value) -> String {
     }
     for drop in answer["drops"].as_array().into_iter().flatten() {
         text += &format!(
-            "  lost {} of {} at {}: {}\n",
+            "  dropped {} on {} at {}: {}\n",
             cell(&drop["count"]),
             cell(&drop["topic"]),
             cell(&drop["at"]),
@@ -154,7 +154,7 @@ pub(super) fn format_answers(answer: &Value) -> String {
         }
     }
     for node in answer["missing"].as_array().into_iter().flatten() {
-        text += &format!("not known: what {} knows, which {}\n", cell(&node["node"]), cell(&node["why"]));
+        text += &format!("incomplete result: node {} {}\n", cell(&node["node"]), cell(&node["why"]));
     }
     text
 }

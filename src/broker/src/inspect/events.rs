@@ -37,7 +37,7 @@ impl Handle {
     }
 
     fn event_sentence(&self, name: &str, run: &Run) -> Sentence {
-        let who = if name.is_empty() { "Somebody".to_owned() } else { named(name) };
+        let who = if name.is_empty() { "An unidentified client".to_owned() } else { named(name) };
         let (count, cause) = (run.streak.count, run.why());
         let times = if count == 1 { String::new() } else { format!(" {count} times since {}", run.streak.since) };
         let on =
@@ -52,13 +52,17 @@ impl Handle {
         };
         let cause = lost_node.as_ref().map_or(cause, |node| node_lost(Some(node)));
         let text = match run.kind {
-            Kind::PublishRefused => format!("{who} was refused{times} to publish{}: {cause}{rule}.", on("on")),
-            Kind::SubscribeRefused => format!("{who} was refused{times} to subscribe{}: {cause}{rule}.", on("to")),
+            Kind::PublishRefused => {
+                format!("{who} was refused{times} when trying to publish{}: {cause}{rule}.", on("on"))
+            }
+            Kind::SubscribeRefused => {
+                format!("{who} was refused{times} when trying to subscribe{}: {cause}{rule}.", on("to"))
+            }
             Kind::Dropped if run.cause == Cause::QueueRefused => {
-                format!("{} for {who} {were} refused to the publisher: {cause}.", messages(count))
+                format!("{} for {who} {were} rejected at publish time: {cause}.", messages(count))
             }
             Kind::Dropped => format!("{}{} for {who} {were} dropped: {cause}.", messages(count), on("on")),
-            Kind::ConnectRefused => format!("{who} was not let in{times}{from}{user}: {cause}."),
+            Kind::ConnectRefused => format!("{who} failed to connect{from}{user}{times}: {cause}."),
             Kind::Disconnected => format!("The connection of {who}{from}{user} ended{times}: {cause}."),
         };
         // One end may be anything; again and again is a reason to look.

@@ -66,7 +66,7 @@ impl Steps {
         let summary = match stopped {
             Some(step) => format!("{}: {}", step.what, step.detail),
             None => match self.obstacle().or_else(|| self.0.iter().rev().find(|step| step.ok.is_none())) {
-                Some(step) => format!("it would, but {}: {}", step.what, step.detail),
+                Some(step) => format!("deliverable with a caveat ({}): {}", step.what, step.detail),
                 None => "nothing stands between them".to_owned(),
             },
         };
@@ -92,7 +92,7 @@ impl Handle {
         match (&client, &node) {
             (Some(_), _) => steps.add("client", true, "connected"),
             (None, Some(node)) => steps.add("client", true, format!("connected to node {node}")),
-            (None, None) => steps.add("client", None, "away, with a persistent session"),
+            (None, None) => steps.add("client", None, "offline, with a persistent session"),
         }
         let highest = self.subscriptions_step(subscriber, name, &mut steps);
         rights_step(subscriber, name, &mut steps);
@@ -100,7 +100,7 @@ impl Handle {
         match (&client, node) {
             (Some(client), _) => connection_steps(client, self.queue_of(subscriber), qos, &mut steps),
             (None, Some(node)) => {
-                steps.add("connection", None, format!("only the node {node} can tell how it stands: ask there"));
+                steps.add("connection", None, format!("the connection state is available only on node {node}"));
             }
             (None, None) => self.queue_step(subscriber, qos, &mut steps),
         }
@@ -113,31 +113,42 @@ impl Handle {
         let inner = |filter: &str| topic::parse_filter(filter).map(|parsed| topic::matches(parsed.filter, name));
         let matching: Vec<_> = all.iter().filter(|one| inner(&one.filter) == Ok(true)).collect();
         if matching.is_empty() {
-            steps.add("subscription", false, format!("none of its {} subscriptions matches", all.len()));
+            steps.add(
+                "subscription",
+                false,
+                format!("no subscription matches the topic (the client has {})", all.len()),
+            );
             return None;
         }
         if matching.iter().all(|one| subscriber.mutes(&one.filter)) {
             let filters: Vec<&str> = matching.iter().map(|one| &*one.filter).collect();
             let action = Action::Subscribe { qos: QoS::AtMostOnce, shared: matching[0].share.is_some() };
             let why = subscriber.rights().explain(action, filters[0]).why;
-            let detail = format!("its roles do not allow {} any more: it brings nothing ({why})", filters.join(", "));
+            let detail = format!(
+                "the client's roles do not allow {}, so the subscription is suspended ({why})",
+                filters.join(", ")
+            );
             steps.add("subscription", false, detail);
             return None;
         }
         let told: Vec<String> = matching.iter().map(|one| format!("{} at QoS {}", one.filter, one.qos)).collect();
         steps.add("subscription", true, told.join(", "));
         if matching.iter().all(|one| one.share.is_some()) {
-            let detail = "a member of a shared subscription gets its share of the messages, not each of them";
+            let detail = "a shared subscription delivers each message to only one member";
             steps.add("shared", None, detail);
         }
         for one in matching.iter().filter(|one| one.share.is_some()) {
             if let Some(queue) = self.queue_of_share(&one.filter).filter(|queue| queue.is_full) {
                 let (waiting, consequence) = (queue.messages, queue.consequence);
-                steps.add("queue", None, format!("{waiting} messages wait for its group, whose {FULL}: {consequence}"));
+                steps.add(
+                    "queue",
+                    None,
+                    format!("the shared subscription's {FULL} ({waiting} messages): {consequence}"),
+                );
             }
         }
         if matching.iter().all(|one| one.no_local) {
-            steps.add("no local", None, "what it publishes itself is not sent to it");
+            steps.add("no local", None, "the client does not receive its own messages");
         }
         matching.iter().map(|one| one.qos).max().and_then(QoS::from_bits)
     }
@@ -147,31 +158,31 @@ impl Handle {
         let limits = self.broker.limits.load();
         let keeps_qos0 = limits.queue_qos0 || subscriber.bridge_queue_policy().is_some_and(|of| of.keeps_qos0());
         if qos == QoS::AtMostOnce && !keeps_qos0 {
-            steps.add("queue", false, "messages of QoS 0 are not kept for those who are away (session.queue_qos0)");
+            steps.add("queue", false, "QoS 0 messages are not queued for offline clients (session.queue_qos0)");
             return;
         }
         if qos > QoS::AtMostOnce && !keeps_qos0 {
-            steps.add("quality", None, "a message that is published at QoS 0 is not kept for it");
+            steps.add("quality", None, "messages published at QoS 0 are not queued while the client is offline");
         }
         let Some((shard, id)) = subscriber.session else { return };
         let store = self.broker.store.lock(shard);
         let Some(session) = store.session(id) else { return };
         let queue = Queue::stored(session);
-        let detail = format!("{} messages, {} bytes wait for it", session.queued(), session.queued_bytes());
+        let detail = format!("{} messages ({} bytes) are queued", session.queued(), session.queued_bytes());
         if queue.is_full {
             let makes_room = matches!(session.limits().policy, Overflow::DropOldest | Overflow::ReplaceOldest);
             let consequence = match session.limits().policy {
-                Overflow::DropOldest | Overflow::ReplaceOldest => "the oldest one is dropped for it",
-                Overflow::DropNewest => "new ones are dropped",
+                Overflow::DropOldest | Overflow::ReplaceOldest => "the oldest messages are dropped",
+                Overflow::DropNewest => "new messages are dropped",
                 Overflow::Refuse => "publishers are refused",
             };
-            steps.add("queue", (!makes_room).then_some(false), format!("{detail}; its {FULL}: {consequence}"));
+            steps.add("queue", (!makes_room).then_some(false), format!("{detail} and the {FULL}: {consequence}"));
         } else {
             steps.add("queue", true, detail);
         }
         let (stored, most) = (self.broker.store.stored(), limits.total());
         if stored.queued >= most.queued || stored.queued_bytes >= most.queued_bytes || self.broker.pressure.disk() {
-            steps.add("limits", false, "the queues of all sessions together are at their limit");
+            steps.add("limits", false, "the broker has reached its total queue limit or is low on disk space");
         }
     }
 }
@@ -184,7 +195,11 @@ fn rights_step(subscriber: &Subscriber, name: &str, steps: &mut Steps) {
     });
     let rule = rule.unwrap_or_default();
     if !verdict.allowed && subscriber.may_have_more_rights() {
-        return steps.add("rights", None, format!("only if its credentials allow it; {rule}{}", verdict.why));
+        return steps.add(
+            "rights",
+            None,
+            format!("delivery depends on the permissions in the client's credentials; {rule}{}", verdict.why),
+        );
     }
     steps.add("rights", subscriber.may_receive(name), format!("{rule}{}", verdict.why));
 }
@@ -195,28 +210,34 @@ fn connection_steps(client: &ClientHandle, queue: Option<Queue>, qos: QoS, steps
         (state.send_stats(), state.is_slow(), state.session.is_some() && state.lagging)
     };
     if slow {
-        let waits =
-            format!("{} bytes wait to be written: it reads too slowly, and QoS 0 is dropped", send_stats.outbox_bytes);
+        let waits = format!(
+            "the client reads too slowly ({} unsent bytes), so QoS 0 messages are dropped",
+            send_stats.outbox_bytes
+        );
         steps.add("outbox", None, waits);
     } else {
-        steps.add("outbox", true, format!("{} bytes wait to be written", send_stats.outbox_bytes));
+        steps.add("outbox", true, format!("{} unsent bytes", send_stats.outbox_bytes));
     }
     if qos > QoS::AtMostOnce {
-        let detail = format!("{} of {} are under way", send_stats.in_flight, send_stats.window);
+        let detail = format!("{} of at most {} messages are in flight", send_stats.in_flight, send_stats.window);
         if send_stats.in_flight >= send_stats.window {
-            steps.add("window", None, format!("{detail}: the message waits until the client acknowledges"));
+            steps.add("window", None, format!("{detail}: delivery resumes when the client acknowledges a message"));
         } else {
             steps.add("window", true, detail);
         }
         if let Some(Queue { messages, consequence, .. }) = queue.filter(|queue| queue.is_full) {
-            steps.add("queue", None, format!("{messages} messages wait before it; its {FULL}: {consequence}"));
+            steps.add("queue", None, format!("{messages} messages are queued and the {FULL}: {consequence}"));
         } else if lagging {
-            steps.add("queue", None, "it is behind and gets what has waited first");
+            steps.add("queue", None, "the client's backlog is delivered first");
         } else if send_stats.waiting > 0 {
-            steps.add("queue", None, format!("{} messages wait before it", send_stats.waiting));
+            steps.add("queue", None, format!("{} queued messages are delivered first", send_stats.waiting));
         }
     }
     if let Some(most) = send_stats.maximum_packet {
-        steps.add("packet size", None, format!("packets above {most} bytes are not sent to it, as it asked"));
+        steps.add(
+            "packet size",
+            None,
+            format!("packets above {most} bytes exceed the client's Maximum Packet Size and are dropped"),
+        );
     }
 }

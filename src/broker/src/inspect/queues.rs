@@ -96,7 +96,7 @@ impl Handle {
         let (stats, limits) = (client.lock().send_stats(), client.info.ingress.listener.limits().waiting);
         let queue = Queue::new((stats.waiting as u64, stats.waiting_bytes), &limits, false);
         let is_cut_off = limits.policy == Overflow::Refuse;
-        Some(if is_cut_off { Queue { consequence: "it is disconnected at the next message", ..queue } } else { queue })
+        Some(if is_cut_off { Queue { consequence: "the next message disconnects the client", ..queue } } else { queue })
     }
 
     /// The queue of a shared subscription: in the store, or in the memory of this node.
@@ -153,7 +153,7 @@ impl Handle {
         let (broker, limits) = (&*self.broker, self.broker.limits.load());
         let (stored, most) = (broker.store.stored(), broker.presence_topics.beside(limits.total()));
         let (queued, retained) = ((stored.queued, stored.queued_bytes), (stored.retained, stored.retained_bytes));
-        let no_queue = "messages of QoS 1 and 2 for persistent sessions are refused";
+        let no_queue = "QoS 1 and 2 messages for persistent sessions are refused";
         let no_topic = "new retained topics are refused";
         let subscriptions = broker.routes.router().len();
         [

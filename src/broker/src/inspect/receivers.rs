@@ -67,16 +67,19 @@ impl Handle {
     fn receiver_sentence(&self, subscriber: &Arc<Subscriber>, name: &str) -> Sentence {
         let (steps, id) = (self.steps(subscriber, name), &subscriber.client_id);
         let (who, gets) = match (id.strip_prefix(BRIDGE_PREFIX), subscriber.client().is_some()) {
-            (Some(bridge), _) => (format!("The bridge {}", named(bridge)), "takes it for its remote"),
-            (None, true) => (named(id), "receives it"),
-            (None, false) => (named(id), "is away: QoS 1 and 2 wait for it"),
+            (Some(bridge), _) => (format!("The bridge {}", named(bridge)), "accepts this topic for forwarding"),
+            (None, true) => (named(id), "receives this topic"),
+            (None, false) => (named(id), "is offline. QoS 1 and 2 messages are queued"),
         };
         let (ok, text) = match (steps.obstacle(), steps.caveat()) {
             (Some(step), _) if step.what == "rights" => {
                 let verdict = subscriber.rights().explain(Action::Receive, name);
-                (Some(false), format!("{who} has subscribed, but may not receive it: {}.", by_rule(&verdict)))
+                (
+                    Some(false),
+                    format!("{who} is subscribed, but is not authorized to receive this topic: {}.", by_rule(&verdict)),
+                )
             }
-            (Some(step), _) => (Some(false), format!("{who} has subscribed, but {}.", step.detail)),
+            (Some(step), _) => (Some(false), format!("{who} is subscribed, but {}.", step.detail)),
             (None, Some(step)) => (None, format!("{who} {gets}, but {}.", step.detail)),
             (None, None) => (Some(true), format!("{who} {gets}.")),
         };
@@ -156,8 +159,8 @@ impl Handle {
 fn publisher(client_id: Option<&str>) -> String {
     match client_id {
         Some(BY_API) => "The admin API".to_owned(),
-        Some(BY_WILL) => "The broker, with a client's will,".to_owned(),
+        Some(BY_WILL) => "The broker (sending a client's last will)".to_owned(),
         Some(client_id) => named(client_id),
-        None => "Somebody who is not known any more".to_owned(),
+        None => "An unknown client".to_owned(),
     }
 }

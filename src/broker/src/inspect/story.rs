@@ -175,10 +175,10 @@ impl Handle {
             self.broker.store.lock(shard).session(id).map(|session| (session.attached(), session.expires()))
         });
         let text = match found {
-            Some((true, _)) => "Its session is connected to another node.".to_owned(),
-            Some((false, Some(until))) => format!("Away. Its session waits for it until {}.", Time(until)),
-            Some((false, None)) => "Away. Its session waits for it for ever.".to_owned(),
-            None => "Its session has just ended.".to_owned(),
+            Some((true, _)) => "The client is connected to another node.".to_owned(),
+            Some((false, Some(until))) => format!("The client is offline. Its session expires at {}.", Time(until)),
+            Some((false, None)) => "The client is offline. Its session never expires.".to_owned(),
+            None => "The client's session has just ended.".to_owned(),
         };
         Sentence::new("session", None, text)
     }
@@ -186,7 +186,7 @@ impl Handle {
     /// Adds what it has subscribed to, and first what the rules keep from it.
     fn add_subscriptions(&self, story: &mut Story, subscriber: &Subscriber, all: &[SubscriptionOfClient]) {
         if all.is_empty() {
-            return story.state.push(Sentence::new("subscriptions", None, "It has subscribed to nothing."));
+            return story.state.push(Sentence::new("subscriptions", None, "The client has no subscriptions."));
         }
         let ruled = if subscriber.rights().is_open() { Vec::new() } else { self.ruled_filters(subscriber) };
         let sentences = all.iter().take(MAX_EXAMINED).map(|of| (of, subscription_sentence(subscriber, of, &ruled)));
@@ -197,7 +197,7 @@ impl Handle {
             story.state.push(sentence);
         }
         if all.len() > NAMED {
-            let text = format!("And {} more subscriptions.", all.len() - NAMED);
+            let text = format!("Subscriptions not listed: {}.", all.len() - NAMED);
             story.state.push(Sentence::new("subscriptions", None, text));
         }
     }
@@ -223,21 +223,24 @@ impl Handle {
     /// What waits for a client.
     fn queue_sentence(&self, subscriber: &Subscriber, client: Option<&ClientHandle>) -> Sentence {
         let Some(queue) = self.queue_of(subscriber) else {
-            return Sentence::new("queue", None, "Nothing is kept for it.");
+            return Sentence::new("queue", None, "The client has no queue.");
         };
         let sending = client.map(|client| {
             let state = client.lock();
             (state.send_stats(), state.is_slow())
         });
-        let (waiting, wait) = (messages(queue.messages), if queue.messages == 1 { "waits" } else { "wait" });
+        let (waiting, are) = (messages(queue.messages), if queue.messages == 1 { "is" } else { "are" });
         let (ok, text) = match sending {
             _ if queue.is_full => {
                 let settings = queue_settings(&subscriber.client_id, queue.is_stored);
-                (Some(false), format!("Its queue is full: {waiting} {wait}, and {} ({settings}).", queue.consequence))
+                (Some(false), format!("The queue is full with {waiting}: {} ({settings}).", queue.consequence))
             }
             Some((stats, true)) => {
                 let bytes = stats.outbox_bytes;
-                (Some(false), format!("It reads too slowly: {bytes} bytes wait to be written, and QoS 0 is dropped."))
+                (
+                    Some(false),
+                    format!("The client reads too slowly ({bytes} unsent bytes), so QoS 0 messages are dropped."),
+                )
             }
             Some((stats, false)) => {
                 // A queue in the store may not know yet what is in flight.
@@ -248,16 +251,16 @@ impl Handle {
                 match (more, stats.in_flight, stats.window) {
                     (_, in_flight, window) if in_flight >= window => {
                         let text =
-                            format!("It has not acknowledged {in_flight} of {window} messages, so {more} more wait");
-                        (Some(false), format!("{text}: look at the client."))
+                            format!("The in-flight window is full ({in_flight} of {window}), with {more} more queued");
+                        (Some(false), format!("{text}. Check that the client acknowledges messages."))
                     }
-                    (0, ..) => (Some(true), "Nothing waits for it.".to_owned()),
-                    (1, ..) => (None, "1 message waits for it.".to_owned()),
-                    _ => (None, format!("{more} messages wait for it.")),
+                    (0, ..) => (Some(true), "No messages are queued.".to_owned()),
+                    (1, ..) => (None, "1 message is queued.".to_owned()),
+                    _ => (None, format!("{more} messages are queued.")),
                 }
             }
-            None if queue.messages == 0 => (Some(true), "Nothing waits for it.".to_owned()),
-            None => (None, format!("{waiting} {wait} for it.")),
+            None if queue.messages == 0 => (Some(true), "No messages are queued.".to_owned()),
+            None => (None, format!("{waiting} {are} queued.")),
         };
         Sentence::new("queue", ok, text)
     }
@@ -268,12 +271,12 @@ impl Handle {
         let state = page.items.iter().take(NAMED).map(|client| {
             let user = client.user.as_deref().map_or_else(String::new, |user| format!(" as {}", named(user)));
             let (id, since, address) = (named(&client.client_id), client.connected_at, &client.address);
-            let text = format!("{id} is connected{user} since {since}, from {address}.");
+            let text = format!("{id} has been connected{user} from {address} since {since}.");
             Sentence::new("clients", true, text).of(&client.client_id)
         });
         let mut state: Vec<Sentence> = state.collect();
         if page.items.len() > NAMED {
-            state.push(Sentence::new("clients", None, "And more: see the list of clients."));
+            state.push(Sentence::new("clients", None, "More clients match. See the client list."));
         }
         let mut story = Story { is_here: !state.is_empty(), is_known: !state.is_empty(), state, ..Story::default() };
         self.add_events(&mut story, is_meant);
@@ -285,10 +288,10 @@ impl Handle {
         let state = self.directory().read();
         let only = state.user(name)?.client_id.as_deref();
         let (ok, text) = match (state.keeps_out(name, only.unwrap_or_default(), self.broker.clock.now()), only) {
-            _ if !state.settings().is_on => (None, "is there, but users are off".to_owned()),
-            (Some(why), _) => (Some(false), format!("may not come in: {why}")),
-            (None, Some(only)) => (Some(true), format!("may come in as the client {}", named(only))),
-            (None, None) => (Some(true), "may come in".to_owned()),
+            _ if !state.settings().is_on => (None, "exists, but dynamic security is disabled".to_owned()),
+            (Some(why), _) => (Some(false), format!("cannot log in: {why}")),
+            (None, Some(only)) => (Some(true), format!("can log in only with the client ID {}", named(only))),
+            (None, None) => (Some(true), "can log in".to_owned()),
         };
         Some(Sentence::new("clients", ok, format!("The user {} {text}.", named(name))))
     }
@@ -306,7 +309,7 @@ impl Handle {
         });
         if let Some((retained, _)) = retained::message(&self.broker, name) {
             let bytes = retained.payload().len();
-            let text = format!("It has a retained message of {bytes} bytes: new subscribers get it.");
+            let text = format!("New subscribers receive a retained message of {bytes} bytes.");
             story.state.push(Sentence::new("retained", None, text));
         }
         self.add_receivers(&mut story, name, tells_absent);
@@ -329,7 +332,7 @@ impl Handle {
 fn subscription_sentence(subscriber: &Subscriber, of: &SubscriptionOfClient, ruled: &[Arc<str>]) -> Sentence {
     let (rights, begin) = (subscriber.rights(), format!("Subscribed to {} with QoS {}", named(&of.filter), of.qos));
     if is_bridge(&subscriber.client_id) && rights.is_open() {
-        return Sentence::new("subscriptions", true, format!("{begin}, by a rule of the bridge."));
+        return Sentence::new("subscriptions", true, format!("{begin}, as configured in the bridge's rules."));
     }
     let filter = topic::parse_filter(&of.filter).map_or(&*of.filter, |parsed| parsed.filter);
     let verdict = if topic::has_wildcard(filter) || rights.mutes(&of.filter) {
@@ -339,9 +342,11 @@ fn subscription_sentence(subscriber: &Subscriber, of: &SubscriptionOfClient, rul
         rights.explain(Action::Receive, filter)
     };
     let (ok, text) = match rights.withheld(filter, ruled) {
-        _ if !verdict.allowed => (false, format!("{begin}, but may not receive it: {}.", by_rule(&verdict))),
+        _ if !verdict.allowed => {
+            (false, format!("{begin}, but not authorized to receive messages: {}.", by_rule(&verdict)))
+        }
         Some((name, verdict)) => {
-            (false, format!("{begin}, but may not receive all of it, such as {}: {}.", named(&name), by_rule(&verdict)))
+            (false, format!("{begin}, but some topics are denied, such as {}: {}.", named(&name), by_rule(&verdict)))
         }
         None => (true, format!("{begin}, which is allowed: {}.", by_rule(&verdict))),
     };
@@ -351,8 +356,8 @@ fn subscription_sentence(subscriber: &Subscriber, of: &SubscriptionOfClient, rul
 fn sent_sentence(client: &ClientHandle) -> Sentence {
     let sent = client.lock().sent;
     match sent {
-        0 => Sentence::new("matched", None, "Nothing has been sent to it on this connection."),
-        _ => Sentence::new("matched", true, format!("It has been sent {} on this connection.", messages(sent))),
+        0 => Sentence::new("matched", None, "The broker has sent no messages on this connection."),
+        _ => Sentence::new("matched", true, format!("The broker has sent {} on this connection.", messages(sent))),
     }
 }
 
@@ -374,7 +379,7 @@ fn connection_sentence(client: &ClientHandle) -> Sentence {
         info.identity.user.as_deref().map_or_else(String::new, |user| format!(" as {}", named(shown_user(user))));
     let version = super::clients::version(client.version);
     let text = format!(
-        "Connected since {}{user}, from {} by the listener {}, with MQTT {version}. It has sent {} to the broker.",
+        "Connected since {}{user}, from {} on listener {}, using MQTT {version}. The client has sent {} to the broker.",
         Time(info.since),
         info.ingress.client_address,
         info.ingress.listener.name,
