@@ -20,11 +20,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Why this broker did not accept the bridge.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LocalConnectError {
-    #[error("within this broker: {0}")]
+    #[error("local broker error: {0}")]
     Connection(#[from] ConnectionError),
-    #[error("this broker refuses the bridge: {0:?}")]
+    #[error("the local broker rejected the bridge: {0:?}")]
     Refused(nightjar_mqtt::ReasonCode),
-    #[error("this broker does not answer the bridge")]
+    #[error("the local broker did not respond to the bridge")]
     NoAnswer,
 }
 

@@ -58,21 +58,21 @@ pub(super) enum ConnectError {
     Password(String, String),
     #[error(transparent)]
     Dial(#[from] DialError),
-    #[error("no answer in time")]
+    #[error("connection timed out")]
     Timeout,
     /// The remote has accepted the connection, and does not answer CONNECT.
-    #[error("no answer in time to CONNECT")]
+    #[error("timed out waiting for CONNACK")]
     Silent,
     #[error("refused: {1}")]
     Refused(ReasonCode, String),
     /// The remote refuses the version, or considers CONNECT malformed.
-    #[error("it does not speak {}", describe(.0))]
+    #[error("the remote does not support {}", describe(.0))]
     Version(ProtocolVariant),
-    #[error("closed without an answer to CONNECT")]
+    #[error("the connection was closed before CONNACK")]
     NoAnswer,
     #[error("{0}")]
     Connection(#[from] ConnectionError),
-    #[error("it answered CONNECT by {0:?}")]
+    #[error("expected CONNACK, but the remote sent {0:?}")]
     Answer(PacketType),
 }
 
@@ -83,7 +83,7 @@ pub(super) fn describe(protocol: &ProtocolVariant) -> String {
         Version::V311 => "3.1.1",
         Version::V5 => "5",
     };
-    format!("MQTT {version}{}", if protocol.bridge_flag { " with the flag of bridges" } else { "" })
+    format!("MQTT {version}{}", if protocol.bridge_flag { " with the bridge flag" } else { "" })
 }
 
 /// What CONNECT contains besides the settings.

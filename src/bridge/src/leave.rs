@@ -61,7 +61,7 @@ impl BridgeTask {
         };
         if self.is_copy() {
             let (bridge, client_id) = (&self.config.bridge.name, escape(&old));
-            tracing::warn!(bridge, %client_id, "this data folder is a copy: the session of the original stays as it is");
+            tracing::warn!(bridge, %client_id, "this data directory is a copy: the original broker's session is left unchanged");
             return Ok(false);
         }
         if self.attempts_to_leave >= MAX_ATTEMPTS {
@@ -70,7 +70,7 @@ impl BridgeTask {
         }
         self.attempts_to_leave += 1;
         let (bridge, version) = (&self.config.bridge, remote.protocol.version);
-        tracing::info!(bridge = bridge.name, client_id = %escape(&old), "leaves the session of its old client identifier");
+        tracing::info!(bridge = bridge.name, client_id = %escape(&old), "removing the session of the previous client ID");
         let mut filters = self.config.filters(Direction::In);
         if version != Version::V5 {
             // This brings all retained messages.
@@ -99,7 +99,7 @@ impl BridgeTask {
             None => {
                 let (bridge, old) = (&self.config.bridge.name, self.memory.session.as_ref());
                 let client_id = escape(old.map_or("", |old| &old.client_id));
-                tracing::warn!(bridge, %client_id, "cannot leave its old session: what waits there stays");
+                tracing::warn!(bridge, %client_id, "cannot remove the previous session: its messages remain queued");
                 // This broker may not have taken all that it has brought.
                 self.handover.clear();
             }

@@ -107,11 +107,11 @@ impl BridgeTask {
             let (refused, rest) = wanted.into_iter().partition(|(filter, _)| topic::has_wildcard(filter));
             wanted = rest;
             for (filter, _) in Filters::from(refused) {
-                relay.filter_refused(&filter, "it has no subscriptions with wildcards");
+                relay.filter_refused(&filter, "the remote does not support wildcard subscriptions");
             }
         }
         for filter in self.traits.refused_filters() {
-            relay.filter_refused(filter, "it closes the connection, or does not answer");
+            relay.filter_refused(filter, "the remote closed the connection or did not respond");
             wanted.retain(|(wanted, _)| wanted != filter);
         }
         relay.opening.filters.clone_from(&wanted);
@@ -169,7 +169,7 @@ impl BridgeTask {
         }
         if !unwanted.is_empty() {
             let (bridge, filters) = (&self.config.bridge.name, unwanted.iter().cloned().collect::<Vec<_>>().join(", "));
-            tracing::info!(bridge, filters = %escape(&filters), "unsubscribes at the remote");
+            tracing::info!(bridge, filters = %escape(&filters), "unsubscribing at the remote");
         }
         let is_replaced = |filter: &String| wanted.iter().any(|(wanted, _)| overlaps(wanted, filter));
         let (replaced, others) = unwanted.into_iter().partition(is_replaced);
@@ -256,7 +256,7 @@ impl Relay {
             self.opening.give_up_at = Some(until);
             return Ok(());
         }
-        Err(RelayEnd::Silent("the remote does not answer what the bridge has sent after CONNECT".to_owned()))
+        Err(RelayEnd::Silent("the remote did not respond to the packets sent after CONNECT".to_owned()))
     }
 
     /// Sends PINGREQ.

@@ -260,7 +260,7 @@ impl Relay {
         match self.local.read() {
             Ok(false) => return Ok(()),
             Ok(true) => {}
-            Err(error) => return Err(RelayEnd::Lost(format!("within this broker: {error}"))),
+            Err(error) => return Err(RelayEnd::Lost(format!("local broker error: {error}"))),
         }
         self.last_traffic_at = self.clock.tick();
         self.handle_local()
@@ -294,7 +294,7 @@ impl Relay {
             return self.remote.flush().map_err(|error| socket_error(&error));
         }
         self.ack_coalescer.release();
-        self.local.flush().map_err(|error| RelayEnd::Lost(format!("within this broker: {error}")))?;
+        self.local.flush().map_err(|error| RelayEnd::Lost(format!("local broker error: {error}")))?;
         self.remote.flush().map_err(|error| socket_error(&error))
     }
 
@@ -343,7 +343,7 @@ impl Relay {
         if self.keep_alive > 0 {
             let behind = time_in_system(self.splice.oldest_size());
             if self.ping.is_overdue(position, self.received_at, now, (self.keep_alive, behind)) {
-                return Err(RelayEnd::Silent("the remote does not answer any more".to_owned()));
+                return Err(RelayEnd::Silent("the remote stopped responding".to_owned()));
             }
             let silent = now.since(self.received_at) >= self.keep_alive;
             if !self.ping.is_pending() && (now.since(self.sent_at) >= self.keep_alive || silent) {
@@ -444,7 +444,7 @@ impl Relay {
             SpliceEvent::Unsubscribed(packet_id) => self.on_unsuback(packet_id),
             SpliceEvent::WithoutQos2 => {
                 let bridge = &self.config.bridge.name;
-                tracing::warn!(bridge, "the remote does not know QoS 2: messages are sent with QoS 1");
+                tracing::warn!(bridge, "the remote does not support QoS 2: messages are sent with QoS 1");
                 self.status.update(|status| status.add_limitation("QoS 2 (messages are sent with QoS 1)"));
                 self.without_qos2 = true;
             }
@@ -452,7 +452,7 @@ impl Relay {
                 let bridge = &self.config.bridge.name;
                 tracing::warn!(
                     bridge,
-                    "the remote closes the connection at a retained message: retain flags are left out"
+                    "the remote disconnects on retained messages: forwarding without the retain flag"
                 );
                 self.without_retain = true;
             }
@@ -461,7 +461,7 @@ impl Relay {
             SpliceEvent::Rejected { topic, why } => {
                 if let Some(held_back) = self.log_throttle.admit(self.clock.tick()) {
                     let bridge = &self.config.bridge.name;
-                    tracing::warn!(bridge, topic = %escape(&topic), why, held_back, "not taken from the remote");
+                    tracing::warn!(bridge, topic = %escape(&topic), why, held_back, "rejected a message from the remote");
                 }
             }
             SpliceEvent::DeadLetter { packet_id, qos, why, message } => {

@@ -260,7 +260,7 @@ impl Relay {
         }
         if due.has_gone_back {
             let bridge = &self.config.bridge.name;
-            tracing::warn!(bridge, "the remote has older data again: it gets what is retained here");
+            tracing::warn!(bridge, "the remote has reverted to older data: resending retained messages");
             self.splice.remote_has_gone_back(self.handle.bridge_queue(&self.client_id).next);
         }
         if due.fills && self.config.bridge.mode != Mode::Draining {

@@ -93,7 +93,7 @@ impl BridgeTask {
     ) -> Result<Relay, String> {
         if remote.nightjar.as_deref() == Some(&*self.handle.broker_id_hex()) {
             return Err(
-                "it is this broker, or one with a copy of its data folder: loop detection would drop all messages"
+                "the remote is this broker, or uses a copy of its data directory: loop detection would drop all messages"
                     .to_owned(),
             );
         }
@@ -260,7 +260,7 @@ impl BridgeTask {
             self.config.rules.rules().iter().filter(|rule| rule.carries(Direction::Out) && rule.qos() > max_qos);
         for rule in lowered {
             let (bridge, rule) = (&bridge.name, rule.to_string());
-            tracing::warn!(bridge, rule, qos = max_qos as u8, "the remote takes no higher QoS: this rule is lowered");
+            tracing::warn!(bridge, rule, qos = max_qos as u8, "the rule's QoS is downgraded to the remote's maximum");
             let limitation = format!("QoS {} (messages are sent with QoS {})", max_qos as u8 + 1, max_qos as u8);
             self.status.update(|status| status.add_limitation(&limitation));
         }

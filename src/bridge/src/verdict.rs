@@ -109,7 +109,7 @@ impl BridgeTask {
     fn opening_failed(&mut self, packets: &[OwnPacket]) {
         if let Some(what) = self.traits.opening_failed(packets, self.clock.tick()) {
             let bridge = &self.config.bridge.name;
-            tracing::warn!(bridge, what = %escape(&what), "the remote does not go on after this packet: it is left out");
+            tracing::warn!(bridge, what = %escape(&what), "the connection fails after this packet: the bridge will omit the packet");
         }
     }
 }

@@ -210,9 +210,9 @@ fn log_difference(member: &Member, machine: Wall, start_time: Wall) {
         let seconds = machine.0.abs_diff(start_time.0) / 1000;
         match differs {
             true => {
-                tracing::warn!(seconds, "the clock of this machine differs from the cluster's time, which counts")
+                tracing::warn!(seconds, "the system clock differs from cluster time: using cluster time")
             }
-            false => tracing::info!("the clock of this machine says what the cluster's time is"),
+            false => tracing::info!("the system clock matches cluster time"),
         }
     }
 }

@@ -97,7 +97,7 @@ fn on_control_effect(member: &Arc<Member>, effect: ControlEffect) {
             member.nodes_changed.notify_one();
         }
         ControlEffect::PlacementChanged => member.nodes_changed.notify_one(),
-        ControlEffect::Refused(refusal) => tracing::debug!(%refusal, "the control group refused something"),
+        ControlEffect::Refused(refusal) => tracing::debug!(%refusal, "the control group rejected an operation"),
         ControlEffect::BridgesChanged { .. } | ControlEffect::OverlayChanged => bridge_assignment::apply(member),
         ControlEffect::SettingsChanged => {}
     }

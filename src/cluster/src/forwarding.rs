@@ -142,17 +142,18 @@ pub(super) fn update_peers(member: &Arc<Member>) {
 pub(super) fn handle(member: &Member, payload: Bytes) -> Result<Bytes, RemoteError> {
     if member.is_resuming() {
         // The clients of this process may be connected elsewhere. If it was fenced, the messages are not for it.
-        return Err(RemoteError::new(error_code::STARTING, "this process was paused: ask again"));
+        return Err(RemoteError::new(error_code::STARTING, "this process was paused: retry the request"));
     }
     let unknown = ForwardDedup::sender(&payload).filter(|sender| member.control.lock().node_of(*sender).is_none());
     if let Some(sender) = unknown.filter(|_| Safeguard::FenceForwarded.is_on()) {
         // A refusal would have an older program repeat the batch for ever, ahead of those of its next incarnation.
         let is_over = ForwardDedup::is_end(&payload) || member.former_node_name(sender).is_some();
-        let not_known = || RemoteError::new(error_code::OTHER_INCARNATION, "from a process that is not known yet");
+        let not_known = || RemoteError::new(error_code::OTHER_INCARNATION, "the sending process is not known yet");
         return is_over.then(Bytes::new).ok_or_else(not_known);
     }
     let accepted = member.forwarding.dedup.lock().accept(member.incarnation(), payload);
-    let messages = accepted.ok_or_else(|| RemoteError::new(error_code::OTHER_INCARNATION, "not for this process"))?;
+    let messages = accepted
+        .ok_or_else(|| RemoteError::new(error_code::OTHER_INCARNATION, "the request is for another process"))?;
     if let Some(broker) = member.broker() {
         let now = member.clock.now();
         messages.iter().for_each(|message| broker.deliver_forwarded(message, now));

@@ -49,10 +49,10 @@ impl RpcHandler for RequestHandler {
 }
 
 async fn answer(member: Arc<Member>, from: Peer, request: Request) -> Result<Bytes, RemoteError> {
-    let starting = || RemoteError::new(error_code::STARTING, "this node is only starting");
+    let starting = || RemoteError::new(error_code::STARTING, "this node is still starting");
     let running = member.running.get().ok_or_else(starting)?;
     let Request { group, kind, payload } = request;
-    let unknown = || RemoteError::new(RemoteError::NOT_UNDERSTOOD, format!("there is no request {kind}"));
+    let unknown = || RemoteError::new(RemoteError::NOT_UNDERSTOOD, format!("unknown request type {kind}"));
     let (group, request) = (ShardId(group), ClusterRequest::from_number(kind).ok_or_else(unknown)?);
     // A connection has a limited number of requests in hand, and Raft's own must never wait for the others.
     if let ClusterRequest::Raft(rpc) = request {
@@ -60,7 +60,7 @@ async fn answer(member: Arc<Member>, from: Peer, request: Request) -> Result<Byt
     }
     // Boxed: it takes some kilobytes, which each of Raft's requests would have to allocate.
     let answer = Box::pin(answer_request(&member, running, &from, request, (group, payload)));
-    let not_yet = |_| RemoteError::new(error_code::NOT_YET, "this takes longer: ask again");
+    let not_yet = |_| RemoteError::new(error_code::NOT_YET, "the request has not completed yet: retry");
     let limit = match request {
         ClusterRequest::Propose | ClusterRequest::ProposeControl => ATTEMPT_TIMEOUT,
         ClusterRequest::Reload | ClusterRequest::Query => ATTEMPT_TIMEOUT,
@@ -125,12 +125,12 @@ fn check_not_removed(member: &Member, node: NodeId) -> Result<(), RemoteError> {
 }
 
 async fn handle_eviction(member: &Member, mut payload: Bytes) -> Result<Bytes, RemoteError> {
-    let cut_off = |_| malformed("this cannot be understood");
+    let cut_off = |_| malformed("malformed request");
     let incarnation = IncarnationId(payload.try_get_u64_le().map_err(cut_off)?);
     let epoch = payload.try_get_u64_le().map_err(cut_off)?;
     let client_id = std::str::from_utf8(&payload).map_err(|_| malformed("no client identifier"))?;
     if incarnation != member.incarnation() {
-        return Err(RemoteError::new(error_code::OTHER_INCARNATION, "this is another process"));
+        return Err(RemoteError::new(error_code::OTHER_INCARNATION, "the request is for another process"));
     }
     if let Some(broker) = member.broker() {
         broker.evict_client(client_id, epoch).await;

@@ -260,7 +260,8 @@ impl Splice {
 
     fn reject_oversized(&mut self, topic: String, packet_id: u16, qos: QoS, out: &mut Buffers) {
         self.counts.too_large_here.add(1);
-        self.events.push(SpliceEvent::Rejected { topic, why: "it is larger than this broker takes".to_owned() });
+        self.events
+            .push(SpliceEvent::Rejected { topic, why: "the message exceeds the local broker's size limit".to_owned() });
         self.ack_remote(packet_id, qos, out);
     }
 

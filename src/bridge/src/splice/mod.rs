@@ -177,7 +177,7 @@ pub(super) enum SpliceError {
     LocalClosed(ReasonCode),
     #[error("this broker temporarily refuses messages: {0:?}")]
     LocalBusy(ReasonCode),
-    #[error("within this broker: {0}")]
+    #[error("local broker error: {0}")]
     Local(DecodeError),
 }
 

@@ -100,7 +100,7 @@ pub(super) async fn find_cluster(member: &Arc<Member>, network: &dyn Network) ->
         for (address, _) in others.iter().filter(|(_, reply)| reply.cluster.is_some()) {
             match join(member, network, address, former.as_ref()).await {
                 Ok(identity) => return save_identity(member, identity),
-                Err(why) => refused = Some(format!("{address} does not let this node join: {why}")),
+                Err(why) => refused = Some(format!("cannot join through {address}: {why}")),
             }
         }
         if let Some(why) = refused {
@@ -116,7 +116,7 @@ pub(super) async fn find_cluster(member: &Arc<Member>, network: &dyn Network) ->
                 0 => report(
                     former.as_ref().map_or_else(|| member.operator_requests.waiting_reason(), rejoin::waiting_reason),
                 ),
-                _ => report(format!("waiting for the first members: {} of {expected} are there", others.len() + 1)),
+                _ => report(format!("waiting for the first members: {} of {expected} found", others.len() + 1)),
             }
         }
         task::sleep(CHECK_INTERVAL / 2).await;
@@ -169,8 +169,8 @@ fn try_bootstrap(member: &Member, others: &[(&String, ProbeReply)]) -> io::Resul
     with_state.extend(member.has_state.then_some(member.node.0));
     if with_state.len() > 1 && member.has_state {
         return Err(io::Error::other(
-            "several of the first members have sessions or messages of a node alone: only one may, the others need \
-             empty data folders",
+            "several initial members have standalone sessions or messages: all but one must start \
+             with an empty data directory",
         ));
     }
     let founder = with_state.first().or(all.first()).copied();
@@ -196,7 +196,10 @@ async fn join(
     former: Option<&ClusterIdentity>,
 ) -> Result<ClusterIdentity, String> {
     if member.has_state {
-        return Err("it has sessions or messages of a node alone, which only the first of a cluster keeps".to_owned());
+        return Err(
+            "this node has standalone sessions or messages, which only the founding node of a cluster can keep"
+                .to_owned(),
+        );
     }
     let former = former.and_then(|former| former.own).map(|(node, _)| node);
     let registration = member.registration();
@@ -237,7 +240,7 @@ pub(crate) async fn handle_probe(member: Arc<Member>, kind: u8, payload: Bytes) 
             let response = admit(&member, request).await;
             response.map(|response| encode(&response)).map_err(|why| RemoteError::new(error_code::JOIN_REFUSED, why))
         }
-        _ => Err(RemoteError::new(error_code::JOIN_MALFORMED, "no such question")),
+        _ => Err(RemoteError::new(error_code::JOIN_MALFORMED, "unknown request")),
     }
 }
 
@@ -245,14 +248,14 @@ async fn admit(
     member: &Member,
     JoinRequest { mut registration, shards, former }: JoinRequest,
 ) -> Result<JoinResponse, String> {
-    let identity = member.identity.lock().clone().ok_or("this node belongs to no cluster yet")?;
+    let identity = member.identity.lock().clone().ok_or("this node is not in a cluster yet")?;
     let replaced = {
         let control = member.control.lock();
-        let settings = control.settings().ok_or("this node is only starting")?;
+        let settings = control.settings().ok_or("this node is still starting")?;
         if settings.shards != shards {
             member.operator_requests.record_other_shards(member.clock.tick(), registration.address.to_string(), shards);
             return Err(format!(
-                "the cluster has {} shards, and its data folder was made for {shards}",
+                "the cluster has {} shards, but the node's data directory has {shards}",
                 settings.shards
             ));
         }
@@ -263,7 +266,7 @@ async fn admit(
     let (id, incarnation) = (registration.id, registration.incarnation);
     let now = member.clock.now();
     if !control_group::commit(member, &ControlOp::NodeJoined { start: registration, now }).await {
-        return Err("the cluster cannot agree on it now".to_owned());
+        return Err("the cluster cannot commit the change now".to_owned());
     }
     for old in replaced {
         commands::take_slots(member, old, id).await.map_err(|refused| refused.to_string())?;
@@ -274,8 +277,11 @@ async fn admit(
             let nodes = control.members().map(|node| (node.id().0, node.address().to_string())).collect();
             Ok(JoinResponse { cluster: identity.cluster, nodes })
         }
-        Some(_) => Err("it has left the cluster or was replaced: an empty data folder makes a new node".to_owned()),
-        None => Err("the cluster refused it: too many nodes, or a version that it does not speak".to_owned()),
+        Some(_) => {
+            Err("the node has left the cluster or was replaced: use an empty data directory to join as a new node"
+                .to_owned())
+        }
+        None => Err("the cluster rejected the node: too many nodes, or an unsupported protocol version".to_owned()),
     }
 }
 

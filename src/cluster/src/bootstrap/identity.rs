@@ -50,7 +50,7 @@ impl ClusterIdentity {
         let failed = |source| StoreError::io("cannot read", Self::path(folder), source);
         match std::fs::read_to_string(Self::path(folder)) {
             Ok(text) => {
-                let unknown = || failed(io::Error::new(io::ErrorKind::InvalidData, "it is not what was written"));
+                let unknown = || failed(io::Error::new(io::ErrorKind::InvalidData, "the file is corrupt"));
                 Self::parse(&text).map(Some).ok_or_else(unknown)
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

@@ -43,7 +43,7 @@ use tokio::sync::Notify;
 
 /// The connections of other nodes that wait to be accepted.
 const BACKLOG: i32 = 128;
-const LEFT: &str = "this node has left the cluster or was replaced: an empty data folder makes a new node";
+const LEFT: &str = "this node has left the cluster or was replaced: use an empty data directory to join as a new node";
 
 /// Opens the cluster port, forms or finds the cluster, and serves clients.
 pub(crate) async fn run(member: Arc<Member>, opened: RecoveredStore) -> io::Result<()> {
@@ -56,7 +56,7 @@ pub(crate) async fn run(member: Arc<Member>, opened: RecoveredStore) -> io::Resu
         *opened_network = Some(Arc::downgrade(&network));
         network
     };
-    tracing::info!(address = %member.settings.listen, node = %member.node, "open to other nodes");
+    tracing::info!(address = %member.settings.listen, node = %member.node, "cluster port is open");
     run_with_network(member, network, opened).await
 }
 
@@ -86,7 +86,7 @@ async fn start_running(
     identity: &ClusterIdentity,
 ) -> io::Result<Vec<task::AbortOnDrop>> {
     let (node, shards) = (member.node, member.store.shard_count());
-    let Some(broker) = member.broker() else { return Err(io::Error::other("a member without a broker")) };
+    let Some(broker) = member.broker() else { return Err(io::Error::other("the cluster member has no broker")) };
     let wake = Arc::new(Notify::new());
     let waker = Arc::clone(&wake);
     let has_standalone_data = identity.founder && opened.has_state();
@@ -136,7 +136,7 @@ async fn start_running(
     network.set_peers(&identity.nodes);
     let running = RunningCluster { network, groups, replicator, barriers, replicator_state };
     if member.running.set(running).is_err() {
-        return Err(io::Error::other("a member begins once"));
+        return Err(io::Error::other("the cluster member has already started"));
     }
     tasks.push(task::spawn_owned(heartbeats::run(Arc::clone(member))));
     Ok(tasks)
@@ -180,7 +180,7 @@ async fn register_node(member: &Arc<Member>, identity: &ClusterIdentity) -> io::
                 // A cluster never returns to an older protocol version, but it may have raised it while this node was
                 // down.
                 Err(why) if caught_up || cluster_protocol > version => {
-                    return Err(io::Error::other(format!("this program does not fit its cluster: {why}")));
+                    return Err(io::Error::other(format!("this binary is incompatible with the cluster: {why}")));
                 }
                 Err(_) => {
                     caught_up = running.barriers.read_barrier(running.groups.control().id()).await;
@@ -254,14 +254,16 @@ async fn serve(member: &Arc<Member>) -> io::Result<()> {
         let in_time = member.time.is_known();
         let in_touch = active && in_time && if was_ready { member.has_quorum() } else { member.may_acknowledge() };
         if in_touch && !was_ready {
-            tracing::info!("has a quorum: clients are served");
+            tracing::info!("gained quorum: serving clients");
             if let Some(broker) = member.broker() {
                 // A standalone node may have left sessions attached.
                 broker.recover_after_restart().await;
             }
         }
         if was_ready && !in_touch {
-            tracing::warn!("lost quorum: QoS 1 and 2 messages wait, and if that lasts clients are sent to other nodes");
+            tracing::warn!(
+                "lost quorum: QoS 1 and 2 messages are delayed; if this continues, clients are redirected to other nodes"
+            );
         }
         was_ready = in_touch;
         if in_touch {

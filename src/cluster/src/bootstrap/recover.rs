@@ -29,19 +29,19 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     /// The folder belongs to no node of a cluster.
-    #[error("{0} is not the folder of a node of a cluster")]
+    #[error("{0} is not the data directory of a cluster node")]
     Alone(String),
     /// The node never was a member, or has only a part of the state.
-    #[error("this node has never had the state of group {0}: take another node's folder")]
+    #[error("this node never received the state of group {0}: use another node's data directory")]
     NoState(u16),
     /// The cluster has continued without this node.
-    #[error("this node has left the cluster or was replaced: take another node's folder")]
+    #[error("this node has left the cluster or was replaced: use another node's data directory")]
     Gone,
     /// An entry of the control group cannot be decoded.
-    #[error("the log of the control group cannot be understood: {0}")]
+    #[error("cannot decode the control group's log: {0}")]
     Log(String),
     /// The control state does not allow the removal of the other nodes.
-    #[error("the others cannot be taken out: {0}")]
+    #[error("cannot remove the other nodes: {0}")]
     Control(String),
     /// The folder cannot be read or written.
     #[error(transparent)]

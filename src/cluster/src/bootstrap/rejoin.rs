@@ -25,11 +25,11 @@ pub fn prepare_rejoin(config: &StoreConfig, damage: StoreError) -> Result<(), St
     match nightjar_store::set_aside_within(&config.folder, config.free_space_floor) {
         Ok(aside) => {
             let aside = aside.display();
-            tracing::error!(%damage, %aside, "damaged data was set aside: this node gets all from the other nodes");
+            tracing::error!(%damage, %aside, "damaged data was quarantined: this node will copy all data from the other nodes");
             Ok(())
         }
         Err(why) => {
-            tracing::error!(%why, "the data is damaged, and was not set aside");
+            tracing::error!(%why, "the data is damaged and was not quarantined");
             Err(damage)
         }
     }
@@ -57,14 +57,14 @@ pub fn shards_before(folder: &Path) -> Result<Option<u16>, StoreError> {
 
 /// The reason why such a node waits, for its operator.
 pub(crate) fn waiting_reason(former: &ClusterIdentity) -> String {
-    format!("waiting for another node of the cluster {} to let this one in again", former.name())
+    format!("waiting for another node of the cluster {} to readmit this node", former.name())
 }
 
 /// Logs that damaged data is still there, so that it is not forgotten.
 pub(crate) fn log_set_aside(folder: &Path) {
     if let Ok(Some(aside)) = nightjar_store::find_aside(folder) {
         let aside = aside.display();
-        tracing::warn!(%aside, "data that was damaged is still there: until it is removed, no other damage is set aside");
+        tracing::warn!(%aside, "quarantined data still exists: remove it, or newly damaged data cannot be quarantined");
     }
 }
 
@@ -81,7 +81,7 @@ pub(crate) fn former_slots(
     let is_gone = |id| control.node(id).is_none_or(|node| node.stage() == Stage::Gone);
     // The node may have replaced them already, without having received the answer.
     if former.is_some_and(is_gone) && control.node(registration.id).is_none() {
-        return Err("the node that it was has left the cluster or was replaced: an empty data folder makes a new node"
+        return Err("the node has left the cluster or was replaced: use an empty data directory to join as a new node"
             .to_owned());
     }
     let others = control.members().filter(|node| node.id() != registration.id);
@@ -89,13 +89,14 @@ pub(crate) fn former_slots(
     let slots = former_nodes.map(|node| {
         let (id, name, is_up) = (node.id(), node.name(), node.incarnation().is_some());
         if former == Some(id) && is_up {
-            return Err(format!("node {id} ({name}), which it was, is not taken for down yet"));
+            return Err(format!("the node's previous identity, {id} ({name}), is not marked down yet"));
         }
         if former == Some(id) || !is_up && operator_requests.is_replaceable(id) {
             return Ok(id);
         }
         Err(format!(
-            "{} is the address of node {id} ({name}): if that is gone for good, say so (nightjar ctl cluster replace)",
+            "{} is the address of node {id} ({name}): if that node is permanently lost, replace it \
+             (nightjar ctl cluster replace)",
             registration.address
         ))
     });
@@ -203,7 +204,7 @@ mod tests {
         };
         let requests = OperatorRequests::default();
         let (fresh, was) = (registration(9, "n1:1"), Some(NodeId(1)));
-        assert!(former_slots(&control, &fresh, was, &requests).unwrap_err().contains("not taken for down yet"));
+        assert!(former_slots(&control, &fresh, was, &requests).unwrap_err().contains("not marked down yet"));
         apply(&mut control, ControlOp::NodeDown { id: NodeId(1), incarnation: IncarnationId(1), now: Wall(0) });
         assert_eq!(former_slots(&control, &fresh, was, &requests), Ok(vec![NodeId(1)]));
         assert_eq!(former_slots(&control, &registration(9, "elsewhere:1"), was, &requests), Ok(vec![NodeId(1)]));

@@ -50,30 +50,28 @@ pub enum ClusterCommand {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
     /// The node belongs to no cluster yet.
-    #[error(
-        "this node belongs to no cluster yet: if it waits to be told, `nightjar ctl cluster join` or `form` tells it"
-    )]
+    #[error("this node is not in a cluster yet: for manual setup, run `nightjar ctl cluster join` or `form`")]
     NotFormed,
     /// The node belongs to a cluster already.
-    #[error("this node belongs to the cluster {0} already")]
+    #[error("this node already belongs to cluster {0}")]
     Belongs(String),
     /// The configuration names the first members.
-    #[error("this node knows from its configuration whom to ask (cluster.nodes or cluster.dns)")]
+    #[error("this node finds its cluster through its configuration (cluster.nodes or cluster.dns)")]
     Configured,
     /// The text is not an address.
-    #[error("{0:?}: expected a host and a port, as 10.0.0.1:7883")]
+    #[error("{0:?}: expected a host and a port, such as 10.0.0.1:7883")]
     Address(String),
     /// The cluster has refused this node, which continues to ask.
-    #[error("{0}; this node goes on asking")]
+    #[error("{0}; this node will keep retrying")]
     NotLetIn(String),
     /// No member answers at the address. The node continues to ask.
-    #[error("{0} does not answer as a node of a cluster; this node goes on asking")]
+    #[error("{0} does not respond as a cluster node; this node will keep retrying")]
     Silent(String),
     /// There is no such node.
     #[error("no node has the id, name or address {0:?}")]
     Unknown(String),
     /// The name belongs to several nodes.
-    #[error("several nodes have the name {0:?}: say which by its id or address")]
+    #[error("several nodes have the name {0:?}: specify an ID or address")]
     Ambiguous(String),
     /// The node was removed before.
     #[error("node {0} has left the cluster or was replaced")]
@@ -82,13 +80,13 @@ pub enum CommandError {
     #[error("node {0} is {1}")]
     Stage(NodeId, &'static str),
     /// The node must be up.
-    #[error("node {0} is down: it has to be started first")]
+    #[error("node {0} is down: start it first")]
     Down(NodeId),
     /// The node must be down.
-    #[error("node {0} is up: only a node that is down can be replaced; `drain` and `leave` take out one that is up")]
+    #[error("node {0} is up and cannot be replaced: use `drain` and `leave` to remove a running node")]
     Up(NodeId),
     /// No other node can take over.
-    #[error("node {0} is the last active one that is up")]
+    #[error("node {0} is the last active node that is up")]
     Last(NodeId),
     /// The node still has votes or leaderships.
     #[error("node {0} is not drained: {1}")]
@@ -100,7 +98,7 @@ pub enum CommandError {
     #[error("node {0} cannot replace itself")]
     Itself(NodeId),
     /// No shard can have so many voters.
-    #[error("expected from 1 to 7 nodes that vote on each shard, found {0}")]
+    #[error("expected 1 to 7 voters per shard, found {0}")]
     Replicas(u8),
     /// The cluster did not commit it in time. It may still do so.
     #[error(
@@ -109,7 +107,7 @@ pub enum CommandError {
     )]
     NoAgreement,
     /// Another change was committed first.
-    #[error("the cluster has not done it: something else has changed meanwhile; `nightjar ctl cluster status` tells")]
+    #[error("the command was not applied because of a concurrent change: see `nightjar ctl cluster status`")]
     Overtaken,
 }
 
@@ -148,7 +146,7 @@ impl OperatorRequests {
     /// The reason why such a node waits.
     pub(crate) fn waiting_reason(&self) -> String {
         match &self.0.lock().bootstrap {
-            Some(BootstrapRequest::Join(address)) => format!("waiting for {address} to answer as a node of a cluster"),
+            Some(BootstrapRequest::Join(address)) => format!("waiting for {address} to respond as a cluster node"),
             _ => "waiting to be told which cluster to join (nightjar ctl cluster join, or form)".to_owned(),
         }
     }
@@ -225,7 +223,7 @@ fn may_leave(
         let needing = groups.iter().filter(|group| group.needs(id)).count();
         let why = match node.stage() {
             Stage::Draining => format!("groups that it leads or votes for: {needing}"),
-            _ => format!("`nightjar ctl cluster drain {id}` comes first"),
+            _ => format!("run `nightjar ctl cluster drain {id}` first"),
         };
         return Err(CommandError::NotDrained(id, why));
     }

@@ -38,14 +38,14 @@ pub(crate) fn on_query(member: &Member, handler: QueryHandler) {
 pub(crate) async fn query(member: Arc<Member>, node: String, question: Bytes) -> Result<Bytes, String> {
     let found = member.control.lock().nodes().map(nightjar_control::Node::id).find(|id| id.to_string() == node);
     let id: NodeId = found.ok_or("is not in the cluster")?;
-    let running = member.running.get().ok_or("cannot be asked: this node has no cluster yet")?;
+    let running = member.running.get().ok_or("cannot be queried: this node is not in a cluster yet")?;
     let request = ClusterRequest::Query.to_node(question);
     let answer = running.network.call(id, ConnectionClass::Snapshot, request, QUERY_TIMEOUT).await;
     answer.map_err(|error| match error {
         CallError::Unreachable => "does not answer".to_owned(),
         CallError::TimedOut => format!("has not answered within {} seconds", QUERY_TIMEOUT.as_secs()),
         CallError::Refused(refusal) if refusal.code == RemoteError::NOT_UNDERSTOOD => {
-            "has a program that is too old to be asked: ask it itself".to_owned()
+            "runs a version that is too old for remote queries: query that node directly".to_owned()
         }
         CallError::Refused(refusal) => format!("did not answer: {}", refusal.text),
         other => format!("did not answer: {other}"),
@@ -55,6 +55,6 @@ pub(crate) async fn query(member: Arc<Member>, node: String, question: Bytes) ->
 /// Another node asks this one.
 pub(crate) async fn handle(member: &Member, question: Bytes) -> Result<Bytes, RemoteError> {
     let answer = member.queries.0.get();
-    let answer = answer.ok_or_else(|| RemoteError::new(error_code::STARTING, "this node is only starting"))?;
+    let answer = answer.ok_or_else(|| RemoteError::new(error_code::STARTING, "this node is still starting"))?;
     answer(question).await.map_err(|why| RemoteError::new(error_code::NOT_ANSWERED, why))
 }

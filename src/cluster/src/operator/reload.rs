@@ -78,13 +78,13 @@ pub(crate) async fn reload_others_with_warnings(member: Arc<Member>, ask: bool) 
 }
 
 async fn reload_other(member: &Member, node: NodeId) -> Result<Vec<String>, String> {
-    let running = member.running.get().ok_or("this node has no cluster yet")?;
+    let running = member.running.get().ok_or("this node is not in a cluster yet")?;
     let request = ClusterRequest::Reload.to_node(Bytes::new());
     let answer = running.network.call(node, ConnectionClass::Bulk, request, OPERATION_TIMEOUT).await;
     let warnings = |body: Bytes| String::from_utf8_lossy(&body).lines().map(str::to_owned).collect();
     answer.map(warnings).map_err(|error| match error {
         crate::rpc::CallError::Refused(refusal) if refusal.code == RemoteError::NOT_UNDERSTOOD => {
-            "its program is too old to be asked: reload it there".to_owned()
+            "the node's version is too old for a remote reload: reload that node directly".to_owned()
         }
         crate::rpc::CallError::Refused(refusal) => refusal.text,
         other => other.to_string(),
@@ -95,7 +95,7 @@ async fn reload_other(member: &Member, node: NodeId) -> Result<Vec<String>, Stri
 /// nodes send an empty response and ignore the one that they receive.
 pub(crate) async fn handle(member: &Member) -> Result<Bytes, RemoteError> {
     let reload = member.reloader.0.get();
-    let reload = reload.ok_or_else(|| RemoteError::new(error_code::STARTING, "this node is only starting"))?;
+    let reload = reload.ok_or_else(|| RemoteError::new(error_code::STARTING, "this node is still starting"))?;
     reload()
         .await
         .map(|warnings| warnings.join("\n").into())

@@ -177,8 +177,8 @@ fn state(control: &Control, own: NodeId, incarnation: IncarnationId, has_cluster
     }
 }
 
-const HELD_BACK: &str = "this node holds publishers back, since its store or another node does not keep up with them: \
-                         look at how long a sync takes (nightjar ctl status --figures)";
+const HELD_BACK: &str = "this node is applying backpressure to publishers because its store or another node \
+     cannot keep up: check the sync latency (nightjar ctl status --figures)";
 
 /// How a node is impaired whose process runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -211,36 +211,45 @@ fn advice(
     let are_all_well = down.is_empty() && impaired.values().all(|impairment| *impairment == Impairment::Lags);
     let is_copying = cannot_acknowledge.is_none() && shards_missing_replicas > 0 && are_all_well;
     if let Some(why) = cannot_acknowledge {
-        advice.push(format!("this node is not ready to acknowledge: {why}"));
+        advice.push(format!("this node cannot acknowledge messages: {why}"));
     }
     for (name, impairment) in nodes.iter().filter_map(|node| Some((&node.name, impaired.get(&node.id)?))) {
         advice.push(match impairment {
             Impairment::Unreached => {
-                format!("{name} runs, but this node does not reach it: look at the network between them")
+                format!("{name} is running, but this node does not reach it: check the network between them")
             }
-            Impairment::MissesOthers => format!("{name} misses a node that this one reaches: look at its network"),
-            Impairment::DiskHangs => format!("the disk of {name} hangs or is full: look at that machine"),
+            Impairment::MissesOthers => {
+                format!("{name} has no link to a node that this node can reach: check its network")
+            }
+            Impairment::DiskHangs => format!("the disk of {name} is unresponsive or full: check that host"),
             Impairment::IsStalled => {
-                format!("{name} acknowledges nothing, since what it has to store is late: ask it for its status")
+                format!("{name} cannot acknowledge messages because its writes are delayed: check that node's status")
             }
             Impairment::Lags => format!(
-                "{name} is behind: it serves nobody, and no vote moves to it until it has the data; if that lasts, \
-                 look at its disk and its network"
+                "{name} is behind: it cannot serve clients or become a voter until it catches up; if \
+                 this continues, check its disk and network"
             ),
         });
     }
+    // A replacement is a membership change, which needs a majority.
+    let can_replace = nodes.iter().filter(|node| node.up).count() * 2 > nodes.len();
     for (name, id) in down.into_iter().map(|node| (&node.name, argument(node))) {
-        advice.push(format!(
-            "{name} is down: start it, or if it is lost for good, let another one replace it \
-             (nightjar ctl cluster replace {id})"
-        ));
+        advice.push(if can_replace {
+            format!("{name} is down: start it, or replace it if permanently lost (nightjar ctl cluster replace {id})")
+        } else {
+            format!(
+                "{name} is down: start it, or repair the network; if most nodes are permanently lost, \
+                 see docs/cluster.md"
+            )
+        });
     }
     if is_copying {
         advice.push("replicas are being copied: wait before you stop a node".to_owned());
     }
     for (name, id) in nodes.iter().filter(|node| node.drained && node.up).map(|node| (&node.name, argument(node))) {
         advice.push(format!(
-            "{name} is drained: take it out (nightjar ctl cluster leave {id}), or let it stay (nightjar ctl cluster resume {id})"
+            "{name} is drained: remove it (nightjar ctl cluster leave {id}), or cancel the drain \
+             (nightjar ctl cluster resume {id})"
         ));
     }
     advice
@@ -251,8 +260,8 @@ fn single_voter_advice(control: &Control) -> Option<String> {
     let count = |stage: Stage| control.members().filter(|node| node.stage() == stage).count();
     let (active, replicas) = (count(Stage::Active), control.settings()?.replicas);
     (replicas >= 3 && active < 3 && active + count(Stage::Draining) >= 3).then(|| {
-        "with fewer than three active nodes each shard has one voter, and what is acknowledged may be on its disk alone: \
-         add a node, or let the drained one stay (nightjar ctl cluster resume)"
+        "with fewer than three active nodes, each shard has one voter, so acknowledged messages \
+         may be on only one disk: add a node, or cancel the drain (nightjar ctl cluster resume)"
             .to_owned()
     })
 }
@@ -325,7 +334,7 @@ pub(crate) fn current(member: &Member) -> Status {
         shards_missing_replicas.len(),
     );
     advice.extend(single_voter_advice(&control));
-    advice.extend(lack_of_room.map(|why| format!("this node sends clients to others: {why}")));
+    advice.extend(lack_of_room.map(|why| format!("this node redirects clients to other nodes: {why}")));
     advice.extend(is_held_back.then(|| HELD_BACK.to_owned()));
     Status {
         cluster,
@@ -382,7 +391,7 @@ fn impaired_nodes(view: &View, control: &Control, has_quorum: bool) -> BTreeMap<
 
 /// Why this node cannot acknowledge.
 fn obstacle(member: &Member, view: &View, control: &Control, has_quorum: bool) -> Option<String> {
-    const NO_MAJORITY: &str = "it reaches no majority of the nodes, or none of them leads yet";
+    const NO_MAJORITY: &str = "no majority of the nodes is reachable, or no leader is elected yet";
     let Some(running) = member.running.get() else { return Some(NO_MAJORITY.to_owned()) };
     if !has_quorum && let Some(denial) = running.barriers.denial() {
         return Some(denial);
@@ -392,16 +401,14 @@ fn obstacle(member: &Member, view: &View, control: &Control, has_quorum: bool) -
     } else if member.failure_detector.has_leaderless_shard(member.clock.tick()) {
         "the leader of a shard is down and no other node has taken over yet, or most of its voters are down"
     } else if running.groups.shards().any(|shard| stall::is_blocked_by_disks(view, &shard.members())) {
-        "the disks of too many nodes hang, or are full"
+        "too many nodes have unresponsive or full disks"
     } else if has_quorum {
         return None;
     } else {
         let others_have_leases = view.reports().any(|(_, report)| !report.lacks_lease);
         match running.barriers.stall() {
-            Some(Stall::Submissions) => {
-                "what it has to store does not get through to the leader of its shard, or to its voters"
-            }
-            Some(Stall::Checkpoints) => "its checkpoints lag, and those of other nodes do not",
+            Some(Stall::Submissions) => "its writes are not reaching the shard's leader or voters",
+            Some(Stall::Checkpoints) => "its checkpoints lag behind those of other nodes",
             None if control.protocol() >= REPORTED_SINCE_PROTOCOL && others_have_leases => "it is behind the others",
             None => NO_MAJORITY,
         }
@@ -502,6 +509,22 @@ pub(crate) mod tests {
             apply(&mut control, ControlOp::NodeDraining { id: NodeId(1), now: Wall(0) });
             assert_eq!(voters > 1 && control.plan().shards[0].len() == 1, is_told);
             assert_eq!(single_voter_advice(&control).is_some(), is_told, "of {nodes}");
+        }
+    }
+
+    #[test]
+    fn replacement_is_advised_only_while_a_majority_is_up() {
+        for (count, down, is_advised) in [(3, 1, true), (3, 2, false), (4, 2, false), (5, 2, true), (5, 3, false)] {
+            let mut nodes = node_statuses(count);
+            for node in &mut nodes[1..=down] {
+                node.up = false;
+            }
+            let given = advice(&nodes, &BTreeMap::new(), None, 0);
+            assert_eq!(given.len(), down, "{given:?}");
+            for line in given {
+                assert!(line.contains("is down: start it"), "{line}");
+                assert_eq!(line.contains("cluster replace"), is_advised, "{down} of {count} down: {line}");
+            }
         }
     }
 

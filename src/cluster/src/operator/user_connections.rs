@@ -75,7 +75,8 @@ async fn ask_node_about_users<T: DeserializeOwned>(
 /// Another node asks this one.
 pub(crate) fn handle(member: &Member, question: &[u8]) -> Result<Bytes, RemoteError> {
     let malformed = |error: bincode::Error| RemoteError::new(error_code::MALFORMED, error.to_string());
-    let broker = member.broker().ok_or_else(|| RemoteError::new(error_code::STARTING, "this node is only starting"))?;
+    let broker =
+        member.broker().ok_or_else(|| RemoteError::new(error_code::STARTING, "this node is still starting"))?;
     let answer = match bincode::deserialize(question).map_err(malformed)? {
         Question::Connections(first, last) => {
             bincode::serialize(&broker.user_connections_here(first.into()..=last.into()))

@@ -140,7 +140,7 @@ pub(super) fn encode_append(request: AppendEntriesRequest<Types>) -> Bytes {
 
 pub(super) fn decode_append(bytes: Bytes) -> Result<AppendEntriesRequest<Types>, RaftDecodeError> {
     let max_entries = bytes.len() / ENTRY_HEADER_BYTES;
-    let mut reader = MessageReader::new(bytes, "request to append")?;
+    let mut reader = MessageReader::new(bytes, "append request")?;
     let (vote, prev_log_id, leader_commit) = (reader.vote()?, reader.log_id()?, reader.log_id()?);
     let count = reader.u32()? as usize;
     let mut entries = Vec::with_capacity(count.min(max_entries));
@@ -169,7 +169,7 @@ pub(super) fn encode_append_response(response: &AppendEntriesResponse<Types>) ->
 }
 
 pub(super) fn decode_append_response(bytes: Bytes) -> Result<AppendEntriesResponse<Types>, RaftDecodeError> {
-    let what = "answer to an append";
+    let what = "append response";
     let mut reader = MessageReader::new(bytes, what)?;
     let response = match reader.u8()? {
         0 => AppendEntriesResponse::Success,
@@ -190,7 +190,7 @@ pub(super) fn encode_vote_request(request: &VoteRequest<Types>) -> Bytes {
 }
 
 pub(super) fn decode_vote_request(bytes: Bytes) -> Result<VoteRequest<Types>, RaftDecodeError> {
-    let mut reader = MessageReader::new(bytes, "request for a vote")?;
+    let mut reader = MessageReader::new(bytes, "vote request")?;
     let mut request = VoteRequest::new(reader.vote()?, reader.log_id()?);
     request.leadership_transfer = reader.bool()?;
     reader.end().map(|()| request)
@@ -205,7 +205,7 @@ pub(super) fn encode_vote_response(response: &VoteResponse<Types>) -> Bytes {
 }
 
 pub(super) fn decode_vote_response(bytes: Bytes) -> Result<VoteResponse<Types>, RaftDecodeError> {
-    let mut reader = MessageReader::new(bytes, "answer to a request for a vote")?;
+    let mut reader = MessageReader::new(bytes, "vote response")?;
     let (vote, last, granted) = (reader.vote()?, reader.log_id()?, reader.bool()?);
     reader.end().map(|()| VoteResponse::new(vote, last, granted))
 }
@@ -265,7 +265,7 @@ impl ChunkId {
 
     /// The id and the content of a message.
     pub(super) fn read(bytes: Bytes) -> Result<(Self, Bytes), RaftDecodeError> {
-        let mut reader = MessageReader::new(bytes, "piece of a snapshot")?;
+        let mut reader = MessageReader::new(bytes, "snapshot chunk")?;
         let id = Self { transfer: reader.u64()?, number: reader.u32()? };
         Ok((id, reader.rest))
     }
@@ -278,7 +278,7 @@ pub(super) fn encode_snapshot_response(response: &SnapshotResponse<Types>) -> By
 }
 
 pub(super) fn decode_snapshot_response(bytes: Bytes) -> Result<SnapshotResponse<Types>, RaftDecodeError> {
-    let mut reader = MessageReader::new(bytes, "answer to a snapshot")?;
+    let mut reader = MessageReader::new(bytes, "snapshot response")?;
     let vote = reader.vote()?;
     reader.end().map(|()| SnapshotResponse::new(vote))
 }

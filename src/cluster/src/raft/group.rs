@@ -489,7 +489,7 @@ impl Group {
         // A task that panics says nothing, and drops its end of the channel. The first answer may be a change.
         let is_closed = (0..2).any(|_| matches!(metrics.changed().now_or_never(), Some(Err(_))));
         match &metrics.borrow_watched().running_state {
-            Ok(()) if is_closed => Some(format!("group {} has ended by a panic", self.id)),
+            Ok(()) if is_closed => Some(format!("group {} has ended with a panic", self.id)),
             Ok(()) | Err(Fatal::Stopped) => None,
             Err(fatal) => Some(format!("group {} has ended: {fatal}", self.id)),
         }

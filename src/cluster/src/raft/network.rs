@@ -94,7 +94,7 @@ pub(super) enum PeerError {
     #[error(transparent)]
     Malformed(#[from] RaftDecodeError),
     /// The member refused a request that was sent before the one in front of it was answered. That says nothing of its log.
-    #[error("a request has overtaken the one in front of it")]
+    #[error("a request arrived out of order")]
     Overtaken,
 }
 
@@ -165,7 +165,7 @@ impl RaftPeer {
         snapshot: RaftSnapshot,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let SnapshotData::Offered(offer) = snapshot.snapshot else {
-            let what = AnyError::error("only a snapshot of this node's own can be sent");
+            let what = AnyError::error("only a local snapshot can be sent");
             return Err(NetworkError::<Types>::new(&what).into());
         };
         let call = |rpc, payload, timeout| self.call(ConnectionClass::Snapshot, rpc, payload, timeout);

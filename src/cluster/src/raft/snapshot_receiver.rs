@@ -117,7 +117,7 @@ impl SnapshotReceiver {
                         let mut slot = writer.lock();
                         // A failed write leaves no writer, which ends the transfer.
                         let mut writer =
-                            slot.take().ok_or_else(|| io::Error::other("a chunk before could not be written"))?;
+                            slot.take().ok_or_else(|| io::Error::other("an earlier chunk could not be written"))?;
                         writer.write_chunk(&rows)?;
                         *slot = Some(writer);
                         Ok(Bytes::new())
@@ -185,5 +185,5 @@ async fn wait_for(mut answer: LastAnswer) -> Result<Bytes, RemoteError> {
 }
 
 fn no_snapshot() -> RemoteError {
-    RemoteError::new(error_code::RAFT_NO_TRANSFER, "this is no transfer that is under way")
+    RemoteError::new(error_code::RAFT_NO_TRANSFER, "no such transfer is in progress")
 }

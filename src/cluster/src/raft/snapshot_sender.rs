@@ -63,9 +63,9 @@ pub(super) enum SendError {
     Call(#[from] CallError),
     #[error("the snapshot cannot be read: {0}")]
     Read(Arc<io::Error>),
-    #[error("the log behind the snapshot is gone")]
+    #[error("the log entries after the snapshot were purged")]
     Over,
-    #[error("the answer is that to an earlier term")]
+    #[error("the response is for an earlier term")]
     Outdated,
 }
 
@@ -175,7 +175,7 @@ impl SnapshotOffer {
         let copy = match self.copy().await {
             Ok(copy) => copy,
             Err(error) => {
-                tracing::warn!(%error, group = self.group.0, node = %to, "no snapshot can be made for a node that needs one");
+                tracing::warn!(%error, group = self.group.0, node = %to, "cannot create a snapshot for a follower");
                 task::sleep(COPY_RETRY_DELAY).await;
                 return Err(SendError::Read(error));
             }

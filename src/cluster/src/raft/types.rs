@@ -50,7 +50,7 @@ type CommittedLeaderId = <LeaderId<u64, u64> as openraft::vote::RaftLeaderId>::C
 
 /// Stored or received bytes of Raft that cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a {0} of Raft has no known shape")]
+#[error("malformed Raft {0}")]
 pub(super) struct RaftDecodeError(pub(super) &'static str);
 
 /// The same as an I/O error, for openraft's storage traits.
@@ -81,7 +81,7 @@ pub(super) fn to_log(entry: RaftEntry) -> LogEntry {
 
 /// An entry of the journal as openraft uses it.
 pub(super) fn from_log(entry: LogEntry) -> Result<RaftEntry, RaftDecodeError> {
-    let id = log_id_of(entry.point).ok_or(RaftDecodeError("place in a log"))?;
+    let id = log_id_of(entry.point).ok_or(RaftDecodeError("log position"))?;
     let payload = match entry.content {
         Content::Blank => EntryPayload::Blank,
         Content::Batches => EntryPayload::Normal(Proposal(entry.payload)),

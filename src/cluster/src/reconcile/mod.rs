@@ -71,8 +71,8 @@ pub(crate) async fn run(member: Arc<Member>) {
                     // The next pass tries again. Without the timeout, a group that has lost its quorum would block this
                     // for ever.
                     match task::timeout(RECONCILE_TIMEOUT, reconcile_voters(&member, &group)).await {
-                        Ok(Err(error)) => tracing::debug!(%error, "members of a group cannot be changed now"),
-                        Err(_) => tracing::debug!(group = group.id().0, "members of a group were not changed in time"),
+                        Ok(Err(error)) => tracing::debug!(%error, "cannot change group membership now"),
+                        Err(_) => tracing::debug!(group = group.id().0, "group membership change timed out"),
                         Ok(Ok(())) => {}
                     }
                     busy.lock().remove(&group.id());
@@ -114,7 +114,7 @@ async fn save_identity(member: Arc<Member>) {
         identity.map_or(Ok(()), |identity| identity.write(&member.settings.folder))
     };
     if let Err(error) = task::blocking("identity", save).await.flatten() {
-        tracing::error!(%error, "the nodes of the cluster cannot be noted in the data folder");
+        tracing::error!(%error, "cannot save the node list in the data directory");
     }
 }
 
@@ -164,7 +164,7 @@ async fn reconcile_nodes(member: &Arc<Member>, away: &BTreeSet<NodeId>) {
         && control_group::commit(member, &ControlOp::ProtocolRaised { to }).await
         && member.control.lock().protocol() == to
     {
-        tracing::info!(version = to, "every node has the newer program: the cluster speaks a newer version");
+        tracing::info!(version = to, "all nodes are upgraded: switching to a newer cluster protocol version");
     }
 }
 

@@ -65,7 +65,7 @@ async fn mark_down(member: &Member, running: &RunningCluster, node: &Node, silen
 pub(crate) async fn handle_request(member: &Member, mut payload: Bytes) -> Result<Bytes, RemoteError> {
     let malformed = |_| RemoteError::new(error_code::MALFORMED, "no process");
     let incarnation = IncarnationId(payload.try_get_u64_le().map_err(malformed)?);
-    let starting = || RemoteError::new(error_code::STARTING, "this node is only starting");
+    let starting = || RemoteError::new(error_code::STARTING, "this node is still starting");
     let running = member.running.get().ok_or_else(starting)?;
     let begin = member.clock.tick();
     if !can_tell_whether_down(member, running, incarnation).await {

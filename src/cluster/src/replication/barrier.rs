@@ -331,7 +331,7 @@ impl Barriers {
 }
 
 pub(super) fn malformed() -> RemoteError {
-    RemoteError::new(error_code::LEASE_MALFORMED, "this cannot be understood")
+    RemoteError::new(error_code::LEASE_MALFORMED, "malformed request")
 }
 
 pub(super) fn not_leader(why: impl ToString) -> RemoteError {

@@ -57,10 +57,10 @@ impl Barriers {
         let before = std::mem::replace(&mut *self.stall.lock(), stall);
         match stall.filter(|_| before != stall) {
             Some(Stall::Submissions) => {
-                tracing::warn!("what this node has to store is not committed: it acknowledges nothing until it is");
+                tracing::warn!("this node's writes are not committed: acknowledgements are paused until they are");
             }
             Some(Stall::Checkpoints) => {
-                tracing::warn!("the checkpoints of this node lag: it leaves its clients to others until they catch up");
+                tracing::warn!("checkpoints are lagging: this node stops serving clients until they catch up");
             }
             None => {}
         }
@@ -366,7 +366,7 @@ impl Barriers {
         // In another term, other nodes may have granted leases in between.
         let lease_grantor = lease_grantor.as_mut().filter(|(leadership, _)| *leadership == control.leadership());
         let (leadership, lease_grantor) =
-            lease_grantor.ok_or_else(|| not_leader("this node has only begun to lead"))?;
+            lease_grantor.ok_or_else(|| not_leader("this node has only just become the leader"))?;
         if !is_renewal {
             // Since the question, another leader may have granted leases.
             return Ok(Bytes::copy_from_slice(&[lease_grantor.has_ended(id, version, asked).into()]));

@@ -84,13 +84,13 @@ pub enum CallError {
     #[error("the node cannot be reached")]
     Unreachable,
     /// No answer came in time. The request may have been handled.
-    #[error("no answer came in time")]
+    #[error("the request timed out")]
     TimedOut,
     /// Too many calls are in flight or queued on this connection. The request was not sent.
-    #[error("too much is waiting for this node")]
+    #[error("the send queue for the node is full")]
     Full,
     /// The payload of the request or of the answer is larger than [`MAX_PAYLOAD_BYTES`].
-    #[error("larger than the wire carries")]
+    #[error("the message exceeds the cluster protocol's size limit")]
     TooLarge,
     /// The other node refused the request.
     #[error("refused: {0}")]

@@ -31,15 +31,15 @@ pub(crate) enum DialError {
     /// The other node, or the connection to it, failed.
     #[error("{}", describe(.0))]
     Call(tonic::Status),
-    #[error("it took too long")]
+    #[error("the connection attempt timed out")]
     TimedOut,
-    #[error("the other node hung up")]
+    #[error("the peer closed the connection")]
     HungUp,
     /// This node refuses the other one.
     #[error("{0}")]
     Mismatch(#[from] HandshakeError),
     /// The other node refuses this one.
-    #[error("it refuses this node: {0}")]
+    #[error("the peer refuses this node: {0}")]
     Refused(String),
 }
 

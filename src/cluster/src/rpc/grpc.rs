@@ -233,6 +233,6 @@ async fn probe(address: &str, security: &Security, request: proto::ProbeQuestion
     match answer.into_inner().outcome {
         Some(Outcome::Payload(payload)) => Ok(payload),
         Some(Outcome::Refusal(refusal)) => Err(to_call_error(refusal)),
-        None => Err(CallError::Refused(RemoteError::new(RemoteError::NOT_UNDERSTOOD, "an answer without an outcome"))),
+        None => Err(CallError::Refused(RemoteError::new(RemoteError::NOT_UNDERSTOOD, "the response has no result"))),
     }
 }

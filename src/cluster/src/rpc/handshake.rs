@@ -27,23 +27,24 @@ const MAX_NAME_BYTES: usize = 256;
 /// The reason why a node is not spoken to. It lasts until an operator acts.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum HandshakeError {
-    #[error("it said no hello")]
+    #[error("the peer sent no handshake")]
     Silent,
     #[error(
-        "version {0} of the cluster's protocol does not go with version {1}: the newer one is to be at most {OLDER_VERSIONS} ahead"
+        "cluster protocol version {0} is incompatible with version {1}: the newer version may be \
+         at most {OLDER_VERSIONS} ahead"
     )]
     Protocol(u32, u16),
     #[error("it belongs to the cluster {0}, this node to {1:?}")]
     Cluster(String, Arc<str>),
-    #[error("it looks for node {0}, and this is {1}: the address is now another node's")]
+    #[error("the peer expected node {0}, but this is node {1}: the address is now another node's")]
     WrongTarget(NodeId, NodeId),
-    #[error("it is node {0}, and {1} is expected there: the address is now another node's")]
+    #[error("the peer is node {0}, but node {1} was expected: the address is now another node's")]
     OtherNode(NodeId, NodeId),
-    #[error("it has this node's own id, {0}: the address is this node's own, or its data folder a copy")]
+    #[error("the peer has this node's own id, {0}: the address points to this node, or the data directory was copied")]
     OwnId(NodeId),
-    #[error("its name or address is longer than {MAX_NAME_BYTES} bytes")]
+    #[error("the peer's name or address is longer than {MAX_NAME_BYTES} bytes")]
     LongName,
-    #[error("it is on another class")]
+    #[error("the peer uses a different connection class")]
     ConnectionClass,
 }
 

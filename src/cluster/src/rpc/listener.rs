@@ -97,7 +97,7 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>, accepted: mpsc::Send
             }
             Err(error) => {
                 if log_once.lock().first_time(&error.to_string()) {
-                    tracing::warn!(%error, "cannot accept connections of other nodes");
+                    tracing::warn!(%error, "cannot accept connections from other nodes");
                 }
                 task::sleep(ACCEPT_RETRY_DELAY).await;
             }

@@ -107,7 +107,7 @@ fn outcome(outcome: Option<proto::answer::Outcome>) -> Outcome {
         Some(proto::answer::Outcome::Payload(payload)) => Ok(payload),
         Some(proto::answer::Outcome::Refusal(refusal)) => Err(to_call_error(refusal)),
         // An empty payload is `Some` as well.
-        None => Err(CallError::Refused(RemoteError::new(RemoteError::NOT_UNDERSTOOD, "an answer without an outcome"))),
+        None => Err(CallError::Refused(RemoteError::new(RemoteError::NOT_UNDERSTOOD, "the response has no result"))),
     }
 }
 

@@ -77,7 +77,7 @@ impl RpcServer {
             let why = mismatch.to_string();
             if self.log_once.lock().first_time(&format!("{claimed:?} {why}")) {
                 let node = claimed.map(tracing::field::display);
-                tracing::warn!(node, why, "a node that dialled this one was refused");
+                tracing::warn!(node, why, "refused a connection from another node");
             }
             Status::failed_precondition(why)
         })?;
@@ -96,7 +96,7 @@ impl Cluster for RpcServer {
     ) -> Result<Response<Self::LinkStream>, Status> {
         let mut requests = request.into_inner();
         let first = task::timeout(HANDSHAKE_TIMEOUT, requests.message());
-        let first = first.await.map_err(|_| Status::deadline_exceeded("no hello came"))??;
+        let first = first.await.map_err(|_| Status::deadline_exceeded("no handshake was received"))??;
         let (peer, class, hello) = self.identify_peer(first.and_then(|first| first.hello))?;
         let replaced = self.inbound.insert(peer.node, class);
         if let Some(connections) = self.outbound.read().get(&peer.node) {
@@ -193,8 +193,9 @@ fn reply(answers: &SendQueue<Answer>, id: u64, outcome: Result<Bytes, RemoteErro
 fn check_size(outcome: Result<Bytes, RemoteError>) -> Result<Bytes, RemoteError> {
     outcome.and_then(|payload| {
         let fits = payload.len() <= MAX_PAYLOAD_BYTES;
-        fits.then_some(payload)
-            .ok_or_else(|| RemoteError::new(RemoteError::TOO_LARGE, "the answer is larger than the wire carries"))
+        fits.then_some(payload).ok_or_else(|| {
+            RemoteError::new(RemoteError::TOO_LARGE, "the response exceeds the cluster protocol's size limit")
+        })
     })
 }
 

@@ -116,7 +116,7 @@ impl RunningNode {
     async fn fails(self, why: &str) {
         until("it ends by itself", || self.thread.is_finished()).await;
         let error = self.thread.join().unwrap().unwrap_err().to_string();
-        assert!(error.contains("does not fit its cluster") && error.contains(why), "{error}");
+        assert!(error.contains("incompatible with the cluster") && error.contains(why), "{error}");
     }
 
     fn spoken(&self) -> u16 {

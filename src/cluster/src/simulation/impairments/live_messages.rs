@@ -31,7 +31,7 @@ fn a_connect_across_a_cut_link_is_sent_on() {
         let mut connection = MqttConnection::new(new.connect().unwrap()).await;
         connection.send(&Packet::Connect(Box::new(Connect::new(Version::V5, "client"))));
         let answer = connection.receive_within(7 * SECOND).await;
-        for (number, expected) in [(0, "misses a node"), (1, "n3 runs, but"), (2, "n2 runs, but")] {
+        for (number, expected) in [(0, "has no link to a node"), (1, "n3 is running, but"), (2, "n2 is running, but")] {
             let advice = node(world, number).member.status().advice.join("; ");
             assert!(advice.contains(expected) && !advice.contains("down") && !advice.contains("copied"), "{advice}");
         }

@@ -105,7 +105,7 @@ async fn answer_while_checkpoints_wait(world: &World, paused: &[usize]) -> Optio
     publisher.send_retained("topic", "waits");
     let reason = publisher.next_reason(6 * SECOND).await;
     let advice = lagging.member.status().advice.join("; ");
-    assert!(advice.contains("holds publishers back"), "{advice}");
+    assert!(advice.contains("applying backpressure"), "{advice}");
     reason
 }
 

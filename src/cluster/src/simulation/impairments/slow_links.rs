@@ -39,7 +39,7 @@ fn a_node_with_a_very_slow_uplink_holds_nobody_up() {
             return false;
         }
         assert_eq!(publisher.next_reason(4 * SECOND).await, REDIRECTED);
-        assert!(slow.member.status().unready().is_some_and(|why| why.contains("does not get through")));
+        assert!(slow.member.status().unready().is_some_and(|why| why.contains("writes are not reaching")));
         assert!(Client::connect_soon(&leader, "publisher", with_session, 5 * SECOND).await.is_some());
         world.heal();
         is_served(world, 1, TIMEOUT).await

@@ -86,7 +86,10 @@ fn nobody_is_ready_while_most_disks_hang() {
         }
         for node in world.nodes() {
             let advice = node.member.status().advice;
-            assert!(!is_ready(&node) && advice.iter().any(|of| of.contains("the disk of n2 hangs")), "{advice:?}");
+            assert!(
+                !is_ready(&node) && advice.iter().any(|of| of.contains("the disk of n2 is unresponsive")),
+                "{advice:?}"
+            );
         }
         [1, 2].into_iter().for_each(|number| world.set_disk_latency(number, 0));
         is_served(world, 0, TIMEOUT).await
