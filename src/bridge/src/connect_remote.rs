@@ -83,7 +83,7 @@ pub(super) fn describe(protocol: &ProtocolVariant) -> String {
         Version::V311 => "3.1.1",
         Version::V5 => "5",
     };
-    format!("MQTT {version}{}", if protocol.bridge_flag { " with the bridge flag" } else { "" })
+    format!("MQTT {version}{}", if protocol.bridge_flag { " with the flag of bridges" } else { "" })
 }
 
 /// What CONNECT contains besides the settings.

@@ -360,7 +360,7 @@ impl BridgeTask {
         let protocol = remote.protocol;
         let (bridge, mut words) = (self.config.bridge.name.clone(), connect_remote::describe(&protocol));
         if let Some(node) = &remote.nightjar {
-            words = format!("{words}, to Nightjar node {}", escape(node));
+            words = format!("{words}, with the Nightjar {}", escape(node));
         }
         tracing::info!(
             bridge,
