@@ -22,14 +22,11 @@ fn a_rule_that_keeps_messages_back_is_named_for_the_client_and_for_the_topic() {
     };
     let (mut zeta, _others) = (subscribed("zeta"), (0..20).map(|id| subscribed(&format!("c{id}"))).collect::<Vec<_>>());
     let told = sentences(&explain(&admin, "zeta"), "subscriptions").join("");
-    assert!(
-        told.contains("may not receive all of it, such as hall/oven/x") && told.contains("rules:1: deny"),
-        "{told}"
-    );
+    assert!(told.contains("some topics are denied, such as hall/oven/x") && told.contains("rules:1: deny"), "{told}");
     assert!(sentences(&explain(&admin, "c1"), "subscriptions")[0].contains("which is allowed"));
     let receivers = sentences(&explain(&admin, "hall/oven/temp"), "receivers");
-    assert!(receivers[0].starts_with("zeta has subscribed, but may not receive it"), "{receivers:?}");
-    assert_eq!(receivers[9..], ["And 12 more have subscribed, and get it."]);
+    assert!(receivers[0].starts_with("zeta is subscribed, but is not authorized"), "{receivers:?}");
+    assert_eq!(receivers[9..], ["Other subscribers that receive this topic: 12."]);
     assert_eq!(zeta.retain("hall/lamp", "on", 1), 0x87);
     let refused = sentences(&explain(&admin, "zeta"), "refused_publish").join("");
     assert!(refused.contains("with the retain flag") && refused.contains("rules:2: deny"), "{refused}");
@@ -41,20 +38,21 @@ fn what_has_matched_is_told_and_who_will_not_get_it() {
     leave_subscribed(&admin, "q0", "cmd/lamp", 0);
     let mut lamp = admin.broker.v5("lamp");
     lamp.subscribe("cmd/lamp", 1);
-    let nothing = ["Nothing has been sent to it on this connection.", "No message on cmd/lamp is known."];
+    let nothing =
+        ["The broker has sent no messages on this connection.", "The broker has no record of a message on cmd/lamp."];
     assert_eq!(sentences(&explain(&admin, "lamp"), "matched"), nothing);
     let mut switch = Connect::v5("switch").will(Will::new("cmd/lamp", "off")).open(&admin.broker);
     switch.publish("cmd/lamp", "on", 1);
     lamp.expect_payload("on");
-    let one = ["switch published last on cmd/lamp.", "It has been sent 1 message on this connection."];
+    let one = ["switch published last on cmd/lamp.", "The broker has sent 1 message on this connection."];
     assert_eq!(sentences(&explain(&admin, "lamp"), "matched"), one);
     let receivers = sentences(&explain(&admin, "cmd/lamp"), "receivers");
-    assert!(receivers[0].starts_with("q0 has subscribed, but messages of QoS 0 are not kept"), "{receivers:?}");
+    assert!(receivers[0].starts_with("q0 is subscribed, but QoS 0 messages are not queued"), "{receivers:?}");
     switch.rst();
     lamp.expect_payload("off");
     assert_eq!(
         sentences(&explain(&admin, "cmd/lamp"), "published"),
-        ["The broker, with a client's will, published last."]
+        ["The broker (sending a client's last will) published last."]
     );
 }
 

@@ -55,7 +55,7 @@ fn a_full_queue_in_the_store_is_told_until_it_is_gone_also_after_a_restart() {
     for about in ["worker", "$share/g/b/#"] {
         assert!(sentences(&explain(&admin, about), "queue").join("").contains("has 5 messages and is full"), "{about}");
     }
-    assert!(sentences(&explain(&admin, "b/1"), "receivers")[0].contains("whose queue is full"));
+    assert!(sentences(&explain(&admin, "b/1"), "receivers")[0].contains("shared subscription's queue is full"));
     let mut worker = Connect::v5("worker").clean(false).expiry(300).open(&admin.broker);
     (0..5).for_each(|_| drop(worker.expect_publish()));
     assert_eq!(told(&admin, "queue_full", "The queue of archiver is full")["others"], json!([]));

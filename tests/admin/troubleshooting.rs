@@ -46,9 +46,12 @@ fn a_refused_publisher_is_found_from_all_sides() {
         );
         assert!(told.contains("rules:1: deny everyone"), "{about}: {told}");
     }
-    let first = ["The last message for it has reached nobody: press-1 was refused."];
+    let first = ["The last message on this topic was not delivered: press-1 was refused."];
     assert_eq!(sentences(&explain(&admin, "hall/press/temp"), "published"), first);
-    assert_eq!(sentences(&explain(&admin, "hall/lamp"), "published"), ["No message on it is known."]);
+    assert_eq!(
+        sentences(&explain(&admin, "hall/lamp"), "published"),
+        ["The broker has no record of a message on this topic."]
+    );
     let pair = admin.get("/api/v1/explain?client=panel&topic=hall%2Fpress%2Ftemp").json();
     assert!(pair["summary"].as_str().unwrap().contains("press-1 was refused"), "{pair}");
     wait_until("it is an alert", secs(10), || kinds(&admin) == ["client_refused"]);
@@ -63,7 +66,7 @@ fn a_refused_publisher_is_found_from_all_sides() {
     press.publish("hall/lamp", "on", 1);
     let lamp = explain(&admin, "hall/lamp");
     assert_eq!(sentences(&lamp, "published"), ["press-1 published last."]);
-    assert_eq!(sentences(&lamp, "receivers"), ["panel receives it."]);
+    assert_eq!(sentences(&lamp, "receivers"), ["panel receives this topic."]);
     press.disconnect();
     wait_until("its end is known", secs(10), || !sentences(&explain(&admin, "press-1"), "disconnected").is_empty());
     assert_eq!(sentences(&explain(&admin, "hall/lamp"), "published"), ["press-1 published last."]);
@@ -78,7 +81,7 @@ fn a_bridge_that_is_down_is_found_by_its_name_and_from_a_client() {
     wait_until("it is an alert", secs(30), || kinds(&admin) == ["bridge_down"]);
     let alert = admin.get("/api/v1/alerts").json()["alerts"][0]["text"].as_str().unwrap().to_owned();
     assert_eq!(sentences(&explain(&admin, "hub"), "connection"), [&*alert]);
-    let note = format!("If its messages come or go by a bridge: {alert}");
+    let note = format!("A bridge problem may affect this client: {alert}");
     assert_eq!(sentences(&explain(&admin, "meter"), "receivers"), [note]);
 }
 

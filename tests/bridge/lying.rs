@@ -128,8 +128,8 @@ fn a_remote_that_hangs_is_disconnected() {
     let lines = "version = \"5\"\nconnect_timeout = \"1s\"\nkeep_alive = \"1s\"\n";
     let broker = bridged(&hub(port, r##"["a/# out 1"]"##, lines));
     publish(broker.port(), "a/x", "kept", 1);
-    broker.wait_log(&["no answer in time"]);
-    broker.wait_log(&["the remote does not answer any more"]);
+    broker.wait_log(&["timed out waiting for CONNACK"]);
+    broker.wait_log(&["the remote stopped responding"]);
     wait_until("it is tried again and again", secs(30), || count.load(Ordering::Relaxed) > 3);
     expect_working(&broker);
     assert_eq!(queued(&broker), 1);
@@ -213,7 +213,7 @@ fn after_a_refusal_during_startup_the_best_version_is_used_again() {
     broker.v5("retains").retain("a/kept", "kept", 1);
     let mut there = subscriber(remote.port(), "there", &["a/#"]);
     let mut state = subscriber(remote.port(), "state", &["$SYS/broker/connection/ours/state"]);
-    broker.wait_log(&["closed without an answer to CONNECT"]);
+    broker.wait_log(&["closed before CONNACK"]);
     proxy.up();
     // The bridge may have tried one more version, which the remote does not notice.
     broker.wait_log(&["connected bridge=\"hub\"", "speech=\"MQTT 5, with the Nightjar"]);

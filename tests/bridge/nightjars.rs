@@ -62,7 +62,7 @@ fn a_direction_removed_during_a_restart_is_unsubscribed_at_the_remote() {
         broker.start_again();
         wait_state(&broker, "1");
         let mut here = subscriber(broker.port(), "here", &["#"]);
-        broker.wait_log(&["unsubscribes at the remote", "a/#"]);
+        broker.wait_log(&["unsubscribing at the remote", "a/#"]);
         publish(remote.port(), "a/1", "not any more", 1);
         // The remote has no subscriber any more, and this direction works as before.
         wait_until("it was taken back", WAIT_TIMEOUT, || {
@@ -241,5 +241,5 @@ fn loops_within_one_bridge_are_rejected_before_the_start() {
     let output = check.args(["check-config", "--config"]).arg(broker.config_path()).output().unwrap();
     assert_eq!(output.status.code(), Some(2));
     let reported = String::from_utf8_lossy(&output.stderr);
-    assert!(reported.contains("bridges.hub.topics") && reported.contains("under another name"), "{reported}");
+    assert!(reported.contains("bridges.hub.topics") && reported.contains("on a different topic"), "{reported}");
 }

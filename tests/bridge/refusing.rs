@@ -106,7 +106,7 @@ fn a_remote_that_closes_at_the_state_topic_gets_all_messages() {
         let version = if is_v5 { "version = \"5\"\n" } else { "version = \"3.1.1\"\n" };
         let broker = bridged(&hub(port, r##"["a/# out 1", "b/# in 1"]"##, version));
         expect_all(&broker, &arrived);
-        broker.wait_log(&["the remote does not go on after this packet", "state"]);
+        broker.wait_log(&["the connection fails after this packet", "state"]);
         assert_eq!(shown(&broker, "limitations"), "the bridge's state topic");
     }
 }

@@ -144,7 +144,7 @@ fn a_remote_that_closes_at_the_old_name_gets_the_messages_under_the_new_one() {
     wait_state(&broker, "1");
     broker.configure(&named("second"));
     broker.reload();
-    broker.wait_log(&["cannot leave its old session", "first"]);
+    broker.wait_log(&["cannot remove the previous session", "first"]);
     publish(broker.port(), "t", "x", 1);
     assert_eq!(arrived.recv_timeout(WAIT_TIMEOUT), Ok((1, "x".to_owned())));
 }

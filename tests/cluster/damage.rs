@@ -84,7 +84,7 @@ fn a_node_with_damaged_data_gets_it_again_from_the_others() {
         cluster.wait_serves(hurt);
         wait_voters(&cluster);
         let aside = cluster[hurt].data().join("damaged");
-        cluster[hurt].wait_log(&["damaged data was set aside", place, aside.to_str().unwrap()]);
+        cluster[hurt].wait_log(&["damaged data was quarantined", place, aside.to_str().unwrap()]);
         assert!(file(&aside).exists() && aside.join("cluster").exists());
 
         cluster.kill(lost);

@@ -203,7 +203,7 @@ fn what_needs_attention_is_told_by_any_node() {
     assert_eq!(one.client(&Connect::v5("publisher")).publish("b/1", "x", 1), 0);
     wait_until("it is known who published last", CLUSTER_TIMEOUT, || {
         let told = text(&two.run(&["ctl", "explain", "b/1"]));
-        told.contains("publisher published last") && told.contains("far receives it")
+        told.contains("publisher published last") && told.contains("far receives this topic")
     });
     let kicked = one.run(&["ctl", "clients", "kick", "far"]);
     assert!(kicked.status.success(), "{}", text(&kicked));

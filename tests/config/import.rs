@@ -111,7 +111,7 @@ fn existing_files_are_not_replaced() {
     assert!(output.contains("out/data: is not empty"), "{output}");
     let output = moving.refused(1, &["--force"]);
     assert!(!output.contains("nightjar.toml") && output.contains("out/data: is not empty"), "{output}");
-    assert!(moving.report(&["--dry-run"]).contains("in the way: out/data"));
+    assert!(moving.report(&["--dry-run"]).contains("conflict: out/data"));
     // Without an old store, --force is enough.
     fs::remove_dir_all(moving.path("out/data")).unwrap();
     fs::write(moving.path("out/nightjar.toml"), "nonsense").unwrap();

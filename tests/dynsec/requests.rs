@@ -91,7 +91,7 @@ fn many_users_come_in_and_go_out_with_little_memory() {
     let grown = broker.resident_kib().saturating_sub(before);
     assert!(grown < 30 << 10, "{grown} KiB");
     let again = http(&broker, "POST", "dynsec", &json!({"commands": vec![json!({"command": "listClients"}); 12]})).1;
-    assert_eq!(again.matches("The answer is too large").count(), 2);
+    assert_eq!(again.matches("The response is too large").count(), 2);
 }
 
 #[test]

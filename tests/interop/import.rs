@@ -130,8 +130,8 @@ fn clients_continue_their_sessions_after_an_import() {
         "format 6",
         "         3 sessions",
         "         2 subscriptions",
-        "         1 messages of QoS 2 that clients have, to be released",
-        "         1 messages of QoS 2 from clients, to be released by them",
+        "         1 outgoing QoS 2 messages awaiting PUBCOMP",
+        "         1 incoming QoS 2 messages awaiting PUBREL",
         "         2 retained messages",
     ] {
         assert!(report.contains(line), "{line}:\n{report}");

@@ -139,6 +139,6 @@ fn mistakes_and_losses_are_found_before_anything_is_stopped() {
     );
     let exits: Vec<&str> = said.lines().filter_map(|line| line.strip_prefix("exit ")).collect();
     assert_eq!(exits, ["2", "2", "1", "1"], "{said}");
-    let left = said.rsplit("Left to do:\n").next().unwrap();
+    let left = said.rsplit("Remaining steps:\n").next().unwrap();
     assert!(said.contains("passwords:2") && left.lines().next().unwrap().contains("omitted"), "{said}");
 }

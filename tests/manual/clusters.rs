@@ -118,6 +118,6 @@ pub(crate) fn alerts(reader: &Reader) {
     reader.enter("mosquitto_pub -h node1 -i press-1 -q 1 -t hall/temp -m 21 --repeat 71");
     reader.shell.stop(&third);
 
-    reader.shell.until("nightjar ctl status | grep '3 things'");
+    reader.shell.until("nightjar ctl status | grep '3 alerts'");
     reader.follow("console $ nightjar ctl status");
 }

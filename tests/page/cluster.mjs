@@ -131,13 +131,13 @@ async function main(program, many, ports) {
     await page.getByLabel('Diagnose a connection or delivery problem').fill('hall/press/temp');
     await page.getByRole('button', { name: 'Explain' }).click();
     await page.getByText('press-1 was refused 4 times').waitFor();
-    await page.getByText('panel receives it.').waitFor();
+    await page.getByText('panel receives this topic.').waitFor();
     await picture('explain');
     await visit(page, '#/clients/panel');
     await page.getByText('Subscribed to hall/# with QoS 1').waitFor();
     await page.getByLabel('Topic', { exact: true }).fill('hall/press/temp');
     await page.getByRole('button', { name: 'Explain' }).click();
-    await page.getByText('it would, but publishers: press-1 was refused').waitFor();
+    await page.getByText('deliverable with a caveat (publishers): press-1 was refused').waitFor();
 
     // A list of all clients of all nodes, quick however long it is.
     const took = async (what, act, shown) => {

@@ -57,5 +57,5 @@ fn status_warns_of_a_volatile_file_system_but_not_of_a_small_one() {
     let _disk = Disk::tmpfs(&broker.data(), 512).unwrap_or_else(|reason| missing(&reason));
     broker.start_again();
     let status = String::from_utf8(broker.ctl_command(&["status"]).output().unwrap().stdout).unwrap();
-    assert!(status.starts_with("1 thing needs attention") && status.contains("a reboot loses"), "{status}");
+    assert!(status.starts_with("1 alert needs attention") && status.contains("a reboot loses"), "{status}");
 }

@@ -66,7 +66,7 @@ kinds! {
     Warning "client_taken_over" "two clients use the same client ID";
     Warning "restart_pending" "a changed setting requires a restart";
     Warning "presence_differs" "client presence is enabled on only some nodes";
-    Warning "acknowledged_early" "messages are acknowledged before they are written to disk";
+    Warning "acknowledged_early" "messages are acknowledged before they are synced to disk";
 }
 
 /// Something that needs attention.

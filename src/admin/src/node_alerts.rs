@@ -135,7 +135,7 @@ fn store(facts: &Facts, found: &mut Vec<Alert>) {
     let text = match facts.durability {
         "memory" => "Acknowledgements are not durable: all data is kept only in memory.",
         "interval" => {
-            "Messages are acknowledged before they are written to disk, so a power failure can lose recent messages."
+            "Messages are acknowledged before they are synced to disk, so a power failure can lose recent messages."
         }
         _ => return,
     };

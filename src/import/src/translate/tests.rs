@@ -432,7 +432,7 @@ fn unsupported_bridges_are_left_out() {
     assert!(!came.toml.contains("[bridges.a]") && !came.toml.contains("[bridges.b]"));
     assert!(came.toml.contains("address = [\"mqtt://[::1]:1883\"]"), "{}", came.toml);
     came.is(1, Unsupported, "pre-shared keys");
-    came.is(6, Unsupported, "under another name");
+    came.is(6, Unsupported, "on a different topic");
     assert_eq!(came.config().bridges.len(), 1);
 }
 
