@@ -186,7 +186,7 @@ struct Settings {
     /// Override a setting; can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// Enable debug logging, like --set log.level=debug
+    /// Enable debug logging, like --set log.level=debug; to see packets, use `nightjar ctl trace`
     #[arg(short, long)]
     verbose: bool,
 }

@@ -78,7 +78,8 @@ impl PasswordSource {
                 .map_err(|why| Failure::Other(format!("{}: {why}", path.display()).into()))?;
             text.lines().next().unwrap_or_default().to_owned()
         } else {
-            let password = rpassword::prompt_password("Password: ").map_err(|error| failed("terminal", error))?;
+            let password = rpassword::prompt_password("Password: ")
+                .map_err(|error| failed("cannot prompt for the password (without a terminal, use --stdin)", error))?;
             if twice {
                 let repeated = rpassword::prompt_password("Again: ").map_err(|error| failed("terminal", error))?;
                 if repeated != password {

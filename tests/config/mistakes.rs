@@ -181,6 +181,7 @@ fn a_mosquitto_option_points_to_the_setting_and_the_importer() {
         ("allow_anonymous", "listeners.NAME.anonymous"),
         ("auth.acl_file", "access.mosquitto_acl"),
         ("listeners.main.certfile", "listeners.NAME.certificate"),
+        ("listeners.main.cafile", "listeners.NAME.intermediates, and client_ca only if clients have certificates"),
         ("listener.main.port", "listeners.NAME.address"),
         ("bridges.hub.remote_username", "bridges.NAME.username"),
     ] {

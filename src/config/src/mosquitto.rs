@@ -13,7 +13,7 @@ const OPTIONS: &[(&str, &str)] = &[
     ("bridge_certfile", "bridges.NAME.certificate"),
     ("bridge_keyfile", "bridges.NAME.key"),
     ("bridge_protocol_version", "bridges.NAME.version"),
-    ("cafile", "listeners.NAME.client_ca"),
+    ("cafile", "listeners.NAME.intermediates"),
     ("certfile", "listeners.NAME.certificate"),
     ("cleansession", "bridges.NAME.clean_start"),
     ("connection", "bridges.NAME.address"),
@@ -79,9 +79,15 @@ pub(super) fn option_hint(key: &str) -> Option<String> {
         "bridge" | "bridges" => setting.starts_with("bridges."),
         _ => true,
     };
+    let caveat = match option {
+        // `client_ca` makes client certificates mandatory by default, which `cafile` does not.
+        "cafile" => ", and client_ca only if clients have certificates",
+        "log_dest" => " with a path, or omit it to log to standard error",
+        _ => "",
+    };
     applies.then(|| {
         format!(
-            "no such setting; for mosquitto's {option}, use {setting} \
+            "no such setting; for mosquitto's {option}, use {setting}{caveat} \
              (`nightjar import mosquitto` converts a whole mosquitto.conf)"
         )
     })
