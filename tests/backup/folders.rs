@@ -59,7 +59,7 @@ fn no_file_of_somebody_else_is_removed() {
     fill(&foreign);
     let before = entries(&foreign);
     for (command, input) in [("restore", &file), ("import", &lines)] {
-        assert!(failed(1, &[&"store", &command, input, &"--data", &foreign]).contains("has \"cluster\" in it"));
+        assert!(failed(1, &[&"store", &command, input, &"--data", &foreign]).contains("contains \"cluster\""));
     }
     assert!(failed(1, &[&"store", &"set-aside", &"--data", &foreign]).contains("not a data directory"));
     assert_eq!(entries(&foreign), before);

@@ -167,7 +167,7 @@ fn the_short_flags_of_mosquitto_are_accepted() {
         assert!(config.contains(expected), "{expected}: {config}");
     }
     assert!(!config.contains("0.0.0.0:2883"), "{config}");
-    assert!(effective("--set log.level=trace -v").contains("level = \"trace\""));
+    assert!(effective("-p 1884 --set log.level=trace -v").contains("level = \"trace\""));
     assert_eq!(nightjar(&["check-config", "-p", "65536"]).status.code(), Some(2));
 }
 
