@@ -15,57 +15,61 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// Checks that a folder is writable, or could be created. Changes nothing.
+/// Checks that a directory is writable, or could be created. Changes nothing.
 pub fn check_folder(path: &Path) -> Result<(), String> {
     let existing = nearest_existing(path);
-    let (needed, what) =
-        if existing == path { ("read, write and search", "") } else { ("write and search", " to make it") };
     if !existing.is_dir() {
-        return Err(format!("{}: is no folder{}", path.display(), owner_and_mode(&existing)));
+        let subject = if existing == path { String::new() } else { format!("{} ", existing.display()) };
+        return Err(format!("{}: {subject}is not a directory{}", path.display(), owner_and_mode(&existing)));
     }
-    let wanted = if existing == path {
-        Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK
+    let (wanted, needed, action) = if existing == path {
+        (Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK, "read, write and search", "")
     } else {
-        Access::WRITE_OK | Access::EXEC_OK
+        (Access::WRITE_OK | Access::EXEC_OK, "write and search", "cannot create the directory: ")
     };
-    rustix::fs::accessat(CWD, &existing, wanted, AtFlags::EACCESS).map_err(|error| {
-        let error = io::Error::from(error);
-        let of = if existing == path { String::new() } else { format!(" on {}", existing.display()) };
-        format!("{}: {}; needs {needed} access{of}{what}{}", path.display(), reason(&error), owner_and_mode(&existing))
-    })
+    rustix::fs::accessat(CWD, &existing, wanted, AtFlags::EACCESS)
+        .map_err(|error| format!("{}: {action}{}", path.display(), explain(path, needed, &io::Error::from(error))))
 }
 
 /// Explains why `path` could not be used with the `needed` access: "read", "write". One line, without the path.
 #[must_use]
 pub fn explain(path: &Path, needed: &str, error: &io::Error) -> String {
-    let existing = nearest_existing(path);
-    let mut line = format!("{}; needs {needed} access", reason(error));
-    if existing != path {
-        let _ = write!(line, "; {} is the nearest that is there", existing.display());
-    }
-    line + &owner_and_mode(&existing)
-}
-
-/// "; we are user 1000, group 1000; it belongs to user 0, group 0, mode 0600"
-fn owner_and_mode(path: &Path) -> String {
-    let (user, group) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-    let ours = format!("; we are user {user}, group {group}");
-    let Ok(found) = fs::metadata(path) else { return ours };
-    let special = if found.file_type().is_fifo() || found.file_type().is_socket() { ", not a plain file" } else { "" };
-    let mode = found.mode() & 0o7777;
-    format!("{ours}; it belongs to user {}, group {}, mode {mode:04o}{special}", found.uid(), found.gid())
-}
-
-fn reason(error: &io::Error) -> String {
     match error.kind() {
-        io::ErrorKind::NotFound => "is not there".to_owned(),
-        io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
-        io::ErrorKind::ReadOnlyFilesystem => "the file system is read-only".to_owned(),
+        // A missing file is created for writing, so its directory is the cause.
+        io::ErrorKind::NotFound => match path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+            Some(parent) if needed == "write" && !parent.exists() => {
+                format!("the directory {} does not exist", parent.display())
+            }
+            _ => "does not exist".to_owned(),
+        },
+        io::ErrorKind::PermissionDenied => permission_denied(path, needed),
+        io::ErrorKind::ReadOnlyFilesystem => format!("the file system is read-only; Nightjar needs {needed} access"),
+        _ if fs::metadata(path).is_ok_and(|found| found.file_type().is_fifo() || found.file_type().is_socket()) => {
+            format!("{error}; this is not a regular file")
+        }
         _ => error.to_string(),
     }
 }
 
-/// `path` itself, or the nearest parent folder that exists.
+/// Names the process's user, and the owner of `path` or of its nearest visible parent.
+fn permission_denied(path: &Path, needed: &str) -> String {
+    let (user, group) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+    let existing = nearest_existing(path);
+    let mut line = format!("permission denied: Nightjar runs as user {user}, group {group} and needs {needed} access");
+    if existing != path {
+        let _ = write!(line, " in {}", existing.display());
+    }
+    line + &owner_and_mode(&existing)
+}
+
+/// "; the file belongs to user 0, group 0, mode 0600"
+fn owner_and_mode(path: &Path) -> String {
+    let Ok(found) = fs::metadata(path) else { return String::new() };
+    let (kind, mode) = (if found.is_dir() { "directory" } else { "file" }, found.mode() & 0o7777);
+    format!("; the {kind} belongs to user {}, group {}, mode {mode:04o}", found.uid(), found.gid())
+}
+
+/// `path` itself, or the nearest parent directory that exists.
 fn nearest_existing(path: &Path) -> PathBuf {
     let existing = path.ancestors().find(|path| path.exists());
     match existing {

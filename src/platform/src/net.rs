@@ -153,7 +153,10 @@ pub async fn connect(authority: &str) -> io::Result<TcpStream> {
             Some(Err(aborted)) => return Err(io::Error::other(aborted)),
             None => {
                 let Some(kind) = failures.first().map(|(_, error)| error.kind()) else {
-                    return Err(io::Error::new(io::ErrorKind::NotFound, "the name has no address"));
+                    return Err(io::Error::new(
+                        io::ErrorKind::NotFound,
+                        "the host name does not resolve to any address",
+                    ));
                 };
                 let each: Vec<String> = failures.iter().map(|(address, error)| format!("{address}: {error}")).collect();
                 return Err(io::Error::new(kind, each.join(", ")));
@@ -266,7 +269,7 @@ pub fn bind_unix(path: &Path, mode: u32) -> io::Result<std::os::unix::net::UnixL
     use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
     match std::fs::symlink_metadata(path) {
         Ok(found) if !found.file_type().is_socket() => {
-            return Err(io::Error::new(io::ErrorKind::AlreadyExists, "something else than a socket is there"));
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, "the path exists and is not a socket"));
         }
         Ok(_) if std::os::unix::net::UnixStream::connect(path).is_ok() => {
             return Err(io::ErrorKind::AddrInUse.into());

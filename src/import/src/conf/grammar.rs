@@ -149,7 +149,7 @@ mod tests {
         let why = "expected text in UTF-8, found the byte 0xff in line 2: save the file as UTF-8";
         assert_eq!(read_all(&path).1, [format!("{}: {why}", path.display())]);
         assert!(read_all(folder.path()).1[0].contains(", expected a file"));
-        assert!(read_all(&folder.path().join("none")).1[0].contains("is not there"));
+        assert!(read_all(&folder.path().join("none")).1[0].contains("does not exist"));
     }
 
     #[test]

@@ -20,7 +20,7 @@ pub fn read_text(path: &Path) -> Result<String, String> {
 /// Like [`read_text`], with another size limit. The limit also applies to pipes and devices.
 pub fn read_text_limited(path: &Path, max_bytes: u64) -> Result<String, String> {
     if path.is_dir() {
-        return Err(format!("is a folder, expected a file{}", owner_and_mode(path)));
+        return Err(format!("is a directory, expected a file{}", owner_and_mode(path)));
     }
     let failed = |error| explain(path, "read", &error);
     let file = File::open(path).map_err(failed)?;
