@@ -22,7 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) enum LocalConnectError {
     #[error("local broker error: {0}")]
     Connection(#[from] ConnectionError),
-    #[error("the local broker rejected the bridge: {0:?}")]
+    #[error("the local broker rejected the bridge: {0}")]
     Refused(nightjar_mqtt::ReasonCode),
     #[error("the local broker did not respond to the bridge")]
     NoAnswer,

@@ -72,7 +72,7 @@ pub(super) enum ConnectError {
     NoAnswer,
     #[error("{0}")]
     Connection(#[from] ConnectionError),
-    #[error("expected CONNACK, but the remote sent {0:?}")]
+    #[error("expected CONNACK, but the remote sent {}", .0.name())]
     Answer(PacketType),
 }
 
@@ -83,7 +83,7 @@ pub(super) fn describe(protocol: &ProtocolVariant) -> String {
         Version::V311 => "3.1.1",
         Version::V5 => "5",
     };
-    format!("MQTT {version}{}", if protocol.bridge_flag { " with the flag of bridges" } else { "" })
+    format!("MQTT {version}{}", if protocol.bridge_flag { " with the bridge flag" } else { "" })
 }
 
 /// What CONNECT contains besides the settings.
@@ -175,7 +175,7 @@ pub(super) async fn connect(
                 }
                 _ => said,
             };
-            return Err(ConnectError::Refused(reason, format!("{reason:?} (0x{:02x}){said}", reason.as_u8())));
+            return Err(ConnectError::Refused(reason, format!("{reason}{said}")));
         }
     }
     let told = |wanted| {

@@ -134,7 +134,7 @@ impl Bridges {
         let removed: Vec<String> = state.bridges.keys().filter(|name| !named(name)).cloned().collect();
         for name in removed {
             if let Some(one) = state.bridges.remove(&name) {
-                tracing::info!(bridge = name, "removed");
+                tracing::info!(bridge = name, "bridge removed");
                 // In a cluster another node may still run the bridge and need its session.
                 let command = if state.assigned.is_some() { BridgeCommand::Stop } else { BridgeCommand::Remove };
                 state.stopping.retain(|_, over| !over.is_closed());

@@ -367,7 +367,7 @@ impl Relay {
         };
         let (_, filters) = self.pending_subscribes.remove(index);
         for (filter, code) in filters.iter().zip(&answer.codes).filter(|(_, code)| code.is_error()) {
-            self.filter_refused(filter, &format!("{code:?} (0x{:02x})", code.as_u8()));
+            self.filter_refused(filter, &code.to_string());
             self.opening.filters.retain(|(wanted, _)| wanted != filter);
         }
         let mut answers = filters.iter().zip(&answer.codes);
@@ -382,7 +382,7 @@ impl Relay {
     fn filter_refused(&mut self, filter: &str, reason: &str) {
         self.opening.has_refused = true;
         let bridge = &self.config.bridge.name;
-        tracing::error!(bridge, filter = %escape(filter), reason, "the remote refuses a filter");
+        tracing::error!(bridge, filter = %escape(filter), reason, "the remote rejected a subscription");
         self.status.update(|status| status.refused_filters.push(filter.to_owned()));
     }
 

@@ -389,7 +389,7 @@ impl Relay {
     /// Ends the connection if an acknowledgement is overdue. The remote gets the message again only on a new one.
     fn check_acknowledgements(&mut self, now: Tick) -> Result<(), RelayEnd> {
         if let Some(reason) = self.splice.refusals.timed_out(now) {
-            return Err(RelayEnd::Lost(format!("this broker temporarily refuses a message: {reason:?}")));
+            return Err(RelayEnd::Lost(format!("this broker temporarily refuses a message: {reason}")));
         }
         let (oldest, timeout) = (self.splice.oldest_unacknowledged(), millis(self.config.bridge.ack_timeout));
         if !self.oldest.is_overdue(oldest, self.position(), now, timeout + time_in_system(self.splice.oldest_size())) {
@@ -506,7 +506,7 @@ impl Relay {
         letter.qos = message.qos.max(QoS::AtLeastOnce);
         let reason = self.handle.publish(letter).await;
         if reason.is_error() {
-            return Err(RelayEnd::Lost(format!("this broker cannot store a dead letter at present: {reason:?}")));
+            return Err(RelayEnd::Lost(format!("this broker cannot store a dead letter at present: {reason}")));
         }
         Ok(())
     }

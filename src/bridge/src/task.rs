@@ -352,7 +352,7 @@ impl BridgeTask {
             Ok(Ok(false)) => {}
             Ok(Ok(true)) => return false,
             _ => {
-                self.connection_lost(&format!("{address}: no answer to SUBSCRIBE under the new client identifier"));
+                self.connection_lost(&format!("{address}: no response to SUBSCRIBE with the new client ID"));
                 return self.back_off().await;
             }
         }
@@ -360,7 +360,7 @@ impl BridgeTask {
         let protocol = remote.protocol;
         let (bridge, mut words) = (self.config.bridge.name.clone(), connect_remote::describe(&protocol));
         if let Some(node) = &remote.nightjar {
-            words = format!("{words}, with the Nightjar {}", escape(node));
+            words = format!("{words}, to Nightjar node {}", escape(node));
         }
         tracing::info!(
             bridge,

@@ -221,7 +221,7 @@ impl Splice {
         self.retained.record_answer(packet_id, !reason.is_error());
         if reason.is_error() {
             self.counts.refused_here.add(1);
-            let why = format!("refused here: {reason:?} (0x{:02x})", reason.as_u8());
+            let why = format!("the local broker refused it: {reason}");
             self.events.push(SpliceEvent::Rejected { topic: String::new(), why });
         }
         if kind != PacketType::PubRec {

@@ -135,8 +135,8 @@ impl DeadLetterReason {
     pub(super) fn describe(self) -> String {
         match self {
             Self::TooLarge => "the packet or its topic is larger than the remote accepts".to_owned(),
-            Self::Refused(reason) => format!("the remote refused it: {reason:?} (0x{:02x})", reason.as_u8()),
-            Self::ClosedAt => "the remote closed the connection repeatedly at this message".to_owned(),
+            Self::Refused(reason) => format!("the remote refused it: {reason}"),
+            Self::ClosedAt => "the remote closed the connection repeatedly after receiving this message".to_owned(),
         }
     }
 }
@@ -167,22 +167,18 @@ pub(super) enum Treatment {
 pub(super) enum SpliceError {
     #[error("the remote sent invalid MQTT: {0}")]
     Remote(DecodeError),
-    #[error("the remote sent {0:?}, which only a client sends")]
+    #[error("the remote sent {}, which only a client may send", .0.name())]
     UnexpectedPacket(PacketType),
-    #[error("the remote closed the connection: {}{}", describe_reason(.0), reason_string(.0))]
+    #[error("the remote closed the connection: {}{}", .0.reason, reason_string(.0))]
     RemoteClosed(Box<Disconnect>),
-    #[error("the remote temporarily refuses messages: {0:?} (0x{code:02x})", code = .0.as_u8())]
+    #[error("the remote temporarily refuses messages: {0}")]
     RemoteBusy(ReasonCode),
-    #[error("this broker ended the bridge's connection: {0:?}")]
+    #[error("this broker ended the bridge's connection: {0}")]
     LocalClosed(ReasonCode),
-    #[error("this broker temporarily refuses messages: {0:?}")]
+    #[error("this broker temporarily refuses messages: {0}")]
     LocalBusy(ReasonCode),
     #[error("local broker error: {0}")]
     Local(DecodeError),
-}
-
-fn describe_reason(disconnect: &Disconnect) -> String {
-    format!("{:?} (0x{:02x})", disconnect.reason, disconnect.reason.as_u8())
 }
 
 fn reason_string(disconnect: &Disconnect) -> String {
