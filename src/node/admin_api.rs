@@ -201,7 +201,7 @@ pub(super) fn start_admin_api(shared: &Arc<NodeShared>) -> io::Result<()> {
         Err(error) if settings.socket.is_some() && !is_socket_configured => {
             let rest = nightjar_admin::AdminSettings { socket: None, ..settings };
             let server = nightjar_admin::start(rest, handle, node_api())?;
-            tracing::warn!(%error, "the admin API has no Unix socket");
+            tracing::warn!(%error, "cannot open the admin API's Unix socket");
             server
         }
         other => other?,
@@ -257,7 +257,7 @@ pub(super) fn reloadable_settings(config: &Config) -> ReloadableSettings {
             Ok(token) => Some(token),
             Err(error) => {
                 let path = path.display();
-                tracing::warn!(%error, %path, "the admin API has no token (the setting is admin.token)");
+                tracing::warn!(%error, %path, "cannot read or create the admin token file; set admin.token instead");
                 None
             }
         }

@@ -19,7 +19,7 @@ pub(super) fn make(
 ) -> Arc<Backups> {
     let shared = Weak::clone(shared);
     let files = move || {
-        let shared = shared.upgrade().ok_or_else(|| io::Error::other("the broker stops"))?;
+        let shared = shared.upgrade().ok_or_else(|| io::Error::other("the broker is shutting down"))?;
         let overrides = shared.current_overrides(&shared.state.lock());
         let text = overrides.map_err(|mistakes| io::Error::other(mistakes.to_string()))?.text;
         Ok(if text.is_empty() { Vec::new() } else { vec![("bridges.toml", text.into_bytes())] })

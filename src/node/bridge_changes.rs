@@ -128,7 +128,11 @@ impl NodeShared {
         let other_keys: Vec<String> = changes.applied.into_iter().filter(|key| !key.starts_with(&prefix)).collect();
         if !(other_keys.is_empty() && changes.needs_restart.is_empty()) {
             let (changed, restart) = (other_keys.join(" "), changes.needs_restart.join(" "));
-            tracing::warn!(changed, restart, "the config file was read again with a change of a bridge");
+            tracing::warn!(
+                changed,
+                restart,
+                "changing a bridge also reloaded the configuration file, which had other changes"
+            );
         }
         Ok(())
     }
@@ -173,11 +177,12 @@ impl NodeShared {
         match change {
             BridgeChange::Add(_) if exists => {
                 return Err(BridgeChangeError::Conflict(
-                    "there is a bridge of this name: change its settings".to_owned(),
+                    "a bridge with this name already exists: change its settings instead".to_owned(),
                 ));
             }
             BridgeChange::Add(_) if overrides.is_removed(name) && self.is_configured(overrides, name) => {
-                let why = "the config file has a bridge of this name, which was removed: reset it to have it again";
+                let why = "the configuration file defines a bridge with this name, which was removed at run time: \
+                     reset the bridge to restore it";
                 return Err(BridgeChangeError::Conflict(why.to_owned()));
             }
             BridgeChange::Add(settings) => {
@@ -196,7 +201,8 @@ impl NodeShared {
                 overrides.reset(name, Some(&key)).map_err(invalid_config)?;
             }
             BridgeChange::Reset(None) if overrides.has(name) && !self.is_configured(overrides, name) => {
-                let why = "the config file has no bridge of this name: this one can be changed or removed";
+                let why =
+                    "this bridge is not in the configuration file, so it cannot be reset: change or remove it instead";
                 return Err(BridgeChangeError::Conflict(why.to_owned()));
             }
             BridgeChange::Reset(None) if overrides.has(name) => overrides.reset(name, None).map_err(invalid_config)?,
@@ -243,7 +249,7 @@ fn check_effect(
 ) -> Result<(), ConfigErrors> {
     if !loaded.config.bridges.iter().any(|bridge| bridge.name == name) {
         let key = format!("bridges.{name}.address");
-        let problem = "missing: a bridge has an address and topics".to_owned();
+        let problem = "missing: a bridge requires an address and topics".to_owned();
         return Err(ConfigErrors(vec![ConfigError { origin: None, key, problem }]));
     }
     let mistakes: Vec<ConfigError> =
@@ -256,6 +262,6 @@ fn check_origin(loaded: &Loaded, overrides: &OverridesFile, name: &str, field: &
     let key = format!("bridges.{name}.{field}");
     let origin = loaded.origins.get(&key)?;
     let is_override = matches!(origin, Origin::File { path, .. } if *path == overrides.path);
-    let problem = "is set there, which is stronger than a change made here".to_owned();
+    let problem = "this source takes precedence over run-time changes: change the setting there".to_owned();
     (!is_override).then(|| ConfigError { origin: Some(origin.clone()), key, problem })
 }

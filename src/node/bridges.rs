@@ -147,11 +147,13 @@ fn waits_for(bridge: &BridgeSnapshot) -> String {
             None => "a connection".to_owned(),
         },
         BridgeState::Connected | BridgeState::Draining if *in_flight > 0 => "the remote's acknowledgements".to_owned(),
-        BridgeState::Connected | BridgeState::Draining => "their turn".to_owned(),
-        BridgeState::Idle => format!("more messages: it connects at {}", bridge.config.bridge.lazy_threshold),
+        BridgeState::Connected | BridgeState::Draining => "earlier messages to be sent".to_owned(),
+        BridgeState::Idle => {
+            format!("more messages: the bridge connects when {} are queued", bridge.config.bridge.lazy_threshold)
+        }
         BridgeState::Paused => "`resume`: the bridge is paused".to_owned(),
         BridgeState::Drained => "`resume`: the bridge is drained".to_owned(),
-        BridgeState::Ended => "a restart: the bridge connects once".to_owned(),
+        BridgeState::Ended => "a restart: the bridge is configured to connect only once".to_owned(),
         BridgeState::Elsewhere => "the node that runs the bridge".to_owned(),
     }
 }

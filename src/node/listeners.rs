@@ -162,7 +162,7 @@ impl OpenListeners {
             if let ListenAddress::Unix(path) = &settings.address
                 && let Err(error) = fs::set_permissions(path, Permissions::from_mode(unix_mode))
             {
-                tracing::warn!(%name, %error, "unix_mode cannot be set");
+                tracing::warn!(%name, %error, "cannot apply unix_mode to the socket");
             }
             let old = before.iter().position(|open| open.listener.name == name).map(|at| before.remove(at));
             let listener = match &old {

@@ -126,7 +126,7 @@ pub fn run(sources: &Sources, loaded: Loaded) -> Result<(), Error> {
         Err(RecvTimeoutError::Timeout) => {
             tracing::warn!(deadline = %format_args!("{}s", deadline.as_secs_f64()), "shutdown timed out: the next start will recover the data")
         }
-        Err(RecvTimeoutError::Disconnected) => return Err(std::io::Error::other("the stop has failed").into()),
+        Err(RecvTimeoutError::Disconnected) => return Err(std::io::Error::other("the shutdown failed").into()),
     }
     outcome
 }
@@ -263,7 +263,7 @@ impl Node {
             threads.push(task::thread(&format!("loop-{number}"), body)?);
         }
         for _ in 0..workers {
-            started.recv().map_err(|_| std::io::Error::other("a loop thread ended before it ran"))??;
+            started.recv().map_err(|_| std::io::Error::other("a worker thread exited during startup"))??;
         }
         listeners.set_console_limits(Arc::new(Limits::new(config, None)));
         let overrides = OverridesStore::new(&loaded.config);

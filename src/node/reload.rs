@@ -48,10 +48,12 @@ pub(super) fn log_warnings(warnings: &[String]) {
 
 /// Reloads this node at the request of another node, and returns the warnings. A reload blocks, so it runs on its own thread.
 pub(super) fn for_other_node(shared: Weak<NodeShared>) -> BoxFuture<Result<Vec<String>, String>> {
-    let reload = move || shared.upgrade().ok_or("this node stops".to_owned())?.reload().map_err(|why| why.to_string());
+    let reload = move || {
+        shared.upgrade().ok_or("this node is shutting down".to_owned())?.reload().map_err(|why| why.to_string())
+    };
     Box::pin(async {
         let outcome = task::blocking("reload", reload).await.map_err(|error| error.to_string())??;
-        let pending = outcome.changes.needs_restart.iter().map(|key| format!("{key} takes effect at a restart"));
+        let pending = outcome.changes.needs_restart.iter().map(|key| format!("{key} takes effect after a restart"));
         Ok(outcome.warnings.into_iter().chain(pending).collect())
     })
 }
@@ -76,7 +78,7 @@ impl NodeShared {
                     changed,
                     restart,
                     fixed,
-                    "reloaded, but some settings need a restart or can no longer change"
+                    "reloaded, but some settings need a restart or cannot be changed"
                 );
             }
             Err(error) => tracing::error!(%error, "not reloaded: the previous configuration remains in effect"),
@@ -132,7 +134,7 @@ impl NodeShared {
         new.apply(&self.broker);
         self.broker.drop_revoked();
         if let Err(error) = self.bridges.replace(bridges) {
-            tracing::error!(%error, "a bridge cannot be started");
+            tracing::error!(%error, "cannot start a bridge");
         }
         if let Some(member) = &self.member {
             member.want_bridges(names);

@@ -19,7 +19,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// Notifies systemd. Does nothing without systemd.
 fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
-        tracing::debug!(%error, "systemd was not told");
+        tracing::debug!(%error, "cannot notify systemd");
     }
 }
 

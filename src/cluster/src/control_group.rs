@@ -80,7 +80,8 @@ fn on_control_effect(member: &Arc<Member>, effect: ControlEffect) {
             }
         }
         ControlEffect::IncarnationDown { incarnation, node } => {
-            tracing::info!(%node, home = %incarnation, %incarnation, "node process ended");
+            let name = member.control.lock().node(node).map(|node| Arc::clone(node.name()));
+            tracing::info!(%node, name = name.as_deref(), home = %incarnation, %incarnation, "node process ended");
             member.forwarding.forget(incarnation);
             // A process that stops has ended its incarnation itself.
             if let Some(running) = member.running.get().filter(|_| !*member.stopping.borrow()) {

@@ -71,7 +71,7 @@ pub(crate) fn decode<T: DeserializeOwned>(key: &[u8], bytes: &[u8]) -> Result<T,
     match bytes.split_first() {
         Some((&VERSION, rest)) => options().deserialize(rest).map_err(|error| TablesError::corrupt(key, error)),
         Some((&found, _)) if found > VERSION => Err(TablesError::newer(key, found, VERSION)),
-        Some((found, _)) => Err(TablesError::corrupt(key, format_args!("format {found} does not exist"))),
+        Some((found, _)) => Err(TablesError::corrupt(key, format_args!("unknown format {found}"))),
         None => Err(TablesError::corrupt(key, "it is empty")),
     }
 }

@@ -82,6 +82,6 @@ pub enum Refusal {
     #[error("the settings were changed concurrently")]
     Overtaken,
     /// The placement contains an unknown node or has the wrong number of shards.
-    #[error("the placement does not fit the cluster")]
+    #[error("the placement names an unknown node or has the wrong number of shards")]
     BadPlacement,
 }

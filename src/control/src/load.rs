@@ -23,7 +23,7 @@ impl Control {
     fn restore(&mut self, base: &[u8], value: &[u8], parts: u16) -> Result<(), TablesError> {
         let kind = base.get(2).and_then(|&kind| RowKind::from_u8(kind));
         let Some(kind) = kind.filter(|kind| kind.base_length() == base.len()) else {
-            return Err(TablesError::corrupt(base, "no row has such a key"));
+            return Err(TablesError::corrupt(base, "unknown key"));
         };
         match kind {
             RowKind::Meta => self.restore_meta(codec::decode(base, value)?),
@@ -52,7 +52,7 @@ impl Control {
             1 => Stage::Active,
             2 => Stage::Draining,
             3 => Stage::Gone,
-            stage => return Err(TablesError::corrupt(base, format_args!("there is no stage {stage}"))),
+            stage => return Err(TablesError::corrupt(base, format_args!("unknown stage {stage}"))),
         };
         let slot = row.slot.map(NodeSlot);
         if slot.is_some_and(|slot| usize::from(slot.0) >= MAX_NODES || self.node_at(slot).is_some()) {

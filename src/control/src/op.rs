@@ -185,13 +185,13 @@ pub struct NodeRegistration {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum OpError {
     /// A newer program has written it.
-    #[error("an op of format {0}, this program knows formats up to {VERSION}")]
+    #[error("the operation has format {0}, but this version supports formats up to {VERSION}")]
     Newer(u8),
     /// The bytes are damaged.
-    #[error("a damaged op: {0}")]
+    #[error("the operation is damaged: {0}")]
     Corrupt(String),
     /// It is longer than [`MAX_OP`].
-    #[error("an op of more than {MAX_OP} bytes")]
+    #[error("the operation exceeds {MAX_OP} bytes")]
     TooLarge,
 }
 
@@ -219,7 +219,7 @@ impl ControlOp {
         match bytes.split_first() {
             Some((&VERSION, rest)) => options().deserialize(rest).map_err(|error| OpError::Corrupt(error.to_string())),
             Some((&found, _)) if found > VERSION => Err(OpError::Newer(found)),
-            Some((found, _)) => Err(OpError::Corrupt(format!("format {found} does not exist"))),
+            Some((found, _)) => Err(OpError::Corrupt(format!("unknown format {found}"))),
             None => Err(OpError::Corrupt("it is empty".to_owned())),
         }
     }

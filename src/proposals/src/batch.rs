@@ -86,7 +86,7 @@ pub fn decode_batches(mut bytes: &[u8]) -> Result<Vec<(Batch, Vec<Op>)>, bincode
                 behind,
             ))
         });
-        let Some((batch, ops, behind)) = header else { return shape("a batch is cut off") };
+        let Some((batch, ops, behind)) = header else { return shape("a batch is truncated") };
         batches.push((batch, decode_ops(ops)?));
         bytes = behind;
     }

@@ -42,13 +42,13 @@ impl Renewal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denial {
     /// Its process was declared dead, or the cluster does not know it yet.
-    #[error("this run of the node is over, or not registered yet")]
+    #[error("this node's process was marked down, or is not registered with the cluster yet")]
     Fenced,
     /// It has not applied what was committed a while ago.
-    #[error("this node has not applied what was committed a second ago")]
+    #[error("this node is more than a second behind in applying committed changes")]
     Behind,
     /// It and another node miss each other, and the other one has more clients.
-    #[error("this node and another one do not reach each other, and the other one keeps its clients")]
+    #[error("this node and another node cannot reach each other, so only the other node serves clients")]
     SetAside,
 }
 

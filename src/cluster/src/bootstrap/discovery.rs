@@ -116,7 +116,7 @@ pub(super) async fn find_cluster(member: &Arc<Member>, network: &dyn Network) ->
                 0 => report(
                     former.as_ref().map_or_else(|| member.operator_requests.waiting_reason(), rejoin::waiting_reason),
                 ),
-                _ => report(format!("waiting for the first members: {} of {expected} found", others.len() + 1)),
+                _ => report(format!("waiting for the initial members: {} of {expected} found", others.len() + 1)),
             }
         }
         task::sleep(CHECK_INTERVAL / 2).await;

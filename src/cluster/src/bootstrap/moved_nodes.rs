@@ -59,10 +59,10 @@ pub(crate) fn note_address(member: &Arc<Member>, peer: &Peer) {
 }
 
 fn note_move(member: &Arc<Member>, node: NodeId, address: &str) {
-    let registered = member.control.lock().node(node).map(|node| Arc::clone(node.address()));
-    let Some(registered) = registered else { return };
+    let registered = member.control.lock().node(node).map(|node| (Arc::clone(node.name()), Arc::clone(node.address())));
+    let Some((name, registered)) = registered else { return };
     if member.moved_nodes.lock().record(node, &registered, address) {
-        tracing::info!(%node, from = %registered, to = address, "a node has moved to another address");
+        tracing::info!(%node, name = &*name, from = %registered, to = address, "a node has moved to another address");
         reconcile::update_peers(member);
     }
 }

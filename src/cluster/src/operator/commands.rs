@@ -222,7 +222,7 @@ fn may_leave(
     if node.incarnation().is_some() && !is_drained(node, groups) {
         let needing = groups.iter().filter(|group| group.needs(id)).count();
         let why = match node.stage() {
-            Stage::Draining => format!("groups that it leads or votes for: {needing}"),
+            Stage::Draining => format!("it is still a leader or voter in {needing} of the Raft groups"),
             _ => format!("run `nightjar ctl cluster drain {id}` first"),
         };
         return Err(CommandError::NotDrained(id, why));
@@ -498,7 +498,7 @@ mod tests {
         assert!(matches!(refused, Err(CommandError::NotDrained(..))), "{refused:?}");
         apply(&mut control, ControlOp::NodeDraining { id: NodeId(3), now: Wall(0) });
         let refused = may_leave(&control, node(&control, "n3"), &groups);
-        assert!(refused.is_err_and(|refused| refused.to_string().ends_with("votes for: 1")));
+        assert!(refused.is_err_and(|refused| refused.to_string().ends_with("voter in 1 of the Raft groups")));
         assert_eq!(may_leave(&control, node(&control, "n3"), &groups[1..]), Ok(()));
         down(&mut control, 3);
         assert_eq!(may_leave(&control, node(&control, "n3"), &groups), Ok(()));

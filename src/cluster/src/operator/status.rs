@@ -216,7 +216,7 @@ fn advice(
     for (name, impairment) in nodes.iter().filter_map(|node| Some((&node.name, impaired.get(&node.id)?))) {
         advice.push(match impairment {
             Impairment::Unreached => {
-                format!("{name} is running, but this node does not reach it: check the network between them")
+                format!("{name} is running, but this node cannot reach it: check the network between them")
             }
             Impairment::MissesOthers => {
                 format!("{name} has no link to a node that this node can reach: check its network")
@@ -272,9 +272,9 @@ impl Status {
     pub fn unready(&self) -> Option<String> {
         match self.state {
             "active" => self.cannot_acknowledge.clone(),
-            "draining" => Some("being drained".to_owned()),
-            "joining" => Some("learning the cluster's state".to_owned()),
-            "gone" => Some("it has left the cluster, or was replaced".to_owned()),
+            "draining" => Some("this node is being drained".to_owned()),
+            "joining" => Some("this node is loading the cluster state".to_owned()),
+            "gone" => Some("this node has left the cluster or was replaced".to_owned()),
             _ => Some(self.waiting_for.clone().unwrap_or_else(|| "waiting for the cluster".to_owned())),
         }
     }
@@ -409,7 +409,9 @@ fn obstacle(member: &Member, view: &View, control: &Control, has_quorum: bool) -
         match running.barriers.stall() {
             Some(Stall::Submissions) => "its writes are not reaching the shard's leader or voters",
             Some(Stall::Checkpoints) => "its checkpoints lag behind those of other nodes",
-            None if control.protocol() >= REPORTED_SINCE_PROTOCOL && others_have_leases => "it is behind the others",
+            None if control.protocol() >= REPORTED_SINCE_PROTOCOL && others_have_leases => {
+                "its replicas lag behind those of other nodes"
+            }
             None => NO_MAJORITY,
         }
     };

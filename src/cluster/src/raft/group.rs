@@ -52,7 +52,7 @@ pub enum GroupError {
         group: u16,
     },
     /// Too few members answer.
-    #[error("too few members of group {group} answer")]
+    #[error("group {group} has no quorum: too few members respond")]
     NoQuorum {
         /// The group.
         group: u16,
@@ -489,9 +489,9 @@ impl Group {
         // A task that panics says nothing, and drops its end of the channel. The first answer may be a change.
         let is_closed = (0..2).any(|_| matches!(metrics.changed().now_or_never(), Some(Err(_))));
         match &metrics.borrow_watched().running_state {
-            Ok(()) if is_closed => Some(format!("group {} has ended with a panic", self.id)),
+            Ok(()) if is_closed => Some(format!("Raft group {} panicked", self.id)),
             Ok(()) | Err(Fatal::Stopped) => None,
-            Err(fatal) => Some(format!("group {} has ended: {fatal}", self.id)),
+            Err(fatal) => Some(format!("Raft group {} failed: {fatal}", self.id)),
         }
     }
 

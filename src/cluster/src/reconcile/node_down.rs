@@ -63,7 +63,7 @@ async fn mark_down(member: &Member, running: &RunningCluster, node: &Node, silen
 /// As the leader of the control group: marks a process as down as soon as that is certain. Answers with the index of the log at
 /// which it is.
 pub(crate) async fn handle_request(member: &Member, mut payload: Bytes) -> Result<Bytes, RemoteError> {
-    let malformed = |_| RemoteError::new(error_code::MALFORMED, "no process");
+    let malformed = |_| RemoteError::new(error_code::MALFORMED, "malformed request");
     let incarnation = IncarnationId(payload.try_get_u64_le().map_err(malformed)?);
     let starting = || RemoteError::new(error_code::STARTING, "this node is still starting");
     let running = member.running.get().ok_or_else(starting)?;
@@ -86,7 +86,7 @@ pub(crate) async fn handle_request(member: &Member, mut payload: Bytes) -> Resul
             task::sleep(POLL_INTERVAL).await;
         }
     }
-    Err(RemoteError::new(error_code::NOT_DOWN, "the process responds, or may still acknowledge"))
+    Err(RemoteError::new(error_code::NOT_DOWN, "the node still responds, or its lease has not expired yet"))
 }
 
 /// Processes that others are asked to mark as down. All clients that wait for the same one share a request, which ends with the

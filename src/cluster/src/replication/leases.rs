@@ -122,7 +122,7 @@ impl Barriers {
                 Err(CallError::Refused(denial)) if denial.code == error_code::LEASE_DENIED => {
                     let mut known = self.denial.lock();
                     if known.is_none() {
-                        tracing::debug!(why = denial.text, "no lease");
+                        tracing::debug!(why = denial.text, "lease renewal was denied");
                     }
                     *known = Some(denial);
                     None

@@ -132,6 +132,7 @@ impl PeerConnection {
     pub(crate) async fn run(self: Arc<Self>) {
         let mut retry_delay = FIRST_RETRY_DELAY;
         let (mut log_once, mut grace) = (LogOnce::default(), Duration::ZERO);
+        let mut last_name: Option<String> = None;
         let mut cluster = self.shared.cluster.subscribe();
         // Without a cluster, the other node would refuse the connection. The wait cannot fail, because `self` holds the
         // sender.
@@ -143,7 +144,7 @@ impl PeerConnection {
                 peer: None,
                 grace: std::mem::take(&mut grace),
             };
-            let needs_operator = match attempt.run(&mut log_once, &mut retry_delay).await {
+            let needs_operator = match attempt.run(&mut log_once, &mut retry_delay, &mut last_name).await {
                 Ok(next_grace) => {
                     grace = next_grace;
                     false
@@ -152,7 +153,8 @@ impl PeerConnection {
                     let why = escape(&error.to_string()).to_string();
                     if log_once.first_time(&why) {
                         let (node, class, address) = (self.to, self.class, &self.address);
-                        tracing::warn!(%node, lane = %class, address, %why, "no link to another node");
+                        let name = last_name.as_deref().map(tracing::field::display);
+                        tracing::warn!(%node, name, lane = %class, address, %why, "cannot connect to another node");
                     }
                     error.is_permanent()
                 }
@@ -184,8 +186,14 @@ struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
-    /// Connects, and returns when the connection is lost, with the grace of the next attempt.
-    async fn run(mut self, log_once: &mut LogOnce, retry_delay: &mut Duration) -> Result<Duration, DialError> {
+    /// Connects, and returns when the connection is lost, with the grace of the next attempt. Stores the peer's name
+    /// in `last_name`, for the log messages of later attempts.
+    async fn run(
+        mut self,
+        log_once: &mut LogOnce,
+        retry_delay: &mut Duration,
+        last_name: &mut Option<String>,
+    ) -> Result<Duration, DialError> {
         let PeerConnection { class, shared, address, .. } = self.connection;
         let limit = shared.settings.connect_timeout_for(*class);
         let connected = task::timeout(limit, self.connect()).await.map_err(|_| DialError::TimedOut)?;
@@ -195,8 +203,9 @@ impl Attempt<'_> {
         *self.connection.state.lock() = ConnectionState::Open(Arc::clone(&self.calls));
         self.calls.send_queue().open();
         let (node, name) = (peer.node, escape(&peer.name).to_string());
+        *last_name = Some(name.clone());
         if log_once.first_time("linked") {
-            tracing::info!(%node, %name, lane = %class, address, "linked to another node");
+            tracing::info!(%node, %name, lane = %class, address, "established a connection to another node");
         }
         self.peer = Some(peer);
         let mut answered_at = connected_at;
@@ -212,11 +221,11 @@ impl Attempt<'_> {
         };
         let why = escape(&why.to_string()).to_string();
         if self.connection.clock.tick().since(connected_at) >= STABLE_AFTER_MS {
-            tracing::warn!(%node, %name, lane = %class, %why, "the link to another node is lost");
+            tracing::warn!(%node, %name, lane = %class, %why, "lost the connection to another node");
             (*log_once, *retry_delay) = (LogOnce::default(), FIRST_RETRY_DELAY);
             *self.connection.state.lock() = ConnectionState::Lost;
         } else if log_once.first_time(&why) {
-            tracing::warn!(%node, %name, lane = %class, %why, "the link to another node was lost soon after it was made");
+            tracing::warn!(%node, %name, lane = %class, %why, "lost a new connection to another node");
         }
         let was_silent = self.connection.clock.tick().since(answered_at) >= SILENT_AFTER_MS;
         let stuck_bytes = if was_silent { self.calls.unanswered_bytes() as u64 } else { 0 };

@@ -222,7 +222,7 @@ async fn probe(address: &str, security: &Security, request: proto::ProbeQuestion
         return Err(CallError::TooLarge);
     }
     let unreachable = |error: &dyn fmt::Display| {
-        tracing::debug!(address, %error, "a probe had no answer");
+        tracing::debug!(address, %error, "no response to a discovery probe");
         CallError::Unreachable
     };
     let channel = dial(address, ConnectionClass::Bulk, Duration::ZERO, security, ClosedByPeer::default())

@@ -34,11 +34,11 @@ pub(crate) enum HandshakeError {
          at most {OLDER_VERSIONS} ahead"
     )]
     Protocol(u32, u16),
-    #[error("it belongs to the cluster {0}, this node to {1:?}")]
+    #[error("the peer belongs to cluster {0}, but this node belongs to {1:?}")]
     Cluster(String, Arc<str>),
-    #[error("the peer expected node {0}, but this is node {1}: the address is now another node's")]
+    #[error("the peer expected node {0}, but this is node {1}: the address now belongs to a different node")]
     WrongTarget(NodeId, NodeId),
-    #[error("the peer is node {0}, but node {1} was expected: the address is now another node's")]
+    #[error("the peer is node {0}, but node {1} was expected: the address now belongs to a different node")]
     OtherNode(NodeId, NodeId),
     #[error("the peer has this node's own id, {0}: the address points to this node, or the data directory was copied")]
     OwnId(NodeId),

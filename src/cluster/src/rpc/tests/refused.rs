@@ -74,7 +74,7 @@ async fn a_foreign_node_is_refused_with_the_reason() {
         (|hello| hello.cluster = "herd".to_owned(), "\"herd\""),
         (|hello| hello.protocol = 9, "version 9"),
         (|hello| hello.node = 2, "own id"),
-        (|hello| hello.to = 3, "another node's"),
+        (|hello| hello.to = 3, "belongs to a different node"),
     ];
     for (change, reason) in changes {
         let mut hello = hello.clone();
