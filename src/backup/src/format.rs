@@ -240,7 +240,9 @@ impl Reader {
         let length = u32::from_le_bytes([head[1], head[2], head[3], head[4]]);
         let size = u64::from(length) + 9;
         if size > left {
-            return Err(self.damaged(at, &format!("a part of {size} bytes begins there, and {left} are left")));
+            return Err(
+                self.damaged(at, &format!("the part at that offset needs {size} bytes, but only {left} remain"))
+            );
         }
         if length > MAX_PART_BYTES {
             return Err(self.damaged(at, "the part exceeds the maximum length"));

@@ -51,7 +51,7 @@ fn read_parts(
             },
             Kind::File => match reader.file()? {
                 (name, content) if KNOWN_FILES.contains(&name) => Part::File(name, content),
-                (name, _) => return Err(reader.newer(format!("the part {name:?} of it"))),
+                (name, _) => return Err(reader.newer(format!("the part {name:?}"))),
             },
             Kind::End if shards == reader.begin.shards => return reader.json(),
             _ => return Err(reader.damaged(reader.position(), "the preceding part is out of order")),

@@ -107,7 +107,7 @@ impl Backups {
         let mut status = self.status.lock();
         match made {
             Ok((path, summary)) => {
-                tracing::info!(file = %path.display(), bytes = summary.bytes, "a backup was made");
+                tracing::info!(file = %path.display(), bytes = summary.bytes, "scheduled backup completed");
                 (status.failed_at, status.error) = (None, None);
             }
             Err(error) => {

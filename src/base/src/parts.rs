@@ -101,7 +101,7 @@ struct Row {
 impl Row {
     fn add(&mut self, key: &[u8], value: &[u8], each: Taker<'_>) -> Result<(), TablesError> {
         let Some((base, part)) = key.split_last_chunk::<2>() else {
-            return Err(TablesError::corrupt(key, "no row has such a short key"));
+            return Err(TablesError::corrupt(key, "the key is too short"));
         };
         if self.parts == 0 || base != self.base {
             self.end(each)?;
@@ -111,7 +111,7 @@ impl Row {
             self.parts = 0;
         }
         if u16::from_be_bytes(*part) != self.parts {
-            return Err(TablesError::corrupt(key, format_args!("part {} before it is missing", self.parts)));
+            return Err(TablesError::corrupt(key, format_args!("the preceding part {} is missing", self.parts)));
         }
         self.value.extend_from_slice(value);
         self.parts = self.parts.checked_add(1).ok_or_else(|| TablesError::corrupt(key, "too many parts"))?;
@@ -147,7 +147,7 @@ mod tests {
 
         rows.remove(&key(b"ab", 1));
         let error = scan(&rows, b"a", b"c", &mut |_, _, _| Ok(())).unwrap_err();
-        assert_eq!(error, TablesError::corrupt(&key(b"ab", 2), "part 1 before it is missing"));
+        assert_eq!(error, TablesError::corrupt(&key(b"ab", 2), "the preceding part 1 is missing"));
 
         rows.insert(key(b"aa", 0), vec![7]);
         rows.insert(key(b"ba", 0), vec![8]);

@@ -80,7 +80,7 @@ pub enum TablesError {
         what: String,
     },
     /// A row was written by a newer program.
-    #[error("row {key} has format {found}, this program knows formats up to {known}")]
+    #[error("row {key} has format {found}, but this version supports formats up to {known}")]
     Newer {
         /// The row's key, in hex.
         key: String,

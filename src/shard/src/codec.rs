@@ -258,7 +258,7 @@ fn split_version<'a>(key: &[u8], bytes: &'a [u8], known: u8) -> Result<(u8, &'a 
     match bytes.split_first() {
         Some((&found, _)) if found > known => Err(TablesError::newer(key, found, known)),
         Some((&found, rest)) if found != 0 => Ok((found, rest)),
-        Some((found, _)) => Err(TablesError::corrupt(key, format_args!("format {found} does not exist"))),
+        Some((found, _)) => Err(TablesError::corrupt(key, format_args!("unknown format {found}"))),
         None => Err(TablesError::corrupt(key, "it is empty")),
     }
 }

@@ -120,7 +120,7 @@ impl Loader {
         self.parts = parts;
         let kind = base.get(2).and_then(|&kind| Kind::from_u8(kind));
         let Some(kind) = kind.filter(|kind| kind.base_length() == base.len()) else {
-            return Err(TablesError::corrupt(base, "no row has such a key"));
+            return Err(TablesError::corrupt(base, "unknown key"));
         };
         match kind {
             Kind::Meta => self.meta(base, value)?,
@@ -209,7 +209,7 @@ impl Loader {
         let parts = self.parts;
         let (queue, flight, mut identifiers) = codec::decode_queue(key, value)?;
         if queue.head > queue.next {
-            return Err(TablesError::corrupt(key, "its head lies behind its end"));
+            return Err(TablesError::corrupt(key, "the queue's head is past its end"));
         }
         identifiers.digests.resize(queue.inbound.len(), 0);
         let session = self.session(key)?;

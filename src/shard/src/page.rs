@@ -151,7 +151,7 @@ pub(crate) fn records<'a>(
         }
         let Some(record) = next_record(first, &mut rest) else {
             rest = &[];
-            return Some(Err(TablesError::corrupt(key, "an entry is cut off")));
+            return Some(Err(TablesError::corrupt(key, "an entry is truncated")));
         };
         Some(Ok(record))
     }))

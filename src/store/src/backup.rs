@@ -118,7 +118,7 @@ impl BackupFeed {
             return Err(io::Error::other("another backup was started"));
         }
         self.bytes = 0;
-        let failure = self.failure.unwrap_or("it has ended");
+        let failure = self.failure.unwrap_or("the backup has already ended");
         self.written.as_mut().map(std::mem::take).ok_or_else(|| io::Error::other(failure))
     }
 
@@ -175,7 +175,7 @@ fn copy_shard(core: &Core, shard: ShardId, number: u64, out: RowTaker<'_>) -> io
         if core.counters.checkpoint_held.load(Ordering::Relaxed) {
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,
-                "the disk is nearly full: checkpoints wait for space",
+                "the disk is nearly full: checkpoints are paused until space is freed",
             ));
         }
         check_running(core)?;
@@ -189,7 +189,7 @@ fn copy_shard(core: &Core, shard: ShardId, number: u64, out: RowTaker<'_>) -> io
 }
 
 fn check_running(core: &Core) -> io::Result<()> {
-    if core.is_stopping() { Err(io::Error::other("the broker stops")) } else { Ok(()) }
+    if core.is_stopping() { Err(io::Error::other("the broker is shutting down")) } else { Ok(()) }
 }
 
 fn write_changes(changes: &FrozenRows, out: RowTaker<'_>) -> io::Result<()> {

@@ -71,7 +71,10 @@ impl StoreConfig {
             reserve_bytes: 4 << 20,
             clock: Clock::machine(),
             fatal: Arc::new(|reason| {
-                tracing::error!(reason, "the store has failed: stopping, no further acknowledgements");
+                tracing::error!(
+                    reason,
+                    "the store has failed: the broker is stopping and acknowledges no more messages"
+                );
                 std::process::exit(70);
             }),
         }

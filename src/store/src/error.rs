@@ -35,7 +35,7 @@ pub enum StoreError {
         what: String,
     },
     /// A newer Nightjar has written the folder.
-    #[error("{} has format {found}, but this Nightjar knows formats up to {known}: use the newer version", file.display())]
+    #[error("{} has format {found}, but this version supports formats up to {known}: upgrade Nightjar", file.display())]
     NewerFormat {
         /// The file with that format.
         file: PathBuf,

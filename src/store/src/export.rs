@@ -203,7 +203,7 @@ pub(crate) fn read_segment(
     };
     each(Found::Segment(header.shards))?;
     if header.length != content.len() as u64 {
-        each(damage(content.len(), format!("{} bytes of {} are there", content.len(), header.length)))?;
+        each(damage(content.len(), format!("the file has {} of {} bytes", content.len(), header.length)))?;
     }
     let (mut offset, mut next) = (HEADER_BLOCK, first);
     while let Some((at, record)) = Record::find(&content, offset, header.salt) {

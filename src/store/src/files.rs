@@ -90,7 +90,7 @@ pub(crate) fn make_folder(folder: &Path) -> Result<(), StoreError> {
         .recursive(true)
         .mode(0o700)
         .create(folder)
-        .map_err(|source| StoreError::io("cannot make", folder, source))?;
+        .map_err(|source| StoreError::io("cannot create", folder, source))?;
     if let Some(parent) = folder.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         sync_folder(parent).map_err(|source| StoreError::io("cannot sync", parent, source))?;
     }

@@ -168,7 +168,7 @@ pub(crate) fn read_payloads(files: &dyn Files, entries: &[FoundEntry]) -> io::Re
                 let begin = usize::try_from(location.offset - buffer.1).expect("it is within the buffer");
                 let bytes = &buffer.2[begin..begin + length];
                 if crc32fast::hash(bytes) != *checksum {
-                    let what = format!("{name}, offset {}: an entry is not what was written", location.offset);
+                    let what = format!("{name}, offset {}: an entry has an invalid checksum", location.offset);
                     return Err(io::Error::new(io::ErrorKind::InvalidData, what));
                 }
                 // Copied, so that one entry does not keep the whole buffer.
@@ -348,7 +348,10 @@ impl Log {
         for index in from..to {
             let kept = self.get(index).ok_or_else(|| {
                 let (first, last) = (self.first, self.last().index);
-                io::Error::new(io::ErrorKind::NotFound, format!("the log has {first} to {last}, not {index}"))
+                io::Error::new(
+                    io::ErrorKind::NotFound,
+                    format!("entry {index} is not in the log, which has entries {first} to {last}"),
+                )
             })?;
             let length = kept.length as usize;
             bytes += length;
@@ -359,7 +362,7 @@ impl Log {
                 (Payload::Cached(bytes), _) => FoundPayload::Cached(bytes.clone()),
                 (Payload::Evicted(checksum), Some(location)) => FoundPayload::OnDisk(location, *checksum),
                 (Payload::Evicted(_), None) => {
-                    return Err(io::Error::other("an entry was given up before it was written"));
+                    return Err(io::Error::other("an entry was evicted from memory before it was written"));
                 }
             };
             let point = EntryId { term: kept.term, index };

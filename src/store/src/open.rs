@@ -277,7 +277,7 @@ impl RecoveredStore {
         replication: Replication,
     ) -> Result<(Store, Applier, SubmissionQueue), StoreError> {
         let Some(journal) = &mut self.journal else {
-            return Err(StoreError::Setting("a cluster needs a journal: durability = \"memory\" has none"));
+            return Err(StoreError::Setting("a cluster needs a journal, so store.durability cannot be \"memory\""));
         };
         let Replication { control, submitted, most_held, founding } = replication;
         let core = Arc::clone(&self.store.core);
@@ -291,7 +291,7 @@ impl RecoveredStore {
         let logs = logs.into_iter().map(Mutex::new).collect();
         let replicated = Replicated { control, logs, submitted, max_cached_bytes: most_held };
         if core.replicated.set(replicated).is_err() {
-            return Err(StoreError::Setting("a store is started once"));
+            return Err(StoreError::Setting("the store has already been started"));
         }
         self.start(Box::new(DiscardEffects)).map(|store| (store, applier, proposals))
     }

@@ -197,7 +197,7 @@ impl<'a> JournalScan<'a> {
             return Err(corrupt(
                 path,
                 24,
-                format!("the header is that of the segment of record {}", header.salt.first_record),
+                format!("the header belongs to another segment, which begins with record {}", header.salt.first_record),
             ));
         }
         if let (Some(next), Some((before, offset))) = (self.next_record, &self.previous_end)
@@ -228,8 +228,8 @@ impl<'a> JournalScan<'a> {
             if end.torn {
                 tracing::warn!(
                     file = %path.display(), offset = end.offset, record = end.next,
-                    "the last record of the journal is damaged and is cut off: a crash may have left it half written, or \
-                     the disk has damaged it since; then the messages in it are lost"
+                    "the last record of the journal is damaged and is discarded: this is normal after a crash \
+                     during a write, but if the disk damaged the record, its messages are lost"
                 );
                 let rest = content.get(end.offset..).unwrap_or_default();
                 let used = rest.iter().rposition(|&byte| byte != 0).map_or(0, |last| last + 1);
@@ -326,7 +326,7 @@ impl GroupScan {
             return Ok(());
         }
         if entry.index <= last {
-            return Err(format!("group {}: entry {} comes again after {last}", entry.shard, entry.index));
+            return Err(format!("group {}: entry {} is repeated after entry {last}", entry.shard, entry.index));
         }
         if entry.index > last + 1 {
             // A later purge must explain the gap: the segment with these entries was deleted.
@@ -394,7 +394,7 @@ fn finish_checkpoint(
     let index = state.point.index;
     if index < start_index {
         return Err(damaged(format!(
-            "the tables hold shard {id} up to {index}, but the journal goes on from {start_index}: rows are lost"
+            "the tables hold shard {id} up to {index}, but the journal starts at {start_index}: rows are lost"
         )));
     }
     Ok(state)
@@ -404,7 +404,7 @@ fn finish_checkpoint(
 fn load_shard(files: &dyn Files, engine: &dyn TableEngine, id: ShardId, index: u64) -> Result<Shard, StoreError> {
     let shard = Shard::load(id, engine).map_err(|error| tables_error(files, error))?;
     if shard.applied() != index {
-        let what = format!("shard {id} holds the state of {}, its checkpoint was {index}", shard.applied());
+        let what = format!("shard {id} is at entry {}, but its checkpoint is at entry {index}", shard.applied());
         return Err(StoreError::Tables { folder: files.folder().join("sled"), key: None, what });
     }
     Ok(shard)
@@ -453,7 +453,7 @@ fn replay(files: &dyn Files, segments: &[Segment], shards: &mut [Shard]) -> Resu
 fn replay_entry(shard: &mut Shard, entry: &Entry<'_>, effects: &mut Vec<nightjar_shard::Effect>) -> Result<(), String> {
     let (id, at) = (entry.shard, shard.applied());
     if entry.index != at + 1 {
-        return Err(format!("shard {id}: the tables end with {at}, but the journal goes on with {}", entry.index));
+        return Err(format!("shard {id}: the tables end with {at}, but the journal continues with {}", entry.index));
     }
     let ops = decode_ops(entry.payload).map_err(|error| format!("shard {id}, entry {}: {error}", entry.index))?;
     for op in ops {

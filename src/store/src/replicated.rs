@@ -301,7 +301,7 @@ impl SnapshotWriter {
         let finished = snapshot::install_rows(&*core.files, &*core.engine, group, &install).map_err(io::Error::other);
         let applied_state = finished.and_then(|()| load_state(&core, group)).inspect_err(|error| {
             // The journal contains the installation, so the next start completes it or reports the error.
-            core.fail(&format!("a snapshot of group {group} cannot be put in place: {error}"));
+            core.fail(&format!("cannot install a snapshot of group {group}: {error}"));
         })?;
         core.end_writing(at);
         // The next snapshot would overwrite the file anyway.
@@ -449,7 +449,8 @@ impl Store {
     #[must_use]
     pub fn send_snapshot(&self, group: ShardId) -> Option<SnapshotReader> {
         let copy = self.copy_snapshot(group);
-        let copy = copy.inspect_err(|error| tracing::error!(%error, group = group.0, "no snapshot can be sent"));
+        let copy =
+            copy.inspect_err(|error| tracing::error!(%error, group = group.0, "cannot create a snapshot to send"));
         Some(SnapshotReader::new(Arc::new(copy.ok()?)))
     }
 

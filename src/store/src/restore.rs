@@ -186,7 +186,7 @@ impl Restoration {
 
     fn check_space(&self) -> Result<(), StoreError> {
         if DiskFiles::new(&self.folder)?.free_space().is_ok_and(|free| free < MIN_FREE_BYTES) {
-            let what = "the disk is full: the new state needs about three times the size of its messages, and 32 MiB";
+            let what = "the disk is full: the new data needs about three times the size of its messages, plus 32 MiB";
             return Err(self.error(io::Error::new(io::ErrorKind::StorageFull, what)));
         }
         Ok(())

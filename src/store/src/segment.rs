@@ -80,7 +80,7 @@ impl Header {
             return Err(corrupt(0, "this is not a journal segment"));
         }
         // Format and checksum are at the same offsets in every format.
-        let crc = u32_at(content, HEADER_BYTES - 4).ok_or_else(|| corrupt(0, "the header is cut off"))?;
+        let crc = u32_at(content, HEADER_BYTES - 4).ok_or_else(|| corrupt(0, "the header is truncated"))?;
         if crc != crc32fast::hash(&content[..HEADER_BYTES - 4]) {
             return Err(corrupt(0, "the header's checksum is wrong"));
         }

@@ -238,11 +238,11 @@ pub(crate) fn wait_until_closed(directory: &Path) -> std::io::Result<()> {
         }
         std::thread::sleep(CLOSE_POLL_INTERVAL);
     }
-    Err(std::io::Error::other("the tables do not close"))
+    Err(std::io::Error::other("timed out waiting for the database to close"))
 }
 
 fn closed_error() -> sled::Error {
-    sled::Error::Io(std::io::Error::new(ErrorKind::NotConnected, "closed after an error"))
+    sled::Error::Io(std::io::Error::new(ErrorKind::NotConnected, "the database was closed after an error"))
 }
 
 fn tables_error(error: sled::Error) -> TablesError {

@@ -171,7 +171,7 @@ pub(crate) fn install_rows(
         Ok(())
     })?;
     if hasher.finalize() != install.checksum {
-        return Err(damaged("the snapshot is not what was received"));
+        return Err(damaged("the snapshot has an invalid checksum"));
     }
     delete_rows(engine, group)?;
     let (mut rest, mut applied_state) = (Vec::new(), None);

@@ -67,7 +67,7 @@ impl CheckpointFeed {
     pub(crate) fn begin_replacing(&self) {
         let mut feed = self.0.lock();
         (feed.is_replacing, feed.copied) = (true, None);
-        feed.backup.fail("another node has replaced the shard meanwhile: try again");
+        feed.backup.fail("a snapshot from another node replaced the shard during the backup: try again");
     }
 
     /// The rows are those of `state` now.
@@ -86,7 +86,7 @@ impl CheckpointFeed {
         let mut feed = self.0.lock();
         let number = feed.backup.begin();
         if feed.is_replacing {
-            feed.backup.fail("this node is still getting the shard from another one: try again");
+            feed.backup.fail("this node is still receiving the shard from another node: try again");
         }
         number
     }
@@ -178,7 +178,7 @@ impl SnapshotCopy {
         let (mut rows, mut changed, mut last_key) = (Vec::new(), HashMap::new(), Vec::new());
         let state = loop {
             if core.is_stopping() {
-                return Err(io::Error::other("the store stops"));
+                return Err(io::Error::other("the store is shutting down"));
             }
             let RowChunk { rows: read, last_key: last } =
                 read_chunk(&*core.engine, group, &last_key).map_err(io::Error::other)?;
@@ -187,8 +187,8 @@ impl SnapshotCopy {
                 rows.push(writer.append(&read)?);
                 last_key = last;
             }
-            let (changes, state) =
-                take_changes().ok_or_else(|| io::Error::other("another copy was begun, or the rows were replaced"))?;
+            let (changes, state) = take_changes()
+                .ok_or_else(|| io::Error::other("another copy was started, or the rows were replaced"))?;
             for (key, value) in changes.iter().flat_map(FrozenRows::iter) {
                 let range = value.map(|value| writer.append_row(key, value)).transpose()?;
                 changed.insert(key.to_vec(), range);
@@ -302,7 +302,7 @@ impl CopyWriter {
         if self.length + rows.len() as u64 > self.room {
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,
-                "a copy of the rows would take half of the free space",
+                "the snapshot would use more than half of the free disk space",
             ));
         }
         self.file.write_at(self.length, rows)?;

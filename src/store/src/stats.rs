@@ -130,7 +130,7 @@ impl HealthCell {
     pub(crate) fn stall(&self, why: String, since: Tick) {
         let mut state = self.state.lock();
         if *state == Health::Writable {
-            tracing::error!(%why, "the journal cannot be written: nothing is acknowledged until it can");
+            tracing::error!(%why, "the journal cannot be written: acknowledgements are paused until writes succeed");
             *state = Health::Stalled { why, since };
             self.writable.store(false, Ordering::Relaxed);
         }

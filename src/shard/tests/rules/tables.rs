@@ -131,7 +131,7 @@ fn damage_is_named_by_its_row() {
         let mut tables = bench.tables.clone();
         tables.insert(key, vec![format]);
         let error = Shard::load(ShardId(0), &tables).unwrap_err();
-        let says = format!("has format {format}, this program knows formats up to {known}");
+        let says = format!("has format {format}, but this version supports formats up to {known}");
         assert!(error.to_string().ends_with(&says), "{error}");
     }
 }

@@ -148,9 +148,9 @@ impl Checkpointer {
         if held != self.core.counters.checkpoint_held.swap(held, Ordering::Relaxed) {
             let folder = self.core.files.folder().display();
             if held {
-                tracing::warn!(%folder, "the disk is nearly full: checkpoints wait for free space");
+                tracing::warn!(%folder, "the disk is nearly full: checkpoints are paused until space is freed");
             } else {
-                tracing::info!(%folder, "there is space for checkpoints again");
+                tracing::info!(%folder, "disk space is available again: checkpoints resume");
             }
         }
         held

@@ -82,7 +82,7 @@ pub(super) fn finish(files: &DiskFiles) -> Result<(), StoreError> {
         }
         Ok(())
     };
-    swap().map_err(|source| StoreError::io("cannot put the new state in place in", folder, source))
+    swap().map_err(|source| StoreError::io("cannot move the new data into", folder, source))
 }
 
 fn is_spare_segment(entry: &DirEntry) -> bool {

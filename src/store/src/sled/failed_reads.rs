@@ -71,12 +71,12 @@ fn hear(line: &str) -> Result<(), FailedRead> {
         // From here on the finest level has a line for each record, and nothing that matters.
         log::set_max_level(log::LevelFilter::Debug);
         if let unread @ 1.. = UNREAD_HEADERS.load(Ordering::SeqCst) {
-            return Err(FailedRead(format!("the disk has failed to read the beginning of {unread} of their segments")));
+            return Err(FailedRead(format!("the disk has failed to read {unread} of the database's segment headers")));
         }
     } else if LOG_ENDS.iter().any(|start| line.starts_with(start))
         && let Some(error) = system_error(line)
     {
-        return Err(FailedRead(format!("the disk has failed to read them: {error}")));
+        return Err(FailedRead(format!("the disk has failed to read the database: {error}")));
     }
     Ok(())
 }
@@ -91,7 +91,10 @@ pub(super) fn system_error(text: &str) -> Option<std::io::Error> {
 pub(super) fn stop_at_failed_read<T>(open: impl FnOnce() -> T) -> Result<T, FailedRead> {
     static LISTENS: LazyLock<bool> = LazyLock::new(|| log::set_logger(&Listener).is_ok());
     if !*LISTENS {
-        tracing::warn!("this program has a logger of the log crate: a read that fails now can damage the tables");
+        tracing::warn!(
+            "another logger for the `log` crate is installed, so read errors cannot be detected while the database \
+             opens and could damage it"
+        );
         return Ok(open());
     }
     let _alone = ONE_AT_A_TIME.lock();
