@@ -111,7 +111,7 @@ impl Auth {
     pub fn shown_refused<'a>(&self, user: &'a str) -> &'a str {
         let may_be_token = self.jwt.as_ref().is_some_and(Jwt::is_in_user_name);
         let is_known = || self.has_password_user(user) || self.is_known(user);
-        if may_be_token && !is_known() { "(no known name)" } else { shown_user(user) }
+        if may_be_token && !is_known() { "(unknown user)" } else { shown_user(user) }
     }
 
     /// Whether no method is configured. Then only anonymous clients can connect.

@@ -94,7 +94,7 @@ impl Hash {
                 // The usual parser limits salts to 48 bytes, but mosquitto writes 64.
                 let (salt, hash) = (decode(&STANDARD_NO_PAD, salt)?, decode(&STANDARD_NO_PAD, hash)?);
                 if salt.len() < 8 || !(16..=128).contains(&hash.len()) {
-                    return Err("expected a salt of at least 8 bytes and a hash of 16 to 128");
+                    return Err("expected a salt of at least 8 bytes and a hash of 16 to 128 bytes");
                 }
                 Ok(Self::Argon2id { costs, salt, hash })
             }

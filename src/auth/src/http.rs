@@ -15,7 +15,7 @@ pub(crate) fn check_url(url: &str) -> Result<(), String> {
     let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
     if rest.and_then(|rest| rest.split('/').next()).is_some_and(|authority| authority.contains('@')) {
         // The URL appears in logs and errors.
-        return Err("expected a URL without user and password".to_owned());
+        return Err("expected a URL without a user name or password".to_owned());
     }
     if rest.is_none() || url.parse::<Uri>().is_err() {
         return Err(format!("expected a URL that begins with http:// or https://, found {:?}", shown_address(url)));

@@ -171,16 +171,16 @@ pub enum Denied {
     #[error("{0}")]
     KeptOut(KeptOut),
     /// It has no credentials, and the listener requires some.
-    #[error("no credentials, and anonymous clients are not accepted here")]
+    #[error("no credentials, and this listener does not accept anonymous clients")]
     NoCredentials,
     /// It must wait after too many failures.
-    #[error("too many failures: refused for another {millis} ms")]
+    #[error("too many failures to log in: further attempts are refused for {millis} ms")]
     Banned {
         /// The remaining time.
         millis: u64,
     },
     /// Too many checks are pending.
-    #[error("too many credentials to check at once")]
+    #[error("the broker is busy: too many credentials to check at once")]
     Busy,
     /// The HTTP service has not answered.
     #[error("the authentication service did not answer: {0}")]

@@ -297,7 +297,7 @@ impl Bridge {
             reader.mistake(&key(field), "expected certificate and key to be set, or neither".to_owned());
         }
         if self.password.is_some() && self.password_file.is_some() {
-            reader.mistake(&key("password_file"), "expected one of password and password_file".to_owned());
+            reader.mistake(&key("password_file"), "expected either password or password_file, not both".to_owned());
         }
         if self.retry_base > self.retry_cap {
             reader.mistake(&key("retry_base"), "expected at most the value of retry_cap".to_owned());

@@ -132,7 +132,7 @@ impl Cluster {
             reader.mistake("cluster.advertise", problem);
         }
         if self.dns.is_some() && !self.nodes.is_empty() {
-            reader.mistake("cluster.dns", "expected one of cluster.nodes and cluster.dns".to_owned());
+            reader.mistake("cluster.dns", "expected either cluster.nodes or cluster.dns, not both".to_owned());
         }
         if self.members != Self::default().members && self.dns.is_none() && !reader.is_wrong("cluster.dns") {
             reader.mistake("cluster.members", "expected cluster.dns to be set as well".to_owned());

@@ -93,7 +93,9 @@ impl Loaded {
                 let origin = self.origins.get(&setting.key).map_or_else(default, ToString::to_string);
                 let (name, Described { key, value, .. }) = (manual_name(&setting.key), &setting);
                 let _ = match old.get(key).filter(|_| needs_restart.contains(key) || fixed.contains(key)) {
-                    Some(old) => writeln!(text, "{name} = {old} # since the start; not in force: {value}, {origin}"),
+                    Some(old) => {
+                        writeln!(text, "{name} = {old} # in effect since startup; not applied: {value}, {origin}")
+                    }
                     None => writeln!(text, "{name} = {value} # {origin}"),
                 };
             }

@@ -215,7 +215,10 @@ impl Config {
         self.bridges.iter().for_each(|bridge| bridge.check(reader));
         self.cluster.check(self, reader);
         if self.access.rules.is_some() && self.access.mosquitto_acl.is_some() {
-            reader.mistake("access.mosquitto_acl", "expected one of access.rules and access.mosquitto_acl".to_owned());
+            reader.mistake(
+                "access.mosquitto_acl",
+                "expected either access.rules or access.mosquitto_acl, not both".to_owned(),
+            );
         }
         if self.auth.backoff_first > self.auth.backoff_max {
             reader.mistake("auth.backoff_first", "expected at most the value of auth.backoff_max".to_owned());

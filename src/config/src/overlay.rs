@@ -105,7 +105,7 @@ pub(super) fn apply_overrides(given: Option<&OverridesFile>, raw: &mut RawConfig
         };
         match (split_key(key), found) {
             (None, RawValue::Table) if key == "bridges" => {}
-            (None, _) => mistake("expected tables as [bridges.hub], and no other setting in this file".to_owned()),
+            (None, _) => mistake("expected only bridge tables in this file, such as [bridges.hub]".to_owned()),
             (Some((name, REMOVED)), RawValue::Flag(true)) => removed.push(name),
             (Some((_, REMOVED)), RawValue::Flag(false)) => {}
             (Some((_, REMOVED)), other) => mistake(format!("expected true or false, found {}", other.describe())),
@@ -246,7 +246,7 @@ impl BridgeOverrides {
 /// Checks that `field` is a setting of `bridge`. The error says what is wrong.
 fn check_setting(bridge: &str, field: &str) -> Result<(), String> {
     if !is_name(bridge) {
-        return Err("expected a bridge's name of lower-case letters, digits, \"-\" and \"_\"".to_owned());
+        return Err("the name of a bridge may contain only lower-case letters, digits, \"-\" and \"_\"".to_owned());
     }
     if KEYS.contains(&field) {
         return Ok(());
@@ -350,7 +350,7 @@ mod tests {
             ("hub", json!({"topics": [["x"]]}), "bridges.hub.topics: expected a list of strings"),
             ("hub", json!({"topics": {}}), "found an object"),
             ("hub", json!({"queue_messages": u64::MAX}), "below 2^63"),
-            ("a]b", json!({"mode": "paused"}), "a bridge's name"),
+            ("a]b", json!({"mode": "paused"}), "the name of a bridge"),
         ] {
             let reported = overrides.set(bridge, &object(settings)).map_err(|mistakes| mistakes.to_string());
             assert!(reported.as_ref().is_err_and(|line| line.contains(problems)), "{reported:?}");

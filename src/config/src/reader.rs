@@ -69,7 +69,11 @@ impl Reader {
         if let Some(value) = kind.read(found) {
             return value;
         }
-        let shown = if effective::is_secret(key) { "something else".to_owned() } else { found.describe() };
+        let shown = if effective::is_secret(key) {
+            "another value (hidden because it is a secret)".to_owned()
+        } else {
+            found.describe()
+        };
         let problem = format!("expected {}, found {shown}", kind.expected());
         self.mistake(key, problem);
         self.invalid.insert(key.to_owned());
@@ -163,7 +167,7 @@ impl NamedTables {
     fn without_name(&self, field: &str) -> String {
         let Self { kind, one, .. } = self;
         match self.keys.contains(&field) {
-            true => format!("expected in a table with {one}'s name: [{kind}.NAME], such as [{kind}.main]"),
+            true => format!("this setting belongs in a named table: [{kind}.NAME], such as [{kind}.main]"),
             false => {
                 format!("no such setting: {one} is a table [{kind}.NAME], with an `address` that includes the port")
             }
@@ -214,7 +218,10 @@ fn check_key(key: &str, found: &RawValue, known: &[String], suggest: bool) -> Op
     let rest = &key[named.kind.len() + 1..];
     if let Some((name, field)) = rest.rsplit_once('.') {
         if !is_name(name) {
-            return Some(format!("expected {}'s name of lower-case letters, digits, \"-\" and \"_\"", named.one));
+            return Some(format!(
+                "the name of {} may contain only lower-case letters, digits, \"-\" and \"_\"",
+                named.one
+            ));
         }
         if named.keys.contains(&field) {
             return None;

@@ -95,7 +95,8 @@ impl State {
                 if LoginMethod::from_group(group).is_some() =>
             {
                 effect.warnings.push(format!(
-                    "group {group} is a switch: its members and roles do not change who is unrestricted"
+                    "group {group} takes effect just by existing: its members and roles do not change \
+                     which clients are unrestricted"
                 ));
             }
             Command::AddGroupUser { group, user, .. } => {

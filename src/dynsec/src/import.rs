@@ -57,7 +57,7 @@ pub fn read_file(text: &str) -> Result<(Vec<Command>, FileNotes), String> {
     }
     let mut anonymous = file.fields().text("anonymousGroup").filter(|name| !name.is_empty());
     if let Some(name) = anonymous.take_if(|name| !reader.groups.contains(*name)) {
-        reader.note(format!("anonymousGroup: group {:?} does not exist: ignored", shortened(name)));
+        reader.note(format!("anonymousGroup is ignored: group {:?} does not exist", shortened(name)));
     }
     commands.push(Command::SetAnonymousGroup(anonymous.map(Arc::from)));
     let defaults = file.object("defaultACLAccess");
@@ -127,14 +127,16 @@ impl Reader {
         file.each(list, |entry| {
             number += 1;
             match entry.fields().text(field).and_then(name).filter(|name| !name.is_empty()) {
-                None => self.note(format!("{list}: entry {number} has no valid {field}: skipped")),
+                None => self.note(format!("{list}: entry {number} is skipped: it has no valid {field}")),
                 Some(name) if seen.insert(Arc::clone(&name)) => {
                     if let Some(unknown) = entry.unknown.as_deref().map(shortened) {
-                        self.note(format!("{list}: {:?}: unknown field {unknown:?}: ignored", shortened(&name)));
+                        self.note(format!("{list}: {:?}: the unknown field {unknown:?} is ignored", shortened(&name)));
                     }
                     read(self, name, entry);
                 }
-                Some(name) => self.note(format!("{list}: {name:?} is there twice: the first one counts")),
+                Some(name) => {
+                    self.note(format!("{list}: {name:?} is listed more than once: only the first entry is imported"))
+                }
             }
         });
         seen
@@ -163,7 +165,7 @@ impl Reader {
         };
         let acl = read(value.fields());
         if acl.is_none() {
-            self.note(format!("role {role:?}: {value} can match nothing: left out"));
+            self.note(format!("role {role:?}: the ACL {value} is skipped: its acltype or topic is missing or invalid"));
         }
         acl
     }
@@ -171,19 +173,25 @@ impl Reader {
     /// Mosquitto 2.0 compares filters in another way. What it has denied stays denied.
     fn acls_of_old(&mut self, role: &str, old: Vec<Acl>) -> Vec<Acl> {
         if let Some(acl) = old.iter().find(|acl| has_name(acl)) {
-            self.note(format!("role {role:?}: {acl}: %c and %u are names of the client here, and were letters before"));
+            self.note(format!(
+                "role {role:?}: {acl}: Nightjar replaces %c with the client ID and %u with the user name; \
+                 mosquitto 2.0 matched them literally"
+            ));
         }
         if let Some(acl) = old.iter().find(|acl| is_wide(acl) && acl.allow) {
             self.note(format!(
-                "role {role:?}: {acl} reached $SYS, $CONTROL and $share as well with mosquitto 2.0; here they need ACLs of \
-                 their own"
+                "role {role:?}: {acl} also matched $SYS, $CONTROL and $share in mosquitto 2.0; in Nightjar, add \
+                 separate ACLs to allow those topics"
             ));
         }
         let mut acls = Vec::with_capacity(old.len());
         for acl in Role::sorted(old) {
             acls.push(acl.clone());
             if is_wide(&acl) && !acl.allow {
-                self.note(format!("role {role:?}: {acl} has got ACLs beside it for {}", RESERVED.join(", ")));
+                self.note(format!(
+                    "role {role:?}: {acl} also matched reserved topics in mosquitto 2.0, so deny ACLs are added for {}",
+                    RESERVED.join(", ")
+                ));
                 acls.extend(["#"].into_iter().chain(RESERVED).map(|topic| Acl { topic: topic.into(), ..acl.clone() }));
             }
         }
@@ -203,7 +211,7 @@ impl Reader {
             let named = entry.fields().text(field).and_then(name).map(|name| (name, entry.fields().priority()));
             match named {
                 Some((name, priority)) if is_known(self, &name) => known.push((name, priority)),
-                _ => self.note(format!("{of}: {list}: {entry} is not there: left out")),
+                _ => self.note(format!("{of}: {list}: {entry} is skipped: the file does not define it")),
             }
         });
         known
@@ -236,7 +244,7 @@ impl Reader {
             reader.note_unlisted_groups(&name, entry, &of);
             let password = password(fields);
             if password.is_none() {
-                reader.note(format!("{of} has no password, and cannot log in until it gets one"));
+                reader.note(format!("{of} has no password and cannot log in until one is set"));
             }
             let (disabled, expires) = reader.end(fields, &of);
             let details = UserDetails {

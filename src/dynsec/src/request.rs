@@ -351,7 +351,7 @@ pub(crate) fn read_acls(fields: Fields<'_>) -> Result<Option<Vec<Acl>>, Refusal>
         let acl = read_acl(fields).map_err(|refusal| wrong(&refusal.text))?;
         match seen.insert((acl.kind, Arc::clone(&acl.topic)), (acl.priority, acl.allow)) {
             Some(same) if same == (acl.priority, acl.allow) => {}
-            Some(_) => return Err(wrong("another one has the same acltype and topic")),
+            Some(_) => return Err(wrong("another ACL has the same acltype and topic")),
             None => acls.push(acl),
         }
     }

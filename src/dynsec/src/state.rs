@@ -61,13 +61,13 @@ pub enum KeptOut {
     #[error("the user is disabled")]
     Disabled,
     /// Its end has come.
-    #[error("the user has ended at {}", .0.to_date_time())]
+    #[error("the user expired at {}", .0.to_date_time())]
     Ended(Wall),
     /// It may use another client identifier only.
-    #[error("the user is bound to another client identifier")]
+    #[error("the user is bound to a different client ID")]
     Bound,
     /// A user of this name was removed a moment ago.
-    #[error("a user of this name was removed, and its sessions have not ended yet")]
+    #[error("a user with this name was just deleted, and its sessions are still being removed")]
     BeingRemoved,
 }
 

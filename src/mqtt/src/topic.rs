@@ -56,10 +56,12 @@ pub fn validate_filter(filter: &str) -> Result<(), DecodeError> {
         let next = bytes.get(at + 1);
         let fills_level = matches!((bytes[..at].last(), next), (None | Some(b'/'), None | Some(b'/')));
         match (wildcard, fills_level) {
-            (b'#', false) => return Err(DecodeError::topic_filter("# does not fill its level", "MQTT-4.7.1-1")),
-            (_, false) => return Err(DecodeError::topic_filter("+ does not fill its level", "MQTT-4.7.1-2")),
+            (b'#', false) => {
+                return Err(DecodeError::topic_filter("# must occupy a whole topic level", "MQTT-4.7.1-1"));
+            }
+            (_, false) => return Err(DecodeError::topic_filter("+ must occupy a whole topic level", "MQTT-4.7.1-2")),
             (b'#', true) if next.is_some() => {
-                return Err(DecodeError::topic_filter("# is not the last level", "MQTT-4.7.1-1"));
+                return Err(DecodeError::topic_filter("# must be the last topic level", "MQTT-4.7.1-1"));
             }
             _ => {}
         }

@@ -197,7 +197,7 @@ impl AclVerdict<'_> {
 impl AclRights {
     pub(crate) fn write(&self, topic: &str) -> AclVerdict<'_> {
         if topic.starts_with("$SYS/") && !topic::matches(WRITABLE_SYS, topic) {
-            let why = "no rule of mosquitto's can allow writing under $SYS";
+            let why = "a mosquitto ACL file cannot allow publishing under $SYS";
             return AclVerdict { allowed: false, file: &self.file, line: None, why };
         }
         self.check(topic, Access::Write)
@@ -216,9 +216,9 @@ impl AclRights {
         let found = [&self.list, &self.patterns].into_iter().find_map(|list| list.iter().find(decides));
         let allowed = found.is_some_and(|line| line.access != Access::Deny);
         let why = match found {
-            Some(_) if allowed => "the line allows it",
-            Some(_) => "the line denies it, and deny lines come first",
-            None => "no line matches, and what no line allows is denied",
+            Some(_) if allowed => "this line allows it",
+            Some(_) => "this line denies it, and deny lines take precedence",
+            None => "no line matches, so access is denied by default",
         };
         AclVerdict { allowed, file: &self.file, line: found, why }
     }

@@ -133,7 +133,7 @@ fn parse_rule(allow: bool, words: &mut Words<'_>, file: &Arc<str>, line: usize) 
     }
     if !words.skip_keyword("to") {
         return Err(format!(
-            "expected \"and\" with one more condition, or \"to\" and what is {}",
+            "expected \"and\" with another condition, or \"to\" with the actions that are {}",
             past_participle(allow)
         ));
     }
@@ -188,7 +188,7 @@ fn parse_action(words: &mut Words<'_>) -> Result<u8, String> {
 }
 
 fn parse_qos_levels(words: &mut Words<'_>) -> Result<u8, String> {
-    let wrong = || "expected \"at qos\" and 0, 1, 2 or a range as 0-1".to_owned();
+    let wrong = || "expected \"at qos\" and 0, 1, 2 or a range such as 0-1".to_owned();
     if !words.skip_keyword("qos") {
         return Err(wrong());
     }

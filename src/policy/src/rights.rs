@@ -206,7 +206,8 @@ impl Rights {
                 grant => grant,
             },
             (Inner::Mosquitto(_), Action::Subscribe { .. }) => {
-                let why = "mosquitto's rules grant every SUBSCRIBE; each message is looked at when it is delivered";
+                let why =
+                    "a mosquitto ACL file allows every SUBSCRIBE; read access is checked for each message on delivery";
                 return Verdict { allowed: true, rule: None, why: why.into() };
             }
             (Inner::Entries(entries), Action::Publish { qos, retain }) => {
@@ -222,15 +223,15 @@ impl Rights {
             return Verdict {
                 allowed: false,
                 rule: None,
-                why: "no rule matches, and what no rule allows is denied".into(),
+                why: "no rule matches, so access is denied by default".into(),
             };
         };
         let verb = if entry.allow { "allows" } else { "denies" };
         let partly = matches!(action, Action::Subscribe { .. }) && !entry.allow && !covers(&entry.filter, topic);
         let why = if partly {
-            format!("the rule {verb} {}, which is a part of what {topic} asks for", entry.filter)
+            format!("the rule {verb} {}, which overlaps the requested filter {topic}", entry.filter)
         } else {
-            format!("the rule {verb} {}, and it is the first that matches", entry.filter)
+            format!("the first matching rule {verb} {}", entry.filter)
         };
         Verdict { allowed: entry.allow, rule: Some(RuleRef::from(&*entry.source)), why }
     }

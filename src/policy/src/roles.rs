@@ -47,20 +47,22 @@ impl Layered {
         let decision = self.decide(act, topic);
         let rule = |role: &str, text: String| Some(RuleRef { file: format!("role {role}").into(), line: 0, text });
         let (rule, why) = match decision {
-            Decision::ByAcl(role, acl) => (
-                rule(&role.name, acl.to_string()),
-                "it is the first ACL that matches, in the order of roles and priorities",
-            ),
+            Decision::ByAcl(role, acl) => {
+                (rule(&role.name, acl.to_string()), "this is the first matching ACL, in order of role and priority")
+            }
             Decision::ByWildcard(role) => {
                 (rule(&role.name, "allowwildcardsubs false".to_owned()), "the role denies filters with wildcards")
             }
             Decision::Default => (None, "no ACL matches, and default access allows it"),
-            Decision::Reserved => (None, "no ACL allows it by name, which $CONTROL needs"),
+            Decision::Reserved => (None, "$CONTROL topics require an ACL that names them explicitly, and none matches"),
             Decision::KeptOut(why) => return Verdict { allowed: false, rule: None, why: why.to_string() },
             Decision::Open | Decision::Unknown => match &self.rest {
                 Some(rest) => {
                     let verdict = ask_rest(rest);
-                    return Verdict { why: format!("no role says anything; behind them, {}", verdict.why), ..verdict };
+                    return Verdict {
+                        why: format!("no role decides this, so the other permissions apply: {}", verdict.why),
+                        ..verdict
+                    };
                 }
                 None if decision == Decision::Unknown => {
                     (None, "dynamic security does not manage this user, and there are no access rules")
@@ -94,7 +96,7 @@ impl Rights {
     pub fn explain_unsubscribe(&self, sent: &str) -> Verdict {
         match self.layered() {
             Some(layered) => layered.explain_act(Act::Unsubscribe, sent, |rest| rest.explain_unsubscribe(sent)),
-            None => Verdict { allowed: true, rule: None, why: "no rule is about UNSUBSCRIBE".to_owned() },
+            None => Verdict { allowed: true, rule: None, why: "access rules do not restrict UNSUBSCRIBE".to_owned() },
         }
     }
 

@@ -125,7 +125,7 @@ fn a_filter_is_allowed_completely_or_denied() {
         assert_eq!(u.subscribe(filter, false, AtMostOnce).is_some(), expected, "{filter}");
     }
     let verdict = u.explain(Action::Subscribe { qos: AtMostOnce, shared: false }, "a/#");
-    assert!(!verdict.allowed && verdict.why.contains("a part of"), "{verdict:?}");
+    assert!(!verdict.allowed && verdict.why.contains("overlaps the requested filter"), "{verdict:?}");
     assert_eq!(verdict.rule.map(|rule| rule.line), Some(3));
     // As it was sent: rules look at the filter behind the group.
     for (sent, expected) in [("$share/g/a/b", (true, Some(4))), ("$share/g/a/secret/x", (false, Some(3)))] {

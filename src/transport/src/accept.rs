@@ -84,7 +84,7 @@ pub enum AcceptError {
     #[error("closed before CONNECT")]
     Closed,
     /// A port probe: the peer closed the connection without sending anything but a PROXY header.
-    #[error("a balancer's check")]
+    #[error("health check or port probe")]
     HealthCheck,
     /// The socket failed.
     #[error("socket: {0}")]
@@ -107,7 +107,7 @@ pub enum AcceptError {
         error: rustls::Error,
     },
     /// A page of a site that is not in `origins`.
-    #[error("HTTP: pages of {0} may not connect here: origins does not name it")]
+    #[error("HTTP: the origin {0} is not allowed: add it to the listener's origins setting")]
     Origin(String),
     /// The WebSocket handshake failed, or it was another HTTP request.
     #[error("HTTP: {0}")]
@@ -119,7 +119,7 @@ pub enum AcceptError {
     #[error("no TLS on a listener with TLS: connect with TLS (mqtts://, wss://)")]
     PlainOnTls,
     /// All clients that have not been let in yet have sent too much together.
-    #[error("too much of handshakes that are not whole")]
+    #[error("the memory limit for incomplete handshakes is reached")]
     Full,
     /// Neither MQTT nor another known protocol.
     #[error("first packet is not CONNECT [MQTT-3.1.0-1]")]

@@ -165,8 +165,8 @@ impl RemoteVerifier {
             )
         } else {
             format!(
-                "no alternative names; `common_name = true` takes {common:?} (weaker), `fingerprint = \
-                 \"{fingerprint}\"`"
+                "the certificate has no SAN: set `fingerprint = \"{fingerprint}\"`, or the weaker \
+                 `common_name = true` to match {common:?}"
             )
         }))
     }

@@ -43,10 +43,10 @@ pub(super) fn parse_request(bytes: &[u8], websocket: Option<&WebSocket>) -> Requ
         Ok(httparse::Status::Complete(length)) => length,
         Ok(httparse::Status::Partial) if bytes.len() < MAX_HEAD_BYTES => return Request::Partial,
         Ok(httparse::Status::Partial) => return refuse(431, "the request's header is too long"),
-        Err(_) => return refuse(400, "not HTTP that could be understood; this port speaks MQTT"),
+        Err(_) => return refuse(400, "malformed HTTP request; this port speaks MQTT"),
     };
     let Some(websocket) = websocket else {
-        return refuse(400, "this port speaks MQTT, not HTTP, and no WebSocket");
+        return refuse(400, "this port speaks MQTT, not HTTP; WebSocket is disabled on this listener");
     };
     let field = |name: &str| {
         let mut all = request.headers.iter().filter(move |field| field.name.eq_ignore_ascii_case(name));
@@ -59,26 +59,26 @@ pub(super) fn parse_request(bytes: &[u8], websocket: Option<&WebSocket>) -> Requ
         values.flat_map(|value| value.split(',')).any(|one| one.trim().eq_ignore_ascii_case(token))
     };
     if !has("upgrade", "websocket") || !has("connection", "upgrade") {
-        return refuse(400, "this port speaks MQTT and MQTT over WebSocket; this is neither");
+        return refuse(400, "this port speaks MQTT and MQTT over WebSocket; the request is not a WebSocket upgrade");
     }
     if request.method != Some("GET") || request.version != Some(1) {
-        return refuse(400, "a WebSocket begins with GET and HTTP/1.1");
+        return refuse(400, "a WebSocket handshake requires GET and HTTP/1.1");
     }
     if field("sec-websocket-version") != Some("13") {
-        return refuse(426, "only version 13 of WebSocket is spoken here");
+        return refuse(426, "only WebSocket version 13 is supported");
     }
     let key = field("sec-websocket-key").filter(|key| STANDARD.decode(key).is_ok_and(|key| key.len() == 16));
     let Some(key) = key else { return refuse(400, "Sec-WebSocket-Key is missing, or is not 16 bytes") };
     let path = request.path.unwrap_or("/").split(['?', '#']).next().unwrap_or("/");
     if websocket.paths.as_ref().is_some_and(|paths| !paths.iter().any(|allowed| allowed == path)) {
-        return refuse(404, "no WebSocket at this path");
+        return refuse(404, "WebSocket is not enabled at this path");
     }
     // Only browsers send this field reliably.
     let origin = field("origin");
     let has_origin = request.headers.iter().any(|field| field.name.eq_ignore_ascii_case("origin"));
     let is_named = |origin: &str, all: &Vec<String>| all.iter().any(|one| is_same_origin(one, origin));
     if let Some(origin) = origin.filter(|origin| websocket.origins.as_ref().is_some_and(|all| !is_named(origin, all))) {
-        let why = "pages of this origin may not connect here";
+        let why = "this origin is not allowed";
         let origin = Some(origin.chars().take(MAX_SHOWN_ORIGIN).collect());
         return Request::Refused { response: refusal(403, why), why, origin };
     }
@@ -234,7 +234,7 @@ mod tests {
         let Request::Refused { response: response_text, .. } = parse_request(plain.as_bytes(), None) else {
             panic!("it is refused")
         };
-        assert!(response_text.contains("no WebSocket"));
+        assert!(response_text.contains("WebSocket is disabled"));
         assert!(answer(&ask("GET /", "").replace("Version: 13", "Version: 8"), &ANY).contains("426"));
         assert!(answer(&ask("GET /", "").replace("b25jZQ==", ""), &ANY).starts_with("HTTP/1.1 400"));
         assert_eq!(parse_request(b"GET / HTTP/1.1\r\nHost", Some(&ANY)), Request::Partial);

@@ -233,14 +233,17 @@ impl Layers {
                     // Control frames may come between the parts of a message and do not belong to it.
                     self.unfinished = self.unfinished.saturating_sub(CONTROL_HEADER + payload.len());
                     if pipe.output.len() > MAX_HELD_BYTES {
-                        break Some(StreamEnd::Broken("too many WebSocket pings without reading the answers"));
+                        break Some(StreamEnd::Broken(
+                            "the peer sends WebSocket pings but does not read the responses",
+                        ));
                     }
                 }
                 Ok(Message::Text(_)) => {
                     // [MQTT-6.0.0-1]
-                    let frame = CloseFrame { code: CloseCode::Unsupported, reason: "MQTT is binary".into() };
+                    let frame =
+                        CloseFrame { code: CloseCode::Unsupported, reason: "MQTT requires binary frames".into() };
                     let _ = web.close(&mut pipe, Some(frame));
-                    break Some(StreamEnd::Broken("a WebSocket text frame [MQTT-6.0.0-1]"));
+                    break Some(StreamEnd::Broken("a WebSocket text frame is not allowed [MQTT-6.0.0-1]"));
                 }
                 Ok(_) => {}
                 Err(Error::Io(error)) if error.kind() == io::ErrorKind::WouldBlock => break None,
@@ -248,7 +251,7 @@ impl Layers {
                 Err(Error::Capacity(_)) => {
                     let frame = CloseFrame { code: CloseCode::Size, reason: "frame too large".into() };
                     let _ = web.close(&mut pipe, Some(frame));
-                    break Some(StreamEnd::Broken("a WebSocket frame larger than a packet may be"));
+                    break Some(StreamEnd::Broken("a WebSocket frame exceeds the maximum packet size"));
                 }
                 Err(_) => {
                     let frame = CloseFrame { code: CloseCode::Protocol, reason: "protocol error".into() };

@@ -37,14 +37,14 @@ pub(super) async fn read_header(raw: &Raw) -> Result<ProxyHeader, AcceptError> {
     } else if header.starts_with(b"PROXY ") {
         while !header.ends_with(b"\r\n") {
             if header.len() >= MAX_V1_BYTES {
-                return Err(AcceptError::Proxy("its header is too long"));
+                return Err(AcceptError::Proxy("the header is too long"));
             }
             let start = header.len();
             header.push(0);
             fill(raw, &mut header, start).await?;
         }
     } else {
-        return Err(AcceptError::Proxy("its header is missing"));
+        return Err(AcceptError::Proxy("the header is missing"));
     }
     parse(&header)
 }
@@ -79,7 +79,7 @@ fn parse(header: &[u8]) -> Result<ProxyHeader, AcceptError> {
             }
             (v2::Command::Proxy, _) => Ok(ProxyHeader::Unknown),
         },
-        HeaderResult::V1(Err(_)) | HeaderResult::V2(Err(_)) => Err(AcceptError::Proxy("its header is malformed")),
+        HeaderResult::V1(Err(_)) | HeaderResult::V2(Err(_)) => Err(AcceptError::Proxy("the header is malformed")),
     }
 }
 

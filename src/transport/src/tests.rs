@@ -441,10 +441,10 @@ async fn connecting_with_the_wrong_protocol_gives_a_clear_error() {
     for (options, bytes, answer, why) in [
         (&tls, http, "400", "no TLS on a listener"),
         (&tls, CONNECT, "", "no TLS on a listener"),
-        (&no_web, http, "400", "no WebSocket"),
+        (&no_web, http, "400", "WebSocket is disabled"),
         (&no_web, b"\x16\x03\x01\x02\x00\x01", "", "TLS on a listener without TLS"),
         (&only_web, CONNECT, "", "only accepts WebSocket"),
-        (&only_web, http, "400", "neither"),
+        (&only_web, http, "400", "not a WebSocket upgrade"),
         (&no_web, b"\xc0\0", "", "not CONNECT"),
     ] {
         let sent = bytes.to_vec();

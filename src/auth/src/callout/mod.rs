@@ -57,7 +57,7 @@ impl Callout {
     pub(crate) fn new(settings: &nightjar_config::Auth, previous: Option<&Self>) -> Result<Option<Self>, FileError> {
         let Some(url) = &settings.http_url else { return Ok(None) };
         let error = |text: String| FileError { key: "auth.http_url", text };
-        let hint = if url.contains('@') { "; put secrets into auth.http_token" } else { "" };
+        let hint = if url.contains('@') { "; set secrets in auth.http_token" } else { "" };
         http::check_url(url).map_err(|cause| error(cause + hint))?;
         let endpoint = Endpoint {
             agent: http::agent(url, settings.http_timeout, "auth.http_ca", settings.http_ca.as_deref())?,

@@ -39,8 +39,8 @@ impl ClaimReader {
         };
         if let Some(name) = binding.filter(|name| find(claims, name).is_none_or(|bound| bound != client_id)) {
             return Err(format!(
-                "the token's {name} claim is not the client identifier (auth.jwt_client_id_claim = \
-                 \"none\" allows that)"
+                "the token's {name} claim does not match the client ID; set auth.jwt_client_id_claim = \"none\" to \
+                 skip this check"
             ));
         }
         let seconds = claims["exp"].as_f64().unwrap_or_default();

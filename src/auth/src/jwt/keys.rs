@@ -57,7 +57,7 @@ pub(super) fn parse_key_set(set: &Value, is_private: bool) -> Result<Vec<Key>, S
             Ok(key) => keys.push(key),
             // Providers have keys for other purposes in the same set (RFC 7517 section 5).
             Err(cause) => {
-                tracing::debug!(number, cause, "a key of the JWKS is not used");
+                tracing::debug!(number, cause, "ignoring an unusable key in the JWKS");
                 first_error.get_or_insert_with(|| format!("key {number}: {cause}; "));
             }
         }

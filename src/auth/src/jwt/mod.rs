@@ -207,7 +207,7 @@ impl Jwt {
             (TokenError::Signature, _) => Refusal::invalid("the token's signature is invalid"),
             // The token may well be valid, so the client should try again.
             (TokenError::UnknownKey, Some(cause)) => Refusal {
-                reason: format!("unknown key, and the key set cannot be downloaded: {cause}"),
+                reason: format!("the token has an unknown key, and the key set cannot be downloaded: {cause}"),
                 denied: Denied::Unavailable(cause),
             },
             (TokenError::UnknownKey, None) => {
