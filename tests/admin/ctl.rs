@@ -174,5 +174,5 @@ fn a_broker_is_found_whatever_has_become_of_its_file_and_shows_what_is_in_force(
         assert!(ctl_output(&admin, &["ctl", "reload"]).contains("takes effect at a restart: admin.socket"));
     }
     let shown = ctl_output(&admin, &["ctl", "config"]);
-    assert!(shown.contains("# since the start; not in force: \"/nowhere/admin.sock\""), "{shown}");
+    assert!(shown.contains("# in effect since startup; not applied: \"/nowhere/admin.sock\""), "{shown}");
 }

@@ -103,7 +103,7 @@ fn forged_proxy_headers() {
     client.send(&connect);
     assert!(matches!(client.read_packet(secs(10)), Read::Packet(Packet::Connack { code: 0, .. })));
     target.wait_log(&["127.0.0.2", "only trusted_proxies may connect here"]);
-    target.wait_log(&["127.0.0.3", "PROXY protocol: its header is too long"]);
+    target.wait_log(&["127.0.0.3", "PROXY protocol: the header is too long"]);
     target.wait_log(&["10.9.9.9", "proxied"]);
     target.finish(32);
 }

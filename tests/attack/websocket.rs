@@ -98,8 +98,8 @@ fn invalid_websocket_frames() {
         }
     }
     target.wait_log(&["a WebSocket protocol error"]);
-    target.wait_log(&["a WebSocket frame larger than a packet may be"]);
-    target.wait_log(&["a WebSocket text frame [MQTT-6.0.0-1]"]);
+    target.wait_log(&["a WebSocket frame exceeds the maximum packet size"]);
+    target.wait_log(&["a WebSocket text frame is not allowed [MQTT-6.0.0-1]"]);
     target.finish(32);
 }
 
@@ -129,7 +129,7 @@ fn a_flood_of_pings_without_reading() {
     });
     let mut streams = streams;
     all_closed("who pings and does not read", secs(10), &mut streams);
-    target.wait_log(&["too many WebSocket pings without reading the answers"]);
+    target.wait_log(&["the peer sends WebSocket pings but does not read the responses"]);
     target.finish(48);
 }
 

@@ -54,7 +54,7 @@ fn the_files_of_another_broker_stay() {
     let settings = ["backup.every=1h", "backup.keep=1", &format!("backup.folder={}", folder.path().display())];
     for count in 1..=2 {
         let broker = Broker::with(&settings);
-        broker.wait_log(&["a backup was made"]);
+        broker.wait_log(&["scheduled backup completed"]);
         assert_eq!(files_of(folder.path()).len(), count);
     }
 }

@@ -159,7 +159,7 @@ fn a_refusing_remote_is_tried_with_other_versions_and_then_less_often() {
          retry_cap = \"1h\"\n"
     );
     let broker = bridged(&table);
-    broker.wait_log(&["cannot reach the remote broker", "NotAuthorized"]);
+    broker.wait_log(&["cannot reach the remote broker", "not authorized (0x87)"]);
     wait_until("it waits longer", secs(30), || count.load(Ordering::Relaxed) >= 4);
     let seen = count.load(Ordering::Relaxed);
     // By now the delay is more than 1.5 seconds on average. Without backoff it would connect five times a second.
@@ -216,7 +216,7 @@ fn after_a_refusal_during_startup_the_best_version_is_used_again() {
     broker.wait_log(&["closed before CONNACK"]);
     proxy.up();
     // The bridge may have tried one more version, which the remote does not notice.
-    broker.wait_log(&["connected bridge=\"hub\"", "speech=\"MQTT 5, with the Nightjar"]);
+    broker.wait_log(&["connected bridge=\"hub\"", "speech=\"MQTT 5, to Nightjar node"]);
     super::wait_state(&broker, "1");
     state.expect_payload("1");
     state.expect_nothing();

@@ -216,7 +216,7 @@ fn a_remote_that_refuses_the_user_is_not_taken_for_one_that_refuses_the_will() {
     let (port, arrived) =
         start_remote(false, |first, _| if first >> 4 == 1 { Reaction::Refuse(5) } else { Reaction::Usual });
     let broker = bridged(&hub(port, r##"["a/# out 1"]"##, "version = \"3.1.1\"\n"));
-    broker.wait_log(&["cannot reach the remote broker", "refused: NotAuthorized"]);
+    broker.wait_log(&["cannot reach the remote broker", "refused: not authorized (0x87)"]);
     publish(broker.port(), "a/x", "kept", 1);
     assert!(arrived.recv_timeout(secs(1)).is_err());
     assert_eq!(queued(&broker), 1);

@@ -71,7 +71,7 @@ fn a_bridge_has_the_rights_of_its_local_user() {
         seen.expect_payload("for plant");
         seen.expect_nothing();
     }
-    broker.wait_log(&["rejected a message from the remote", "NotAuthorized"]);
+    broker.wait_log(&["rejected a message from the remote", "not authorized (0x87)"]);
 }
 
 #[test]

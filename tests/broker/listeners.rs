@@ -181,7 +181,7 @@ fn a_listener_only_accepts_its_configured_protocols() {
             Connect::v5("ws").open_over(stream).ping();
         }
     }
-    broker.wait_log(&["refused", "pages of https://evil.example may not connect"]);
+    broker.wait_log(&["refused", "the origin https://evil.example is not allowed"]);
 }
 
 #[test]

@@ -91,7 +91,7 @@ fn a_node_says_what_it_waits_for() {
         [format!("cluster.listen={own}"), format!("cluster.nodes={own},{other}"), "cluster.insecure=true".into()];
     let mut broker = Broker::prepare(&settings.each_ref().map(String::as_str));
     broker.launch();
-    broker.wait_log(&["WARN", "waiting for the first members: 1 of 2"]);
+    broker.wait_log(&["WARN", "waiting for the initial members: 1 of 2"]);
 }
 
 /// As the unit's `ExecReload` does it.

@@ -13,9 +13,9 @@ fn founded(cluster: &Cluster) -> usize {
 fn nodes_form_one_cluster_in_any_order_and_rejoin_it() {
     let mut cluster = Cluster::prepare(3);
     cluster.launch(2);
-    cluster[2].wait_log(&["waiting for the first members", "1 of 3"]);
+    cluster[2].wait_log(&["waiting for the initial members", "1 of 3"]);
     cluster.launch(0);
-    cluster[0].wait_log(&["waiting for the first members", "2 of 3"]);
+    cluster[0].wait_log(&["waiting for the initial members", "2 of 3"]);
     let early = Connect::v5("early").try_open(cluster.port(0), crate::ms(300));
     assert!(early.is_none(), "nobody is served before all first members are there");
     cluster.launch(1);
@@ -122,7 +122,7 @@ fn a_node_of_another_cluster_is_rejected() {
     let listen_port = cluster.advertised(2);
     other.configure_at(0, listen_port, listen_port, &[listen_port]);
     other.start_again(0);
-    let turned_away = |log: &str| log.contains("it belongs to the cluster");
+    let turned_away = |log: &str| log.contains("the peer belongs to cluster");
     wait_until("one of them says so", WAIT_TIMEOUT, || {
         turned_away(&cluster[0].log()) || turned_away(&cluster[1].log()) || turned_away(&other[0].log())
     });

@@ -124,7 +124,7 @@ fn incompatible_settings_are_refused() {
         ),
         (
             "nodes = [\"10.0.0.1:7883\"]\ndns = \"a:1\"",
-            "FILE:5: cluster.dns: expected one of cluster.nodes and cluster.dns".to_owned(),
+            "FILE:5: cluster.dns: expected either cluster.nodes or cluster.dns, not both".to_owned(),
         ),
         ("members = 5", "FILE:4: cluster.members: expected cluster.dns to be set as well".to_owned()),
         (

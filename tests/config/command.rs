@@ -38,7 +38,7 @@ fn f68_config_file_is_not_there() {
     let setup = Setup::without_file();
     let reported = refused_by_both(&setup.path());
     assert!(
-        reported.starts_with(&format!("{}: is not there; needs read access", setup.path().display())),
+        reported.starts_with(&format!("{}: does not exist", setup.path().display())),
         "{reported}"
     );
 }
@@ -48,7 +48,7 @@ fn f68_config_file_is_a_folder() {
     let setup = Setup::without_file();
     let reported = refused_by_both(setup.folder.path());
     assert!(
-        reported.starts_with(&format!("{}: is a folder, expected a file", setup.folder.path().display())),
+        reported.starts_with(&format!("{}: is a directory, expected a file", setup.folder.path().display())),
         "{reported}"
     );
 }
@@ -58,7 +58,7 @@ fn f68_an_include_that_is_not_there() {
     let setup = Setup::file("# a\ninclude = [\"more.toml\"]\n");
     let reported = refused_by_both(&setup.path());
     let missing = setup.folder.path().join("more.toml");
-    assert!(reported.contains(&format!("{}: is not there", missing.display())), "{reported}");
+    assert!(reported.contains(&format!("{}: does not exist", missing.display())), "{reported}");
 }
 
 #[test]

@@ -61,8 +61,8 @@ fn f67_unreadable_config_file() {
     let file = setup.path();
     fs::set_permissions(&file, Permissions::from_mode(0o000)).unwrap();
     let output = refused(&setup, &["--config", file.to_str().unwrap()]);
-    let owner = format!("it belongs to user {}", rustix::process::geteuid().as_raw());
-    let we = format!("we are user {}", user());
+    let owner = format!("the file belongs to user {}", rustix::process::geteuid().as_raw());
+    let we = format!("runs as user {}", user());
     one_line_with(
         &output,
         &[file.to_str().unwrap(), "permission denied", "needs read access", &we, &owner, "mode 0000"],
@@ -76,7 +76,7 @@ fn f67_unwritable_data_folder() {
     fs::create_dir(&data).unwrap();
     fs::set_permissions(&data, Permissions::from_mode(0o555)).unwrap();
     let output = refused(&setup, &["--data", data.to_str().unwrap()]);
-    let we = format!("we are user {}", user());
+    let we = format!("runs as user {}", user());
     one_line_with(&output, &[data.to_str().unwrap(), "needs read, write and search access", &we, "mode 0555"]);
 }
 
@@ -88,8 +88,8 @@ fn f67_data_folder_cannot_be_created() {
     fs::set_permissions(&closed, Permissions::from_mode(0o555)).unwrap();
     let data = closed.join("deep/data");
     let output = refused(&setup, &["--data", data.to_str().unwrap()]);
-    let on = format!("needs write and search access on {} to make it", closed.display());
-    one_line_with(&output, &[data.to_str().unwrap(), &on, "mode 0555"]);
+    let on = format!("needs write and search access in {}", closed.display());
+    one_line_with(&output, &[data.to_str().unwrap(), "cannot create the directory", &on, "mode 0555"]);
 }
 
 #[test]
@@ -98,5 +98,5 @@ fn f67_data_folder_that_is_a_file() {
     let file = setup.path();
     fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
     let output = refused(&setup, &["--data", file.to_str().unwrap()]);
-    one_line_with(&output, &["node.data", "is no folder", "mode 0644"]);
+    one_line_with(&output, &["node.data", "is not a directory", "mode 0644"]);
 }

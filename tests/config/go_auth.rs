@@ -103,7 +103,7 @@ fn untranslatable_configurations_are_reported_and_deny_access() {
         ("auth_opt_backends files,http", Some("user ann\nuser bob"), "Home Assistant"),
         ("auth_opt_backends redis", None, "only the files backend"),
         ("auth_opt_files_register user", Some("topic #"), "go-auth-rules"),
-        ("auth_opt_files_acl_path {folder}/missing", None, "missing: is not there"),
+        ("auth_opt_files_acl_path {folder}/missing", None, "missing: does not exist"),
         ("auth_opt_check_prefix true", None, "check_prefix has no equivalent"),
         ("acl_file {folder}/acl", None, "access.mosquitto_acl"),
         ("plugin /x/other.so", None, "also controls access"),

@@ -131,7 +131,7 @@ fn mistakes_in_the_configuration_are_reported_by_line() {
     );
     assert!(!moving.path("out").exists());
     fs::remove_file(moving.path("mosquitto.conf")).unwrap();
-    assert!(moving.refused(2, &[]).starts_with("mosquitto.conf: is not there"));
+    assert!(moving.refused(2, &[]).starts_with("mosquitto.conf: does not exist"));
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn a_database_named_by_an_option_must_exist() {
     let named = moving.path("mosquitto.db");
     assert!(moving.report(&["--db", named.to_str().unwrap()]).contains(" 1 retained messages"));
     let other = Import::of(CONF);
-    assert!(other.refused(2, &["--db", other.path("none").to_str().unwrap()]).starts_with("none: is not there"));
+    assert!(other.refused(2, &["--db", other.path("none").to_str().unwrap()]).starts_with("none: does not exist"));
     // The configured database may not exist yet, which is reported.
     assert!(other.report(&[]).contains("NO DATA WAS FOUND: mosquitto.db does not exist"));
 }
@@ -189,7 +189,7 @@ fn mistakes_of_the_new_configuration_are_reported() {
     fs::write(moving.path("acl"), "user ann\ntopic sometimes a/#\n").unwrap();
     let report = moving.report(&[]);
     assert!(report.contains("fix these errors before starting the broker:"), "{report}");
-    assert!(report.contains("none: is not there") && report.contains("acl:2: expected read, write"), "{report}");
+    assert!(report.contains("none: does not exist") && report.contains("acl:2: expected read, write"), "{report}");
 }
 
 #[test]

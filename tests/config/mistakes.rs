@@ -57,11 +57,11 @@ fn an_unknown_key_is_reported_with_a_similar_one() {
         ("[listener.a]\naddress = 1", "FILE:2: listener.a.address: no such setting; did you mean listeners.a.address?"),
         (
             "[listener]\naddress = 1",
-            "FILE:2: listener.address: expected in a table with a listener's name: [listeners.NAME]",
+            "FILE:2: listener.address: this setting belongs in a named table: [listeners.NAME]",
         ),
         (
             "[listeners]\naddress = \"0.0.0.0:1\"",
-            "FILE:2: listeners.address: expected in a table with a listener's name",
+            "FILE:2: listeners.address: this setting belongs in a named table: [listeners.NAME]",
         ),
         (
             "[listener]\nport = 1883",
@@ -71,7 +71,7 @@ fn an_unknown_key_is_reported_with_a_similar_one() {
             "[[listener]]\nport = 1883",
             "FILE:1: listener: no such setting: a listener is a table [listeners.NAME], with",
         ),
-        ("[bridge]\ntopics = []", "FILE:2: bridge.topics: expected in a table with a bridge's name: [bridges.NAME]"),
+        ("[bridge]\ntopics = []", "FILE:2: bridge.topics: this setting belongs in a named table: [bridges.NAME]"),
         ("[store.shards]\nnumber = 1", "FILE:2: store.shards.number: no such setting"),
         (
             "[listeners.a]\nadress = \"127.0.0.1:1\"",
@@ -87,7 +87,7 @@ fn an_unknown_key_is_reported_with_a_similar_one() {
         ("[[listeners]]\nadress = 1", "FILE:2: listeners.1.adress: no such setting; did you mean listeners.1.address?"),
         (
             "[listeners.Main]\nstrict = true",
-            "FILE:2: listeners.Main.strict: expected a listener's name of lower-case letters",
+            "FILE:2: listeners.Main.strict: the name of a listener may contain only lower-case letters",
         ),
     ] {
         let mistakes = Setup::file(file).mistakes();

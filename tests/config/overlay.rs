@@ -75,7 +75,7 @@ fn mistakes_in_overrides_are_reported_with_their_line() {
             "CHANGES:2: bridges.hub.keep_alive: expected a duration of whole seconds from 1s to 65535s, such as \"60s\", found 5",
             "CHANGES:3: bridges.hub.removed: expected true or false, found 1",
             "CHANGES:4: bridges.hub.modee: no such setting; did you mean bridges.hub.mode?",
-            "CHANGES:6: store.shards: expected tables as [bridges.hub], and no other setting in this file",
+            "CHANGES:6: store.shards: expected only bridge tables in this file, such as [bridges.hub]",
         ]
     );
     let reported = mistakes(&changed(BRIDGE, "[bridges.hub\n"));

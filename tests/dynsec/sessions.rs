@@ -133,7 +133,7 @@ fn who_is_removed_disabled_or_has_ended_is_sent_nothing_and_says_nothing() {
     let codes = names.map(|name| sender(&bench).publish(&format!("open/{name}"), "more", 1));
     assert_eq!(codes, [0x10, 0x10, 0x10, 0]);
     // The client learns nothing, the operator the cause.
-    for (name, cause) in [("disabled", "the user is disabled"), ("ended", "the user has ended at")] {
+    for (name, cause) in [("disabled", "the user is disabled"), ("ended", "the user expired at")] {
         assert_eq!(login(name).open_any(&bench.broker).1, 0x86);
         bench.broker.wait_log(&["refused", cause]);
         assert!(told(&bench.broker, &["acl", "test", name, name, "unsubscribe", "open/a"]).contains(cause));

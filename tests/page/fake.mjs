@@ -62,7 +62,7 @@ function makeBridges() {
   return [
     of('cloud', 'connected', { queue: { messages: 3, bytes: 540, oldest_ms: 1000, under_way: 3, dropped: 0 }, changed: ['keep_alive'] }),
     of('hub', 'waiting', {
-      last_error: `mqtts://hub.example:8883: ${ODD.markup} refused: NotAuthorized (0x87)`, last_error_at: at(-4000), retry_at: at(21_000), failures: 41,
+      last_error: `mqtts://hub.example:8883: ${ODD.markup} refused: not authorized (0x87)`, last_error_at: at(-4000), retry_at: at(21_000), failures: 41,
       queue: { messages: 120_331, bytes: 21_000_000, oldest_ms: 5_400_000, under_way: 0, dropped: 7 }, set_aside: { too_large: 2, refused: 0, closed_at: 1 },
       refused_filters: [`${ODD.rtl}/#`], limitations: [`QoS 2 ${ODD.markup}`], rules: [carries(`"${ODD.markup}/#" out 2 "" ""`, 4, 0), carries(`"${'deep/'.repeat(40)}#" both 1 "" ""`, 0, 0)],
     }),

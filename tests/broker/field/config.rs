@@ -142,11 +142,11 @@ fn f67_an_unreadable_file_is_reported_with_owner_and_mode() {
     let name = passwords.to_string_lossy().into_owned();
     refused(&[&name, "auth.password_file"]);
     fs::create_dir(&passwords).unwrap();
-    refused(&[&name, "auth.password_file", "is a folder"]);
+    refused(&[&name, "auth.password_file", "is a directory"]);
     fs::remove_dir(&passwords).unwrap();
     fs::write(&passwords, password_line("ann", "pw")).unwrap();
     fs::set_permissions(&passwords, fs::Permissions::from_mode(0o600)).unwrap();
-    refused(&[&name, "auth.password_file", &format!("we are user {USER}"), "belongs to user 0", "0600"]);
+    refused(&[&name, "auth.password_file", &format!("runs as user {USER}"), "belongs to user 0", "0600"]);
     // The file belongs to this user, as it should.
     chown(&passwords, Some(USER), Some(USER)).unwrap();
     let (code, text) = as_user("check-config", &config);

@@ -138,9 +138,9 @@ fn f59_the_address_comes_from_the_proxy_header() {
         let mut http = Client::over(Stream::tcp(broker.port()), V311);
         http.send(b"GET /mqtt HTTP/1.1\r\nHost: x\r\n\r\n");
         assert_eq!(http.bytes_until_closed(), []);
-        broker.wait_log(&["refused", "its header is missing"]);
+        broker.wait_log(&["refused", "the header is missing"]);
         let log = broker.log();
-        assert!(!log.contains(" WARN ") && !log.contains(" ERROR ") && !log.contains("a balancer's check"), "{log}");
+        assert!(!log.contains(" WARN ") && !log.contains(" ERROR ") && !log.contains("health check or port probe"), "{log}");
         assert!(!log.contains("client=\"bare\""), "{log}");
     }
 }
