@@ -1,39 +1,39 @@
-//! What an alert is: its kinds, their order, and the whole in one sentence.
+//! Alert types, their sort order, and the one-line summary.
 //!
-//! The API, the dashboard, `nightjar ctl status`, the health answers and the metrics all show the same alerts. To add one: a line
-//! in [`KINDS`], and a rule in `node_alerts`, or in `cluster_alerts` if it follows from what several nodes know. Tests ask for its
-//! place in the manual and for an alert of Prometheus.
+//! The API, the dashboard, `nightjar ctl status`, the health checks and the metrics all show the same alerts. To add an
+//! alert, add a line to [`KINDS`] and a rule to `node_alerts`. If the rule needs data from several nodes, add it to
+//! `cluster_alerts` instead. Tests require a section in the manual and a Prometheus alerting rule for each kind.
 
 use nightjar_broker::inspect::{Time, named};
 use nightjar_telemetry::{escape, percent_encode};
 use serde::{Deserialize, Serialize};
 use std::fmt::Write as _;
 
-/// How bad it is.
+/// The severity of an alert.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Something that was promised is not kept now.
+    /// A guarantee, such as durability or availability, is currently not being met.
     Critical,
-    /// It works, but it will not for long, or not for all.
+    /// The broker works, but a failure is approaching or some clients are affected.
     Warning,
 }
 
 /// A kind of alert.
 #[derive(Debug, Clone, Copy)]
 pub struct AlertKind {
-    /// Its name in the API, in the metrics and in the manual.
+    /// The name used in the API, the metrics and the manual.
     pub name: &'static str,
-    /// How bad it is.
+    /// The severity of alerts of this kind.
     pub severity: Severity,
-    /// What it means, without names.
+    /// A generic description that names no client, node or other subject.
     pub about: &'static str,
 }
 
 macro_rules! kinds {
     ($($severity:ident $name:literal $about:literal;)*) => {
-        /// All kinds of alerts, the worst first.
+        /// All kinds of alerts, most severe first.
         pub const KINDS: &[AlertKind] = &[$(AlertKind { name: $name, severity: Severity::$severity, about: $about },)*];
     };
 }
@@ -69,45 +69,46 @@ kinds! {
     Warning "acknowledged_early" "messages are acknowledged before they are synced to disk";
 }
 
-/// Something that needs attention.
+/// A problem that needs an operator's attention.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Alert {
-    /// What kind of thing: the manual's page about alerts lists them.
+    /// The kind of alert, such as `bridge_down`. The manual's Alerts page lists all kinds.
     pub kind: String,
-    /// How bad it is.
+    /// The severity of the alert.
     pub severity: Severity,
-    /// What is wrong, as a sentence.
+    /// A description of the problem.
     pub text: String,
-    /// What to do about it, as a sentence.
+    /// The recommended action.
     pub next: String,
-    /// A command that does it or tells more, at whichever node it is run.
+    /// A command that fixes the problem or shows details. It can be run on any node. `null` if there is no such
+    /// command.
     pub command: Option<String>,
-    /// The screen of the dashboard that shows more.
+    /// The URL fragment of the dashboard page with details, such as `#/nodes`. `null` if there is no such page.
     pub link: Option<String>,
-    /// What it is about: a node, a bridge, a listener, a client, an address. `null` if that is the node that tells it.
+    /// The affected node, bridge, listener, client or address. `null` if the alert is about the reporting node itself.
     pub subject: Option<String>,
-    /// Others with the same trouble, up to 20.
+    /// Up to 20 other subjects with the same problem.
     pub others: Vec<Other>,
-    /// The node that tells it; `null` on a standalone node, and for what concerns the whole cluster.
+    /// The name of the reporting node. `null` on a standalone node and for cluster-wide alerts.
     pub node: Option<String>,
-    /// Since when, if that is known.
+    /// When the problem began, as an RFC 3339 timestamp. `null` if unknown.
     pub since: Option<String>,
-    /// The part of the manual about it.
+    /// The section of the manual that describes the alert, such as `docs/alerts.md#bridge_down`.
     pub manual: String,
 }
 
-/// Another subject of an alert.
+/// An additional subject of an alert.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Other {
-    /// Its name.
+    /// The name of the subject.
     pub name: String,
-    /// The screen of the dashboard that shows it.
+    /// The URL fragment of the subject's dashboard page.
     pub link: String,
 }
 
-/// Puts the worst first.
+/// Sorts alerts, most severe first.
 pub(super) fn sort(alerts: &mut [Alert]) {
     let place = |alert: &Alert| KINDS.iter().position(|kind| kind.name == alert.kind).unwrap_or(KINDS.len());
     alerts.sort_by(|one, other| {
@@ -115,7 +116,7 @@ pub(super) fn sort(alerts: &mut [Alert]) {
     });
 }
 
-/// The whole in one sentence.
+/// Summarizes the alerts in one line.
 pub(super) fn headline(alerts: &[Alert], nodes: usize, missing: usize) -> String {
     let (first, more) = match alerts {
         [] if nodes > 1 => return format!("All is well: {nodes} nodes, and every acknowledgement is durable."),
@@ -135,7 +136,7 @@ pub(super) fn headline(alerts: &[Alert], nodes: usize, missing: usize) -> String
     }
 }
 
-/// The same for those who may not know names.
+/// Summarizes the alerts without names, for unauthenticated callers.
 pub(super) fn public_headline(alerts: &[Alert]) -> String {
     let mut kinds: Vec<&str> = Vec::new();
     for alert in alerts {
@@ -147,7 +148,7 @@ pub(super) fn public_headline(alerts: &[Alert]) -> String {
     if kinds.is_empty() { "all is well".to_owned() } else { format!("needs attention: {}", kinds.join("; ")) }
 }
 
-/// An alert with its sentences; the rest follows.
+/// Creates an alert from its description and recommended action. The builder methods set the other fields.
 pub(super) fn alert(kind: &'static str, text: impl Into<String>, next: impl Into<String>) -> Alert {
     let known = KINDS.iter().find(|of| of.name == kind);
     debug_assert!(known.is_some(), "{kind} is no kind of alert");
@@ -183,13 +184,14 @@ impl Alert {
         Self { since: Some(since.to_string()), ..self }
     }
 
-    /// An alert about a bridge.
+    /// Sets the subject, command and link for an alert about a bridge.
     pub(super) fn of_bridge(self, name: &str) -> Self {
         let alert = self.subject(name).command(format!("nightjar ctl bridge show {}", word(name)));
         alert.link(format!("#/bridges/{}", percent_encode(name)))
     }
 
-    /// An alert about one node of a cluster. It is shown at all of them, so its command and its link name that node.
+    /// Attributes the alert to one cluster node. Every node shows the alert, so its command and link must name that
+    /// node.
     pub(super) fn at_node(self, node: Option<&str>) -> Self {
         let Some(node) = node else { return self };
         let there =
@@ -202,7 +204,7 @@ impl Alert {
     }
 }
 
-/// A name as a word of a command, which shows nothing that a terminal would act on.
+/// Quotes a name as a shell word, escaping characters that a terminal would interpret.
 pub(super) fn word(name: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:@".contains(c);
     if !name.is_empty() && name.chars().all(is_plain) {

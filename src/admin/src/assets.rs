@@ -12,7 +12,7 @@ use std::sync::Arc;
 const POLICY: &str =
     "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'; object-src 'none'";
 
-/// A file of the dashboard.
+/// Serves one dashboard file.
 pub(super) async fn asset(State(state): State<Arc<AdminState>>, uri: Uri) -> Result<Response, ApiError> {
     let found = ASSETS.iter().find(|asset| asset.path == uri.path()).filter(|_| state.settings.load().page);
     let Asset { content_type, text, .. } = found.ok_or_else(|| ApiError::not_found("page"))?;
@@ -21,7 +21,7 @@ pub(super) async fn asset(State(state): State<Arc<AdminState>>, uri: Uri) -> Res
         (header::CONTENT_SECURITY_POLICY, POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
-        // The files belong to this version: after an upgrade, browsers must not use old ones.
+        // Browsers must not use cached files after an upgrade.
         (header::CACHE_CONTROL, "no-cache"),
     ];
     Ok((headers, *text).into_response())

@@ -1,4 +1,4 @@
-//! Backups: the whole state as one stream, and how it is with them.
+//! Streams full backups and reports the backup status.
 
 use crate::access::Caller;
 use crate::response::{ApiError, Json};
@@ -15,17 +15,17 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use tokio::sync::mpsc::{Sender, channel};
 
-/// Chunks that wait for a receiver which is slower than the disk.
+/// The maximum number of chunks buffered for a receiver that is slower than the disk.
 const MAX_WAITING: usize = 4;
-/// The header that says how long a backup will be, roughly: for a progress bar.
+/// The header that gives the approximate size of the backup, for progress bars.
 const EXPECTED_BYTES: &str = "nightjar-expected-bytes";
 
-/// How it is with the backups.
+/// Returns the backup status.
 pub(super) async fn status(State(state): State<Arc<AdminState>>) -> Json<BackupStatus> {
     Json(state.node.backup_status())
 }
 
-/// Makes a backup and streams it.
+/// Creates a backup and streams it.
 pub(super) async fn make(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
@@ -41,11 +41,11 @@ pub(super) async fn make(
     let write = move || {
         if let Err(error) = backup.write(ChunkWriter(sender.clone())) {
             tracing::error!(%error, "backup did not complete");
-            // The answer is cut off, so that nobody takes it for a whole one.
+            // Abort the response, so that the receiver cannot mistake it for a complete backup.
             let _ = sender.blocking_send(Err(io::Error::other(error.to_string())));
         }
     };
-    // It ends by itself, at the latest when nobody reads the answer any more.
+    // The thread is not joined. It exits when the backup is complete or the receiver disconnects.
     drop(task::isolated_thread("backup", write).map_err(|error| ApiError::internal(&error))?);
     let headers = [
         (header::CONTENT_TYPE.as_str(), "application/octet-stream"),
@@ -57,7 +57,7 @@ pub(super) async fn make(
     Ok((headers, Body::from_stream(body)).into_response())
 }
 
-/// Passes what is written to the answer.
+/// Forwards written bytes to the response body.
 struct ChunkWriter(Sender<io::Result<Bytes>>);
 
 impl Write for ChunkWriter {

@@ -27,58 +27,59 @@ pub const BRIDGE_STATES: [&str; 9] =
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct BridgeStatus {
-    /// Its name in the configuration.
+    /// The name of the bridge in the configuration.
     pub name: String,
-    /// `connecting`, `connected`, `waiting` (for the next attempt), `idle` (lazy, nothing to do), `paused`, `draining`,
-    /// `drained`, `ended` (was to connect only once) or `elsewhere` (another node of the cluster runs it).
+    /// The current state: `connecting`, `connected`, `waiting` (for the next connection attempt), `idle` (a lazy bridge
+    /// with no reason to connect), `paused`, `draining`, `drained`, `ended` (configured to connect only once) or
+    /// `elsewhere` (running on another cluster node).
     pub state: &'static str,
-    /// When it entered that state.
+    /// When the bridge entered its current state.
     pub since: Time,
     /// The configured mode: `running`, `paused` or `draining`.
     pub mode: &'static str,
-    /// The address that it is connected to, or tried last.
+    /// The remote address of the current connection or the most recent attempt. `null` before the first attempt.
     pub address: Option<String>,
-    /// All addresses, in order.
+    /// All configured remote addresses, in order.
     pub addresses: Vec<String>,
-    /// The protocol version in use, while connected.
+    /// The MQTT version in use. `null` while the bridge is not connected.
     pub speaks: Option<String>,
-    /// When the certificate expires by which it says who it is.
+    /// When the bridge's TLS client certificate expires. `null` if there is no certificate or it cannot be read.
     pub certificate_expires: Option<Time>,
-    /// Why the last connection failed or was lost.
+    /// Why the most recent connection failed or was lost. `null` if there is no error to report.
     pub last_error: Option<String>,
-    /// When that was.
+    /// When `last_error` occurred. `null` if there is no error to report.
     pub last_error_at: Option<Time>,
-    /// When it will connect again.
+    /// When the next connection attempt is due. `null` if none is scheduled.
     pub retry_at: Option<Time>,
-    /// Its queue at this broker.
+    /// The local queue of outgoing messages.
     pub queue: BridgeQueue,
-    /// Messages that the remote will never accept (dead letters).
+    /// Counts of outgoing messages that the remote broker will never accept (dead letters).
     pub set_aside: SetAside,
-    /// Messages of the remote that this broker did not accept.
+    /// Counts of incoming messages that this broker rejected.
     pub not_taken: NotTaken,
-    /// Messages of QoS 1 and 2 that the remote has acknowledged.
+    /// The number of QoS 1 and 2 messages acknowledged by the remote broker.
     pub acknowledged: u64,
-    /// Messages that match no rule any more.
+    /// The number of messages not forwarded because they no longer match a rule.
     pub unmatched: u64,
-    /// Messages that the remote sent back.
+    /// The number of forwarded messages that the remote broker sent back.
     pub echoes: u64,
-    /// Messages of the remote that had come by another way before, and were dropped.
+    /// The number of incoming messages dropped because they had already arrived by another route.
     pub loops: u64,
-    /// The topic of the last one.
+    /// The topic of the most recent message counted in `loops`. `null` if `loops` is 0.
     pub loop_topic: Option<String>,
-    /// The topic of the message at which connections have failed more than once.
+    /// The topic of a message on which the connection has failed more than once. `null` if there is no such message.
     pub suspect: Option<String>,
-    /// Connections that the remote accepted.
+    /// The number of successful connections to the remote broker.
     pub connects: u64,
-    /// Connections that were lost or could not be established.
+    /// The number of failed connection attempts and lost connections.
     pub failures: u64,
-    /// Filters that the remote has refused.
+    /// The topic filters for which the remote broker rejected the subscription.
     pub refused_filters: Vec<String>,
-    /// What the remote cannot do, or does not allow, and the bridge does without.
+    /// Features that the bridge does not use because the remote broker does not support or allow them.
     pub limitations: Vec<String>,
-    /// Its rules, in order.
+    /// The forwarding rules, in configuration order.
     pub rules: Vec<BridgeRule>,
-    /// Settings that were changed at run time.
+    /// The names of the settings that were changed at run time.
     pub changed: Vec<String>,
 }
 
@@ -87,12 +88,12 @@ impl BridgeStatus {
         matches!(self.state, "connected" | "draining")
     }
 
-    /// Whether it should be connected and is not. One that connects for the first time has the time to.
+    /// Whether the bridge should be connected but is not. The first connection attempt does not count until it fails.
     pub(super) fn is_late(&self) -> bool {
         matches!(self.state, "waiting" | "ended") || (self.state == "connecting" && self.last_error.is_some())
     }
 
-    /// Whether the bridge does what its mode says.
+    /// Whether the bridge's state matches its configured mode.
     fn follows_mode(&self) -> bool {
         match self.mode {
             "paused" => matches!(self.state, "paused" | "elsewhere"),
@@ -102,66 +103,66 @@ impl BridgeStatus {
     }
 }
 
-/// The queue of a bridge.
+/// A bridge's queue of outgoing messages.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct BridgeQueue {
-    /// Messages, including those in flight.
+    /// The number of queued messages, including in-flight messages.
     pub messages: u64,
-    /// Their bytes.
+    /// The total size of the queued messages, in bytes.
     pub bytes: u64,
-    /// Age of the oldest message in milliseconds, accurate to a second. Counts from when the bridge started at this
-    /// node. Null if the queue is empty.
+    /// The age of the oldest message in milliseconds, accurate to one second. The age counts from the bridge's start on
+    /// this node at the earliest. `null` if the queue is empty.
     pub oldest_ms: Option<u64>,
-    /// What the messages wait for. Null if the queue is empty.
+    /// A description of what the queued messages are waiting for, such as a connection. `null` if the queue is empty.
     pub waits_for: Option<String>,
-    /// Messages that the remote has not acknowledged.
+    /// The number of in-flight messages: sent to the remote broker, but not yet acknowledged.
     pub under_way: usize,
-    /// Messages that were dropped because the queue was full.
+    /// The number of messages dropped because the queue was full.
     pub dropped: u64,
 }
 
-/// Messages that the remote will never accept, by reason.
+/// Counts of outgoing messages that the remote broker will never accept (dead letters), by reason.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct SetAside {
-    /// The packet was larger, or the topic longer or deeper, than the remote accepts.
+    /// Messages that exceeded the remote broker's limit on packet size, topic length or topic levels.
     pub too_large: u64,
-    /// Refused with a reason code.
+    /// Messages that the remote broker rejected with a reason code.
     pub refused: u64,
-    /// The remote closed the connection at them repeatedly.
+    /// Messages on which the remote broker repeatedly closed the connection.
     pub closed_at: u64,
 }
 
-/// Messages of the remote that this broker did not accept, by reason.
+/// Counts of incoming messages that this broker rejected, by reason.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct NotTaken {
-    /// Larger than this broker accepts.
+    /// Messages that exceeded this broker's size limits.
     pub too_large: u64,
-    /// Refused.
+    /// Messages rejected for any other reason.
     pub refused: u64,
 }
 
-/// A rule of a bridge, with counters since the start or since the rules were changed.
+/// A forwarding rule and its counters. The counters reset when the broker restarts or the rules change.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct BridgeRule {
     /// The rule as written in the configuration.
     pub line: String,
-    /// Sent to the remote, duplicates included.
+    /// Messages sent to the remote broker, including retransmissions.
     pub sent: Carried,
-    /// Received from the remote, duplicates included.
+    /// Messages received from the remote broker, including retransmissions.
     pub received: Carried,
 }
 
-/// Messages, and bytes of their payloads.
+/// The traffic forwarded by a rule in one direction.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Carried {
-    /// Messages.
+    /// The number of messages.
     pub messages: u64,
-    /// Bytes of their payloads.
+    /// The total payload size, in bytes.
     pub bytes: u64,
 }
 
@@ -169,28 +170,28 @@ pub struct Carried {
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct MappedTopic {
-    /// The topic.
+    /// The topic given in the request.
     pub topic: String,
-    /// The remote's name for a topic of this broker; null if no rule sends it there.
+    /// The outgoing mapping, from this local topic to a remote topic. `null` if no rule forwards the topic outward.
     pub out: Option<Mapped>,
-    /// This broker's name for a topic of the remote; null if no rule brings it in.
+    /// The incoming mapping, from this remote topic to a local topic. `null` if no rule forwards the topic inward.
     #[serde(rename = "in")]
     pub inward: Option<Mapped>,
 }
 
-/// The name on the other side.
+/// The result of mapping a topic in one direction.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Mapped {
-    /// The name.
+    /// The topic name on the receiving broker.
     pub topic: String,
-    /// The number of the rule, counted from 1.
+    /// The number of the matching rule, starting at 1.
     pub rule: usize,
-    /// The rule.
+    /// The matching rule as written in the configuration.
     pub line: String,
 }
 
-/// A change of a bridge's configuration. It is stored in the data folder and overrides the config file.
+/// A change to a bridge's configuration. It is stored in the data directory and overrides the configuration file.
 #[derive(Clone, Debug)]
 pub enum BridgeChange {
     /// Add a bridge with these settings.
@@ -235,7 +236,7 @@ impl From<BridgeChangeError> for ApiError {
     }
 }
 
-/// Settings of a bridge with the types of the config file: strings, numbers, booleans, lists.
+/// Bridge settings, with the same value types as in the configuration file: strings, numbers, booleans and lists.
 #[derive(Debug, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(transparent)]
@@ -244,11 +245,11 @@ pub(super) struct BridgeSettings(Map<String, Value>);
 #[derive(Debug, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct TopicQuery {
-    /// The topic.
+    /// The topic name to map.
     topic: String,
 }
 
-/// All bridges, by name. Each runs at one node of a cluster: with `nodes=all` that node tells how it is.
+/// Lists all bridges, sorted by name. With `nodes=all`, each status comes from the node that runs the bridge.
 pub(super) async fn bridges(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
@@ -272,12 +273,12 @@ pub(super) async fn bridges(
     Ok(Json(found.into_values().collect::<Vec<_>>()).into_response())
 }
 
-/// One bridge.
+/// Returns the status of one bridge.
 pub(super) async fn bridge(State(state): State<Arc<AdminState>>, Path(name): Path<String>) -> ApiResult<BridgeStatus> {
     state.node.bridge(&name).map(Json).ok_or_else(|| BridgeChangeError::Unknown.into())
 }
 
-/// How the rules map a topic.
+/// Shows how a bridge's rules map a topic.
 pub(super) async fn map_topic(
     State(state): State<Arc<AdminState>>,
     Path(name): Path<String>,
@@ -287,7 +288,7 @@ pub(super) async fn map_topic(
     state.node.map_topic(&name, &query.topic).map(Json).ok_or_else(|| BridgeChangeError::Unknown.into())
 }
 
-/// How often, and how many times at most, an answer looks whether the bridge has followed a change.
+/// The interval and maximum number of checks while a request waits for a bridge to apply a change.
 const SETTLE_INTERVAL: Duration = Duration::from_millis(20);
 const SETTLE_ROUNDS: u32 = 150;
 
@@ -314,7 +315,7 @@ async fn apply_change(
     status.map(Json).ok_or_else(|| BridgeChangeError::Unknown.into())
 }
 
-/// Adds a bridge. It is stored in the data folder and overrides the config file.
+/// Adds a bridge. It is stored in the data directory and overrides the configuration file.
 pub(super) async fn add(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,

@@ -1,4 +1,4 @@
-//! Clients and sessions.
+//! Endpoints for connected clients and persistent sessions.
 
 use super::access::Caller;
 use super::routes::AdminState;
@@ -19,13 +19,13 @@ use std::sync::Arc;
 #[derive(Debug, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct ClientQuery {
-    /// Only those of this user.
+    /// Return only clients with this user name.
     user: Option<String>,
-    /// Only those from this IP address, without a port; `unix` for Unix sockets.
+    /// Return only clients from this IP address, given without a port. Use `unix` for Unix socket clients.
     address: Option<String>,
-    /// Only those of this listener.
+    /// Return only clients connected to the listener with this name.
     listener: Option<String>,
-    /// Only those with this in their client identifier.
+    /// Return only clients whose client ID contains this text.
     #[serde(rename = "match")]
     part: Option<String>,
 }
@@ -34,7 +34,7 @@ fn non_empty(text: Option<String>) -> Option<String> {
     text.filter(|text| !text.is_empty())
 }
 
-/// Connected clients, of this node or with `nodes=all` of the cluster.
+/// Lists the clients connected to this node, or to any node with `nodes=all`.
 pub(super) async fn clients(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
@@ -71,7 +71,7 @@ fn client_id_of(item: &Value) -> String {
     item["client_id"].as_str().unwrap_or_default().to_owned()
 }
 
-/// Details of one connected client, wherever it is.
+/// Returns the details of a client that is connected to any node.
 pub(super) async fn client(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
@@ -85,7 +85,7 @@ pub(super) async fn client(
     }
 }
 
-/// Has the node answer that a client is connected to.
+/// Forwards the request to the node that the client is connected to.
 async fn ask_its_node(
     state: &Arc<AdminState>,
     caller: Caller,
@@ -148,12 +148,12 @@ async fn forget_login(state: &Arc<AdminState>, caller: Caller, uri: &Uri, client
 #[derive(Debug, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct SessionQuery {
-    /// Only those with this in their client identifier.
+    /// Return only sessions whose client ID contains this text.
     #[serde(rename = "match")]
     part: Option<String>,
 }
 
-/// Persistent sessions, connected or not. Each node has all of them.
+/// Lists online and offline persistent sessions. Every node has the complete list.
 pub(super) async fn sessions(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<SessionQuery>,
@@ -192,7 +192,7 @@ pub(super) async fn end_session(
     caller.audit("end session", &client_id);
     forget_login(&state, caller, &uri, &client_id).await;
     if !caller.is_peer() && state.handle.node_of(&client_id).is_some() {
-        // Its connection is closed there, before the session ends.
+        // The client's node must close the connection before the session is deleted.
         return ask_its_node(&state, caller, &Method::DELETE, &uri, &client_id, "session").await;
     }
     if state.handle.end_session(&client_id).await {

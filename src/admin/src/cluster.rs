@@ -1,4 +1,4 @@
-//! The cluster: status and operator commands.
+//! Endpoints for the cluster status and membership commands.
 
 use super::access::Caller;
 use super::routes::AdminState;
@@ -16,7 +16,7 @@ impl From<CommandError> for ApiError {
     }
 }
 
-/// The response for `error`, with the names of `nodes` in place of their IDs. A name that several nodes have is not used.
+/// Builds the response for `error`, replacing node IDs with names. An ID is kept if several nodes share its name.
 fn command_error(error: &CommandError, nodes: &[NodeStatus]) -> ApiError {
     let status = match error {
         CommandError::Unknown(_) | CommandError::Gone(_) => StatusCode::NOT_FOUND,
@@ -32,32 +32,33 @@ fn standalone_error() -> ApiError {
     ApiError::new(StatusCode::NOT_FOUND, "this is a standalone node: set cluster.listen to enable clustering")
 }
 
-/// Whom a node asks to be let in.
+/// The cluster to join.
 #[derive(Debug, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Join"))]
 pub(super) struct JoinBody {
-    /// `host:port` of `cluster.listen` at any node of the cluster.
+    /// The `cluster.listen` address of any node in the cluster, as `host:port`.
     address: String,
 }
 
-/// Who takes the place of a node.
+/// The replacement for a node.
 #[derive(Debug, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Replace"))]
 pub(super) struct ReplaceBody {
-    /// A node that is in the cluster already, by id, name or address. Without it, the new node that starts at the old address.
+    /// The ID, name or address of an existing cluster node. If omitted or `null`, the replacement is the next new node
+    /// that starts at the old node's address.
     by: Option<String>,
 }
 
-/// How many nodes vote on each shard.
+/// The number of voting replicas per shard.
 #[derive(Debug, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Replicas"))]
 pub(super) struct ReplicasBody {
-    /// The number of nodes. Three survive the loss of any one, five that of any two, seven that of any three.
+    /// The number of nodes that vote on each shard. 3 replicas tolerate 1 node failure, 5 tolerate 2, and 7 tolerate 3.
     #[cfg_attr(feature = "openapi", schemars(range(min = 1, max = 7)))]
     replicas: u8,
 }
 
-/// The cluster's status at this node.
+/// Returns the cluster status as seen by this node.
 pub(super) async fn cluster(State(state): State<Arc<AdminState>>) -> ApiResult<Status> {
     state.node.cluster().map(Json).ok_or_else(standalone_error)
 }
@@ -76,7 +77,7 @@ async fn run_command(
     Ok(Json(status))
 }
 
-/// Makes this node, which waits for a command, join the cluster of the node at an address.
+/// Joins the cluster at an address. This node must be waiting for manual cluster formation.
 pub(super) async fn join(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
@@ -85,7 +86,7 @@ pub(super) async fn join(
     run_command(&state, caller, ("join cluster", &address), ClusterCommand::Join(address.clone())).await
 }
 
-/// Makes this node, which waits for a command, the first one of a new cluster. It keeps its data.
+/// Forms a new cluster with this node's data. This node must be waiting for manual cluster formation.
 pub(super) async fn form(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
@@ -102,7 +103,7 @@ pub(super) async fn drain(
     run_command(&state, caller, ("drain node", &node), ClusterCommand::Drain(node.clone())).await
 }
 
-/// Cancels the draining of a node.
+/// Cancels a drain.
 pub(super) async fn resume(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
@@ -111,7 +112,7 @@ pub(super) async fn resume(
     run_command(&state, caller, ("resume node", &node), ClusterCommand::Resume(node.clone())).await
 }
 
-/// Removes a node that is drained or down from the cluster, for good.
+/// Permanently removes a drained or offline node from the cluster.
 pub(super) async fn leave(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
@@ -120,7 +121,7 @@ pub(super) async fn leave(
     run_command(&state, caller, ("take out node", &node), ClusterCommand::Leave(node.clone())).await
 }
 
-/// Replaces a node that is down by another one, for good.
+/// Permanently replaces an offline node with another node.
 pub(super) async fn replace(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,

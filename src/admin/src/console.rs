@@ -1,4 +1,4 @@
-//! The dashboard's MQTT connection: a WebSocket at the admin API that is passed to the broker.
+//! The dashboard's MQTT console: accepts a WebSocket on the admin API and hands it to the broker.
 
 use super::access::{Caller, CallerAddress, Scope};
 use super::routes::AdminState;
@@ -16,7 +16,7 @@ use nightjar_platform::task;
 use std::sync::Arc;
 use tungstenite::handshake::derive_accept_key;
 
-/// Accepts a WebSocket of the dashboard as an MQTT client. It needs the token for full access and may do everything.
+/// Accepts a dashboard WebSocket as an MQTT client. Requires the full-access token; access rules do not apply.
 pub(super) async fn mqtt(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,

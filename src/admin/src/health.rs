@@ -1,4 +1,4 @@
-//! Health checks. They have no side effects.
+//! Liveness, readiness and startup probes. They have no side effects.
 
 use super::ListenerStatus;
 use super::routes::AdminState;
@@ -14,30 +14,30 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long the other nodes are waited for. They decide nothing but the text, and a probe has a second.
+/// The timeout for other nodes' alerts. They affect only the summary text, and probes usually time out after a second.
 const PATIENCE: Duration = Duration::from_millis(250);
 
-/// The result of one check.
+/// The result of one health check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Check {
-    /// Its name.
+    /// The name of the check, such as `store` or `listeners`.
     pub(super) name: String,
     /// Whether the check passed.
     pub(super) ok: bool,
-    /// What is wrong, or the current state.
+    /// The cause of the failure, or the current state if the check passed.
     pub(super) detail: String,
 }
 
-/// The results of all checks.
+/// The result of a health probe.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Checked"))]
 pub(super) struct HealthReport {
     /// Whether all checks passed.
     pub(super) ok: bool,
-    /// The checks.
+    /// The results of the individual checks.
     pub(super) checks: Vec<Check>,
-    /// What needs attention, in a sentence without names. Only of `/readyz`.
+    /// A one-line summary of the active alerts, without client or node names. Present only in `/readyz`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub(super) attention: Option<String>,
 }
@@ -61,7 +61,7 @@ impl IntoResponse for HealthReport {
     }
 }
 
-/// Whether clients can be served.
+/// Checks whether this node can serve clients.
 pub(super) fn readiness(handle: &Handle, listeners: &[ListenerStatus], cluster: Option<&Status>) -> HealthReport {
     let store = match handle.health() {
         Health::Writable if handle.holds_publishers_back() => {
@@ -79,7 +79,7 @@ pub(super) fn readiness(handle: &Handle, listeners: &[ListenerStatus], cluster: 
         .map(|listener| listener.name.as_str())
         .collect();
     let named = format!("expired: {}", expired.join(", "));
-    // One of several takes nobody else's clients away.
+    // The node stays ready while any listener is usable.
     let all_expired = (!expired.is_empty() && expired.len() == listeners.len()).then(|| named.clone());
     let certificates = if expired.is_empty() { "none has expired".to_owned() } else { named };
     let mut checks = vec![
@@ -93,13 +93,13 @@ pub(super) fn readiness(handle: &Handle, listeners: &[ListenerStatus], cluster: 
     HealthReport::new(checks)
 }
 
-/// Whether the event loops, which serve the clients, run.
+/// Checks that the event loops, which serve the clients, are running.
 fn loops(state: &AdminState) -> Check {
     let stuck = (!state.node.loops_run()).then(|| "stand still: no client is served".to_owned());
     Check::new("loops", stuck, "all run")
 }
 
-/// Liveness: the process should be restarted if this fails or does not answer.
+/// Liveness: the process should be restarted if this fails or times out.
 pub(super) async fn livez(State(state): State<Arc<AdminState>>) -> HealthReport {
     HealthReport::new(vec![Check::new("process", None, "it answers"), loops(&state)])
 }

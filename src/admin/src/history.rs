@@ -1,6 +1,8 @@
-//! A day of figures for the charts of the dashboard, so that they are the same in each tab and reach back before it was
-//! opened. About 200 kB for each node, in memory. The nodes of a cluster keep each other's: what happened before one of them
-//! died is what an operator comes to see, and it has its own back when it starts.
+//! The last 24 hours of statistics, for the dashboard's charts.
+//!
+//! The history is kept on the server, so every browser tab shows the same charts, including the time before it was
+//! opened. It uses about 200 kB of memory per node. Cluster nodes keep copies of each other's history. An operator can
+//! therefore see what preceded a node failure, and a restarted node recovers its own history.
 
 use crate::access::Caller;
 use crate::peers::{Missing, Peer, read_all};
@@ -18,34 +20,34 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Seconds between two figures of the last hour, and of the day.
+/// The sampling intervals in seconds, for the last hour and for the last day.
 const FINE: u64 = 10;
 const COARSE: u64 = 60;
-/// For how many seconds they are kept.
+/// The retention periods of the two resolutions, in seconds.
 const HOUR: u64 = 3_600;
 const DAY: u64 = 86_400;
-/// Seconds after their time by which all nodes have taken their figures.
+/// Seconds after a sample is due by which every node has taken it.
 const LATE: u64 = 2;
-/// Other nodes whose figures are kept.
+/// The maximum number of other nodes whose history is kept.
 const NODES_KEPT: usize = 24;
-/// Marks that are kept.
+/// The maximum number of marks kept per node.
 const MARKS_KEPT: usize = 64;
-/// Seconds of the past by which it is judged how fast a disk fills, at most and at least.
+/// The longest and shortest window for estimating how fast the disk fills, in seconds.
 const PACE_SECONDS: u64 = 6 * 3_600;
 const SHORTEST_PACE_SECONDS: u64 = 1_800;
-/// What a disk has to lose meanwhile: segments of the journal come and go.
+/// The minimum loss of free space in that window. Smaller changes may only be journal segments being recycled.
 const PACE_BYTES: f32 = 512.0 * 1_048_576.0;
 
-/// How the values of several nodes make one.
+/// How the values of several nodes are aggregated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Together {
     Sum,
-    /// All nodes have the same.
+    /// The maximum, for values that are replicated to every node.
     Most,
     Least,
 }
 
-/// The figures, in the order of [`Figures`].
+/// The series, in the order of [`Figures`].
 const SERIES: [(&str, Together); 11] = [
     ("publish_received", Together::Sum),
     ("publish_sent", Together::Sum),
@@ -57,7 +59,7 @@ const SERIES: [(&str, Together); 11] = [
     ("memory_bytes", Together::Sum),
     ("disk_free_bytes", Together::Least),
     ("processors", Together::Sum),
-    // Each node drops the same from the queues of the store. It is shown as a part of "dropped".
+    // Drops from replicated queues, which every node counts. They are added to "dropped" once.
     ("dropped", Together::Most),
 ];
 const DISK: usize = 8;
@@ -65,10 +67,10 @@ const PROCESSORS: usize = 9;
 
 type Figures = [f32; SERIES.len()];
 
-/// By seconds since 1970, which are the same at all nodes: the figures of the time before.
+/// Samples by Unix time in seconds, aligned across nodes. Each sample covers the preceding interval.
 type Points = BTreeMap<u64, Figures>;
 
-/// What the counters had at the beginning of a span.
+/// The counter values at the start of a sampling interval.
 #[derive(Clone, Copy)]
 struct Begin {
     at: Wall,
@@ -77,19 +79,19 @@ struct Begin {
     processor: Duration,
 }
 
-/// Something that explains why a figure changed.
+/// An event that may explain a change in the statistics.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Mark {
-    /// When.
+    /// When the event occurred.
     at: Time,
-    /// What happened.
+    /// A description of the event.
     what: String,
-    /// At which node; `null` on a standalone node.
+    /// The name of the node on which the event occurred. `null` on a standalone node.
     node: Option<String>,
 }
 
-/// The past of one node.
+/// The history of one node.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Past {
     fine: Points,
@@ -97,20 +99,20 @@ pub(super) struct Past {
     marks: BTreeSet<Mark>,
 }
 
-/// What a node knows of itself and of the others.
+/// A node's own history and its copies of other nodes' histories.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Known {
     own: Past,
     others: BTreeMap<String, Past>,
 }
 
-/// What this node remembers.
+/// The histories and sampling state of this node.
 #[derive(Default)]
 pub(super) struct History {
     known: Known,
     fine_begin: Option<Begin>,
     coarse_begin: Option<Begin>,
-    /// When each of the others has last said what it knows, in seconds since 1970.
+    /// When each other node last sent its history, as Unix time in seconds.
     heard: BTreeMap<String, u64>,
 }
 
@@ -122,7 +124,7 @@ fn is_due(begin: Option<&Begin>, every: u64, now: Wall) -> bool {
     begin.is_none_or(|begin| seconds(begin.at) / every != seconds(now) / every)
 }
 
-/// The figures of the time since `before`; none if a clock was set meanwhile.
+/// Computes the sample for the interval since `before`. Returns `None` if the system clock jumped in that interval.
 #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, reason = "charts show three digits")]
 fn figures(snapshot: &Snapshot, (before, now): (&Begin, &Begin), every: u64) -> Option<Figures> {
     let millis =
@@ -157,7 +159,7 @@ impl Past {
         self.marks.extend(more.marks);
     }
 
-    /// Forgets what is too old, and what is of a future that a clock has left again.
+    /// Removes expired entries, and samples that lie in the future because the clock was set back.
     fn forget(&mut self, now: u64) {
         self.fine.retain(|at, _| (now.saturating_sub(HOUR)..now + HOUR).contains(at));
         self.coarse.retain(|at, _| (now.saturating_sub(DAY)..now + HOUR).contains(at));
@@ -169,12 +171,12 @@ impl Past {
 }
 
 impl History {
-    /// Whether it is time for the next figures.
+    /// Whether the next sample is due.
     pub(super) fn is_due(&self, now: Wall) -> bool {
         is_due(self.fine_begin.as_ref(), FINE, now)
     }
 
-    /// Adds the figures of this moment. `stored_drops` is how many of the dropped messages each node counts.
+    /// Records a sample. `stored_drops` is the number of drops from replicated queues, which every node counts.
     pub(super) fn add(&mut self, snapshot: &Snapshot, stored_drops: u64, processor: Duration) {
         let now = Begin { at: snapshot.now, totals: snapshot.totals, stored_drops, processor };
         let Known { own, others } = &mut self.known;
@@ -192,13 +194,13 @@ impl History {
         others.retain(|_, past| !(past.fine.is_empty() && past.coarse.is_empty() && past.marks.is_empty()));
     }
 
-    /// Remembers that something happened.
+    /// Records an event.
     pub(super) fn mark(&mut self, at: Time, what: String, node: Option<String>) {
         self.known.own.marks.insert(Mark { at, what, node });
         self.known.own.forget(seconds(at.0));
     }
 
-    /// Takes what the node `from` knows. This one is called `own`.
+    /// Merges the histories received from the node `from`. `own` is this node's name.
     fn learn(&mut self, own: &str, from: String, known: Known, now: Wall) {
         self.heard.insert(from.clone(), seconds(now));
         for (node, past) in [(from, known.own)].into_iter().chain(known.others) {
@@ -210,12 +212,12 @@ impl History {
         }
     }
 
-    /// How many processors were busy with this process during the last seconds.
+    /// The CPU usage of this process in the latest sample, in cores.
     pub(super) fn processors(&self) -> f32 {
         self.known.own.fine.last_key_value().map_or(0.0, |(_, figures)| figures[PROCESSORS])
     }
 
-    /// In how many hours the disk is full if it goes on to fill as it did lately; `None` if it does not fill.
+    /// Hours until the disk is full at the recent growth rate, or `None` if usage is not growing.
     pub(super) fn full_in_hours(&self) -> Option<f64> {
         let points = &self.known.own.coarse;
         let (end, now) = points.last_key_value().map(|(at, figures)| (*at, figures[DISK]))?;
@@ -230,37 +232,41 @@ impl History {
     }
 }
 
-/// Figures over time, of all nodes together.
+/// Time series of statistics, aggregated over all nodes.
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Charts {
-    /// Seconds between two figures.
+    /// The interval between samples, in seconds.
     step_seconds: u64,
-    /// When the first ones were taken; `null` if there are none yet.
+    /// The time of the first sample. `null` if there are no samples yet.
     since: Option<Time>,
-    /// The figures by name; `null` where there were none. Rates are by the second.
+    /// The samples of each statistic, oldest first. A value is `null` if no node has a sample for that time.
+    ///
+    /// `publish_received`, `publish_sent` and `dropped` are in messages per second, `bytes_received` and `bytes_sent`
+    /// in bytes per second, and `processors` in CPU cores. `connected` counts clients, and `queued` counts messages.
+    /// `memory_bytes` is the total resident memory, and `disk_free_bytes` is the lowest free space of any node.
     series: BTreeMap<&'static str, Vec<Option<f32>>>,
-    /// What happened meanwhile: starts of nodes, and changes of settings.
+    /// Events during the period: node starts and configuration changes.
     marks: Vec<Mark>,
-    /// The times at which the figures lack a node.
+    /// Periods in which the samples do not include one of the nodes.
     gaps: Vec<Gap>,
-    /// Nodes that have not answered. What they have said before is in it.
+    /// The nodes that did not respond. Samples that they sent earlier are included.
     missing: Vec<Missing>,
 }
 
-/// A time of which no figures of a node are known: it did not run, or nobody has heard it.
+/// A period without samples from a node, because the node was down or unreachable.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 struct Gap {
-    /// Its name.
+    /// The name of the node.
     node: String,
-    /// The first figures without it.
+    /// The time of the first sample without this node.
     since: Time,
-    /// The last ones.
+    /// The time of the last sample without this node.
     until: Time,
 }
 
-/// Puts the pasts of several nodes together, time by time, for the last `span` seconds.
+/// Aggregates the histories of several nodes, sample by sample, for the last `span` seconds.
 fn together(pasts: &[(&str, &Past)], span: u64, now: Wall, missing: Vec<Missing>) -> Charts {
     let (step, begin) = (if span <= HOUR { FINE } else { COARSE }, seconds(now).saturating_sub(span));
     let points = |past: &'_ Past| -> Points {
@@ -274,7 +280,7 @@ fn together(pasts: &[(&str, &Past)], span: u64, now: Wall, missing: Vec<Missing>
     }
     let (first, last) = (all.keys().next().copied(), all.keys().next_back().copied());
     let times = || first.into_iter().flat_map(|first| (first..=last.unwrap_or(first)).step_by(step as usize));
-    // Three digits are what a chart shows.
+    // Charts show only three digits.
     let rounded = |value: f32| if value >= 100.0 { value.round() } else { (value * 100.0).round() / 100.0 };
     let value = |name: &str, figures: &Figures| {
         rounded(SERIES.iter().zip(figures).filter(|((of, _), _)| *of == name).map(|(_, value)| value).sum())
@@ -306,7 +312,7 @@ fn add(known: &mut Figures, more: &Figures) {
     }
 }
 
-/// Where there are figures, and none of this node.
+/// Finds the periods in which `all` has samples but `own` does not.
 fn gaps(node: &str, own: &Points, all: &Points) -> Vec<Gap> {
     let times: Vec<u64> = all.keys().copied().collect();
     let spans = times.chunk_by(|one, next| own.contains_key(one) == own.contains_key(next));
@@ -314,23 +320,23 @@ fn gaps(node: &str, own: &Points, all: &Points) -> Vec<Gap> {
     spans.filter(|span| !own.contains_key(&span[0])).map(gap).collect()
 }
 
-/// The part of the past that is asked for.
+/// The requested period.
 #[derive(Debug, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct HistoryQuery {
-    /// How many seconds; an hour by default, a day at most.
+    /// The length of the period in seconds, from 60 to 86400 (one day). The default is 3600.
     span: Option<u64>,
 }
 
-/// From when on another node wants to know, in seconds since 1970.
+/// Another node's request for the history after `since`, which is Unix time in seconds.
 #[derive(Debug, Deserialize)]
 pub(super) struct SinceQuery {
     since: u64,
-    /// The name of that node, which wants its own past too.
+    /// The name of the requesting node, which also receives its own history.
     of: String,
 }
 
-/// What this node knows of itself, of the one that asks, and of those that are down.
+/// Returns the histories of this node, of the requesting node, and of nodes that are down.
 pub(super) async fn known_past(State(state): State<Arc<AdminState>>, Query(query): Query<SinceQuery>) -> Json<Known> {
     let nodes = state.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default();
     let is_wanted = |name: &String| *name == query.of || !nodes.iter().any(|node| node.name == *name && node.up);
@@ -343,7 +349,7 @@ pub(super) async fn known_past(State(state): State<Arc<AdminState>>, Query(query
     Json(Known { own: known.own.since(query.since), others: others.collect() })
 }
 
-/// Asks the other nodes for what is new. Returns those that have not answered.
+/// Fetches new samples from the other nodes. Returns the nodes that did not respond.
 async fn hear_others(state: &Arc<AdminState>) -> Vec<Missing> {
     let Some(own) = state.node.cluster().map(|cluster| cluster.name) else { return Vec::new() };
     let heard = state.history.lock().heard.clone();
@@ -358,17 +364,17 @@ async fn hear_others(state: &Arc<AdminState>) -> Vec<Missing> {
     missing
 }
 
-/// Keeps the figures of the other nodes, whether somebody looks or not.
+/// Keeps the copies of other nodes' histories current, even when no dashboard is open.
 pub(super) async fn exchange(state: Arc<AdminState>) {
     while state.node.cluster().is_some() {
-        // When all have taken their next figures.
+        // Wait until every node has taken its next sample.
         let now = state.handle.now().0.0;
         task::sleep(Duration::from_millis(FINE * 1_000 - now.saturating_sub(LATE * 1_000) % (FINE * 1_000))).await;
         hear_others(&state).await;
     }
 }
 
-/// Figures over the last hours, of all nodes together. To another node this one tells of itself.
+/// Returns the statistics aggregated over all nodes. A peer node receives only this node's statistics.
 pub(super) async fn history(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,

@@ -19,13 +19,13 @@ use std::time::Duration;
 const COOKIE: &str = "nightjar";
 /// How long a login is valid, in seconds.
 const LOGIN_SECONDS: u64 = 12 * 3_600;
-/// Maximum number of logins. Beyond it the oldest one ends.
+/// The maximum number of logins. Beyond it, the oldest login is revoked.
 const MAX_LOGINS: usize = 64;
 /// Delay before a login with a wrong token is answered.
 const WRONG_TOKEN_DELAY: Duration = Duration::from_millis(250);
 
-/// The cookie's name. Browsers send the cookies of one port of a host to all others (RFC 6265 section 8.5), so each has
-/// the port that the browser sees in its name: a login at one node's page does not end that at another's.
+/// The cookie's name, which includes the port that the browser sees. Browsers share cookies between all ports of a host
+/// (RFC 6265 section 8.5), so logging in to one node would otherwise overwrite the cookie of another.
 pub(super) fn cookie_name(headers: &HeaderMap) -> String {
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
     match host.rsplit_once(':') {
@@ -63,7 +63,7 @@ impl Logins {
         self.0.iter().find(|login| login.id.matches(&id)).map(|login| login.scope)
     }
 
-    /// Ends all logins, since the tokens have changed.
+    /// Revokes all logins. Called when the tokens change.
     pub(super) fn clear(&mut self) {
         self.0.clear();
     }
@@ -73,15 +73,15 @@ impl Logins {
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct LoginBody {
-    /// The token.
+    /// The admin API token, either full-access or read-only.
     token: String,
 }
 
-/// The scope of a login.
+/// The permissions of a login.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct LoggedIn {
-    /// `full` or `read`.
+    /// `full` for full access, or `read` for read-only access.
     scope: &'static str,
 }
 

@@ -1,7 +1,7 @@
-//! The table of all metrics. `/metrics`, the page in the manual, and the checks of dashboards and alerts are derived
-//! from it.
+//! The table of all metrics. It generates `/metrics` and the manual's metrics page, and tests check dashboards and
+//! alerting rules against it.
 //!
-//! Labels are reasons, listeners, bridges and the like, whose number the operator controls: never clients or topics.
+//! Labels have bounded cardinality, such as reasons, listeners and bridges. Client IDs and topics are never labels.
 
 use super::{BRIDGE_STATES, BridgeRule, BridgeStatus, Carried, ListenerStatus};
 use crate::alerts::{Alert, KINDS};

@@ -1,4 +1,4 @@
-//! Configuration, log level and access rules of the node.
+//! Endpoints for the node's configuration, log level and access rules.
 
 use crate::access::Caller;
 use crate::response::{ApiError, ApiResult, Json, Query};
@@ -16,7 +16,7 @@ use std::sync::Arc;
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Effective {
-    /// As a config file with the origin of each value; secrets are masked.
+    /// The configuration in TOML format, with the origin of each value. Secrets are masked.
     toml: String,
 }
 
@@ -25,29 +25,29 @@ pub(super) async fn effective_config(State(state): State<Arc<AdminState>>) -> Js
     Json(Effective { toml: state.node.effective_config() })
 }
 
-/// Which nodes are to reload.
+/// The nodes to reload.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct ReloadQuery {
-    /// `all` for every node of the cluster, each with its own configuration; otherwise this one alone.
+    /// Set to `all` to make every cluster node reload its own configuration. By default, only this node reloads.
     nodes: Option<String>,
 }
 
-/// The result of a reload, here and at the other nodes.
+/// The result of a reload on this node and on the other nodes.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Reloaded"))]
 pub(super) struct ReloadAnswer {
     #[serde(flatten)]
     here: Reloaded,
-    /// The other nodes of the cluster, and whether they have reloaded too.
+    /// The other cluster nodes, and whether each one reloaded.
     others: Vec<NodeReload>,
-    /// Problems that did not prevent the reload. Those of other nodes begin with `node NAME:`. Omitted if there are none.
+    /// Problems that did not prevent the reload. Warnings from other nodes start with `node NAME:`. Omitted if empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
 }
 
-/// Reads the configuration and all files that it names, and applies them completely or not at all. Then has the other
-/// nodes do so, if that is wanted.
+/// Reloads the configuration and the files that it references, atomically. With `nodes=all`, the other nodes then
+/// reload too.
 pub(super) async fn reload(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
@@ -72,7 +72,7 @@ pub(super) async fn reload(
 #[derive(Deserialize, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct LogLevel {
-    /// `error`, `warn`, `info`, `debug` or `trace`.
+    /// The log level: `error`, `warn`, `info`, `debug` or `trace`.
     level: String,
 }
 
@@ -95,51 +95,51 @@ pub(super) async fn set_level(
     Ok(Json(LogLevel { level: state.node.log_level().to_owned() }))
 }
 
-/// A question to the access rules.
+/// An action to check against the access rules.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct RuleTest {
-    /// The user name, if there is one.
+    /// The user name. Omit it to check an anonymous client.
     user: Option<String>,
-    /// The client identifier.
+    /// The client ID. The default is an empty ID.
     client: Option<String>,
-    /// `publish`, `subscribe`, `unsubscribe` or `receive`.
+    /// The action to check: `publish`, `subscribe`, `unsubscribe` or `receive`.
     action: String,
-    /// The topic, or the filter of a subscription.
+    /// The topic name, or the topic filter for `subscribe` and `unsubscribe`.
     topic: String,
-    /// The quality of service; 0 unless given.
+    /// The QoS level: 0, 1 or 2. The default is 0.
     qos: Option<u8>,
-    /// Whether the message is retained.
+    /// Whether the published message has the retain flag. The default is `false`.
     retain: Option<bool>,
-    /// Groups from the client's credentials, separated by commas.
+    /// A comma-separated list of the groups in the client's credentials.
     groups: Option<String>,
 }
 
-/// What the access rules say.
+/// The authorization decision.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Tested"))]
 pub(super) struct RuleVerdict {
-    /// Whether it is allowed.
+    /// Whether the action is allowed.
     allowed: bool,
-    /// The rule that decided, if any.
+    /// The deciding rule. `null` if no rule decided.
     rule: Option<RuleLocation>,
-    /// The reason as text.
+    /// An explanation of the decision.
     why: String,
 }
 
-/// A rule and its location.
+/// An access rule and its source.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "RulePlace"))]
 pub(super) struct RuleLocation {
-    /// The file.
+    /// The file that contains the rule.
     file: String,
-    /// The line, counted from 1; 0 if the rule came with the credentials.
+    /// The line number, starting at 1. 0 if the rule came from the client's credentials.
     line: usize,
-    /// The rule.
+    /// The text of the rule.
     text: String,
 }
 
-/// Whether a client may do something, and which rule decides.
+/// Checks whether a client is authorized for an action, and returns the deciding rule.
 pub(super) async fn test_rule(
     State(state): State<Arc<AdminState>>,
     Query(test): Query<RuleTest>,

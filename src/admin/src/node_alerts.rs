@@ -1,4 +1,4 @@
-//! The alerts that one node finds by itself: one pure function from [`Facts`] to [`Alert`]s.
+//! The alerts that a node detects locally, as a pure function from [`Facts`] to [`Alert`]s.
 
 use crate::alerts::{Alert, alert, sort, word};
 use crate::lately::Lately;
@@ -14,44 +14,44 @@ use std::collections::BTreeMap;
 const LITTLE_SPACE: u64 = 1 << 30;
 /// Draining the queues is advised only if they hold at least this much.
 const SIGNIFICANT_QUEUED_BYTES: u64 = 1 << 20;
-/// A disk is mentioned if it is full within so many hours at its present pace.
+/// An alert is raised if the disk will be full within this many hours at the current growth rate.
 const SOON_HOURS: f64 = 24.0;
 
 const FIGURES: &str = "nightjar ctl status --figures";
 const LONGEST_QUEUES: &str = "#/sessions?sort=queued&order=desc";
 
-/// Something that only the node itself knows of, and that lasts until an operator acts.
+/// A condition that only the node can detect, and that lasts until an operator acts.
 #[derive(Clone, Debug)]
 pub enum Concern {
-    /// These settings were reloaded, and take effect at a restart.
+    /// These settings were changed by a reload, but require a restart.
     RestartPending(Vec<String>),
-    /// A revocation list of a listener has ended.
+    /// A listener's certificate revocation list has expired.
     ListEnded {
         /// The listener.
         listener: String,
-        /// When.
+        /// When the list expired.
         at: Time,
     },
-    /// A revocation list of a listener is that of an unknown authority.
+    /// A listener's certificate revocation list was issued by an unknown CA.
     ForeignList {
         /// The listener.
         listener: String,
-        /// The authority.
+        /// The issuing CA.
         issuer: String,
     },
-    /// A node asks to join, and has another number of shards.
+    /// A node with a different shard count is trying to join.
     OtherShards {
-        /// Its address.
+        /// The address of that node.
         address: String,
-        /// Its number.
+        /// The shard count of that node.
         shards: u16,
     },
 }
 
-/// What the alerts of a node follow from.
+/// The inputs from which a node's alerts are computed.
 #[derive(Debug)]
 pub(super) struct Facts {
-    /// Its name; `None` if it is standalone.
+    /// The node's name, or `None` on a standalone node.
     pub(super) node: Option<String>,
     pub(super) now: Wall,
     pub(super) durability: &'static str,
@@ -63,26 +63,26 @@ pub(super) struct Facts {
     pub(super) disk: DiskUsage,
     pub(super) checkpoint_held: bool,
     pub(super) queued_bytes: u64,
-    /// Hours until the disk is full, at the pace of the last hours.
+    /// Hours until the disk is full, at the growth rate of the last few hours.
     pub(super) full_in_hours: Option<f64>,
     pub(super) memory: Memory,
     pub(super) full_limits: Vec<FullLimit>,
     pub(super) listeners: Vec<ListenerStatus>,
     pub(super) bridges: Vec<BridgeStatus>,
     pub(super) cluster: Option<Status>,
-    /// When the certificate expires by which other nodes know this one.
+    /// When this node's cluster certificate expires.
     pub(super) node_certificate: Option<Time>,
-    /// By configuration section.
+    /// Certificate validity periods, by configuration section.
     pub(super) validities: BTreeMap<String, Validity>,
     pub(super) lately: Lately,
     pub(super) concerns: Vec<Concern>,
     /// Why certificates or keys cannot be refreshed, by configuration section.
     pub(super) credential_errors: BTreeMap<String, String>,
-    /// When and why the last backup of the broker's own has failed.
+    /// When and why the most recent scheduled backup failed.
     pub(super) failed_backup: Option<(Time, String)>,
 }
 
-/// Everything that needs attention at a node and in what it sees of its cluster, worst first.
+/// Returns the alerts of a node and of the cluster as that node sees it, most severe first.
 pub(super) fn alerts(facts: &Facts) -> Vec<Alert> {
     let mut own = Vec::new();
     for rule in [store, clients_served, disk, memory, own_limits, certificates, credentials, concerns, bridges, backups]
@@ -187,7 +187,7 @@ fn disk(facts: &Facts, found: &mut Vec<Alert>) {
 
 fn memory(facts: &Facts, found: &mut Vec<Alert>) {
     let Memory { resident_bytes, mark_bytes, .. } = facts.memory;
-    // Where the first refusals begin.
+    // The broker starts rejecting new retained topics at three quarters of the watermark.
     if resident_bytes > mark_bytes - mark_bytes / 4 {
         let text = "Memory use is near or above the high watermark. The broker rejects new retained topics \
              first, then subscriptions and connections.";

@@ -1,4 +1,4 @@
-//! The nodes of the cluster, each with its own figures; a standalone node is the only one.
+//! The list of nodes with their statistics. A standalone node lists only itself.
 
 use crate::access::Caller;
 use crate::peers::FromNode;
@@ -10,65 +10,65 @@ use nightjar_cluster::NodeStatus;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// What a node says of itself.
+/// The statistics reported by a node.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct NodeFigures {
-    /// The program's version.
+    /// The Nightjar version.
     version: String,
-    /// When it was started.
+    /// When the node started.
     #[cfg_attr(feature = "openapi", schemars(with = "nightjar_broker::inspect::Time"))]
     started_at: String,
-    /// Whether it serves clients.
+    /// Whether the node is ready to serve clients.
     ready: bool,
-    /// Clients that are connected to it.
+    /// The number of clients connected to the node.
     clients: usize,
-    /// Sessions, in a cluster also those that end with their connection. Each node has all of them.
+    /// The number of sessions, including transient sessions in a cluster. Every node reports the cluster-wide total.
     sessions: usize,
-    /// Subscriptions of persistent sessions, and of its own clients.
+    /// The number of subscriptions of all persistent sessions and of the node's own clients.
     subscriptions: usize,
-    /// Retained messages. Each node has all of them.
+    /// The number of retained messages. Every node reports the cluster-wide total.
     retained: usize,
-    /// The bridges that it runs.
+    /// The names of the bridges that run on the node.
     bridges: Vec<String>,
-    /// Messages a second from its clients.
+    /// Messages received from clients, per second.
     messages_in: f64,
-    /// Messages a second to its clients.
+    /// Messages sent to clients, per second.
     messages_out: f64,
-    /// How many processors it keeps busy.
+    /// The CPU usage in cores. 1.0 means one fully used core.
     processors: f32,
-    /// Its resident memory.
+    /// The resident memory of the process, in bytes.
     memory_bytes: u64,
-    /// Free bytes of its disk.
+    /// The free space on the data directory's file system, in bytes. `null` if unknown.
     disk_free_bytes: Option<u64>,
 }
 
-/// A node, and what it says of itself.
+/// A node's state and statistics.
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct NodeSummary {
-    /// Its name; `null` on a standalone node.
+    /// The name of the node. `null` on a standalone node.
     name: Option<String>,
-    /// Whether it is the one that was asked.
+    /// Whether this is the node that served the request.
     this: bool,
-    /// Whether it has answered, or is known to be up.
+    /// Whether the node responded or is otherwise known to be up.
     up: bool,
-    /// How far it is: `joining`, `active` or `draining`; `null` on a standalone node.
+    /// The membership stage: `joining`, `active` or `draining`. `null` on a standalone node.
     stage: Option<&'static str>,
-    /// Shards that it leads.
+    /// The number of shards that the node leads. 0 on a standalone node.
     leads: usize,
-    /// Where other nodes reach it.
+    /// The address at which other nodes reach this node. `null` on a standalone node.
     address: Option<String>,
-    /// When it was last heard of, if it is not up.
+    /// The time of the last contact with the node. `null` if the node is up or the time is unknown.
     #[cfg_attr(feature = "openapi", schemars(with = "Option<nightjar_broker::inspect::Time>"))]
     last_seen: Option<String>,
-    /// Why it has not answered.
+    /// Why the node's statistics are unavailable. `null` if the node responded.
     why: Option<String>,
-    /// Its figures, if it has answered.
+    /// The node's statistics. `null` if the node did not respond.
     figures: Option<NodeFigures>,
 }
 
-/// The figures of this node.
+/// Collects this node's statistics.
 fn own_figures(state: &AdminState) -> NodeFigures {
     let snapshot = state.handle.snapshot();
     let rates = state.samples.lock().rates(snapshot.tick, &snapshot.totals);
@@ -90,12 +90,12 @@ fn own_figures(state: &AdminState) -> NodeFigures {
     }
 }
 
-/// The figures of this node, for another one.
+/// Returns this node's statistics to a peer node.
 pub(super) async fn figures(State(state): State<Arc<AdminState>>) -> Json<NodeFigures> {
     Json(own_figures(&state))
 }
 
-/// All nodes, those that do not answer too. To another node this one tells of itself.
+/// Lists all nodes, including unreachable ones. A peer node receives only this node's entry.
 pub(super) async fn nodes(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,

@@ -1,4 +1,4 @@
-//! `/metrics`: all metrics as text for Prometheus: OpenMetrics 1.0, or its older format for those who ask for that.
+//! Serves `/metrics` as OpenMetrics 1.0, or in the Prometheus text format 0.0.4 if the client prefers that.
 
 use crate::health::readiness;
 use crate::metrics::{METRICS, Metric, MetricKind, MetricSources, Values};
@@ -18,17 +18,17 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long the other nodes are waited for.
+/// The timeout for other nodes' alerts.
 const PATIENCE: Duration = Duration::from_secs(1);
 const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const PLAIN_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// All metrics, for Prometheus.
+/// Returns all metrics.
 pub(super) async fn metrics(State(state): State<Arc<AdminState>>, headers: HeaderMap) -> Result<Response, ApiError> {
     let mut alerts = state.attention(PATIENCE).await.alerts;
     let listeners = state.node.listeners();
     let (snapshot, cluster) = (state.handle.snapshot(), state.node.cluster());
-    // Other nodes have their own in their metrics.
+    // Other nodes report their own alerts in their metrics.
     alerts.retain(|alert| alert.node.is_none() || alert.node.as_ref() == cluster.as_ref().map(|cluster| &cluster.name));
     let sources = MetricSources {
         ready: readiness(&state.handle, &listeners, cluster.as_ref()).ok,
@@ -55,7 +55,7 @@ pub(super) async fn metrics(State(state): State<Arc<AdminState>>, headers: Heade
     Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], text).into_response())
 }
 
-/// Whether an `Accept` field asks for the older format rather than for OpenMetrics.
+/// Whether an `Accept` header prefers the Prometheus text format to OpenMetrics.
 fn prefers_plain(accept: &str) -> bool {
     let weight = |kind: &str| {
         let mut found = accept.split(',').map(|one| one.split(';').map(str::trim));
@@ -66,8 +66,8 @@ fn prefers_plain(accept: &str) -> bool {
     plain > weight("application/openmetrics-text").unwrap_or(0.0)
 }
 
-/// OpenMetrics text in Prometheus' older format, 0.0.4: names have their suffixes in the comments too, there are no units,
-/// and what is `info` there is a gauge.
+/// Converts OpenMetrics text to the Prometheus text format 0.0.4. In that format, `HELP` and `TYPE` lines include the
+/// name's suffix, there are no units, and `info` metrics are gauges.
 fn to_plain(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     for line in text.lines() {

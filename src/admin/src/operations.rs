@@ -1,4 +1,4 @@
-//! All paths for operators' programs, in one table: the router and the OpenAPI document are both made of it.
+//! The table of all public API operations. The router and the OpenAPI document are both generated from it.
 //!
 //! ```text
 //! "/path/{parameter}" in tag {
@@ -11,9 +11,9 @@
 //! }
 //! ```
 //!
-//! Query parameters and the request's body are those of the handler's arguments. The body of a 200 is what the handler returns,
-//! and is named here only if that is a bare `Response`; an error has `ErrorBody`. What any request may be answered, such as 401,
-//! is added by `openapi`. After a change, run `make openapi`.
+//! Query parameters and the request body are derived from the handler's arguments. The body of a 200 response is the
+//! handler's return type, and is named here only if that type is a bare `Response`. Errors use `ErrorBody`. `openapi`
+//! adds the responses common to all operations, such as 401. After a change, run `make openapi`.
 
 use crate::routes::AdminState;
 use crate::{
@@ -41,7 +41,7 @@ macro_rules! operations {
             $($status:literal $(: $body:ty)? => $meaning:expr,)+
         }
     )+})+) => {
-        /// The router of the table.
+        /// Builds the router from the table.
         pub(super) fn routes() -> Router<Arc<AdminState>> {
             Router::new()$(.route($path, MethodRouter::new()$(.$method($handler))+))+
         }
@@ -599,7 +599,7 @@ operations! {
         get level = node::log_level {
             200 => "The current log level of this node.",
         }
-        /// Sets the log level, until the next reload or start.
+        /// Sets the log level until the next reload or restart.
         put set_level = node::set_level {
             200 => "The new log level was applied.",
             422 => "The log level is unknown.",
@@ -628,10 +628,10 @@ operations! {
     }
 }
 
-/// What several operations say alike.
+/// Descriptions shared by several operations.
 #[cfg(feature = "openapi")]
 pub(super) mod meanings {
-    /// The parameters in the paths.
+    /// Descriptions of the path parameters.
     pub(crate) const PATH_PARAMETERS: &[(&str, &str)] = &[
         ("client_id", "The client ID."),
         ("topic", "The topic, with `/` written as `%2F`."),

@@ -1,13 +1,13 @@
-//! The files of the dashboard, compiled into the program: no build step, no external resources.
+//! The dashboard's files, embedded in the binary. They need no build step and load no external resources.
 
 /// A file of the dashboard.
 #[derive(Debug, Clone, Copy)]
 pub struct Asset {
-    /// The path of its URL.
+    /// The URL path.
     pub path: &'static str,
     /// The value of `Content-Type`.
     pub content_type: &'static str,
-    /// Its content.
+    /// The file's content.
     pub text: &'static str,
 }
 

@@ -1,4 +1,4 @@
-//! Publishes messages that come by HTTP.
+//! Publishes messages received over HTTP.
 
 use super::access::Caller;
 use super::routes::AdminState;
@@ -15,27 +15,28 @@ use std::sync::Arc;
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct PublishBody {
-    /// Its topic.
+    /// The topic name.
     topic: String,
-    /// Its payload as text.
+    /// The payload as text. If both `payload` and `payload_base64` are omitted or `null`, the payload is empty.
     payload: Option<String>,
-    /// Its payload as base64, in place of `payload`.
+    /// The payload in base64. Cannot be combined with `payload`.
     payload_base64: Option<String>,
-    /// Its quality of service; 0 unless given.
+    /// The QoS level: 0, 1 or 2. The default is 0.
     #[serde(default)]
     qos: u8,
-    /// Whether to store it as the topic's retained message. An empty payload deletes that.
+    /// Whether to store the message as the topic's retained message. An empty payload deletes the retained message.
     #[serde(default)]
     retain: bool,
 }
 
-/// What became of a message.
+/// The result of a publish.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Published {
-    /// The reason code as text.
+    /// A description of the reason code.
     reason: &'static str,
-    /// The reason code of a PUBACK: 0, 16 if there are no subscribers, 128 or more if the message was not accepted.
+    /// The PUBACK reason code: 0 for success, 16 if there are no subscribers, or 128 and above if the message was
+    /// rejected.
     code: u8,
 }
 
@@ -64,7 +65,7 @@ impl Published {
     }
 }
 
-/// Refuses the topics that only the broker publishes.
+/// Rejects topics that are reserved for the broker.
 pub(super) fn check_not_reserved(state: &AdminState, topic: &str) -> Result<(), ApiError> {
     if topic == "$SYS" || topic.starts_with("$SYS/") {
         return Err(ApiError::invalid("topic: $SYS is reserved for the broker"));
@@ -77,7 +78,7 @@ pub(super) fn check_not_reserved(state: &AdminState, topic: &str) -> Result<(), 
     Ok(())
 }
 
-/// A payload that is given as text or as base64.
+/// Decodes a payload given either as text or as base64.
 pub(super) fn payload_of(text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, ApiError> {
     match (text, base64) {
         (Some(_), Some(_)) => Err(ApiError::invalid("expected one of payload and payload_base64")),

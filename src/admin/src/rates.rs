@@ -1,4 +1,4 @@
-//! Rates a second, averaged over the last few seconds.
+//! Per-second rates, averaged over the last few seconds.
 
 use nightjar_base::Tick;
 use nightjar_broker::Totals;
@@ -8,23 +8,23 @@ use std::collections::VecDeque;
 /// Seconds to average over.
 const RATE_SECONDS: usize = 10;
 
-/// A sample of the counters for each of the last seconds.
+/// Recent samples of the counters, one per second.
 #[derive(Default)]
 pub(super) struct Samples(VecDeque<(Tick, Totals)>);
 
-/// Rates a second.
+/// Per-second rates, averaged over the last 10 seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Rates {
-    /// PUBLISH packets received.
+    /// PUBLISH packets received per second.
     pub(super) publish_received: f64,
-    /// PUBLISH packets sent.
+    /// PUBLISH packets sent per second.
     pub(super) publish_sent: f64,
-    /// Bytes received.
+    /// Bytes received per second.
     pub(super) bytes_received: f64,
-    /// Bytes sent.
+    /// Bytes sent per second.
     pub(super) bytes_sent: f64,
-    /// Messages dropped.
+    /// Messages dropped per second.
     pub(super) dropped: f64,
 }
 
@@ -46,7 +46,7 @@ impl Samples {
         let dropped = |totals: &Totals| totals.dropped().map(|(_, count)| count).sum::<u64>();
         #[allow(clippy::cast_precision_loss, reason = "a rate of 2^53 a second is not measured to the last digit")]
         let rate = |now: u64, before: u64| {
-            // One decimal; more digits would suggest a precision that is not there.
+            // Round to one decimal place, because the measurement is no more precise than that.
             (now.saturating_sub(before) as f64 * 10_000.0 / millis as f64).round() / 10.0
         };
         Rates {

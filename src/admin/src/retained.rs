@@ -1,4 +1,4 @@
-//! Retained messages.
+//! Endpoints to list, read, edit and delete retained messages.
 
 use super::access::Caller;
 use super::routes::AdminState;
@@ -20,7 +20,7 @@ use std::time::Duration;
 #[derive(Debug, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct RetainedQuery {
-    /// Only those whose topic this filter matches; `#` by default.
+    /// Return only messages whose topic matches this topic filter. The default is `#`.
     filter: Option<String>,
 }
 
@@ -48,13 +48,13 @@ pub(super) async fn list(
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct EditBody {
-    /// As text.
+    /// The new payload as text.
     payload: Option<String>,
-    /// As base64, in place of `payload`.
+    /// The new payload in base64. Cannot be combined with `payload`.
     payload_base64: Option<String>,
 }
 
-/// Replaces the payload of a retained message. Subscribers get it, and everything else of the message stays.
+/// Replaces the payload of a retained message. Its other fields are kept, and subscribers receive the update.
 pub(super) async fn edit(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
@@ -73,7 +73,7 @@ pub(super) async fn edit(
     Ok(Json(Published::new(reason)))
 }
 
-/// An error, unless the reason code says that it was done. `otherwise` is what holds after a limit has refused it.
+/// Converts a failure reason code to an error. `otherwise` describes the outcome if a limit rejected the change.
 fn check_done(code: ReasonCode, otherwise: &str) -> Result<(), ApiError> {
     match code {
         ReasonCode::QuotaExceeded => {
@@ -89,37 +89,38 @@ fn check_done(code: ReasonCode, otherwise: &str) -> Result<(), ApiError> {
     }
 }
 
-/// Which messages are deleted.
+/// The retained messages to delete.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct DeleteQuery {
-    /// The filter of their topics; `#` for all.
+    /// The topic filter of the messages to delete. Use `#` to delete all retained messages.
     #[cfg_attr(feature = "openapi", schemars(required))]
     filter: Option<String>,
 }
 
-/// Who learns of a deletion.
+/// Whether to notify subscribers of a deletion.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct NotifyQuery {
-    /// Whether subscribers get an empty message, as when a client deletes it.
+    /// Whether subscribers receive an empty message, as they do when a client deletes a retained message. The default
+    /// is `false`.
     #[serde(default)]
     notify: bool,
 }
 
-/// How many messages were deleted.
+/// The result of deleting retained messages.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Deleted {
-    /// Messages that were deleted.
+    /// The number of deleted messages.
     deleted: usize,
-    /// Whether some are left, since there was no more time: ask again.
+    /// Whether the request reached its time limit before it finished. If `true`, repeat the request to delete the rest.
     more: bool,
 }
 
-/// Messages that are deleted at a time, so that they share syncs.
+/// The number of messages deleted concurrently, so that they share disk syncs.
 const DELETED_TOGETHER: usize = 256;
-/// After so long the answer says that there is more.
+/// The time limit of a bulk deletion. After it, the response has `more: true`.
 const DELETE_TIME: Duration = Duration::from_secs(20);
 
 /// Deletes the retained message of one topic.
@@ -128,7 +129,7 @@ async fn delete_one(state: &AdminState, topic: &str, notify: bool) -> Result<boo
     code.map_or(Ok(false), |code| check_done(code, "the message was not deleted").map(|()| true))
 }
 
-/// Deletes all retained messages below a filter.
+/// Deletes all retained messages that match a filter.
 pub(super) async fn delete_all(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
@@ -166,7 +167,7 @@ pub(super) async fn read(State(state): State<Arc<AdminState>>, Name(topic): Name
     found.map(Json).ok_or_else(|| ApiError::not_found("retained message"))
 }
 
-/// Deletes the retained message of a topic. Subscribers are told only with `notify=true`.
+/// Deletes the retained message of a topic. Subscribers are notified only with `notify=true`.
 pub(super) async fn delete(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,

@@ -1,4 +1,4 @@
-//! The order of lists, on one node and over all of them.
+//! Sorts lists and merges the sorted pages of several nodes.
 
 use crate::peers::{Merged, TOO_LARGE, split};
 use crate::response::{ApiError, PageQuery, encode_cursor};
@@ -9,16 +9,16 @@ use serde::Deserialize;
 use serde_json::Value;
 use std::sync::Arc;
 
-/// Whose items are in a list.
+/// The nodes that a request covers.
 #[derive(Debug, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct NodesQuery {
-    /// `all` for the items of every node of the cluster, not of this one alone.
+    /// Set to `all` to include every cluster node. By default, only this node is included.
     nodes: Option<String>,
 }
 
 impl NodesQuery {
-    /// Whether the items of all nodes are asked for.
+    /// Whether the request covers all nodes.
     pub(super) fn is_of_all(&self) -> Result<bool, ApiError> {
         match self.nodes.as_deref() {
             None | Some("") => Ok(false),
@@ -28,18 +28,18 @@ impl NodesQuery {
     }
 }
 
-/// How a list is sorted.
+/// The sort order of a list.
 #[derive(Debug, Default, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct OrderQuery {
     /// The field to sort by.
     sort: Option<String>,
-    /// `asc`, which is the default, or `desc`.
+    /// The sort direction: `asc` (the default) or `desc`.
     order: Option<String>,
 }
 
 impl OrderQuery {
-    /// The order, if one is asked for.
+    /// The requested order, if any.
     pub(super) fn order(&self, columns: &[&str]) -> Result<Option<Order>, ApiError> {
         let descending = match self.order.as_deref() {
             None | Some("" | "asc") => false,
@@ -54,14 +54,14 @@ impl OrderQuery {
         }
     }
 
-    /// The order, or the first column's: lists of several nodes need one.
+    /// The requested order, or ascending by the first column. Merging lists from several nodes requires an order.
     pub(super) fn order_or_first(&self, columns: &[&str]) -> Result<Order, ApiError> {
         let first = || Order { column: columns.first().copied().unwrap_or_default().to_owned(), descending: false };
         Ok(self.order(columns)?.unwrap_or_else(first))
     }
 }
 
-/// What an item of an answer is sorted by: the same as at the node that it comes from.
+/// The sort value of an item in a response. It must equal the value that the item's node sorted by.
 fn value_of(item: &Value, column: &str) -> SortValue {
     match &item[column] {
         Value::Number(number) => SortValue::Number(number.as_u64().unwrap_or_default()),
@@ -70,20 +70,20 @@ fn value_of(item: &Value, column: &str) -> SortValue {
             Some(time) => SortValue::Number(time.0.0),
             None => SortValue::Text(text.clone()),
         },
-        // What does not end comes last.
+        // Items that never expire sort last.
         _ if column.ends_with("_at") => SortValue::Number(u64::MAX),
         _ => SortValue::Text(String::new()),
     }
 }
 
-/// A path with this `limit` in its query.
+/// Sets the `limit` parameter in a path's query string.
 fn with_limit(path: &str, limit: usize) -> String {
     let (path, query) = path.split_once('?').unwrap_or((path, ""));
     let rest: Vec<&str> = query.split('&').filter(|pair| !pair.starts_with("limit=")).collect();
     format!("{path}?limit={limit}&{}", rest.join("&"))
 }
 
-/// One page of a list that all nodes have a part of. `key` tells items apart, as it does at the nodes.
+/// Merges one page of a list from all nodes. `key` identifies an item, and must match the key that the nodes use.
 pub(super) async fn merge(
     state: &Arc<AdminState>,
     uri: &Uri,
@@ -96,7 +96,7 @@ pub(super) async fn merge(
     let mut limit = page.limit();
     let (answers, missing) = loop {
         let (answers, missing) = split(state.ask_all(&with_limit(&path, limit)).await);
-        // Long names make a page shorter.
+        // If a node's response was too large, for example because of long names, retry with a smaller page.
         if limit == 1 || !missing.iter().any(|node| node.why.ends_with(TOO_LARGE)) {
             break (answers, missing);
         }
@@ -110,7 +110,7 @@ pub(super) async fn merge(
             sorting.offer(value_of(&item, &order.column), key(&item), || item);
         }
     }
-    // A node that has more than it sent has them behind the last one here.
+    // Any items that a node did not send sort after the last item of this page.
     let merged = sorting.page_of_parts(has_more);
     Ok(Merged { page: encode_cursor(merged), missing })
 }

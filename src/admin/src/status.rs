@@ -1,4 +1,4 @@
-//! How the broker is, on one page.
+//! Endpoints for the node's status and its listeners.
 
 use super::access::Caller;
 use super::health::{Check, readiness};
@@ -17,55 +17,55 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The state of the broker.
+/// The status of a node.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Status {
-    /// The program's version.
+    /// The Nightjar version.
     version: &'static str,
-    /// The node's id.
+    /// The node ID, in hexadecimal.
     node_id: String,
-    /// The start time.
+    /// When the node started.
     started_at: Time,
-    /// How long it has been running.
+    /// The time since the node started, in seconds.
     uptime_seconds: u64,
-    /// When messages are acknowledged: `sync`, `interval` or `memory`.
+    /// The durability mode, which determines when messages are acknowledged: `sync`, `interval` or `memory`.
     durability: &'static str,
-    /// The data folder.
+    /// The path of the data directory.
     data_folder: String,
-    /// Whether clients can be served.
+    /// Whether the node is ready to serve clients.
     ready: bool,
-    /// The readiness checks.
+    /// The results of the readiness checks.
     checks: Vec<Check>,
-    /// Connections and sessions.
+    /// Connection and session counts.
     clients: Clients,
-    /// Subscriptions, shared ones included.
+    /// The number of subscriptions, including shared subscriptions.
     subscriptions: usize,
-    /// The shared ones among them.
+    /// The number of shared subscriptions.
     shared_subscriptions: usize,
-    /// Retained messages.
+    /// The number and size of retained messages.
     retained: Retained,
-    /// Messages in the queues of persistent sessions.
+    /// The number and size of messages queued for persistent sessions.
     queued: Queued,
-    /// The journal.
+    /// Statistics of the journal (write-ahead log).
     journal: Journal,
-    /// Memory usage of the process.
+    /// The memory usage of the process.
     memory: Memory,
-    /// Counters since the start.
+    /// Counters since startup, by name.
     totals: BTreeMap<&'static str, u64>,
-    /// Messages dropped since the start, by reason.
+    /// The number of messages dropped since startup, by reason.
     dropped: BTreeMap<&'static str, u64>,
-    /// Refused requests since the start, by reason.
+    /// The number of connections and requests rejected since startup, by reason.
     refused: BTreeMap<&'static str, u64>,
-    /// What clients had no right to since the start, by what they tried.
+    /// The number of requests denied by authorization since startup, by action.
     denied: BTreeMap<&'static str, u64>,
-    /// Rates a second, over the last ten seconds.
+    /// Per-second rates, averaged over the last 10 seconds.
     rates: Rates,
-    /// How it is with the backups.
+    /// The backup status.
     backup: BackupStatus,
 }
 
-/// The state of the broker.
+/// Returns the status of this node.
 pub(super) async fn status(State(state): State<Arc<AdminState>>) -> Json<Status> {
     let snapshot = state.handle.snapshot();
     let checked = readiness(&state.handle, &state.node.listeners(), state.node.cluster().as_ref());
@@ -96,7 +96,7 @@ pub(super) async fn status(State(state): State<Arc<AdminState>>) -> Json<Status>
     })
 }
 
-/// The open listeners; with `nodes=all` those of every node of the cluster.
+/// Lists the open listeners of this node, or of every node with `nodes=all`.
 pub(super) async fn listeners(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,

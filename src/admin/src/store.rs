@@ -1,4 +1,4 @@
-//! Disk usage of the store, and its compaction.
+//! Endpoints for the store's disk usage and compaction.
 
 use crate::access::Caller;
 use crate::response::Json;
@@ -12,17 +12,17 @@ use std::sync::Arc;
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct StoreStatus {
-    /// An estimate of the bytes in the database that are still needed.
+    /// The estimated size of the live data in the database, in bytes.
     live_bytes: u64,
-    /// Disk space of the database.
+    /// The disk space used by the database, in bytes.
     allocated_bytes: u64,
-    /// Disk space of the journal, including preallocated files.
+    /// The disk space used by the journal, including preallocated files, in bytes.
     journal_allocated_bytes: u64,
     /// Whether a compaction is running or about to start.
     compacting: bool,
-    /// Compactions completed since the start.
+    /// The number of compactions completed since startup.
     compactions: u64,
-    /// Why the most recent compaction failed; `null` if it did not.
+    /// Why the most recent compaction failed. `null` if it succeeded or none has run.
     compaction_error: Option<String>,
 }
 
@@ -38,7 +38,7 @@ pub(super) async fn status(State(state): State<Arc<AdminState>>) -> Json<StoreSt
     })
 }
 
-/// Does not wait for the result, because a compaction can take longer than a request may.
+/// Starts a compaction. Does not wait for the result, because a compaction can outlast the request timeout.
 pub(super) async fn compact(state: State<Arc<AdminState>>, Extension(caller): Extension<Caller>) -> Json<StoreStatus> {
     caller.audit("compact store", "");
     state.handle.compact_store();

@@ -1,4 +1,4 @@
-//! Subscriptions.
+//! The endpoint that lists subscriptions.
 
 use super::routes::AdminState;
 use crate::access::Caller;
@@ -19,13 +19,13 @@ use std::sync::Arc;
 #[derive(Debug, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct SubscriptionQuery {
-    /// Only those of this client.
+    /// Return only the subscriptions of this client ID.
     client: Option<String>,
-    /// Only those whose filter matches this topic.
+    /// Return only subscriptions whose filter matches this topic name.
     topic: Option<String>,
 }
 
-/// Subscriptions of persistent sessions and of this node's clients, or with `nodes=all` all there are.
+/// Lists the subscriptions of persistent sessions and of this node's clients, or of all clients with `nodes=all`.
 pub(super) async fn subscriptions(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
@@ -55,7 +55,7 @@ pub(super) async fn subscriptions(
     Ok(Json(encode_cursor(found)).into_response())
 }
 
-/// What tells subscriptions apart, as their nodes do.
+/// The key that identifies a subscription. It must match the key that the nodes sort by.
 fn key_of(item: &Value) -> String {
     let text = |name: &str| item[name].as_str().unwrap_or_default().to_owned();
     format!("{}\n{}", text("client_id"), text("filter"))

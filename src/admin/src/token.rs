@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 use subtle::ConstantTimeEq as _;
 
-/// The digest of a token. Comparing digests does not reveal content or length by the time that it takes.
+/// The digest of a token. Comparing digests prevents timing from revealing the token's content or length.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Token([u8; 32]);
 

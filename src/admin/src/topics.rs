@@ -1,4 +1,4 @@
-//! Live topics: what moves, level by level, at all nodes.
+//! The live topic tree: topics with recent traffic on any node, one level at a time.
 
 use crate::access::Caller;
 use crate::peers::{Missing, Peer, read_all};
@@ -12,29 +12,29 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::sync::Arc;
 
-/// The level that is asked for.
+/// The position in the topic tree.
 #[derive(Debug, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct TopicsQuery {
-    /// The topic above the levels; without one, the first levels.
+    /// The parent topic whose child levels are listed. By default, the top-level topics are listed.
     under: Option<String>,
 }
 
-/// Levels on which something moves.
+/// A page of topic levels with recent traffic.
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Levels {
-    /// The levels, by name.
+    /// The topic levels, sorted by name.
     items: Vec<TopicLevel>,
-    /// The `cursor` for the next part; `null` at the end.
+    /// The `cursor` value for the next page. `null` on the last page.
     next: Option<String>,
-    /// Whether more topics move than are followed, so that those are left out which were quiet longest.
+    /// Whether more topics are active than a node can track. If `true`, the least recently active topics are omitted.
     too_many: bool,
-    /// Nodes whose topics are not in it.
+    /// The nodes that did not respond. Their topics may be missing.
     missing: Vec<Missing>,
 }
 
-/// What this node has seen, for another one.
+/// Returns the levels recorded on this node to a peer node.
 pub(super) async fn own_levels(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<TopicsQuery>,
@@ -43,13 +43,13 @@ pub(super) async fn own_levels(
     Ok(Json(state.handle.moving_topics(query.under.as_deref(), page.cursor()?.as_deref(), page.limit())))
 }
 
-/// Whether a node also counts the subscribers that are away.
+/// Whether the count includes offline subscribers.
 #[derive(Debug, Deserialize)]
 pub(super) struct ReceiversQuery {
     absent: bool,
 }
 
-/// How many receive each of these topics at this node, for another one.
+/// Returns this node's subscriber count for each topic to a peer node.
 pub(super) async fn own_receivers(
     State(state): State<Arc<AdminState>>,
     Query(query): Query<ReceiversQuery>,
@@ -58,13 +58,13 @@ pub(super) async fn own_receivers(
     Json(state.handle.count_receivers(&topics, query.absent))
 }
 
-/// The levels below a topic on which something has been published since somebody looks. It is collected for 15 seconds after
-/// each question. To another node this one tells what is published here.
+/// Lists the levels below a topic that have had traffic since recording started. Recording continues for 15 seconds
+/// after each request. A peer node receives only this node's levels.
 pub(super) async fn topics(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     uri: Uri,
-    // Each node reads it from the query that is passed on.
+    // Each node parses this from the forwarded query string.
     _: Query<TopicsQuery>,
     Query(page): Query<PageQuery>,
 ) -> ApiResult<Levels> {
@@ -81,7 +81,7 @@ pub(super) async fn topics(
     Ok(Json(Levels { items, next, too_many, missing }))
 }
 
-/// Counts the receivers: only its own node knows a client without a persistent session.
+/// Adds the subscriber counts. Every node is queried, because a transient session is known only to its own node.
 async fn add_receivers(state: &Arc<AdminState>, levels: &mut [TopicLevel], missing: &mut Vec<Missing>) {
     let topics: Vec<&String> =
         levels.iter().filter(|level| level.message.is_some()).map(|level| &level.topic).collect();

@@ -1,4 +1,4 @@
-//! Users, groups and roles. Objects and commands are those of mosquitto's dynamic security.
+//! Endpoints for users, groups and roles. The objects and commands are those of mosquitto's dynamic security.
 
 use crate::access::Caller;
 use crate::response::{ApiError, ApiResult, Json, PageQuery, Query, encode_cursor};
@@ -31,21 +31,21 @@ fn refused(refusal: Refusal) -> ApiError {
     failure(&refusal, StatusCode::UNPROCESSABLE_ENTITY)
 }
 
-/// Whether users, groups and roles count, and how many there are.
+/// The status of dynamic security.
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "DynsecSummary"))]
 pub(super) struct Summary {
-    /// Whether they count.
+    /// Whether dynamic security is enabled.
     on: bool,
-    /// How many users there are.
+    /// The number of users.
     pub(super) users: usize,
-    /// How many groups.
+    /// The number of groups.
     pub(super) groups: usize,
-    /// How many roles.
+    /// The number of roles.
     pub(super) roles: usize,
-    /// Commands that have changed something.
+    /// The number of commands that have changed users, groups, roles or their settings.
     pub(super) changes: u64,
-    /// Why they do not do what one may expect: they are off, or no listener asks them.
+    /// A warning that dynamic security is disabled, or that no listener uses it for authentication. Omitted otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     note: Option<&'static str>,
     #[serde(flatten)]
@@ -69,12 +69,12 @@ impl Summary {
     }
 }
 
-/// Whether users, groups and roles count, and how many there are.
+/// Returns the status of dynamic security.
 pub(super) async fn summary(State(state): State<Arc<AdminState>>) -> Json<Summary> {
     Json(Summary::of(&state.handle))
 }
 
-/// A request as on `$CONTROL/dynamic-security/v1`.
+/// A request in the format of `$CONTROL/dynamic-security/v1`.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(transparent)]
@@ -86,11 +86,12 @@ pub(super) struct DynsecRequest(
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct RequestQuery {
-    /// Adds `effect` to the replies of changes that had little or no effect. Covers the first 16 changes.
+    /// Set to `true` to add `effect` to the response of each change that had little or no effect. Only the first 16
+    /// changes are checked.
     explain: Option<bool>,
 }
 
-/// Does the commands of a request.
+/// Runs the commands of a request.
 pub(super) async fn request(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
@@ -105,7 +106,7 @@ pub(super) async fn request(
     response.map(Json).map_err(refused)
 }
 
-/// A body that may be too large for a tree of values.
+/// Returns the body as unparsed text, because it may be too large to parse into a tree of values.
 fn text_of(body: Box<RawValue>) -> String {
     Box::<str>::from(body).into_string()
 }
@@ -114,10 +115,11 @@ fn text_of(body: Box<RawValue>) -> String {
 #[derive(Debug, Default, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct AffectedClients {
-    /// Who keeps unrestricted access when this request enables dynamic security, one sentence each.
+    /// The clients that keep unrestricted access when dynamic security is enabled, one sentence per entry. Omitted if
+    /// empty.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     keeps_access: Vec<String>,
-    /// Who loses access when this request enables dynamic security, one sentence each.
+    /// The clients that lose access when dynamic security is enabled, one sentence per entry. Omitted if empty.
     #[serde(skip_serializing_if = "Vec::is_empty", default)]
     loses_access: Vec<String>,
 }
@@ -132,8 +134,9 @@ impl From<Impact> for AffectedClients {
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct KeepQuery {
-    /// Comma-separated login methods whose clients keep their access: `password`, `jwt`, `http`, `certificate`, `bridge`,
-    /// `anonymous`; or `none`. The default is the authenticated methods in use at the first activation.
+    /// A comma-separated list of the authentication methods whose clients keep their access: `password`, `jwt`, `http`,
+    /// `certificate`, `bridge` and `anonymous`. Use `none` for no method. By default, the methods in use when dynamic
+    /// security is first enabled are kept, except `anonymous`.
     keep: Option<String>,
 }
 
@@ -155,7 +158,8 @@ impl KeepQuery {
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct PreviewQuery {
-    /// The first administrator to create. Without it, the existing users are switched on.
+    /// The user name of the initial administrator to create. If omitted, the preview is for enabling dynamic security
+    /// with the existing users.
     username: Option<String>,
 }
 
@@ -173,7 +177,7 @@ pub(super) async fn preview(
     Ok(Json(impact.map_err(refused)?.into()))
 }
 
-/// The first administrator.
+/// The credentials of the initial administrator.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct FirstAdministrator {
@@ -183,7 +187,7 @@ pub(super) struct FirstAdministrator {
     password: String,
 }
 
-/// Switches users, groups and roles on, with a first administrator.
+/// Enables dynamic security and creates the initial administrator.
 pub(super) async fn initialize(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
@@ -193,15 +197,15 @@ pub(super) async fn initialize(
     enable(&state, &caller, &keep, Change::initialize(&first.username, &first.password).map_err(refused)?).await
 }
 
-/// Whether users, groups and roles are to count.
+/// A request to enable or disable dynamic security.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "DynsecSwitch"))]
 pub(super) struct Switch {
-    /// Whether they are to count.
+    /// `true` to enable dynamic security, or `false` to disable it.
     on: bool,
 }
 
-/// Switches users, groups and roles on or off. All that there is stays.
+/// Enables or disables dynamic security. Existing users, groups and roles are kept.
 pub(super) async fn switch(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
@@ -221,25 +225,25 @@ async fn enable(state: &AdminState, caller: &Caller, keep: &KeepQuery, change: C
     Ok(Json(Summary { affected: impact.map_err(refused)?.into(), ..Summary::of(&state.handle) }))
 }
 
-/// For which mosquitto a file is.
+/// Options for an export.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct FileQuery {
-    /// For which mosquitto: `2.0`, or `2.1`, which is the default.
+    /// The mosquitto version to export for: `2.0` or `2.1`. The default is `2.1`.
     mosquitto: Option<String>,
 }
 
-/// A file of mosquitto's, and what is to be said about it.
+/// An exported `dynamic-security.json`, with compatibility notes.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "DynsecFile"))]
 pub(super) struct ExportedFile {
-    /// The content of `dynamic-security.json`, with the hashes of all passwords.
+    /// The content of `dynamic-security.json`, including all password hashes.
     file: File,
-    /// What mosquitto does not know, or cannot read.
+    /// Notes on data that mosquitto does not support or cannot read.
     notes: Vec<String>,
 }
 
-/// All users, groups and roles as mosquitto's `dynamic-security.json`.
+/// Exports all users, groups and roles as mosquitto's `dynamic-security.json`.
 pub(super) async fn export(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
@@ -261,11 +265,11 @@ pub(super) async fn export(
     Ok(Json(ExportedFile { file, notes: notes.notes }))
 }
 
-/// What was left out of an import, or means something else.
+/// The result of an import.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct Imported {
-    /// A line for each thing.
+    /// One note for each entry that was skipped or is interpreted differently than in mosquitto.
     notes: Vec<String>,
     #[serde(flatten)]
     affected: AffectedClients,
@@ -285,7 +289,7 @@ pub(super) struct ImportedFile(
     #[cfg_attr(feature = "openapi", schemars(with = "serde_json::Map<String, Value>"))] Box<RawValue>,
 );
 
-/// Puts the content of mosquitto's `dynamic-security.json` in the place of all users, groups and roles.
+/// Replaces all users, groups and roles with the content of mosquitto's `dynamic-security.json`.
 pub(super) async fn import(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
@@ -307,7 +311,7 @@ pub(super) async fn preview_import(
     Ok(Json(impact.map_err(refused)?.into()))
 }
 
-/// Limits of an import.
+/// The limits on an import.
 #[derive(Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct ImportLimits {
@@ -399,14 +403,14 @@ async fn read(state: &AdminState, kind: ObjectKind, name: &str) -> Result<Respon
     })
 }
 
-/// The fields of the command `createClient`; what is left out stays. `disabled` keeps the user out, and `expires` ends it
-/// at that time.
+/// The fields of the `createClient` command. Omitted fields are unchanged. `disabled` blocks the user from logging in,
+/// and `expires` sets the time at which the user expires.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(transparent)]
 pub(super) struct UserFields(#[cfg_attr(feature = "openapi", schemars(with = "serde_json::Map<String, Value>"))] Value);
 
-/// The fields of the command `createGroup`, and `clients` for its members; what is left out stays.
+/// The fields of the `createGroup` command, plus `clients` for the group's members. Omitted fields are unchanged.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(transparent)]
@@ -414,13 +418,13 @@ pub(super) struct GroupFields(
     #[cfg_attr(feature = "openapi", schemars(with = "serde_json::Map<String, Value>"))] Value,
 );
 
-/// The fields of the command `createRole`; what is left out stays.
+/// The fields of the `createRole` command. Omitted fields are unchanged.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(transparent)]
 pub(super) struct RoleFields(#[cfg_attr(feature = "openapi", schemars(with = "serde_json::Map<String, Value>"))] Value);
 
-/// Makes an object, or changes what `fields` say of one that there is.
+/// Creates an object, or updates the given `fields` of an existing object.
 async fn put(
     state: &AdminState,
     caller: &Caller,
@@ -452,7 +456,7 @@ async fn delete(state: &AdminState, caller: &Caller, kind: ObjectKind, name: &st
 /// The handlers for one kind of objects.
 macro_rules! handlers {
     ($kind:expr, $fields:ident, $read:ident, $put:ident, $delete:ident) => {
-        /// All about one.
+        /// Returns the object's details.
         pub(super) async fn $read(
             State(state): State<Arc<AdminState>>,
             Path(name): Path<String>,
@@ -460,7 +464,7 @@ macro_rules! handlers {
             read(&state, $kind, &name).await
         }
 
-        /// Makes or changes one.
+        /// Creates or updates the object.
         pub(super) async fn $put(
             State(state): State<Arc<AdminState>>,
             Extension(caller): Extension<Caller>,
@@ -470,7 +474,7 @@ macro_rules! handlers {
             put(&state, &caller, $kind, &name, &fields).await
         }
 
-        /// Removes one.
+        /// Removes the object.
         pub(super) async fn $delete(
             State(state): State<Arc<AdminState>>,
             Extension(caller): Extension<Caller>,

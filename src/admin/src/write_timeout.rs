@@ -1,4 +1,4 @@
-//! A socket with a write timeout, so that a client that does not read cannot hold a connection for ever.
+//! A socket with a write timeout, so that a client that does not read cannot hold a connection indefinitely.
 
 use hyper::rt::{Read, ReadBufCursor, Write};
 use nightjar_platform::task;

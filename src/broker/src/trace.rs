@@ -36,42 +36,42 @@ pub struct TraceFilter {
     pub address: Option<IpAddr>,
 }
 
-/// Something that happened.
+/// A trace event. Fields that do not apply to the event are omitted.
 #[derive(Clone, Debug, Default, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "TraceEvent"))]
 pub struct Event {
-    /// When, in milliseconds since 1970.
+    /// When the event occurred, as Unix time in milliseconds.
     pub at: u64,
-    /// What: `connected`, `refused`, `disconnected`, `received`, `routed`, `sent`, `dropped`.
+    /// The event type: `connected`, `refused`, `disconnected`, `received`, `routed`, `sent` or `dropped`.
     pub event: &'static str,
-    /// Whom it happened to.
+    /// The client ID.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client: Option<Arc<str>>,
-    /// Where that client is.
+    /// The client's remote address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// The kind of packet.
+    /// The MQTT packet type, such as `PUBLISH`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub packet: Option<&'static str>,
-    /// The topic.
+    /// The topic name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub topic: Option<String>,
-    /// The quality of service.
+    /// The QoS level: 0, 1 or 2.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub qos: Option<u8>,
-    /// The packet identifier.
+    /// The MQTT packet identifier.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub packet_id: Option<u16>,
-    /// The size of the payload, or of the packet if it has none.
+    /// The size in bytes: of the whole packet for `received`, and of the payload for `routed` and `sent`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes: Option<usize>,
-    /// How many receive it.
+    /// The number of subscribers that the message was routed to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub receivers: Option<usize>,
-    /// Why, or how, in words.
+    /// Additional information as text, such as the reason for a disconnect or a drop.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
-    /// Events before this one that were left out, since they were not taken fast enough.
+    /// The number of events skipped before this one because the trace was read too slowly. Omitted if 0.
     #[serde(skip_serializing_if = "is_zero")]
     pub missed: u64,
 }

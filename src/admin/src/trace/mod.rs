@@ -1,4 +1,4 @@
-//! Live traces.
+//! The endpoint that streams live trace events.
 
 mod collect;
 pub(super) mod polled;
@@ -27,22 +27,22 @@ use tokio::sync::mpsc;
 /// Maximum and default duration of a trace.
 const MAX_SECONDS: u64 = 86_400;
 const DEFAULT_SECONDS: u64 = 60;
-/// After so long without an event an empty line is sent, so that both sides notice a lost connection.
+/// An empty line is sent after this long without an event, so that both sides detect a lost connection.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What to trace; all given conditions must match.
+/// The events to trace. An event must match all of the given conditions.
 #[derive(Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub(super) struct TraceQuery {
-    /// Only events of this client identifier.
+    /// Trace only events of this client ID.
     client: Option<String>,
-    /// Only events on topics that this filter matches.
+    /// Trace only events whose topic matches this topic filter.
     topic: Option<String>,
-    /// Only events of clients from this IP address.
+    /// Trace only events of clients from this IP address.
     address: Option<String>,
-    /// For how many seconds; 60 by default, a day at most.
+    /// The duration of the trace in seconds, from 1 to 86400 (one day). The default is 60.
     seconds: Option<u64>,
-    /// The name or ID of the node to trace; by default the node that is asked.
+    /// The name or ID of the node to trace. The default is the node that serves the request.
     node: Option<String>,
 }
 
@@ -64,7 +64,7 @@ impl TraceQuery {
     }
 }
 
-/// Streams events as they happen, one JSON object a line.
+/// Streams events as they happen, one JSON object per line.
 pub(super) async fn trace(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
@@ -111,7 +111,7 @@ impl Source {
     }
 }
 
-/// The body of a trace response: one line for each event, until its time is over.
+/// The body of a trace response: one line per event, until the trace's duration has elapsed.
 struct TraceBody {
     state: Arc<AdminState>,
     /// The tokens at the time of the request, unless it needed none. The trace ends when they change.

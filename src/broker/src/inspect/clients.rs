@@ -29,67 +29,67 @@ pub struct ClientFilter {
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct ClientSummary {
-    /// The client identifier.
+    /// The client ID.
     pub client_id: String,
-    /// Who authenticated, if anybody did.
+    /// The client's user name. `null` if the client has none.
     pub user: Option<String>,
-    /// Where it comes from.
+    /// The client's remote address.
     pub address: String,
-    /// The listener that it came in by.
+    /// The name of the listener that accepted the connection.
     pub listener: String,
-    /// `tcp`, `tls`, `ws`, `wss` or `unix`.
+    /// The transport: `tcp`, `tls`, `ws`, `wss` or `unix`.
     pub transport: &'static str,
-    /// The version of MQTT: `3.1`, `3.1.1` or `5`.
+    /// The MQTT version: `3.1`, `3.1.1` or `5`.
     pub version: &'static str,
-    /// Since when.
+    /// When the client connected.
     pub connected_at: Time,
-    /// The keep alive in force, in seconds.
+    /// The effective keep-alive interval, in seconds.
     pub keep_alive: u16,
-    /// Whether it asked to begin anew.
+    /// The Clean Start flag (Clean Session before MQTT 5) of the client's CONNECT packet.
     pub clean_start: bool,
-    /// How many subscriptions it has.
+    /// The number of subscriptions.
     pub subscriptions: usize,
-    /// Messages that wait for it.
+    /// The number of messages queued for the client, excluding in-flight messages.
     pub queued: u64,
-    /// Messages that were sent to it and that it has not acknowledged.
+    /// The number of messages sent to the client and not yet acknowledged.
     pub inflight: usize,
-    /// The node of the cluster that it is connected to; `null` on a standalone node.
+    /// The name of the cluster node that the client is connected to. `null` on a standalone node.
     pub node: Option<String>,
 }
 
-/// Everything about a connected client.
+/// The details of a connected client.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct ClientDetail {
-    /// What a list says of it.
+    /// The fields that also appear in the list of clients.
     #[serde(flatten)]
     #[cfg_attr(feature = "openapi", schemars(with = "super::subscriptions::Uncounted<ClientSummary>"))]
     pub summary: ClientSummary,
-    /// How it proved who it is.
+    /// The authentication method, such as `password`, `certificate` or `anonymous`.
     pub method: &'static str,
-    /// The TLS version, if it uses TLS.
+    /// The TLS version. `null` if the connection does not use TLS.
     pub tls: Option<&'static str>,
-    /// Its session.
+    /// The client's session.
     pub session: SessionOfClient,
-    /// Its messages whose exchanges are not finished.
+    /// The number of messages from the client whose acknowledgement flow is incomplete.
     pub inflight_in: usize,
-    /// Messages to it whose exchanges are not finished.
+    /// The number of messages to the client whose acknowledgement flow is incomplete.
     pub inflight_out: usize,
-    /// How many of these there may be.
+    /// The maximum number of in-flight messages to the client (the limit on `inflight_out`).
     pub window: usize,
-    /// Bytes that wait to be written to its socket.
+    /// The number of bytes buffered for writing to the client's socket.
     pub outbox_bytes: usize,
-    /// What it may cost.
+    /// The limits that apply to the client.
     pub limits: ClientLimits,
-    /// Messages that it published on this connection.
+    /// The number of messages that the client has published on this connection.
     pub received: u64,
-    /// Messages that were sent on this connection.
+    /// The number of messages sent to the client on this connection.
     pub sent: u64,
-    /// The last that were dropped instead, oldest first.
+    /// The most recent drops of messages for the client, oldest first.
     pub drops: Vec<DroppedRun>,
-    /// What it has subscribed to.
+    /// The client's subscriptions.
     pub subscriptions: Vec<SubscriptionOfClient>,
-    /// What is published if it vanishes.
+    /// The client's last will. `null` if it has none.
     pub will: Option<WillSummary>,
 }
 
@@ -97,47 +97,47 @@ pub struct ClientDetail {
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct SessionOfClient {
-    /// There was one to go on with when it connected.
+    /// Whether the client resumed an existing session when it connected (the Session Present flag).
     pub present: bool,
-    /// It outlives the connection.
+    /// Whether the session is kept after the client disconnects.
     pub persistent: bool,
-    /// For so many seconds.
+    /// How long the session is kept after the client disconnects, in seconds. 4294967295 means that it never expires.
     pub expiry_seconds: u32,
-    /// When it ends, once the connection has ended; `null` while it is connected.
+    /// When the session expires. `null` while the client is connected.
     pub expires_at: Option<Time>,
-    /// Bytes of the messages that wait.
+    /// The total size of the queued messages, in bytes.
     pub queued_bytes: u64,
 }
 
-/// What a client may cost.
+/// The limits that apply to a client.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct ClientLimits {
-    /// Messages of its own that it may have under way at a time.
+    /// The maximum number of unacknowledged messages from the client (the broker's Receive Maximum).
     pub receive_maximum: u16,
-    /// The largest packet that is taken from it, in bytes.
+    /// The largest packet that the broker accepts from the client, in bytes.
     pub max_packet_size: usize,
-    /// The largest packet that it takes itself; `null` if it did not say.
+    /// The largest packet that the client accepts, in bytes. `null` if the client did not specify a limit.
     pub client_max_packet_size: Option<usize>,
-    /// Subscriptions at a time.
+    /// The maximum number of subscriptions.
     pub max_subscriptions: usize,
-    /// Messages that may wait for it.
+    /// The maximum number of messages in the client's queue.
     pub queue_messages: u64,
-    /// Their bytes.
+    /// The maximum total size of the messages in the client's queue, in bytes.
     pub queue_bytes: u64,
 }
 
-/// Messages in a row that were dropped on one topic for one reason.
+/// Consecutive messages that were dropped on the same topic for the same reason.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct DroppedRun {
-    /// When the first was dropped.
+    /// When the first message was dropped.
     pub at: Time,
-    /// The topic; `null` where it is not known any more.
+    /// The topic of the messages. `null` if it is no longer known.
     pub topic: Option<String>,
-    /// Why: a value of the label `reason` of the metric `nightjar_messages_dropped_total`.
+    /// The reason, as a value of the `reason` label of the `nightjar_messages_dropped_total` metric.
     pub reason: &'static str,
-    /// How many.
+    /// The number of dropped messages.
     pub count: u64,
 }
 

@@ -1,16 +1,16 @@
-//! A part of a list.
+//! Pagination of lists.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// A part of a list.
+/// One page of a list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Page_{T}"))]
 pub struct Page<T> {
-    /// The items.
+    /// The items on this page.
     pub items: Vec<T>,
-    /// Where the next part begins: the `cursor` to ask with. `null` at the end.
+    /// The `cursor` value for the next page. `null` on the last page.
     pub next: Option<String>,
 }
 

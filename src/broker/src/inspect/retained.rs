@@ -26,53 +26,53 @@ const PREVIEW: usize = 120;
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct RetainedSummary {
-    /// Its topic.
+    /// The topic name.
     pub topic: String,
-    /// Bytes of its payload.
+    /// The payload size, in bytes.
     pub bytes: usize,
-    /// Its quality of service.
+    /// The QoS level: 0, 1 or 2.
     pub qos: u8,
-    /// The beginning of its payload, if that is text.
+    /// Up to the first 120 bytes of the payload. `null` if they are not text.
     pub payload_preview: Option<String>,
-    /// When it was retained.
+    /// When the message was stored.
     pub retained_at: Time,
-    /// When it expires, if it does.
+    /// When the message expires. `null` if it never expires.
     pub expires_at: Option<Time>,
 }
 
-/// All of a retained message.
+/// A retained message with its full payload and properties.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct RetainedDetail {
-    /// Its topic.
+    /// The topic name.
     pub topic: String,
-    /// Its payload.
+    /// The payload in base64.
     pub payload_base64: String,
-    /// Its payload as text, if it is text.
+    /// The payload as text. `null` if it is not valid UTF-8.
     pub payload_text: Option<String>,
-    /// Its quality of service.
+    /// The QoS level: 0, 1 or 2.
     pub qos: u8,
-    /// When it expires, if it does.
+    /// When the message expires. `null` if it never expires.
     pub expires_at: Option<Time>,
-    /// Whether the payload is UTF-8 text.
+    /// Whether the payload is valid UTF-8.
     pub payload_is_utf8: bool,
-    /// What its publisher said that the payload is.
+    /// The MQTT 5 Content Type property. `null` if not set.
     pub content_type: Option<String>,
-    /// Where an answer is expected.
+    /// The MQTT 5 Response Topic property. `null` if not set.
     pub response_topic: Option<String>,
-    /// What an answer must repeat.
+    /// The MQTT 5 Correlation Data property, in base64. `null` if not set.
     pub correlation_data_base64: Option<String>,
-    /// Names and values that its publisher added.
+    /// The MQTT 5 user properties.
     pub user_properties: Vec<UserProperty>,
 }
 
-/// A name and its value.
+/// An MQTT 5 user property.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct UserProperty {
-    /// The name.
+    /// The property name.
     pub name: String,
-    /// The value.
+    /// The property value.
     pub value: String,
 }
 

@@ -17,61 +17,63 @@ use std::sync::Arc;
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct SessionSummary {
-    /// The client identifier.
+    /// The client ID.
     pub client_id: String,
-    /// Whose it is, if anybody's.
+    /// The name of the user that owns the session. `null` if it has no owner.
     pub user: Option<String>,
-    /// Whether a connection has it.
+    /// Whether the client is connected.
     pub connected: bool,
-    /// When it ends unless its client comes back; `null` while it is connected, or if it never ends.
+    /// When the session expires unless the client reconnects. `null` if the client is connected or the session never
+    /// expires.
     pub expires_at: Option<Time>,
-    /// Messages in its queue, sent and not acknowledged ones included.
+    /// The number of queued messages, including in-flight messages.
     pub queued: u64,
-    /// Their bytes.
+    /// The total size of the queued messages, in bytes.
     pub queued_bytes: u64,
-    /// How many subscriptions it has.
+    /// The number of subscriptions.
     pub subscriptions: usize,
-    /// The node of the cluster that it is connected to, if it is; `null` on a standalone node.
+    /// The name of the cluster node that the client is connected to. `null` if the client is offline, and on a
+    /// standalone node.
     pub node: Option<String>,
 }
 
-/// Everything about a persistent session.
+/// The details of a persistent session.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct SessionDetail {
-    /// What a list says of it.
+    /// The fields that also appear in the list of sessions.
     #[serde(flatten)]
     #[cfg_attr(feature = "openapi", schemars(with = "super::subscriptions::Uncounted<SessionSummary>"))]
     pub summary: SessionSummary,
-    /// For how many seconds it outlives a connection; `null` for ever.
+    /// How long the session is kept after the client disconnects, in seconds. `null` if it never expires.
     pub expiry_seconds: Option<u32>,
-    /// How many messages may be in its queue.
+    /// The maximum number of messages in the queue.
     pub queue_messages: u64,
-    /// How many bytes.
+    /// The maximum total size of the messages in the queue, in bytes.
     pub queue_bytes: u64,
-    /// QoS 2 messages of the client between PUBLISH and PUBREL.
+    /// The number of QoS 2 messages from the client that are awaiting PUBREL.
     pub inflight_in: usize,
-    /// What it has subscribed to.
+    /// The session's subscriptions.
     pub subscriptions: Vec<SubscriptionOfClient>,
-    /// What is published if its client does not come back.
+    /// The last will, which is published unless the client reconnects in time. `null` if there is none.
     pub will: Option<WillSummary>,
-    /// When that is due.
+    /// When the last will is due to be published. `null` if it is not scheduled.
     pub will_due: Option<Time>,
 }
 
-/// A will.
+/// A last will message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct WillSummary {
-    /// Its topic.
+    /// The topic name.
     pub topic: String,
-    /// Its quality of service.
+    /// The QoS level: 0, 1 or 2.
     pub qos: u8,
-    /// Whether it is retained.
+    /// Whether the will is published as a retained message.
     pub retain: bool,
-    /// For how many seconds it is held back.
+    /// The delay between the loss of the connection and the publication of the will, in seconds.
     pub delay_seconds: u32,
-    /// Bytes of its payload.
+    /// The payload size, in bytes.
     pub payload_bytes: usize,
 }
 

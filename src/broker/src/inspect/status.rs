@@ -38,72 +38,72 @@ pub struct Snapshot {
     pub totals: Totals,
 }
 
-/// Connections and sessions.
+/// Connection and session counts.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Clients {
-    /// Connections now.
+    /// The number of connected clients.
     pub connected: usize,
-    /// The most there ever were at a time since the start.
+    /// The highest number of simultaneously connected clients since startup.
     pub maximum: usize,
-    /// Persistent sessions, connected or not; also transient ones that are connected, if they have a will, and in a
-    /// cluster all.
+    /// The number of persistent sessions, online or offline, plus connected transient sessions that have a last will.
+    /// In a cluster, all transient sessions are included.
     pub sessions: usize,
-    /// Those of them without a connection.
+    /// The number of sessions whose client is offline.
     pub disconnected: usize,
-    /// Sockets that have not sent CONNECT yet.
+    /// The number of open sockets that have not completed the MQTT handshake.
     pub half_open: usize,
 }
 
-/// Retained messages.
+/// The number and size of retained messages.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Retained {
-    /// How many.
+    /// The number of retained messages.
     pub messages: usize,
-    /// Their bytes.
+    /// The total size of the retained messages, in bytes.
     pub bytes: u64,
 }
 
-/// Messages in queues.
+/// The number and size of queued messages.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Queued {
-    /// How many.
+    /// The number of queued messages.
     pub messages: u64,
-    /// Their bytes.
+    /// The total size of the queued messages, in bytes.
     pub bytes: u64,
 }
 
-/// The journal, by which an acknowledgement is true.
+/// Statistics of the journal, the write-ahead log that makes acknowledged messages durable.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Journal {
-    /// Bytes that wait to be written.
+    /// The number of bytes queued for writing to the journal.
     pub waiting_bytes: u64,
-    /// Half of all writes with their syncs took no longer, in microseconds.
+    /// The median time to write and sync a journal batch, in microseconds.
     pub sync_p50_us: u64,
-    /// 99 of 100 took no longer.
+    /// The 99th percentile of the time to write and sync a journal batch, in microseconds.
     pub sync_p99_us: u64,
-    /// Syncs so far.
+    /// The number of disk syncs since startup.
     pub syncs: u64,
-    /// Bytes that a restart would read.
+    /// The size of the journal that a restart would replay, in bytes.
     pub journal_bytes: u64,
-    /// Free bytes of the disk; `null` where the system does not tell.
+    /// The free space on the data directory's file system, in bytes. `null` if unknown.
     pub disk_free_bytes: Option<u64>,
-    /// The journal cannot be written any more in this process.
+    /// Whether the journal has failed and cannot be written until the broker restarts.
     pub poisoned: bool,
 }
 
-/// Memory of the process, as the system counts it.
+/// The memory usage of the process, as reported by the operating system.
 #[derive(Clone, Copy, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct Memory {
-    /// Resident bytes now.
+    /// The current resident memory, in bytes.
     pub resident_bytes: u64,
-    /// The most there ever were.
+    /// The peak resident memory since startup, in bytes.
     pub maximum_bytes: u64,
-    /// Resident bytes above which new work is refused.
+    /// The resident memory above which the broker rejects new work (`limits.memory_high_watermark`), in bytes.
     pub mark_bytes: u64,
 }
 

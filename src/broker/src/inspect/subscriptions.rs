@@ -16,19 +16,20 @@ const SEPARATOR: char = '\0';
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct SubscriptionOfClient {
-    /// The filter as the client sent it, `$share/…/` included.
+    /// The topic filter as the client sent it, including any `$share/…/` prefix.
     pub filter: String,
-    /// The group, of a shared subscription.
+    /// The group name of a shared subscription. `null` if the subscription is not shared.
     pub share: Option<String>,
-    /// The highest quality of service at which messages are sent.
+    /// The maximum QoS level at which messages are delivered: 0, 1 or 2.
     pub qos: u8,
-    /// What the client publishes itself is not sent to it.
+    /// The No Local option. If `true`, the client does not receive its own messages.
     pub no_local: bool,
-    /// The retain flag is sent as it was published.
+    /// The Retain As Published option. If `true`, delivered messages keep the publisher's retain flag.
     pub retain_as_published: bool,
-    /// When retained messages are sent: 0 always, 1 if the subscription is new, 2 never.
+    /// The Retain Handling option, which controls whether retained messages are sent on subscribing: 0 always, 1 only
+    /// for a new subscription, 2 never.
     pub retain_handling: u8,
-    /// The subscription identifier, if the client gave one.
+    /// The MQTT 5 subscription identifier. `null` if the client did not set one.
     pub identifier: Option<u32>,
 }
 
@@ -55,16 +56,17 @@ impl<T: schemars::JsonSchema> schemars::JsonSchema for Uncounted<T> {
     }
 }
 
-/// One subscription, and whose it is.
+/// A subscription and its client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct SubscriptionSummary {
-    /// The client identifier.
+    /// The client ID.
     pub client_id: String,
     /// The subscription.
     #[serde(flatten)]
     pub subscription: SubscriptionOfClient,
-    /// The node of the cluster that the client is connected to, if it is; `null` on a standalone node.
+    /// The name of the cluster node that the client is connected to. `null` if the client is offline, and on a
+    /// standalone node.
     pub node: Option<String>,
 }
 

@@ -7,44 +7,45 @@ use nightjar_flow::digest;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A topic on which something was published while somebody looked.
+/// The most recent message on a topic since recording started.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct MovingTopic {
-    /// Who published last; empty for a will and for the admin API.
+    /// The client ID of the publisher. Empty for a last will and for a message published through the admin API.
     pub client_id: String,
-    /// Whether the last message was a will.
+    /// Whether the message was a last will.
     pub is_will: bool,
-    /// The quality of service of the last message.
+    /// The QoS level: 0, 1 or 2.
     pub qos: u8,
-    /// Whether the last message was retained.
+    /// Whether the message had the retain flag.
     pub retain: bool,
-    /// Bytes of its payload.
+    /// The payload size, in bytes.
     pub bytes: usize,
-    /// The beginning of its payload, if that is text.
+    /// The start of the payload. `null` if it is not text.
     pub payload_preview: Option<String>,
-    /// How many clients of all nodes have subscribed to it and may receive it; `null` if they are too many to count.
+    /// The number of subscribers on all nodes that are authorized to receive the topic. `null` if there are too many to
+    /// count.
     pub receivers: Option<usize>,
 }
 
-/// A level of topics, with all below it.
+/// A level of the topic tree, with totals that include all levels below it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct TopicLevel {
-    /// The topic down to this level.
+    /// The topic name up to and including this level.
     pub topic: String,
-    /// Topics here and below.
+    /// The number of active topics at and below this level.
     pub topics: usize,
-    /// Messages on them during `since_ms`.
+    /// The number of messages on these topics in the last `since_ms` milliseconds.
     pub messages: u64,
-    /// For how many milliseconds they have been counted.
+    /// The length of the period over which `messages` was counted, in milliseconds.
     pub since_ms: u64,
-    /// When the last one came.
+    /// When the most recent message arrived.
     #[cfg_attr(feature = "openapi", schemars(with = "super::Time"))]
     pub last_at: String,
-    /// The node that it came to; `null` on a standalone node.
+    /// The name of the node that received the most recent message. `null` on a standalone node.
     pub node: Option<String>,
-    /// The last message on the topic of this very name, if there was one.
+    /// The most recent message on exactly this topic. `null` if only topics below it had messages.
     pub message: Option<MovingTopic>,
 }
 

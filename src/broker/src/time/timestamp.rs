@@ -1,11 +1,11 @@
-//! When, as people read it.
+//! Human-readable timestamps.
 
 use nightjar_base::Wall;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 
-/// A moment, written as RFC 3339 says, in UTC with milliseconds.
+/// An RFC 3339 timestamp in UTC, with millisecond precision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "openapi", schemars(with = "String", extend("format" = "date-time")))]
