@@ -118,7 +118,7 @@ pub(super) async fn leave(
     Extension(caller): Extension<Caller>,
     Path(node): Path<String>,
 ) -> ApiResult<Status> {
-    run_command(&state, caller, ("take out node", &node), ClusterCommand::Leave(node.clone())).await
+    run_command(&state, caller, ("remove node", &node), ClusterCommand::Leave(node.clone())).await
 }
 
 /// Permanently replaces an offline node with another node.

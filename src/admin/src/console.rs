@@ -32,7 +32,7 @@ pub(super) async fn mqtt(
     let Some(upgrade) = request.extensions_mut().remove::<OnUpgrade>() else {
         return Err(ApiError::invalid("this connection cannot be upgraded to a WebSocket"));
     };
-    caller.audit("console", "connects by MQTT");
+    caller.audit("console", "MQTT connection");
     task::spawn_isolated(async move {
         // Completes after the response is sent; fails if the client does not read it.
         if let Ok(upgraded) = upgrade.await

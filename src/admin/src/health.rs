@@ -65,13 +65,13 @@ impl IntoResponse for HealthReport {
 pub(super) fn readiness(handle: &Handle, listeners: &[ListenerStatus], cluster: Option<&Status>) -> HealthReport {
     let store = match handle.health() {
         Health::Writable if handle.holds_publishers_back() => {
-            Some("holds publishers back: it does not keep up".to_owned())
+            Some("storage cannot keep up, so publishers are under backpressure".to_owned())
         }
         Health::Writable => None,
-        Health::Stalled { why, .. } => Some(format!("cannot be written now: {why}")),
+        Health::Stalled { why, .. } => Some(format!("temporarily unwritable: {why}")),
         Health::Failed { why } => Some(format!("failed: {why}")),
     };
-    let no_listeners = listeners.is_empty().then(|| "none is open".to_owned());
+    let no_listeners = listeners.is_empty().then(|| "no listener is open".to_owned());
     let now = handle.now();
     let expired: Vec<&str> = listeners
         .iter()
@@ -81,27 +81,32 @@ pub(super) fn readiness(handle: &Handle, listeners: &[ListenerStatus], cluster: 
     let named = format!("expired: {}", expired.join(", "));
     // The node stays ready while any listener is usable.
     let all_expired = (!expired.is_empty() && expired.len() == listeners.len()).then(|| named.clone());
-    let certificates = if expired.is_empty() { "none has expired".to_owned() } else { named };
+    let certificates = if expired.is_empty() { "no certificate has expired".to_owned() } else { named };
     let mut checks = vec![
-        Check::new("store", store, "acknowledgements can be given"),
+        Check::new("store", store, "writable"),
         Check::new("listeners", no_listeners, format!("{} open", listeners.len())),
         Check::new("certificates", all_expired, certificates),
-        Check::new("running", handle.is_stopping().then(|| "the broker stops".to_owned()), "not stopping"),
+        Check::new(
+            "running",
+            handle.is_stopping().then(|| "the broker is shutting down".to_owned()),
+            "not shutting down",
+        ),
     ];
     // A standalone node has no such check.
-    checks.extend(cluster.map(|cluster| Check::new("cluster", cluster.unready_or_short(), "it acknowledges")));
+    checks.extend(cluster.map(|cluster| Check::new("cluster", cluster.unready_or_short(), "can acknowledge messages")));
     HealthReport::new(checks)
 }
 
 /// Checks that the event loops, which serve the clients, are running.
 fn loops(state: &AdminState) -> Check {
-    let stuck = (!state.node.loops_run()).then(|| "stand still: no client is served".to_owned());
-    Check::new("loops", stuck, "all run")
+    let stuck =
+        (!state.node.loops_run()).then(|| "an event loop is stalled, so clients are not being served".to_owned());
+    Check::new("loops", stuck, "all event loops are running")
 }
 
 /// Liveness: the process should be restarted if this fails or times out.
 pub(super) async fn livez(State(state): State<Arc<AdminState>>) -> HealthReport {
-    HealthReport::new(vec![Check::new("process", None, "it answers"), loops(&state)])
+    HealthReport::new(vec![Check::new("process", None, "responding"), loops(&state)])
 }
 
 /// Readiness: clients should be sent to other nodes if this fails.
@@ -115,6 +120,6 @@ pub(super) async fn readyz(State(state): State<Arc<AdminState>>) -> HealthReport
 /// Startup: the admin API opens only after the store is recovered, so only the listeners are left to check.
 pub(super) async fn startupz(State(state): State<Arc<AdminState>>) -> HealthReport {
     let listeners = state.node.listeners();
-    let closed = listeners.is_empty().then(|| "none is open yet".to_owned());
+    let closed = listeners.is_empty().then(|| "no listener is open yet".to_owned());
     HealthReport::new(vec![Check::new("listeners", closed, format!("{} open", listeners.len()))])
 }

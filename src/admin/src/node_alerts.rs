@@ -383,7 +383,7 @@ mod tests {
 
     const DAY_MILLIS: u64 = 86_400_000;
 
-    /// A node with which all is well.
+    /// A healthy node.
     fn well() -> Facts {
         let listener = ListenerStatus {
             name: "main".into(),

@@ -81,7 +81,7 @@ pub(super) fn check_not_reserved(state: &AdminState, topic: &str) -> Result<(), 
 /// Decodes a payload given either as text or as base64.
 pub(super) fn payload_of(text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, ApiError> {
     match (text, base64) {
-        (Some(_), Some(_)) => Err(ApiError::invalid("expected one of payload and payload_base64")),
+        (Some(_), Some(_)) => Err(ApiError::invalid("expected either payload or payload_base64, not both")),
         (text, None) => Ok(text.unwrap_or_default().into_bytes()),
         (None, Some(text)) => {
             STANDARD.decode(text).map_err(|error| ApiError::invalid(format!("payload_base64: {error}")))

@@ -162,8 +162,8 @@ impl Access {
     pub fn warn_of_unproved_names(&self) {
         if self.auth.is_empty() && self.policy.names_users() {
             tracing::warn!(
-                "the access rules name users, but nothing proves who a client is: whoever claims a user's name has that \
-                 user's rights (set auth.password_file or another method)"
+                "the access rules name users, but authentication is not configured, so any client can claim any user's \
+                 permissions; set auth.password_file or another authentication method"
             );
         }
     }

@@ -148,9 +148,9 @@ impl EffectApplier {
         let Some(name) = self.queue_name(shard, session) else { return };
         let client = escape(&name);
         if reason == StoreDrop::TooLarge {
-            tracing::warn!(%client, "a message is larger than the whole queue may be (session.queue_bytes): dropped");
+            tracing::warn!(%client, "message dropped: it is larger than the queue's size limit (session.queue_bytes)");
         } else {
-            tracing::warn!(%client, "queue full: messages are dropped as its policy says");
+            tracing::warn!(%client, "queue full: dropping messages according to the queue's overflow policy");
         }
     }
 }

@@ -53,7 +53,7 @@ const STORE_PAUSE: Duration = Duration::from_millis(5);
 const LEASE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Why a client is away whose connection nobody has seen end.
-const LOST: &str = "the broker or its node ended without a word";
+const LOST: &str = "the broker or node failed";
 
 /// Something that may have changed where a client is.
 struct Change {
@@ -394,7 +394,7 @@ fn each(broker: &Broker, look: &mut dyn FnMut(&Message)) {
                 Ok(Some(last)) => after = Some(last),
                 Ok(None) => break,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot read which clients are said to be connected");
+                    tracing::warn!(%error, "cannot read the client presence topics");
                     break;
                 }
             }

@@ -108,7 +108,7 @@ crate::drop_reason::drop_reasons!(counters, {
     refused_quota,
     /// Topic filters refused: a subscription limit was reached.
     refused_subscriptions,
-    /// Times that a client was not read because it published too much.
+    /// Times that reading from a client was paused by a publish rate limit.
     throttled,
     /// Connections accepted at a listener.
     sockets_opened,

@@ -88,7 +88,7 @@ impl Worker {
                 match accepted {
                     Ok(socket) => take(socket),
                     Err(error) => {
-                        tracing::warn!(%error, listener = %listener.name, "cannot accept");
+                        tracing::warn!(%error, listener = %listener.name, "cannot accept a connection");
                         task::sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 }
@@ -123,7 +123,7 @@ impl Worker {
         };
         match socket {
             Ok(socket) => admit(&self.broker, &self.event_loop, listener, socket),
-            Err(error) => tracing::warn!(%error, listener = %listener.name, "a connection cannot be taken over"),
+            Err(error) => tracing::warn!(%error, listener = %listener.name, "cannot register an internal connection"),
         }
     }
 }

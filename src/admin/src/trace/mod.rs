@@ -51,7 +51,7 @@ impl TraceQuery {
         let non_empty = |text: &Option<String>| text.clone().filter(|text| !text.is_empty());
         let (client, filter, address) = (non_empty(&self.client), non_empty(&self.topic), non_empty(&self.address));
         if client.is_none() && filter.is_none() && address.is_none() {
-            return Err(ApiError::invalid("expected one of client, topic and address"));
+            return Err(ApiError::invalid("expected at least one of client, topic and address"));
         }
         if let Some(filter) = &filter {
             topic::validate_filter(filter).map_err(|error| ApiError::invalid(format!("topic: {error}")))?;

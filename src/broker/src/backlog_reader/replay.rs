@@ -99,7 +99,10 @@ impl RetainedReplay {
         let next = match looked {
             Ok(next) => next,
             Err(error) => {
-                tracing::error!(%error, filter = %nightjar_telemetry::escape(&self.filter), "retained messages cannot be read");
+                tracing::error!(
+                    %error, filter = %nightjar_telemetry::escape(&self.filter),
+                    "cannot read retained messages"
+                );
                 client.close(CloseReason::StoreFailed);
                 return Step::Finished;
             }

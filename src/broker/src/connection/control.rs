@@ -38,7 +38,7 @@ impl Connection {
             requests
         });
         if requests.try_send((endpoint, publish.payload.into())).is_err() {
-            return Err(DisconnectCause::Violation(ReasonCode::QuotaExceeded, "too many requests at once"));
+            return Err(DisconnectCause::Violation(ReasonCode::QuotaExceeded, "too many pending $CONTROL requests"));
         }
         if requests.capacity() == 0 {
             // The client is not read until one of them is done.

@@ -126,7 +126,7 @@ impl Drop for Connection {
             } else {
                 DisconnectCause::Panicked
             };
-            tracing::warn!(client = %escape(&self.client.client_id), reason = end.describe(), "cut off");
+            tracing::warn!(client = %escape(&self.client.client_id), reason = end.describe(), "connection aborted");
             self.finish(&end);
             self.release_client_id(&end);
         }

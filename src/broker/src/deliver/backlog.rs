@@ -150,7 +150,10 @@ pub(crate) fn read_page(
         Some(Err(error)) => {
             // Never skip an entry that cannot be read. The session stays as it is, and the client is told to reconnect.
             // Until then it counts as being read, so that nothing newer is sent.
-            tracing::error!(%error, client = %nightjar_telemetry::escape(&client.client_id), "a queue cannot be read");
+            tracing::error!(
+                %error, client = %nightjar_telemetry::escape(&client.client_id),
+                "cannot read queued messages"
+            );
             client.close(crate::outbound::client::CloseReason::StoreFailed);
         }
     }

@@ -75,7 +75,7 @@ pub(super) fn send_left(broker: &Broker, left: &LeftMessage, may_read_disk: bool
             store.read_queue(tables, *queue, *sequence, 1, 1, &mut found)
         });
         if let Err(error) = read {
-            tracing::error!(%error, share = %nightjar_telemetry::escape(&group.share), "a queue cannot be read");
+            tracing::error!(%error, share = %nightjar_telemetry::escape(&group.share), "cannot read queued messages");
             // The session still holds it, for the next connection.
             broker.groups.member(holder.connection).iter().for_each(|of| of.close(CloseReason::StoreFailed));
             return true;

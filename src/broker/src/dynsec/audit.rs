@@ -31,12 +31,15 @@ pub(super) fn log(applied: &Applied) {
 pub(crate) fn log_denied(origin: &Origin, now: Tick) {
     if let Some(held_back) = DENIED.admit(now) {
         let (who, address) = (escape(&origin.who), escape(&origin.address));
-        tracing::info!(target: AUDIT, %who, %address, held_back, "a request about users is denied");
+        tracing::info!(target: AUDIT, %who, %address, held_back, "dynamic security request denied");
     }
 }
 
 /// The log has not taken a request in time. If it does later, that has its lines.
 pub(super) fn log_undecided(origin: &Origin, request: u64) {
     let (who, address, request) = (escape(&origin.who), escape(&origin.address), format!("{request:016x}"));
-    tracing::info!(target: AUDIT, %who, %address, %request, "a request about users is not decided yet");
+    tracing::info!(
+        target: AUDIT, %who, %address, %request,
+        "dynamic security request timed out, but may still be applied"
+    );
 }

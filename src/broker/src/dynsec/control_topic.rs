@@ -21,7 +21,7 @@ use tokio::sync::mpsc::{Receiver, Sender};
 /// Bytes of a PUBLISH beside its payload, for an answer.
 const HEAD_BYTES: usize = 256;
 /// What an asker gets in place of an answer that is larger than it takes.
-const TOO_LARGE: &str = r#"{"responses":[{"command":"Unknown command","error":"The answer is larger than the client takes: ask for fewer (count, offset)"}]}"#;
+const TOO_LARGE: &str = r#"{"responses":[{"command":"Unknown command","error":"Response exceeds the client's maximum packet size: use count and offset"}]}"#;
 
 /// The requests of one connection, which are served in order.
 pub(crate) type ControlRequests = Sender<(Endpoint, Box<[u8]>)>;

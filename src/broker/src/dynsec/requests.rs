@@ -21,12 +21,12 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(4);
 /// So much longer for each command.
 const COMMAND_TIME: Duration = Duration::from_micros(500);
 const NOT_AGREED: Refusal = Refusal::invalid(
-    "this cannot be made durable now (no majority of the nodes, or no space on the disk): it may still be done",
+    "the change could not be committed in time (no quorum, or the disk is full); it may still be applied",
 );
 const OLD_NODES: Refusal =
-    Refusal::invalid("a node of the cluster is too old for this: upgrade all, and it can be done");
-const BUSY: Refusal = Refusal::invalid("too many logins are being checked to hash a new password: try again");
-const FAILED: Refusal = Refusal::invalid("a fault in the broker: see its log");
+    Refusal::invalid("a cluster node's version does not support this change; upgrade all nodes and try again");
+const BUSY: Refusal = Refusal::invalid("cannot hash the new password: too many logins are in progress; try again");
+const FAILED: Refusal = Refusal::invalid("internal error; see the broker's log");
 
 /// How long to wait before the log is asked again, when a node starts.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -143,7 +143,7 @@ async fn change_users(broker: &Broker, commands: Vec<Command>, questions: Questi
     // Removal may have widened the user's access, and a `$CONTROL` response has no place for a warning.
     for (_, user) in deleted.iter().filter(|(at, _)| outcomes.changes.get(*at).is_some_and(Result::is_ok)) {
         for login in effects::remaining_logins(broker, user) {
-            tracing::warn!(detail = %escape_whole(&login), "a removed user is not locked out");
+            tracing::warn!(detail = %escape_whole(&login), "a removed user can still log in");
         }
     }
     let failed = outcomes.changes.iter().filter(|outcome| outcome.is_err()).count();
@@ -211,7 +211,8 @@ pub(super) fn why_nobody_logs_in(broker: &Broker) -> Option<&'static str> {
     let (access, listeners) = (broker.access.load(), broker.listeners.all());
     let is_asked = listeners.iter().any(|listener| access.auth.asks_users(listener.settings().methods.as_deref()));
     (broker.dynsec.directory.is_on() && !listeners.is_empty() && !is_asked).then_some(
-        "no user can log in by its password: auth.chain, or `authentication` of every listener, leaves dynsec out",
+        "dynamic security users cannot log in with a password because no listener uses the dynsec method; \
+         add dynsec to auth.chain or to a listener's `authentication`",
     )
 }
 
@@ -271,9 +272,9 @@ impl Handle {
         match self.directory() {
             directory if directory.is_on() => why_nobody_logs_in(&self.broker),
             directory if directory.has_been_on() => {
-                Some("dynamic-security users are off: changes have no effect until `user on`")
+                Some("dynamic security is off: changes have no effect until you run `nightjar ctl user on`")
             }
-            _ => Some("dynamic-security users are off: changes have no effect until `user init`"),
+            _ => Some("dynamic security is off: changes have no effect until you run `nightjar ctl user init`"),
         }
     }
 
@@ -330,7 +331,8 @@ impl Handle {
                 if directory.has_been_on() && directory.read().counts().0 > 0 {
                     if !directory.is_on() {
                         tracing::warn!(
-                            "auth.admin_password is set, but users were switched off: see `nightjar ctl user on`"
+                            "auth.admin_password is set, but dynamic security was disabled; \
+                             enable it with `nightjar ctl user on`"
                         );
                     }
                     return Ok(());

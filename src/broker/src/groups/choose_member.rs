@@ -483,7 +483,7 @@ pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session:
         let (page, end, next) = match read.await {
             Ok(read) => read,
             Err(error) => {
-                return tracing::error!(%error, "the jobs in a session's queue cannot be read for other members");
+                return tracing::error!(%error, "cannot read a session's queue to redistribute shared messages");
             }
         };
         let now = broker.clock.now();

@@ -320,7 +320,10 @@ fn find_messages(
             Ok(Ok(read)) => read,
             Ok(Err(search)) => return search,
             Err(error) => {
-                tracing::error!(%error, share = %nightjar_telemetry::escape(&group.share), "a queue cannot be read");
+                tracing::error!(
+                    %error, share = %nightjar_telemetry::escape(&group.share),
+                    "cannot read queued messages"
+                );
                 return Search::Done { queue, has_passed: false };
             }
         };

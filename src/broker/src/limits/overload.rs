@@ -152,18 +152,23 @@ pub(crate) fn check_memory(broker: &Broker) {
         }
         match (what, is_above) {
             (Lasting::RetainedTopic, true) => {
-                tracing::warn!(resident, mark, "memory is near limits.memory_high_watermark: no new retained topics");
+                tracing::warn!(
+                    resident,
+                    mark,
+                    "memory is near limits.memory_high_watermark: rejecting new retained topics"
+                );
             }
             (Lasting::Connection, true) => tracing::warn!(
                 resident,
                 mark,
-                "memory is above limits.memory_high_watermark: no new connections, subscriptions and retained topics"
+                "memory is above limits.memory_high_watermark: rejecting new connections, subscriptions and \
+                 retained topics"
             ),
             (Lasting::Connection, false) => {
                 tracing::info!(resident, "memory is below limits.memory_high_watermark again")
             }
             (Lasting::RetainedTopic, false) => {
-                tracing::info!(resident, "there is memory for new retained topics again")
+                tracing::info!(resident, "memory use has decreased: accepting new retained topics again")
             }
             (Lasting::Subscription, _) => {}
         }
@@ -177,7 +182,7 @@ pub(crate) fn check_disk(broker: &Broker) {
         if disk {
             tracing::warn!(
                 mark = limits.disk_mark,
-                "free space is below limits.disk_low_watermark: no more messages are kept"
+                "free space is below limits.disk_low_watermark: rejecting messages that would be stored"
             );
         } else {
             tracing::info!("free space is above limits.disk_low_watermark again");

@@ -173,7 +173,7 @@ impl LoopDetection {
             of_client.reported_at = Some(now);
             tracing::info!(
                 client = %escape(client), topic = %escape(topic),
-                "this bridge brings messages that have come by another way: each is taken once"
+                "dropping duplicate messages from this bridge: they already arrived by another route"
             );
         }
     }
@@ -201,8 +201,8 @@ impl LoopDetection {
         if guard.first_report() {
             tracing::warn!(
                 topic = %escape(content.0),
-                "messages come by several ways: bridges make a circle; of messages without a stamp that are alike, one is \
-                 taken from now on"
+                "bridge loop detected: messages arrive by several routes; messages without a Nightjar stamp are now \
+                 deduplicated by topic and payload"
             );
         }
         known

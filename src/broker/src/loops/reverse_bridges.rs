@@ -204,7 +204,7 @@ impl Handle {
             loops.guard.lock().confirm_loop(self.broker.clock.tick());
             tracing::warn!(
                 bridge = ours, client = %escape(theirs),
-                "the remote has a bridge to here too: one of the two carries what both could"
+                "the remote has a bridge to here too: messages that match both bridges are forwarded by only one"
             );
         }
     }

@@ -91,7 +91,7 @@ impl Handle {
             client.wait_closed().await;
         }
         if let Err(ConnectError { why, .. }) = takeover::take_over(broker, &client_id, false, |_, _| Ok(())).await {
-            tracing::warn!(client = %client_id, why, "a bridge's session cannot be had");
+            tracing::warn!(client = %client_id, why, "cannot take over the bridge's session");
         }
         let shard = broker.store.shard_of(&client_id);
         let epoch = broker.ids.new_connection_epoch();

@@ -91,7 +91,8 @@ impl TrustedTime {
             let (seconds, minutes) = (forward / 1000, BELIEVED_AFTER.as_secs() / 60);
             tracing::warn!(
                 seconds,
-                "the clock was set forward: what it has jumped over expires in {minutes} minutes, unless it is set back"
+                "the system clock jumped forward: sessions and messages that became due in the skipped time will \
+                 expire in {minutes} minutes unless the clock is set back"
             );
         }
         *steps

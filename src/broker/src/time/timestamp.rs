@@ -35,7 +35,7 @@ impl<'de> Deserialize<'de> for Time {
     /// People may leave out the milliseconds, or the time of the day.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        let wrong = || D::Error::custom(format!("expected a time as 2026-12-23T07:00:00Z, found {text:?}"));
+        let wrong = || D::Error::custom(format!("expected a time such as 2026-12-23T07:00:00Z, found {text:?}"));
         Wall::from_date_time(&text).map(Self).ok_or_else(wrong)
     }
 }
