@@ -112,7 +112,7 @@ fn detect_the_loop(brokers: [&Broker; 2]) {
                 }
             }
         }
-        brokers.iter().all(|broker| broker.log().contains("bridges make a circle"))
+        brokers.iter().all(|broker| broker.log().contains("bridge loop detected"))
     });
     // The messages in flight when the second broker detects the loop.
     for (client, came) in seen.iter_mut().zip(&mut came) {

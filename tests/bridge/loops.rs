@@ -126,7 +126,7 @@ fn ring(version: &str) {
     wait_until("all know the loop", WAIT_TIMEOUT, || {
         let topic = format!("joined/{}", super::support::broker::free_port());
         ports.iter().for_each(|port| publish(*port, &topic, &port.to_string(), 1));
-        version == "5" || brokers.iter().all(|broker| broker.log().contains("bridges make a circle"))
+        version == "5" || brokers.iter().all(|broker| broker.log().contains("bridge loop detected"))
     });
     each_message_once(&ports, version == "3.1.1");
 }

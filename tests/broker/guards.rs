@@ -179,8 +179,8 @@ fn the_token_of_ctl_in_the_environment_is_no_setting() {
 fn rules_for_users_that_nobody_proves_cause_a_warning() {
     let config = "[listeners.main]\naddress = \"127.0.0.1:{port}\"\n[access]\nrules = \"{folder}/rules\"\n";
     let broker = Broker::configured(config, &[("rules", "allow user boss to all on #\n")]);
-    broker.wait_log(&["WARN", "nothing proves who a client is"]);
+    broker.wait_log(&["WARN", "authentication is not configured"]);
     broker.write("rules", "allow everyone to all on #\n");
     assert!(broker.reload().contains("reloaded"));
-    assert_eq!(broker.log().matches("nothing proves who a client is").count(), 1);
+    assert_eq!(broker.log().matches("authentication is not configured").count(), 1);
 }

@@ -234,7 +234,7 @@ fn every_node_logs_a_change_that_is_done_after_its_answer() {
     let (cluster, _) = start_with_users();
     [1, 2].into_iter().for_each(|node| cluster.pause(node));
     assert_eq!(cluster.ctl(0, &["user", "disable", "device"]), Value::Null);
-    cluster[0].wait_log(&["is not decided yet"]);
+    cluster[0].wait_log(&["dynamic security request timed out"]);
     [1, 2].into_iter().for_each(|node| cluster.resume(node));
     // Behind it, if it is done at all.
     wait_until("changes are taken", WAIT_TIMEOUT, || !cluster.ctl(0, &["user", "disable", "sender"]).is_null());

@@ -56,7 +56,7 @@ fn each_change_has_a_line_that_says_all_of_it_at_every_level() {
     wait_until_idle(&bench.broker);
     bench.broker.wait_log(&["users changed", "operator", "createClient", "user u39, a password, roles [admin]"]);
     bench.broker.v5("stranger").publish(REQUEST, "{}", 1);
-    bench.broker.wait_log(&["is denied", "stranger"]);
+    bench.broker.wait_log(&["dynamic security request denied", "stranger"]);
     bench.admin.change(&json!([
         {"command": "modifyClient", "username": "u1", "expires": "2099-01-01", "roles": []},
         {"command": "modifyClient", "username": "u2", "textname": "x".repeat(2_000), "textdescription": "the end"},
@@ -111,7 +111,7 @@ fn a_first_administrator_can_administer_or_is_not_made() {
     let broker = Broker::start();
     let init = || http(&broker, "POST", "dynsec/init", &json!({"username": "admin", "password": "admin"}));
     let added = ctl(&broker, &["role", "add", "admin"]);
-    assert!(String::from_utf8_lossy(&added.stderr).contains("users are off"), "{added:?}");
+    assert!(String::from_utf8_lossy(&added.stderr).contains("dynamic security is off"), "{added:?}");
     assert!(init().1.contains("$CONTROL"));
     told(&broker, &["role", "remove", "admin"]);
     // The second time the last user is gone while users are on.
@@ -132,5 +132,5 @@ fn the_password_of_the_configuration_counts_until_users_were_on() {
     Admin::connect(&broker).change(&json!([{"command": "listClients"}]));
     told(&broker, &["user", "off"]);
     broker.restart();
-    broker.wait_log(&["WARN", "users were switched off"]);
+    broker.wait_log(&["WARN", "dynamic security was disabled"]);
 }

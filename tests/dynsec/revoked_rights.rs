@@ -25,7 +25,7 @@ fn what_a_former_administrator_has_asked_for_is_not_done() {
         eve.expect_closed();
         // The request is denied after its last password is hashed, and that time depends on the load of the machine.
         wait_until_idle(&bench.broker);
-        bench.broker.wait_log(&["is denied", name]);
+        bench.broker.wait_log(&["dynamic security request denied", name]);
         assert!(!told(&bench.broker, &["user", "list"]).contains("made"));
     }
 }
@@ -37,7 +37,7 @@ fn a_known_name_is_proved_by_its_own_password_alone() {
         let broker = Broker::configured(&config, &[("passwords", &password_line("admin", "file"))]);
         let by = |password: &str| Connect::v5("c").user("admin", Some(password.as_bytes()));
         let (status, summary) = http(&broker, "POST", "dynsec/init", &json!({"username": "admin", "password": "own"}));
-        assert_eq!((status, summary.contains("leaves dynsec out")), (200, code != 0), "{summary}");
+        assert_eq!((status, summary.contains("no listener uses the dynsec method")), (200, code != 0), "{summary}");
         told(&broker, &["role", "allow", "admin", "publish", "will"]);
         told(&broker, &["user", "off"]);
         let mut by_file = by("file").expiry(60).will(Will::new("will", "gone").retain()).open(&broker);

@@ -125,7 +125,7 @@ def package(start):
     wait_until("the log is in its file", lambda: "listening" in broker.read("/var/log/nightjar/nightjar.log"))
 
     with loops_stopped(broker):
-        wait_until("it is not alive", lambda: "stand still" in broker.ask("sudo nightjar health --live").stdout)
+        wait_until("it is not alive", lambda: "loop is stalled" in broker.ask("sudo nightjar health --live").stdout)
         wait_until("the watchdog notices", lambda: "Watchdog timeout" in broker.run("sudo journalctl -u nightjar"))
     wait_until("a broker that hung is started again", lambda: knocks(broker, *ANN))
 
