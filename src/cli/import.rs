@@ -1,6 +1,6 @@
 //! `nightjar import`: from another broker to this one.
 
-use super::{Failure, import_service, print};
+use super::{Failure, import_service, named_path, print};
 use crate::node;
 use clap::{Args, Subcommand};
 use nightjar_config::Sources;
@@ -45,12 +45,13 @@ pub(super) struct Mosquitto {
     #[arg(
         long,
         value_name = "FILE",
+        value_parser = named_path(),
         required_unless_present = "service",
         default_value_if("service", "true", DEBIAN_CONF)
     )]
     conf: Option<PathBuf>,
     /// The mosquitto database, if it is not at the configured location
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = named_path())]
     db: Option<PathBuf>,
     /// The output directory for nightjar.toml and the data [default: nightjar, or nightjar-imported if nightjar is a file]
     #[arg(long, value_name = "DIR")]

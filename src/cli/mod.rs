@@ -169,7 +169,7 @@ enum Command {
 #[derive(Debug, Default, Args)]
 struct Settings {
     /// The TOML configuration file [default: $NIGHTJAR_CONFIG, or the built-in settings]
-    #[arg(short, long, value_name = "FILE")]
+    #[arg(short, long, value_name = "FILE", value_parser = named_path())]
     config: Option<PathBuf>,
     /// The data directory
     #[arg(long, value_name = "DIR")]
@@ -203,9 +203,19 @@ impl Settings {
     }
 }
 
+/// The path that the file name `-` stands for.
+const STDIN_PATH: &str = "/dev/stdin";
+
 /// Parses the path of an input file. `-` selects standard input, which gets the same size and encoding checks as a file.
 fn input_path() -> impl TypedValueParser<Value = PathBuf> {
-    PathBufValueParser::new().map(|path| if path.as_os_str() == "-" { PathBuf::from("/dev/stdin") } else { path })
+    PathBufValueParser::new().map(|path| if path.as_os_str() == "-" { PathBuf::from(STDIN_PATH) } else { path })
+}
+
+/// Parses the path of a file that is rewritten, reloaded or used to locate other files, and therefore cannot be `-`.
+fn named_path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(|path: PathBuf| {
+        if path.as_os_str() == "-" { Err("this file cannot be standard input; specify a path") } else { Ok(path) }
+    })
 }
 
 /// Runs the command of the command line and returns its exit code.
@@ -298,6 +308,25 @@ mod tests {
         ] {
             let cli = Cli::try_parse_from(line.split(' ')).expect(line);
             assert!(format!("{cli:?}").contains("/dev/stdin"), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_dash_is_rejected_where_a_path_is_required() {
+        for line in [
+            "nightjar -c -",
+            "nightjar check-config --config -",
+            "nightjar ctl --config - status",
+            "nightjar passwd add - ann",
+            "nightjar passwd remove - ann",
+            "nightjar passwd check - ann",
+            "nightjar passwd list -",
+            "nightjar import mosquitto --conf -",
+            "nightjar import mosquitto --conf mosquitto.conf --db -",
+            "nightjar store import lines --to mqtts://localhost --ca -",
+        ] {
+            let error = Cli::try_parse_from(line.split(' ')).expect_err(line).to_string();
+            assert!(error.contains("cannot be standard input"), "{line}: {error}");
         }
     }
 

@@ -1,6 +1,6 @@
 //! `nightjar passwd`: the users of a password file.
 
-use super::Failure;
+use super::{Failure, named_path};
 use clap::{Args, Subcommand};
 use nightjar_auth::file::{PasswordFile, parse_line};
 use nightjar_auth::hash::{Hash, StoredHash};
@@ -20,6 +20,7 @@ pub(super) enum Command {
     /// Remove a user
     Remove {
         /// The password file
+        #[arg(value_parser = named_path())]
         file: PathBuf,
         /// The user name
         user: String,
@@ -27,6 +28,7 @@ pub(super) enum Command {
     /// Verify a password; exit with code 0 if it is correct and 1 otherwise
     Check {
         /// The password file
+        #[arg(value_parser = named_path())]
         file: PathBuf,
         /// The user name
         user: String,
@@ -36,6 +38,7 @@ pub(super) enum Command {
     /// List the users and their hash algorithms
     List {
         /// The password file
+        #[arg(value_parser = named_path())]
         file: PathBuf,
     },
 }
@@ -44,6 +47,7 @@ pub(super) enum Command {
 #[derive(Debug, Args)]
 pub(super) struct UserArgs {
     /// The password file
+    #[arg(value_parser = named_path())]
     file: PathBuf,
     /// The user name
     user: String,

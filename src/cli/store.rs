@@ -1,5 +1,6 @@
 //! `nightjar store`: work on a data directory that no broker uses.
 
+mod input;
 mod lines;
 mod restore;
 

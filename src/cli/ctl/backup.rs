@@ -56,7 +56,8 @@ impl AdminSession {
     }
 
     fn stream_backup(&self, out: &mut dyn Write, failed: &dyn Fn(io::Error) -> Failure) -> Result<(), Failure> {
-        self.client.download(PATH, EXPECTED_BYTES, |bytes, _| out.write_all(bytes).map_err(failed))
+        self.client.download(PATH, EXPECTED_BYTES, |bytes, _| out.write_all(bytes).map_err(failed))?;
+        out.flush().map_err(failed)
     }
 }
 

@@ -13,7 +13,7 @@ mod topics;
 mod users;
 mod watch;
 
-use super::{Failure, Settings, input_path};
+use super::{Failure, Settings, input_path, named_path};
 use crate::node;
 use clap::{Args, Parser, Subcommand};
 use client::{AdminEndpoint, Client};
@@ -81,7 +81,7 @@ pub(super) struct Ctl {
 #[derive(Debug, Args)]
 pub(super) struct BrokerArgs {
     /// The broker's configuration file
-    #[arg(short, long, value_name = "FILE", global = true)]
+    #[arg(short, long, value_name = "FILE", global = true, value_parser = named_path())]
     config: Option<PathBuf>,
     /// The broker's data directory, which contains the admin socket
     #[arg(long, value_name = "DIR", global = true)]

@@ -3,7 +3,8 @@
 use super::super::interrupt::on_interrupt;
 use super::super::passwd::warn_of_whitespace;
 use super::super::progress::Progress;
-use super::super::{Failure, input_path, print};
+use super::super::{Failure, STDIN_PATH, input_path, named_path, print};
+use super::input::Input;
 use super::note;
 use clap::Args;
 use nightjar_backup::{Counts, Exported, Imported, Published, Selection, Server, restore};
@@ -32,10 +33,13 @@ pub(super) const IMPORT_EXAMPLES: &str = "\
 Examples:
   nightjar store import everything.jsonl --data /srv/nightjar
   nightjar store import everything.jsonl --data /srv/nightjar --client gateway-01
+  zcat everything.jsonl.gz | nightjar store import - --data /srv/nightjar
   nightjar store import sensors.jsonl --to mqtts://broker.example.org --user ann --password-file password
 
 An import into a data directory is atomic. Imported retained messages replace those with the same topic.
-Imported sessions replace those with the same client identifier.";
+Imported sessions replace those with the same client identifier.
+
+Piped input is first copied to a temporary file on the file system of the data directory, or in $TMPDIR with --to.";
 
 /// The parts of the state that are meant.
 #[derive(Debug, Args)]
@@ -61,7 +65,7 @@ pub(in crate::cli) struct Export {
     /// The data directory
     #[arg(long, value_name = "DIR", required_unless_present = "backup")]
     pub(super) data: Option<PathBuf>,
-    /// Export this backup, which is unpacked in the temporary directory; - for standard input (not a pipe)
+    /// Export this backup, which is unpacked in the temporary directory; - for standard input
     #[arg(long, value_name = "FILE", conflicts_with = "data", value_parser = input_path())]
     backup: Option<PathBuf>,
     #[command(flatten)]
@@ -73,7 +77,7 @@ pub(in crate::cli) struct Export {
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Import {
-    /// The JSON Lines file; - for standard input (not a pipe)
+    /// The JSON Lines file; - for standard input
     #[arg(value_parser = input_path())]
     file: PathBuf,
     /// The data directory of a stopped broker; it is created if necessary
@@ -98,7 +102,7 @@ pub(in crate::cli) struct Import {
     #[arg(long, value_name = "FILE", requires = "user", value_parser = input_path())]
     password_file: Option<PathBuf>,
     /// The CA certificates that verify the destination broker [default: the system's CAs]
-    #[arg(long, value_name = "FILE", requires = "to")]
+    #[arg(long, value_name = "FILE", requires = "to", value_parser = named_path())]
     ca: Option<PathBuf>,
     #[command(flatten)]
     parts: Parts,
@@ -118,7 +122,7 @@ pub(super) fn export(export: &Export) -> Result<(), Failure> {
         }
         (Some(folder), _) => write_lines(folder, &selection, &mut out),
         (None, Some(backup)) => {
-            let unpacked = Unpacked::new(backup)?;
+            let unpacked = Unpacked::new(&Input::open(backup, None)?)?;
             write_lines(&unpacked.data, &selection, &mut out)
         }
         (None, None) => Err(Failure::Input("expected --data or --backup".into())),
@@ -166,7 +170,7 @@ struct Unpacked {
 }
 
 impl Unpacked {
-    fn new(backup: &Path) -> Result<Self, Failure> {
+    fn new(backup: &Input) -> Result<Self, Failure> {
         // Others may write to the parent folder: a name that they cannot guess, and a folder that was not there before.
         let folder = std::env::temp_dir().join(format!("nightjar-export-{:016x}", entropy::u64()));
         let failed = |error| other(format!("cannot create {}: {error}", folder.display()));
@@ -180,7 +184,8 @@ impl Unpacked {
             while fs::remove_dir_all(&folder).is_err_and(|error| error.kind() == ErrorKind::DirectoryNotEmpty) {}
         })?;
         let progress = Progress::bytes("unpack");
-        restore(backup, &unpacked.data, None, &mut |done, all| progress.set(done, all))?;
+        restore(&backup.path, &unpacked.data, None, &mut |done, all| progress.set(done, all))
+            .map_err(|error| backup.failure(error))?;
         Ok(unpacked)
     }
 }
@@ -198,13 +203,14 @@ pub(super) fn import(import: &Import) -> Result<(), Failure> {
         return publish(import, address, &selection);
     }
     let data = import.data.as_deref().ok_or_else(|| Failure::Input("expected --data or --to".into()))?;
+    let input = Input::open(&import.file, Some(data))?;
     let (progress, now) = (Progress::count("import"), Clock::machine().now());
     let shards = import.shards.unwrap_or(nightjar_config::Store::default().shards);
     let mut step = |done, all| progress.set(done, all);
     let Import { max_topic_levels, max_topic_length, .. } = *import;
     let mqtt = Mqtt { max_topic_levels, max_topic_length, ..Mqtt::default() };
-    let imported =
-        nightjar_backup::import_with_limits(&import.file, &selection, (data, shards), &mqtt, now, &mut step)?;
+    let imported = nightjar_backup::import_with_limits(&input.path, &selection, (data, shards), &mqtt, now, &mut step)
+        .map_err(|error| input.failure(error))?;
     drop(progress);
     let Imported { counts: Counts { retained, sessions, subscriptions, queued, damaged }, shards } = imported;
     note_damage(damaged);
@@ -216,6 +222,11 @@ pub(super) fn import(import: &Import) -> Result<(), Failure> {
 }
 
 fn publish(import: &Import, address: &Remote, selection: &Selection) -> Result<(), Failure> {
+    let stdin = Path::new(STDIN_PATH);
+    if import.file.as_path() == stdin && import.password_file.as_deref() == Some(stdin) {
+        let text = "the JSON Lines file and --password-file cannot both be standard input; specify a path for one";
+        return Err(Failure::Input(text.into()));
+    }
     let tls = match address.scheme.tls {
         true => {
             let settings = DialTlsSettings { ca: import.ca.clone(), ..DialTlsSettings::default() };
@@ -233,11 +244,13 @@ fn publish(import: &Import, address: &Remote, selection: &Selection) -> Result<(
         None => None,
     };
     let server = Server { address: address.clone(), tls, username: import.user.clone(), password };
+    let input = Input::open(&import.file, None)?;
     let progress = Progress::count("publish");
     let mut step = |done, all| progress.set(done, all);
     let runtime = Builder::new_current_thread().enable_all().build().map_err(other)?;
     let now = Clock::machine().now();
-    let published = runtime.block_on(nightjar_backup::publish(&import.file, selection, &server, now, &mut step))?;
+    let published = runtime.block_on(nightjar_backup::publish(&input.path, selection, &server, now, &mut step));
+    let published = published.map_err(|error| input.failure(error))?;
     drop(progress);
     let Published { published, unconfirmed, stripped, expired, reserved, refused, reasons, damaged } = published;
     let mut text = format!("published to {address}: {published} retained messages\n");

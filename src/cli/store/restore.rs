@@ -1,25 +1,29 @@
 //! `nightjar store restore`: a backup in an empty data directory.
 
 use super::super::progress::Progress;
-use super::super::{Failure, input_path, print};
+use super::super::{Failure, STDIN_PATH, input_path, print};
+use super::input::Input;
 use clap::Args;
 use nightjar_backup::{Restored, inspect, restore as put_back};
 use nightjar_platform::clock::Clock;
 use nightjar_store::Restoration;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
   nightjar store restore nightjar.backup --data /var/lib/nightjar
   nightjar store restore nightjar.backup --dry-run
+  ssh broker1 nightjar ctl backup - | nightjar store restore - --data /var/lib/nightjar
 
 The whole backup is verified before anything is written. The data directory must be empty or belong to an
 unused broker. After the restore, start the broker. To restore a cluster, start this node first and then start
-the other nodes with empty data directories.";
+the other nodes with empty data directories.
+
+A piped backup is first copied to a temporary file on the file system of the data directory.";
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Restore {
-    /// The backup file; - for standard input (not a pipe)
+    /// The backup file; - for standard input
     #[arg(value_parser = input_path())]
     file: PathBuf,
     /// The data directory
@@ -32,16 +36,23 @@ pub(in crate::cli) struct Restore {
 
 pub(super) fn restore(restore: &Restore) -> Result<(), Failure> {
     let Restore { file, data, dry_run } = restore;
+    if file.as_path() == Path::new(STDIN_PATH) {
+        // An unusable data directory is reported before a long transfer, not after it.
+        data.as_deref().map(Restoration::check).transpose()?;
+    }
+    let input = Input::open(file, data.as_deref())?;
     let progress = Progress::bytes("check");
-    let summary = inspect(file, &mut |done, all| progress.set(done, all))?;
+    let summary = inspect(&input.path, &mut |done, all| progress.set(done, all));
+    let summary = summary.map_err(|error| input.failure(error))?;
     drop(progress);
-    print(&format!("{}: a backup {summary}\n", file.display()))?;
+    print(&format!("{}: a backup {summary}\n", input.name))?;
     let (Some(data), false) = (data, dry_run) else {
         data.as_deref().map(Restoration::check).transpose()?;
         return print("nothing was restored (--dry-run)\n");
     };
     let progress = Progress::bytes("restore");
-    let restored = put_back(file, data, Some(Clock::machine().now()), &mut |done, all| progress.set(done, all))?;
+    let restored = put_back(&input.path, data, Some(Clock::machine().now()), &mut |done, all| progress.set(done, all));
+    let restored = restored.map_err(|error| input.failure(error))?;
     drop(progress);
     let Restored { totals, subscriptions } = restored;
     print(&format!(
