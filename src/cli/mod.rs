@@ -16,6 +16,7 @@ mod passwd;
 mod progress;
 mod serve;
 mod store;
+mod usage_hints;
 
 pub use crate::cli::exit_code::Failure;
 
@@ -221,7 +222,10 @@ fn named_path() -> impl TypedValueParser<Value = PathBuf> {
 /// Runs the command of the command line and returns its exit code.
 #[must_use]
 pub fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = match Cli::try_parse() {
+        Ok(cli) => cli,
+        Err(error) => return report_usage_error(&error),
+    };
     let environment: Vec<_> = std::env::vars_os().collect();
     let done = match cli.command.unwrap_or(Command::Serve(cli.serve)) {
         Command::Serve(settings) => serve::serve(&settings.into_sources(environment)),
@@ -246,10 +250,22 @@ pub fn main() -> ExitCode {
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            nightjar_telemetry::print_failure(&failure.to_string());
-            ExitCode::from(failure.code())
-        }
+        Err(failure) => report(&failure),
+    }
+}
+
+fn report(failure: &Failure) -> ExitCode {
+    nightjar_telemetry::print_failure(&failure.to_string());
+    ExitCode::from(failure.code())
+}
+
+/// Prints the hint for a usage error. Without a hint, clap prints its error, the help or the version, and exits.
+fn report_usage_error(error: &clap::Error) -> ExitCode {
+    let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
+    let arguments: Vec<&str> = arguments.iter().map(|argument| argument.to_str().unwrap_or_default()).collect();
+    match usage_hints::for_error(error, &arguments) {
+        Some(hint) => report(&Failure::Input(hint.into())),
+        None => error.exit(),
     }
 }
 
@@ -290,7 +306,7 @@ mod tests {
         let ctl = cli.find_subcommand("ctl").expect("ctl is a command");
         let resolve = |name: &str| ctl.find_subcommand(name).expect(name).get_name().to_owned();
         let nouns =
-            "node topic client session subscription listener bridge cluster user group role acl log config store";
+            "alert node topic client session subscription listener bridge cluster user group role acl log config store";
         for noun in nouns.split(' ') {
             assert_eq!(resolve(noun), resolve(&format!("{noun}s")));
         }

@@ -114,12 +114,15 @@ impl BrokerArgs {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show the active alerts of all nodes, most severe first, with suggested actions
+    /// Show the health of all nodes and the most severe alerts, with suggested actions
     Status {
         /// Show every alert, and the statistics of the queried node
         #[arg(long)]
         figures: bool,
     },
+    /// Show all active alerts, most severe first
+    #[command(visible_alias = "alert")]
+    Alerts,
     /// List the cluster nodes and their statistics
     #[command(visible_alias = "node")]
     Nodes,
@@ -426,6 +429,7 @@ fn ask(ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Result<(), Failure> 
 fn execute(session: &AdminSession, command: Command) -> Result<(), Failure> {
     match command {
         Command::Status { figures } => session.status(figures),
+        Command::Alerts => session.alerts(),
         Command::Nodes => session.nodes(),
         Command::Topics { under } => session.topics(under),
         Command::Clients { command } => session.clients(command.unwrap_or_default()),

@@ -1,4 +1,4 @@
-//! `nightjar ctl status` and `nodes`: one look says whether all is well, for the whole cluster.
+//! `nightjar ctl status`, `alerts` and `nodes`: the health of the whole cluster.
 
 use super::AdminSession;
 use super::watch::printable;
@@ -26,6 +26,11 @@ impl AdminSession {
             self.show("/api/v1/status")?;
         }
         Ok(())
+    }
+
+    pub(super) fn alerts(&self) -> Result<(), Failure> {
+        let attention = self.client.call(Method::GET, "/api/v1/alerts", None)?;
+        self.print(&attention, |attention| format_attention(attention, usize::MAX))
     }
 
     pub(super) fn nodes(&self) -> Result<(), Failure> {
@@ -74,7 +79,7 @@ fn format_attention(attention: &Value, shown: usize) -> String {
         text.push('\n');
     }
     if alerts.len() > shown {
-        text += &format!("and {} more: nightjar ctl status --figures\n", alerts.len() - shown);
+        text += &format!("and {} more: nightjar ctl alerts\n", alerts.len() - shown);
     }
     text
 }
@@ -96,6 +101,6 @@ mod tests {
         assert!(text.starts_with(
             "20 alerts need attention; 2 of 3 nodes answer\nCRITICAL  n1: The diskis full. Free some. [df]\n"
         ));
-        assert!(text.ends_with("and 12 more: nightjar ctl status --figures\n"));
+        assert!(text.ends_with("and 12 more: nightjar ctl alerts\n"));
     }
 }
