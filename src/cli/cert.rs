@@ -94,7 +94,7 @@ fn make_dev_certificates(dir: &Path, names: &[String], client: &str, force: bool
     write_files(dir, &files, force)?;
     let dir = dir.display();
     super::print(&format!(
-        "{dir} has ca, server and client (.crt and .key) for {}\n\nTry it:\n  \
+        "Created ca, server and client (.crt and .key) in {dir}. The server certificate is valid for {}\n\nTry it:\n  \
          nightjar serve --set listeners.tls.address=127.0.0.1:8883 \\\n    \
          --set listeners.tls.certificate={dir}/server.crt --set listeners.tls.key={dir}/server.key\n  \
          mosquitto_pub -p 8883 --cafile {dir}/ca.crt -t hello -m world\n  \
@@ -136,7 +136,7 @@ fn make_node_certificates(
     let first = nodes.first().copied().unwrap_or_default();
     let all = nodes.iter().copied().collect::<Vec<_>>().join(", ");
     super::print(&format!(
-        "{dir} has {CLUSTER_CA_NAME}, {all} (.pem and .key). The node certificates are also valid for {}\n\n\
+        "{dir} now contains {CLUSTER_CA_NAME}, {all} (.pem and .key). The node certificates are also valid for {}\n\n\
          Each node needs {CLUSTER_CA_NAME}.pem and its own two files. In the config of {first}:\n  \
          [cluster]\n  ca = \"{dir}/{CLUSTER_CA_NAME}.pem\"\n  certificate = \"{dir}/{first}.pem\"\n  \
          key = \"{dir}/{first}.key\"\n\n\

@@ -121,11 +121,13 @@ impl Move<'_> {
         let plan = self.plan(user.as_ref().ok())?;
         print(&format!("{}{}", plan.report(), plan.left_to_do(Vec::new())))?;
         if let Err(why) = user {
-            print(&format!("not checked as the service user: {why}\n"))?;
+            print(&format!("the service user's file access was not checked: {why}\n"))?;
         }
         // Looking into it would change it, and the service may have it open.
         if !self.options.force && has_store() {
-            print(&format!("the service has used {DATA_FOLDER}: if it contains client data, --force is needed\n"))?;
+            print(&format!(
+                "{DATA_FOLDER} already contains a store: if it holds client data, the import needs --force\n"
+            ))?;
         }
         self.check(&plan)?;
         print("nothing was written (--dry-run)\n")

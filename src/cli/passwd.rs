@@ -85,7 +85,8 @@ impl PasswordSource {
             let password = rpassword::prompt_password("Password: ")
                 .map_err(|error| failed("cannot prompt for the password (without a terminal, use --stdin)", error))?;
             if twice {
-                let repeated = rpassword::prompt_password("Again: ").map_err(|error| failed("terminal", error))?;
+                let repeated =
+                    rpassword::prompt_password("Repeat password: ").map_err(|error| failed("terminal", error))?;
                 if repeated != password {
                     return Err(Failure::Other("the passwords do not match; nothing was changed".into()));
                 }
@@ -139,9 +140,9 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
                 return Err(no_user(user, file));
             }
             if hashes.all(|hash| hash.verify(password.as_bytes())) {
-                return super::print("right\n");
+                return super::print("the password is correct\n");
             }
-            Err(Failure::Other("wrong".into()))
+            Err(Failure::Other("the password is incorrect".into()))
         }
         Command::List { file } => list_users(&read_lines(file, false)?),
     }

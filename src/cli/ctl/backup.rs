@@ -41,7 +41,7 @@ impl AdminSession {
         progress.clear();
         let inspected = inspect(file.part(), &mut |_, _| {});
         if let Err(BackupError::Unfinished { why, .. }) = inspected {
-            return Err(Failure::Other(format!("the broker could not finish: {why}").into()));
+            return Err(Failure::Other(format!("the broker aborted the backup: {why}").into()));
         }
         downloaded?;
         let summary = inspected.map_err(|error| match error {

@@ -30,11 +30,11 @@ const COLUMNS: &[(&str, &str)] = &[
     ("SINCE", "/since"),
     ("ADDRESS", "/address"),
     ("QUEUED", "/queue/messages"),
-    ("OLDEST MS", "/queue/oldest_ms"),
-    ("WAITS FOR", "/queue/waits_for"),
-    ("UNDER WAY", "/queue/under_way"),
+    ("OLDEST (MS)", "/queue/oldest_ms"),
+    ("WAITING FOR", "/queue/waits_for"),
+    ("IN FLIGHT", "/queue/under_way"),
     ("DROPPED", "/queue/dropped"),
-    ("REMOTE LACKS", "/limitations"),
+    ("REMOTE LIMITATIONS", "/limitations"),
     ("LAST ERROR", "/last_error"),
 ];
 
@@ -228,8 +228,8 @@ fn format_mapping(answer: &Value) -> String {
             format!("{key:<4} {leads} {name}, by rule {}: {}\n", mapping["rule"], table::cell(&mapping["line"]))
         }
     };
-    mapping("out", "at the remote:", "no rule sends it to the remote")
-        + &mapping("in", "here:", "no rule takes it from the remote")
+    mapping("out", "remote topic:", "no rule forwards this topic to the remote broker")
+        + &mapping("in", "local topic:", "no rule forwards this topic from the remote broker")
 }
 
 #[cfg(test)]
@@ -247,6 +247,6 @@ mod tests {
     fn both_directions_are_shown() {
         let answer = json!({"topic": "a", "out": {"topic": "x/a", "rule": 2, "line": "a"}, "in": null});
         let text = format_mapping(&answer);
-        assert!(text.starts_with("out  at the remote: x/a, by rule 2: a\nin   no rule"), "{text}");
+        assert!(text.starts_with("out  remote topic: x/a, by rule 2: a\nin   no rule"), "{text}");
     }
 }

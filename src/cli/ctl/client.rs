@@ -215,7 +215,7 @@ impl Client {
         };
         let hint = match error.kind() {
             io::ErrorKind::PermissionDenied => {
-                "run it with sudo, or as the user that the broker runs as, or use --url and a token"
+                "run this command with sudo or as the broker's user, or use --url with a token"
             }
             _ => {
                 "is the broker running? Specify its data directory with --data or --config, or its admin address with --url"
@@ -247,7 +247,7 @@ fn error_answer(status: StatusCode, value: &Value) -> Failure {
         text += &format!("\n{}", mistake.as_str().unwrap_or_default());
     }
     if text.is_empty() {
-        text = format!("the broker answered {status}");
+        text = format!("the broker returned HTTP {status}");
     }
     let code = match status {
         StatusCode::NOT_FOUND => NOT_FOUND,
@@ -292,7 +292,8 @@ fn resolve_address(endpoint: AdminEndpoint<'_>, runtime: &Runtime) -> Result<Adm
     }
     // The connection fails, and says why.
     let told = forbidden.or(sockets.first().filter(|_| mistakes.0.is_empty()));
-    let unreached = || Failure::Input(format!("{mistakes}\nand no broker answers").into());
+    let unreached =
+        || Failure::Input(format!("{mistakes}\nthe configuration is invalid, and no running broker was found").into());
     told.map(|socket| AdminAddress::Unix(socket.clone())).ok_or_else(unreached)
 }
 

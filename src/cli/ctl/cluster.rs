@@ -36,9 +36,9 @@ const COLUMNS: &[(&str, &str)] = &[
     ("SINCE", "/since"),
     ("LAST SEEN", "/last_seen"),
     ("PROTOCOL", "/version"),
-    ("CONTROL", "/control"),
-    ("LEADS", "/leads"),
-    ("VOTES", "/votes"),
+    ("CONTROL ROLE", "/control"),
+    ("SHARDS LED", "/leads"),
+    ("VOTING REPLICAS", "/votes"),
 ];
 
 /// How often a draining node is checked.
@@ -99,21 +99,25 @@ impl AdminSession {
                 let answer = self.client.call(Method::GET, "/api/v1/cluster", None)?;
                 self.print(&answer, format_status)
             }
-            Cluster::Join { address } => {
-                self.post_cluster_command("/api/v1/cluster/join", Some(&json!({"address": address})), "joined")
-            }
-            Cluster::Form => self.post_cluster_command("/api/v1/cluster/form", None, "formed"),
+            Cluster::Join { address } => self.post_cluster_command(
+                "/api/v1/cluster/join",
+                Some(&json!({"address": address})),
+                "joined the cluster",
+            ),
+            Cluster::Form => self.post_cluster_command("/api/v1/cluster/form", None, "cluster formed"),
             Cluster::Drain { node, wait: false } => {
                 self.print(&self.start_drain(&node)?, |answer| format!("draining\n{}", node_table(answer)))
             }
             Cluster::Drain { node, wait: true } => self.drain_and_wait(&node),
-            Cluster::Resume { node } => self.post_cluster_command(&node_path(&node, "resume"), None, "stays"),
-            Cluster::Leave { node } => self.post_cluster_command(&node_path(&node, "leave"), None, "has left"),
-            Cluster::Replicas { count } => {
-                self.post_cluster_command("/api/v1/cluster/replicas", Some(&json!({"replicas": count})), "set")
-            }
+            Cluster::Resume { node } => self.post_cluster_command(&node_path(&node, "resume"), None, "drain cancelled"),
+            Cluster::Leave { node } => self.post_cluster_command(&node_path(&node, "leave"), None, "node removed"),
+            Cluster::Replicas { count } => self.post_cluster_command(
+                "/api/v1/cluster/replicas",
+                Some(&json!({"replicas": count})),
+                "replica count set",
+            ),
             Cluster::Replace { old, new: Some(new) } => {
-                self.post_cluster_command(&node_path(&old, "replace"), Some(&json!({"by": new})), "replaced")
+                self.post_cluster_command(&node_path(&old, "replace"), Some(&json!({"by": new})), "node replaced")
             }
             Cluster::Replace { old, new: None } => {
                 let done =

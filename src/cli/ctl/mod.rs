@@ -443,7 +443,7 @@ fn execute(session: &AdminSession, command: Command) -> Result<(), Failure> {
                 &[
                     ("CLIENT", "/client_id"),
                     ("FILTER", "/filter"),
-                    ("SHARE", "/share"),
+                    ("SHARE NAME", "/share"),
                     ("QOS", "/qos"),
                     ("NODE", "/node"),
                 ],
@@ -488,7 +488,7 @@ fn execute(session: &AdminSession, command: Command) -> Result<(), Failure> {
             session.print(&answer, |answer| describe_reload(answer, all))?;
             let is_left = |of: &Value| all && of["reloaded"] == false;
             match answer["others"].as_array().into_iter().flatten().any(is_left) {
-                true => Err(Failure::Other("not every node has reloaded".into())),
+                true => Err(Failure::Other("some nodes did not reload their configuration".into())),
                 false => Ok(()),
             }
         }
@@ -512,11 +512,13 @@ fn describe_reload(answer: &Value, all: bool) -> String {
     let (applied, restart) = (list("applied"), list("needs_restart"));
     let mut text = if applied.is_empty() { "reloaded\n".to_owned() } else { format!("reloaded: {applied}\n") };
     if !restart.is_empty() {
-        text += &format!("takes effect at a restart: {restart}\n");
+        text += &format!("takes effect after a restart: {restart}\n");
     }
     let fixed = list("fixed");
     if !fixed.is_empty() {
-        text += &format!("ignored, because these settings can no longer change: {fixed}\n");
+        text += &format!(
+            "ignored, because these settings cannot change after the data directory or cluster is created: {fixed}\n"
+        );
     }
     text.extend(answer["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str).map(warning_line));
     let others: Vec<&Value> = answer["others"].as_array().into_iter().flatten().collect();
@@ -649,12 +651,12 @@ impl AdminSession {
                     ("CLIENT", "/client_id"),
                     ("USER", "/user"),
                     ("ADDRESS", "/address"),
-                    ("BY", "/transport"),
-                    ("VERSION", "/version"),
-                    ("SINCE", "/connected_at"),
+                    ("TRANSPORT", "/transport"),
+                    ("MQTT", "/version"),
+                    ("CONNECTED AT", "/connected_at"),
                     ("SUBSCRIPTIONS", "/subscriptions"),
                     ("QUEUED", "/queued"),
-                    ("UNDER WAY", "/inflight"),
+                    ("IN FLIGHT", "/inflight"),
                     ("NODE", "/node"),
                 ],
             ),
@@ -675,14 +677,14 @@ impl AdminSession {
                     ("CONNECTED", "/connected"),
                     ("EXPIRES", "/expires_at"),
                     ("QUEUED", "/queued"),
-                    ("BYTES", "/queued_bytes"),
+                    ("QUEUED BYTES", "/queued_bytes"),
                     ("SUBSCRIPTIONS", "/subscriptions"),
                     ("NODE", "/node"),
                 ],
             ),
             Sessions::Show { client } => self.show(&format!("/api/v1/sessions/{}", percent_encode(&client))),
             Sessions::Delete { client } => {
-                self.delete(&format!("/api/v1/sessions/{}", percent_encode(&client)), "ended")
+                self.delete(&format!("/api/v1/sessions/{}", percent_encode(&client)), "deleted")
             }
         }
     }
@@ -695,7 +697,7 @@ impl AdminSession {
                     ("TOPIC", "/topic"),
                     ("BYTES", "/bytes"),
                     ("QOS", "/qos"),
-                    ("SINCE", "/retained_at"),
+                    ("RETAINED AT", "/retained_at"),
                     ("EXPIRES", "/expires_at"),
                     ("PAYLOAD", "/payload_preview"),
                 ],

@@ -1,13 +1,29 @@
 //! `nightjar ctl status`, `alerts` and `nodes`: the health of the whole cluster.
 
-use super::AdminSession;
 use super::watch::printable;
+use super::{AdminSession, table, tell_missing};
 use crate::cli::Failure;
 use hyper::Method;
 use serde_json::Value;
 
-/// Alerts that are shown without `--figures`: with a line before and one behind them it is one look.
+/// The number of alerts that `status` shows without `--figures`, so that its output has at most ten lines.
 const SHOWN: usize = 8;
+
+const NODE_COLUMNS: &[(&str, &str)] = &[
+    ("NAME", "/name"),
+    ("UP", "/up"),
+    ("STAGE", "/stage"),
+    ("VERSION", "/figures/version"),
+    ("CPU CORES", "/figures/processors"),
+    ("MSG/S IN", "/figures/messages_in"),
+    ("MSG/S OUT", "/figures/messages_out"),
+    ("CLIENTS", "/figures/clients"),
+    ("SESSIONS", "/figures/sessions"),
+    ("SUBSCRIPTIONS", "/figures/subscriptions"),
+    ("RETAINED", "/figures/retained"),
+    ("BRIDGES", "/figures/bridges"),
+    ("ERROR", "/why"),
+];
 
 impl AdminSession {
     pub(super) fn status(&self, figures: bool) -> Result<(), Failure> {
@@ -34,25 +50,23 @@ impl AdminSession {
     }
 
     pub(super) fn nodes(&self) -> Result<(), Failure> {
-        self.list(
-            "/api/v1/nodes",
-            &[
-                ("NAME", "/name"),
-                ("UP", "/up"),
-                ("STAGE", "/stage"),
-                ("VERSION", "/figures/version"),
-                ("CPUS", "/figures/processors"),
-                ("MESSAGES IN", "/figures/messages_in"),
-                ("OUT", "/figures/messages_out"),
-                ("CLIENTS", "/figures/clients"),
-                ("SESSIONS", "/figures/sessions"),
-                ("SUBSCRIPTIONS", "/figures/subscriptions"),
-                ("RETAINED", "/figures/retained"),
-                ("BRIDGES", "/figures/bridges"),
-                ("WHY", "/why"),
-            ],
-        )
+        let answer = self.all_pages("/api/v1/nodes")?;
+        self.print(&answer["items"], format_nodes)?;
+        tell_missing(&answer, false)
     }
+}
+
+/// The table of nodes, with rounded rates.
+fn format_nodes(nodes: &Value) -> String {
+    let mut nodes = nodes.as_array().cloned().unwrap_or_default();
+    for node in &mut nodes {
+        for (key, decimals) in [("processors", 2_usize), ("messages_in", 1), ("messages_out", 1)] {
+            if let Some(number) = node["figures"][key].as_f64() {
+                node["figures"][key] = format!("{number:.decimals$}").into();
+            }
+        }
+    }
+    table::table(NODE_COLUMNS, &nodes)
 }
 
 /// The headline, and a line for each alert: at most `shown`.
@@ -64,7 +78,7 @@ fn format_attention(attention: &Value, shown: usize) -> String {
         return format!("{}\n", printable(&attention["headline"]));
     }
     let of_nodes =
-        if nodes > 1 { format!("; {} of {nodes} nodes answer", nodes - missing as u64) } else { String::new() };
+        if nodes > 1 { format!("; {} of {nodes} nodes responded", nodes - missing as u64) } else { String::new() };
     let mut text = match alerts.len() {
         1 => format!("1 alert needs attention{of_nodes}\n"),
         count => format!("{count} alerts need attention{of_nodes}\n"),
@@ -90,6 +104,14 @@ mod tests {
     use serde_json::json;
 
     #[test]
+    fn node_rates_are_rounded() {
+        let figures = json!({"processors": 0.056_377_422, "messages_in": 2.345_678, "messages_out": 0});
+        let text = format_nodes(&json!([{"name": "n1", "figures": figures}, {"name": "n2", "figures": null}]));
+        let row: Vec<&str> = text.lines().nth(1).expect("a row").split_whitespace().collect();
+        assert_eq!(row[4..7], ["0.06", "2.3", "0.0"], "{text}");
+    }
+
+    #[test]
     fn the_state_fits_into_one_look() {
         let well = json!({"headline": "All is well.", "alerts": [], "nodes": 1, "missing": []});
         assert_eq!(format_attention(&well, SHOWN), "All is well.\n");
@@ -99,7 +121,7 @@ mod tests {
         let text = format_attention(&many, SHOWN);
         assert_eq!(text.lines().count(), 10, "{text}");
         assert!(text.starts_with(
-            "20 alerts need attention; 2 of 3 nodes answer\nCRITICAL  n1: The diskis full. Free some. [df]\n"
+            "20 alerts need attention; 2 of 3 nodes responded\nCRITICAL  n1: The diskis full. Free some. [df]\n"
         ));
         assert!(text.ends_with("and 12 more: nightjar ctl alerts\n"));
     }

@@ -12,7 +12,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Store {
-    /// Show the live and allocated bytes (the default command)
+    /// Show the size of the live data and the allocated disk space (the default command)
     Status,
     /// Compact the database to free disk space, and wait for completion
     Compact,
@@ -42,7 +42,7 @@ impl AdminSession {
         }
         let mebibytes = |status: &Value| status["allocated_bytes"].as_u64().unwrap_or(0) >> 20;
         self.print(&status, |after| {
-            format!("compacted: the database takes {} MiB (before: {} MiB)\n", mebibytes(after), mebibytes(&before))
+            format!("compacted: the database uses {} MiB (before: {} MiB)\n", mebibytes(after), mebibytes(&before))
         })
     }
 }

@@ -37,22 +37,22 @@ fn format_levels(answer: &Value) -> String {
             row["rate"] = json!(rate(level));
             if level["message"]["client_id"] == "" {
                 row["message"]["client_id"] =
-                    json!(if level["message"]["is_will"] == true { "(a will)" } else { "(the API)" });
+                    json!(if level["message"]["is_will"] == true { "(last will)" } else { "(API)" });
             }
             row
         })
         .collect();
     if rows.is_empty() {
-        return format!("nothing was published there within {} seconds\n", WATCHED.as_secs());
+        return format!("no matching messages were published during the {}-second sample\n", WATCHED.as_secs());
     }
     table::table(
         &[
             ("TOPIC", "/topic"),
             ("TOPICS", "/topics"),
             ("RATE", "/rate"),
-            ("LAST", "/last_at"),
-            ("BY", "/message/client_id"),
-            ("RECEIVERS", "/message/receivers"),
+            ("LAST MESSAGE", "/last_at"),
+            ("PUBLISHER", "/message/client_id"),
+            ("SUBSCRIBERS", "/message/receivers"),
             ("PAYLOAD", "/message/payload_preview"),
         ],
         &rows,

@@ -416,7 +416,7 @@ impl AdminSession {
                     ("GROUPS", "/groups"),
                     ("CLIENT ID", "/clientid"),
                     ("DISABLED", "/disabled"),
-                    ("ENDS", "/expires"),
+                    ("EXPIRES", "/expires"),
                     ("CONNECTIONS", "/connections"),
                 ],
             ),
@@ -486,10 +486,10 @@ impl AdminSession {
             Group::Remove { name } => self.change("deleteGroup", json!({"groupname": name}), "removed"),
             Group::Join { name, user, priority } => {
                 let fields = with_priority(json!({"groupname": name, "username": user}), priority);
-                self.change("addGroupClient", fields, "joined")
+                self.change("addGroupClient", fields, "added to the group")
             }
             Group::Leave { name, user } => {
-                self.change("removeGroupClient", json!({"groupname": name, "username": user}), "left")
+                self.change("removeGroupClient", json!({"groupname": name, "username": user}), "removed from the group")
             }
             Group::Grant { name, role, priority } => {
                 let fields = with_priority(json!({"groupname": name, "rolename": role}), priority);
@@ -517,7 +517,7 @@ impl AdminSession {
         };
         match command {
             Role::List => {
-                let columns = [("ROLE", "/rolename"), ("ABOUT", "/textname"), ("ACLS", "/acls")];
+                let columns = [("ROLE", "/rolename"), ("DISPLAY NAME", "/textname"), ("ACLS", "/acls")];
                 self.list_objects("/api/v1/roles", &columns)
             }
             Role::Show { name } => {
@@ -534,7 +534,7 @@ impl AdminSession {
             Role::Remove { name } => self.change("deleteRole", json!({"rolename": name}), "removed"),
             Role::Allow { acl, priority } => add(acl, true, priority, "allowed"),
             Role::Deny { acl, priority } => add(acl, false, priority, "denied"),
-            Role::Forget { acl } => self.change_users(acl.commands("removeRoleACL"), "forgotten"),
+            Role::Forget { acl } => self.change_users(acl.commands("removeRoleACL"), "removed"),
             Role::Default { action: Some(action), access } => {
                 let allow = access.as_deref() == Some("allow");
                 let acls = json!([{"acltype": action.default_type(), "allow": allow}]);
@@ -611,7 +611,7 @@ fn labelled(label: &str, sentences: &Value) -> impl Iterator<Item = String> {
 fn explain_error(entry: &Value) -> Option<String> {
     let error = entry["error"].as_str()?;
     let is_double = error == "Internal error" && entry["command"] == "addClientRole";
-    Some(if is_double { "the user has this role already".to_owned() } else { error.to_owned() })
+    Some(if is_double { "the user already has this role".to_owned() } else { error.to_owned() })
 }
 
 #[cfg(test)]
@@ -628,7 +628,7 @@ mod tests {
     #[test]
     fn a_double_role_is_told_in_plain_words() {
         let entry = json!({"command": "addClientRole", "error": "Internal error"});
-        assert_eq!(explain_error(&entry).as_deref(), Some("the user has this role already"));
+        assert_eq!(explain_error(&entry).as_deref(), Some("the user already has this role"));
         assert_eq!(explain_error(&json!({"command": "addClientRole"})), None);
     }
 }

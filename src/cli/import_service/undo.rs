@@ -45,7 +45,7 @@ impl Undo {
         let content = content_of(data).map_err(|error| failed("read", data, &error))?;
         if !content.is_empty() {
             let old = first_free(|number| data.join(format!("{BEFORE_IMPORT}{number}")));
-            fs::create_dir(&old).map_err(|error| failed("make", &old, &error))?;
+            fs::create_dir(&old).map_err(|error| failed("create", &old, &error))?;
             self.old_content = Some(old.clone());
             content.iter().try_for_each(|path| self.rename(path, old.join(path.file_name().unwrap_or_default())))?;
         }

@@ -28,7 +28,7 @@ impl ServiceUser {
         match (number(2), number(3)) {
             (Some(user), Some(group)) if Path::new(CONFIG_FOLDER).is_dir() => Ok(Self { user, group }),
             _ => Err(refusal(format!(
-                "there is no user {SERVICE} or no {CONFIG_FOLDER}: install the package first, or use --out"
+                "the user {SERVICE} or the directory {CONFIG_FOLDER} does not exist: install the package first, or use --out"
             ))),
         }
     }

@@ -156,7 +156,7 @@ fn write_lines(folder: &Path, selection: &Selection, out: &mut dyn std::io::Writ
 fn note_damage(places: u64) {
     if places > 0 {
         note(&format!(
-            "the export comes from a damaged store and may be incomplete: see its {places} lines of type damage"
+            "the export comes from a damaged store and may be incomplete: see its {places} lines of type `damage`"
         ));
     }
 }
@@ -216,7 +216,7 @@ pub(super) fn import(import: &Import) -> Result<(), Failure> {
     note_damage(damaged);
     print(&format!(
         "imported into {}: {sessions} sessions with {subscriptions} subscriptions, {queued} queued and {retained} retained \
-         messages\nnodes that join it as a cluster need store.shards = {shards}, from their first start on\n",
+         messages\nto add cluster nodes, set store.shards = {shards} on them before their first start\n",
         data.display()
     ))
 }
@@ -255,7 +255,7 @@ fn publish(import: &Import, address: &Remote, selection: &Selection) -> Result<(
     let Published { published, unconfirmed, stripped, expired, reserved, refused, reasons, damaged } = published;
     let mut text = format!("published to {address}: {published} retained messages\n");
     for (count, what) in [
-        (stripped, "of them without expiry and properties, which the server does not support"),
+        (stripped, "were published without expiry and properties, which the server does not support"),
         (expired, "were skipped because they have expired"),
         (reserved, "were skipped because their topics begin with $"),
     ] {

@@ -41,7 +41,7 @@ pub(super) fn restore(restore: &Restore) -> Result<(), Failure> {
         data.as_deref().map(Restoration::check).transpose()?;
     }
     let input = Input::open(file, data.as_deref())?;
-    let progress = Progress::bytes("check");
+    let progress = Progress::bytes("verify");
     let summary = inspect(&input.path, &mut |done, all| progress.set(done, all));
     let summary = summary.map_err(|error| input.failure(error))?;
     drop(progress);
@@ -62,8 +62,5 @@ pub(super) fn restore(restore: &Restore) -> Result<(), Failure> {
         totals.queued,
         totals.retained
     ))?;
-    print(&format!(
-        "nodes that join it as a cluster need store.shards = {}, from their first start on\n",
-        summary.shards
-    ))
+    print(&format!("to add cluster nodes, set store.shards = {} on them before their first start\n", summary.shards))
 }
