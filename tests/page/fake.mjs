@@ -75,8 +75,8 @@ export function fake(broker, many = 120) {
   const state = { clients: makeClients(many), bridges: makeBridges(), retained: makeRetained(), mode: 'good', level: 'info', drops: 120, refusals: 0, gone: false };
 
   const CHECKS = {
-    good: [['journal', true, 'written 12 ms ago'], ['disk', true, '61 GB free'], ['listeners', true, '3 open'], ['loops', true, '2 of 2 answer']],
-    bad: [['journal', false, 'No space left on device (os error 28)'], ['disk', false, '0 B free'], ['listeners', true, '3 open'], ['loops', true, '2 of 2 answer']],
+    good: [['journal', true, 'written 12 ms ago'], ['disk', true, '61 GB free'], ['listeners', true, '3 open'], ['loops', true, '2 of 2 responding']],
+    bad: [['journal', false, 'No space left on device (os error 28)'], ['disk', false, '0 B free'], ['listeners', true, '3 open'], ['loops', true, '2 of 2 responding']],
   };
 
   function status() {
@@ -110,14 +110,14 @@ export function fake(broker, many = 120) {
   /** What the broker says of all that needs attention. */
   function attention() {
     const alert = (kind, severity, text, next, more) => ({ kind, severity, text, next, command: null, link: null, subject: null, others: [], node: 'n1', since: at(-60_000), manual: `docs/alerts.md#${kind}`, ...more });
-    const missing = alert('node_missing', 'critical', 'n3 does not answer.', 'Start it. Only if it is lost for good: nightjar ctl cluster replace n3.', { command: 'nightjar ctl cluster status', link: '#/nodes', subject: 'n3', node: null });
-    const refused = alert('client_refused', 'warning', `${ODD.markup} was refused ${(state.refusals += 1)} times to publish.`, 'Let it, by the access rules.', {
+    const missing = alert('node_missing', 'critical', 'n3 does not answer.', 'Start the node. If it is permanently lost, run: nightjar ctl cluster replace n3.', { command: 'nightjar ctl cluster status', link: '#/nodes', subject: 'n3', node: null });
+    const refused = alert('client_refused', 'warning', `${ODD.markup} failed to publish ${(state.refusals += 1)} times.`, 'Add an access rule that allows the topic.', {
       others: [{ name: 'plant-003', link: '#/clients/plant-003' }], link: `#/clients/${encodeURIComponent(ODD.markup)}`, subject: ODD.markup });
     const alerts = {
-      good: [], down: [missing, refused], memory: [alert('acknowledged_early', 'warning', 'Acknowledgements are not durable: everything is in memory only.', 'Set store.durability.', {})],
-      bad: [alert('not_durable', 'critical', 'Nothing is acknowledged: the journal could not be written (No space left on device).', 'Mend the disk, then restart the broker.', { command: 'nightjar health' })],
+      good: [], down: [missing, refused], memory: [alert('acknowledged_early', 'warning', 'Acknowledgements are not durable: all data is kept only in memory.', 'Set store.durability to "sync".', {})],
+      bad: [alert('not_durable', 'critical', 'Messages are not being acknowledged: a journal write failed (No space left on device).', 'Free some disk space, then restart the broker.', { command: 'nightjar health' })],
     }[state.mode];
-    const headline = alerts.length ? `${alerts[0].text}${alerts.length > 1 ? ' One more thing needs attention.' : ''}` : 'All is well: 3 nodes, and every acknowledgement is durable.';
+    const headline = alerts.length ? `${alerts[0].text}${alerts.length > 1 ? ' There is 1 more alert.' : ''}` : 'All is well: 3 nodes, and every acknowledgement is durable.';
     return { ok: !alerts.length, headline, alerts, nodes: 3, missing: state.mode === 'down' ? [{ node: 'n3', why: 'does not answer' }] : [] };
   }
 
@@ -164,8 +164,8 @@ export function fake(broker, many = 120) {
     const say = (about, ok, text, more) => ({ about, text, ok, at: null, node: 'n1', client_id: null, ...more });
     const all = [
       say('connection', true, `Connected since this morning, from 192.0.2.1.`), say('subscriptions', true, 'Subscribed to plant/# with QoS 1, which is allowed: rules:2: allow everyone to all on #.'),
-      say('queue', null, '1204 messages wait for it.'),
-      say('refused_publish', false, `${ODD.markup} was refused 71 times to publish on hall/press: it may not publish there (rules:1: deny everyone to publish on hall/#).`, { at: at(-90_000), client_id: ODD.markup, node: 'n2' }),
+      say('queue', null, '1204 messages are queued for this client.'),
+      say('refused_publish', false, `${ODD.markup} failed to publish 71 times on hall/press: denied by an access rule (rules:1: deny everyone to publish on hall/#).`, { at: at(-90_000), client_id: ODD.markup, node: 'n2' }),
     ];
     return { about: subject, answers: [{ kind, name: subject, node: 'n1', connected: kind === 'topic' ? null : true, sentences: all }], missing: [] };
   }
@@ -216,7 +216,7 @@ export function fake(broker, many = 120) {
     if (method === 'DELETE' && !what) state.bridges = state.bridges.filter((b) => b !== found);
     if (what === 'settings') found.changed = [];
     if (method === 'POST') {
-      if (id === 'spare') return { code: 422, error: 'the configuration has mistakes: everything stays as it was', mistakes: [`--set: bridges.spare.mode: ${ODD.markup} is set there`] };
+      if (id === 'spare') return { code: 422, error: 'the configuration is invalid: nothing was changed', mistakes: [`--set: bridges.spare.mode: ${ODD.markup} is set on the command line`] };
       [found.mode, found.state] = { pause: ['paused', 'paused'], resume: ['running', 'connected'], drain: ['draining', 'draining'] }[what];
       if (!found.changed.includes('mode')) found.changed.push('mode');
     }
@@ -265,11 +265,11 @@ export function fake(broker, many = 120) {
       case 'DELETE retained/:id':
         state.retained = state.retained.filter((r) => r.topic !== id);
         return {};
-      case 'GET rules/:id': return { allowed: false, rule: { file: 'rules.toml', line: 12, text: 'deny receive plant/#' }, why: 'the first rule that fits refuses it' };
+      case 'GET rules/:id': return { allowed: false, rule: { file: 'rules.toml', line: 12, text: 'deny receive plant/#' }, why: 'the first matching rule denies the action' };
       case 'GET explain': {
         if (query.get('client') && query.get('topic')) return {
-          receives: true, summary: 'it would, but publishers: press-1 was refused', drops: [],
-          steps: [{ what: 'client', ok: true, detail: 'connected' }, { what: 'subscription', ok: true, detail: 'plant/# at QoS 1' }, { what: 'publishers', ok: null, detail: 'press-1 was refused' }],
+          receives: true, summary: 'deliverable, but publishes from press-1 were denied', drops: [],
+          steps: [{ what: 'client', ok: true, detail: 'connected' }, { what: 'subscription', ok: true, detail: 'plant/# at QoS 1' }, { what: 'publishers', ok: null, detail: 'publishes from press-1 were denied' }],
         };
         const [kind, subject] = ['client', 'topic', 'about'].map((name) => [name, query.get(name)]).find(([, value]) => value);
         return subject === 'nobody' ? { ...none, missing: attention().missing } : stories(kind === 'about' ? 'client' : kind, subject);
@@ -279,7 +279,7 @@ export function fake(broker, many = 120) {
       case 'PUT log':
         state.level = body.level;
         return { level: state.level };
-      case 'POST reload': return { code: 422, error: 'the configuration has 1 mistake', mistakes: [`limits.max_inflight: ${ODD.markup} is no number`] };
+      case 'POST reload': return { code: 422, error: 'the configuration has 1 error', mistakes: [`limits.max_inflight: ${ODD.markup} is not a number`] };
       default: return none;
     }
   }
@@ -305,9 +305,9 @@ export function fake(broker, many = 120) {
     if (parts[0] === 'login') {
       if (request.method === 'DELETE') return send(204, 'text/plain', '', { 'Set-Cookie': 'nightjar=; Max-Age=0; Path=/' });
       if (request.method === 'GET') return json(200, { scope: 'full' });
-      return body.token === TOKEN ? json(200, {}, { 'Set-Cookie': 'nightjar=ok; HttpOnly; SameSite=Strict; Path=/' }) : json(401, { error: 'wrong token' });
+      return body.token === TOKEN ? json(200, {}, { 'Set-Cookie': 'nightjar=ok; HttpOnly; SameSite=Strict; Path=/' }) : json(401, { error: 'invalid token' });
     }
-    if (!/nightjar=ok/.test(request.headers.cookie || '')) return json(401, { error: 'who are you?' });
+    if (!/nightjar=ok/.test(request.headers.cookie || '')) return json(401, { error: 'authentication required' });
     if (parts[0] === 'trace') return trace(reply);
     const value = answer(request.method, parts, url.searchParams, body);
     const { code, ...rest } = value;

@@ -10,10 +10,13 @@ const STATES = {
   draining: ['!', 'is-warn'], drained: ['–', ''], ended: ['✕', 'is-bad'], elsewhere: ['–', ''],
 };
 
+/** Labels for the states whose names do not explain themselves. */
+const STATE_LABELS = { waiting: 'Waiting to reconnect', ended: 'Stopped', elsewhere: 'On another node' };
+
 /** A state as a word with its sign. */
 function stateOf(bridge) {
   const [sign, mark] = STATES[bridge.state] || ['?', ''];
-  return { text: `${sign} ${words(bridge.state)}`, mark, title: `since ${fullTime(bridge.since)}` };
+  return { text: `${sign} ${STATE_LABELS[bridge.state] || words(bridge.state)}`, mark, title: `since ${fullTime(bridge.since)}` };
 }
 
 function bridgeLink(bridge) {

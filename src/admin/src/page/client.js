@@ -144,7 +144,7 @@ export function client(root, id) {
       ['Queued', `${count(its.queued)} messages, ${bytes(its.queued_bytes)}`],
     ]);
     const lastWords = (c || s).will;
-    will.update([...(lastWords ? plain(lastWords) : [['Last will', 'none']]), ...(s?.will_due ? [['Due', ago(s.will_due)]] : [])]);
+    will.update([...(lastWords ? plain(lastWords) : [['Last will', 'none']]), ...(s?.will_due ? [['Scheduled for publication', ago(s.will_due)]] : [])]);
     const rows = (c || s).subscriptions;
     subscriptions.update(Array.isArray(rows) ? rows : []);
     return told;

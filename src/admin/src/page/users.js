@@ -112,7 +112,7 @@ async function enable(result, first) {
 }
 
 async function switchOff(result) {
-  const lost = 'Its users can no longer log in, and roles no longer apply. Without access rules, every accepted client has unrestricted access.';
+  const lost = 'Dynamic security users can no longer log in, and roles no longer apply. Without access rules, every accepted client has unrestricted access.';
   if (!(await confirm('Disable dynamic security?', 'Disable', undefined, { lost }))) return;
   await api('dynsec', { method: 'PATCH', body: { on: false } });
   result.show('Dynamic security is off. Users, groups and roles are kept.');
