@@ -28,7 +28,7 @@ impl ServiceUser {
         match (number(2), number(3)) {
             (Some(user), Some(group)) if Path::new(CONFIG_FOLDER).is_dir() => Ok(Self { user, group }),
             _ => Err(refusal(format!(
-                "the user {SERVICE} or the directory {CONFIG_FOLDER} does not exist: install the package first, or use --out"
+                "user {SERVICE} or directory {CONFIG_FOLDER} is missing: install the package first, or use --out"
             ))),
         }
     }

@@ -1,4 +1,4 @@
-//! The input of `store restore`, `import` and `export --backup`. They read it twice, so a pipe is spooled to disk first.
+//! The input of `store restore`, `import` and `export --backup`. They read it twice, so a pipe is copied to disk.
 
 use super::super::{Failure, STDIN_PATH};
 use nightjar_platform::{atomic_file, entropy};
