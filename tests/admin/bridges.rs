@@ -357,7 +357,7 @@ fn bridges_are_managed_by_ctl() {
     assert!(ctl_output(&["show", "hub"]).contains("rules.2.line"));
     ctl_output(&["set", "hub", "keep_alive=20s", "clean_start=true", "topics=[\"up/# out 1\", \"\\\"a,b\\\" out\"]"]);
     assert_eq!(admin.get("/api/v1/bridges/hub").json()["rules"].as_array().unwrap().len(), 2);
-    assert!(ctl_output(&["map", "hub", "up/1"]).starts_with("out  at the remote: up/1, by rule 1: "));
+    assert!(ctl_output(&["map", "hub", "up/1"]).starts_with("out  remote topic: up/1, by rule 1: "));
     assert!(ctl_output(&["map", "hub", "other"]).starts_with("out  no rule"));
     ctl_output(&["reset", "hub", "keep_alive", "clean_start"]);
     assert!(!overrides_text(&admin).contains("keep_alive"), "{}", overrides_text(&admin));

@@ -54,6 +54,14 @@ fn exit_codes_show_the_result() {
 }
 
 #[test]
+fn ctl_alerts_shows_the_alerts() {
+    let admin = AdminClient::open(&["store.durability=interval"]);
+    wait_until("the alert is shown", secs(10), || ctl_output(&admin, &["ctl", "alerts"]).contains("ctl config"));
+    let json: serde_json::Value = serde_json::from_str(&ctl_output(&admin, &["ctl", "alert", "--json"])).unwrap();
+    assert!(json["alerts"].as_array().unwrap().iter().any(|alert| alert["kind"] == "acknowledged_early"), "{json}");
+}
+
+#[test]
 fn ctl_publish_fails_if_its_message_is_refused() {
     let admin = AdminClient::open(&["limits.retained_messages=1"]);
     assert_eq!(ctl_output(&admin, &["ctl", "publish", "a", "hi", "--qos", "1"]), "no matching subscribers\n");
@@ -171,7 +179,7 @@ fn a_broker_is_found_whatever_has_become_of_its_file_and_shows_what_is_in_force(
         ctl_output(&admin, &["health", "--config", &file]);
     }
     for _ in 0..2 {
-        assert!(ctl_output(&admin, &["ctl", "reload"]).contains("takes effect at a restart: admin.socket"));
+        assert!(ctl_output(&admin, &["ctl", "reload"]).contains("takes effect after a restart: admin.socket"));
     }
     let shown = ctl_output(&admin, &["ctl", "config"]);
     assert!(shown.contains("# in effect since startup; not applied: \"/nowhere/admin.sock\""), "{shown}");

@@ -74,7 +74,7 @@ fn an_old_server_confirms_nothing_and_one_that_goes_away_leaves_a_count() {
     let retain = |topic| json!({"type": "retained", "topic": topic, "payload": "x", "content_type": "text/plain"});
     write_lines(&file, ["a", "b"].map(retain));
     for (answers, expected) in [
-        (2, ["2 of them without expiry and properties", "MQTT 3.1.1"]),
+        (2, ["2 were published without expiry and properties", "MQTT 3.1.1"]),
         (1, ["of 2 messages, the server accepted 1", "the first unacknowledged message is line 2, \"b\""]),
     ] {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -20,6 +20,7 @@ mod limits;
 mod load;
 mod manual;
 mod measure;
+mod pipes;
 mod rescue;
 mod schedule;
 

@@ -172,6 +172,40 @@ fn the_short_flags_of_mosquitto_are_accepted() {
 }
 
 #[test]
+fn mosquitto_habits_get_a_one_line_hint_without_the_password() {
+    let setup = Setup::without_file();
+    let refused = |arguments: &str| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+        let output = command.args(arguments.split(' ')).env_clear().current_dir(setup.folder.path()).output().unwrap();
+        assert!(output.status.code() == Some(2) && output.stdout.is_empty(), "{arguments}: {output:?}");
+        String::from_utf8(output.stderr).unwrap()
+    };
+    for (arguments, expected) in [
+        ("passwd -b users ann hunter2", "nightjar passwd add --stdin FILE USER"),
+        ("passwd -c -b users ann hunter2", "nightjar passwd add --stdin FILE USER"),
+        ("passwd add -b users ann hunter2", "nightjar passwd add --stdin FILE USER"),
+        ("passwd -c users ann", "`nightjar passwd add FILE USER` creates"),
+        ("passwd -D users ann", "nightjar passwd remove FILE USER"),
+        ("passwd -U users", "nightjar passwd add FILE USER"),
+        ("passwd -H sha512 users ann", "Argon2id"),
+        ("passwd ./users ann", "nightjar passwd change FILE USER"),
+        ("passwd add users ann hunter2", "--stdin"),
+        ("ctl --data . user add ann hunter2", "--stdin"),
+        ("-d", "systemctl start nightjar"),
+        ("-c mosquitto.conf -d", "systemctl start nightjar"),
+        ("serve --daemon", "systemctl start nightjar"),
+    ] {
+        let hint = refused(arguments);
+        assert!(hint.contains(expected) && hint.lines().count() == 1, "{arguments}: {hint}");
+        assert!(!hint.contains("hunter2"), "{arguments}: {hint}");
+    }
+    assert!(super::names_in(setup.folder.path()).is_empty());
+    // Misspellings still get the parser's suggestions.
+    assert!(refused("passwd remov users ann").contains("'remove'"));
+    assert!(refused("passwd add users ann --stdn").contains("'--stdin'"));
+}
+
+#[test]
 fn certificates_and_passwords_can_be_piped() {
     let setup = Setup::without_file();
     let run = |arguments: &str, input: &[u8]| piped(setup.folder.path(), arguments, input).stdout;
@@ -180,6 +214,18 @@ fn certificates_and_passwords_can_be_piped() {
     assert!(shown.starts_with(b"subject: "));
     run("passwd add users ann --password-file -", b"secret\n");
     run("passwd check users ann --stdin", b"secret\n");
+}
+
+#[test]
+fn a_certificate_can_be_read_from_a_socket() {
+    let setup = Setup::without_file();
+    piped(setup.folder.path(), "cert dev tls", b"");
+    let (mut ours, theirs) = std::os::unix::net::UnixStream::pair().unwrap();
+    ours.write_all(&fs::read(setup.folder.path().join("tls/server.crt")).unwrap()).unwrap();
+    drop(ours);
+    let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
+    let shown = command.args(["cert", "show", "-"]).stdin(std::os::fd::OwnedFd::from(theirs)).output().unwrap();
+    assert!(shown.stdout.starts_with(b"subject: "), "{shown:?}");
 }
 
 #[test]

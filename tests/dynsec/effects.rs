@@ -14,7 +14,7 @@ role allow staff publish,subscribe plant/# | 0 | allowed
 user add ann --no-password --role staff | 0 | added
 role deny staff publish plant/valves/# | 0 | no effect: the ACL is stored, but `publishClientSend allow plant/#`
 role deny staff publish plant/valves/# --priority 1 | 1 | remove that ACL first
-role forget staff publish plant/valves/# | 0 | forgotten
+role forget staff publish plant/valves/# | 0 | removed
 role deny staff publish plant/valves/# --priority 1 | 0 | denied
 role allow staff publish plant/valves/1 | 0 | --priority 2
 role allow staff publish plant/a | 0 | already gives the same result

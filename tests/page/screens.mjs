@@ -20,7 +20,7 @@ async function picture(name) {
 const id = encodeURIComponent;
 const row = (text) => page.getByRole('row').filter({ hasText: text });
 const SCREENS = [
-  ['overview', '#/', 'Journal and disk'], ['explain', `#/explain?about=${id(ODD.markup)}`, 'was refused 71 times'], ['nodes', '#/nodes', '61 GB'], ['node', '#/nodes/n2', 'Journal and disk'],
+  ['overview', '#/', 'Journal and disk'], ['explain', `#/explain?about=${id(ODD.markup)}`, 'failed to publish 71 times'], ['nodes', '#/nodes', '61 GB'], ['node', '#/nodes/n2', 'Journal and disk'],
   ['topics', '#/topics', 'yard'], ['topic', '#/topics/plant%2F1', 'Matching subscriptions'], ['clients', '#/clients', 'plant-000'], ['client', '#/clients/plant-003', 'Receive from this topic'],
   ['odd-client', `#/clients/${id(ODD.long)}`, 'Not delivered'], ['sessions', '#/sessions', 'plant-'],
   ['subscriptions', '#/subscriptions', 'plant/0/+/temperature'], ['retained', '#/retained', 'plant/0/temperature'],
@@ -52,7 +52,7 @@ async function everyScreen() {
 async function headlines() {
   const heading = page.getByRole('heading', { level: 1 });
   for (const [mode, text, mark] of [
-    ['good', /^All is well: 3 nodes/, 'good'], ['bad', /^Nothing is acknowledged/, 'bad'], ['memory', /not durable/, 'warn'], ['down', /^n3 does not answer/, 'bad'],
+    ['good', /^All is well: 3 nodes/, 'good'], ['bad', /^Messages are not being acknowledged/, 'bad'], ['memory', /not durable/, 'warn'], ['down', /^n3 does not answer/, 'bad'],
   ]) {
     state.mode = mode;
     await visit(page, '#/');
@@ -69,7 +69,7 @@ async function headlines() {
   await alerts.getByRole('link', { name: 'plant-003' }).waitFor();
   // By keyboard alone, while the counts change.
   await alerts.getByRole('link', { name: 'Show' }).last().focus();
-  const refusal = alerts.getByText(/refused \d+ times/);
+  const refusal = alerts.getByText(/failed to publish \d+ times/);
   await refusal.filter({ hasNotText: await refusal.innerText() }).waitFor();
   await page.keyboard.press('Enter');
   await page.getByText('Keep alive').waitFor();
@@ -83,7 +83,7 @@ async function explained() {
   await visit(page, '#/');
   await page.getByLabel('Diagnose a connection or delivery problem').fill('press-1');
   await page.getByRole('button', { name: 'Explain' }).click();
-  await page.getByText('1204 messages wait for it.').waitFor();
+  await page.getByText('1204 messages are queued for this client.').waitFor();
   check('it can be sent to somebody', page.url().endsWith('#/explain?about=press-1'));
   await page.getByLabel('Client identifier, user, address or topic').fill('nobody');
   await page.keyboard.press('Enter');
@@ -168,11 +168,11 @@ async function oneClient() {
   await row('plant-003').getByRole('link').first().click();
   await page.getByText('Keep alive').waitFor();
   equal('the title', await page.title(), 'plant-003 · Nightjar');
-  await page.getByText('1204 messages wait for it.').waitFor();
+  await page.getByText('1204 messages are queued for this client.').waitFor();
   await page.getByLabel('Topic', { exact: true }).fill('plant/3');
   await page.getByRole('button', { name: 'Explain' }).click();
   await page.getByText('✕ denied').waitFor();
-  await page.getByText('· press-1 was refused').waitFor();
+  await page.getByText('· publishes from press-1 were denied').waitFor();
   await page.getByText('deny receive plant/#').waitFor();
   await visit(page, `#/clients/${id(ODD.markup)}`);
   const kick = page.getByRole('button', { name: 'Disconnect' });
@@ -227,7 +227,7 @@ async function retainedScreen() {
 
 async function bridgesScreen() {
   await visit(page, '#/bridges');
-  for (const [bridge, state] of [['cloud', '✓ Connected'], ['hub', '✕ Waiting'], ['night-shift', '! Paused'], ['spare', '– Idle'], ['old', '– Drained']]) {
+  for (const [bridge, state] of [['cloud', '✓ Connected'], ['hub', '✕ Waiting to reconnect'], ['night-shift', '! Paused'], ['spare', '– Idle'], ['old', '– Drained']]) {
     await row(bridge).getByText(state, { exact: true }).waitFor();
   }
   // The second look tells how much moves.
@@ -263,7 +263,7 @@ async function bridgesScreen() {
   check('the bridge is gone', !cloud());
   await visit(page, '#/bridges/spare');
   await ask('Pause', 'Pause');
-  await page.locator('.mistakes').getByText('is set there').waitFor();
+  await page.locator('.mistakes').getByText('is set on the command line').waitFor();
   await picture('bridge-mistakes');
 }
 
@@ -297,7 +297,7 @@ async function traceAndConfig() {
   equal('the choice', await page.getByLabel('Log level').inputValue(), 'debug');
   await page.unroute('**/log');
   await page.getByRole('button', { name: 'Reload configuration' }).click();
-  await page.getByText('is no number').waitFor();
+  await page.getByText('is not a number').waitFor();
   await picture('config-mistakes');
   await page.getByRole('button', { name: 'Log out' }).click();
   await page.getByLabel('Token').waitFor();

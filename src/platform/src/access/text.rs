@@ -2,7 +2,8 @@
 
 use super::{explain, owner_and_mode};
 use std::fs::File;
-use std::io::Read as _;
+use std::io::{self, Read as _};
+use std::os::fd::AsFd as _;
 use std::path::Path;
 
 /// The size limit of [`read_text`]. A password file of this size holds about a million users.
@@ -23,7 +24,12 @@ pub fn read_text_limited(path: &Path, max_bytes: u64) -> Result<String, String> 
         return Err(format!("is a directory, expected a file{}", owner_and_mode(path)));
     }
     let failed = |error| explain(path, "read", &error);
-    let file = File::open(path).map_err(failed)?;
+    let file = File::open(path).or_else(|error| {
+        // Standard input cannot be reopened if it is a socket, or another user's pipe under `sudo -u`.
+        let is_stdin = path == Path::new("/dev/stdin");
+        if is_stdin { io::stdin().as_fd().try_clone_to_owned().map(File::from) } else { Err(error) }
+    });
+    let file = file.map_err(failed)?;
     let size = file.metadata().map_err(failed)?.len();
     if size > max_bytes {
         return Err(too_large(max_bytes));
