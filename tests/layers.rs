@@ -12,7 +12,7 @@ const LAYERS: &[&[&str]] = &[
     &["platform", "crypto"],
     &["config"],
     &["telemetry"],
-    &["store", "auth", "transport"],
+    &["store", "auth", "transport", "diagnostics"],
     &["broker"],
     &["cluster", "backup"],
     &["bridge", "admin", "import"],
@@ -97,4 +97,21 @@ fn sources(folder: &str) -> Vec<(String, String)> {
         }
     }
     found
+}
+
+#[test]
+fn admin_modules_use_only_those_before_them() {
+    let root = fs::read_to_string("src/admin/src/lib.rs").expect("the crate has a root");
+    let order: Vec<&str> = root.lines().filter_map(|line| line.strip_prefix("//! | `")?.split('`').next()).collect();
+    assert!(order.len() > 1, "the table of modules was found");
+    for (file, text) in sources("src/admin/src") {
+        let module = file.split(['/', '.']).nth(3).unwrap_or_default();
+        let Some(position) = order.iter().position(|listed| *listed == module) else {
+            assert!(["lib", "openapi"].contains(&module), "{file}: {module} is not listed in lib.rs");
+            continue;
+        };
+        for higher in &order[position + 1..] {
+            assert!(!text.contains(&format!("crate::{higher}")), "{file} uses {higher}, which is above it");
+        }
+    }
 }

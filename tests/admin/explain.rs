@@ -77,7 +77,7 @@ fn what_a_queue_on_disk_has_dropped_is_told() {
     for _ in 0..3 {
         publisher.publish("jobs", "x", 1);
     }
-    for (name, why) in [("away", "expired before it could be sent"), ("worker", "its queue was full")] {
+    for (name, why) in [("away", "expired before delivery"), ("worker", "the queue was full")] {
         wait_until(why, secs(30), || sentences(&explain(&admin, name), "dropped").join("").contains(why));
     }
 }

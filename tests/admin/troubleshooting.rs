@@ -107,7 +107,7 @@ fn a_full_queue_and_a_client_that_is_thrown_out_are_told() {
     }
     wait_until("the twins are told", secs(10), || kinds(&admin).contains(&"client_taken_over".to_owned()));
     let ends = sentences(&explain(&admin, "twin"), "disconnected").join("\n");
-    assert!(ends.contains("another connection took over the client id"), "{ends}");
+    assert!(ends.contains("another connection took over the client ID"), "{ends}");
 }
 
 #[test]

@@ -37,7 +37,7 @@ fn thousands_of_silent_sockets() {
             break;
         }
     }
-    target.wait_log(&["refused", "127.0.0.2", "no CONNECT within the time allowed"]);
+    target.wait_log(&["refused", "127.0.0.2", "timeout while waiting for CONNECT"]);
     target.finish(96);
 }
 
@@ -78,8 +78,8 @@ fn clients_that_send_a_byte_a_second() {
     for client in &mut inside {
         assert_eq!(client.expect_closed(), []);
     }
-    target.wait_log(&["127.0.0.2", "no CONNECT within the time allowed"]);
-    target.wait_log(&["drip-0", "one packet took too long to arrive"]);
+    target.wait_log(&["127.0.0.2", "timeout while waiting for CONNECT"]);
+    target.wait_log(&["drip-0", "timeout while receiving a packet"]);
     target.finish(64);
 }
 
@@ -140,7 +140,7 @@ fn takeover_ping_pong() {
     }
     assert!(taken >= 2 && refused > 0, "{taken} takeovers, {refused} refused");
     last.unwrap().ping();
-    target.wait_log(&["two clients use one client id", "pong"]);
+    target.wait_log(&["two clients use the same client ID", "pong"]);
     target.finish(48);
 }
 

@@ -232,7 +232,7 @@ fn unfinished_websocket_frames() {
         thread::sleep(ms(300));
     }
     all_closed("half frames", secs(10), &mut streams);
-    target.wait_log(&["half-1", "one packet took too long to arrive"]);
+    target.wait_log(&["half-1", "timeout while receiving a packet"]);
     // Small complete packets still work.
     let good = connect_websocket(&target, "good");
     send_until_closed(&good, &frame(BINARY, &packet(0xc0, &[])));

@@ -133,7 +133,7 @@ fn who_cannot_give_memory_up_is_disconnected() {
         assert_eq!(publish_all(&mut broker.v5("p"), (0..30 * messages).map(message)), 0);
         broker.wait_log(&["disconnected", "slow-", "limits.memory_high_watermark"]);
         assert!(peak_mib(&broker) - before < 85, "{policy}: {} MiB", peak_mib(&broker) - before);
-        assert!(broker.log().matches("it held most").count() < 30, "{policy}: some may stay");
+        assert!(broker.log().matches("buffer memory is exhausted").count() < 30, "{policy}: some may stay");
         broker.v5("new").ping();
     }
 }
@@ -150,7 +150,7 @@ fn slow_readers_share_properties_and_smaller_messages_too() {
     assert!(peak_mib(&broker) - before < 45, "{} MiB", peak_mib(&broker) - before);
     assert!(slow[59].expect_payload("wide").props == properties);
     (0..200).for_each(|number| drop(slow[59].expect_payload(format!("{number:7000}"))));
-    assert!(!broker.log().contains("it held most"), "nobody had to go");
+    assert!(!broker.log().contains("buffer memory is exhausted"), "nobody had to go");
 }
 
 #[test]

@@ -233,7 +233,7 @@ fn run(pace: Pace, broker: &Broker, name: &str, random: &mut Random) {
         Pace::Deaf => {
             let mut client = connect.keep_alive(0).receive_buffer(16 << 10).open(broker);
             client.subscribe(TOPIC_OF_ALL, 0);
-            broker.wait_log(&["disconnected", name, "the client read nothing for too long"]);
+            broker.wait_log(&["disconnected", name, "the client stopped reading"]);
         }
     }
 }
@@ -270,7 +270,7 @@ fn clients_of_every_pace_are_judged_by_what_they_do() {
         watcher.expect_nothing();
     });
     wait_until("all are gone", secs(5), || broker.log().matches("disconnected").count() >= 20);
-    let blamed = ["keep alives", "took too long", "too much waited"];
+    let blamed = ["keep alive timeout", "timeout while receiving", "send buffer is full"];
     for line in broker.log().lines().filter(|line| blamed.iter().any(|reason| line.contains(reason))) {
         assert!(line.contains("Dripper"), "{line}");
     }

@@ -426,7 +426,7 @@ fn repeated_takeovers_are_stopped() {
     }
     assert_eq!(taken, 3);
     last.ping();
-    broker.wait_log(&["WARN", "two clients use one client id", "client=\"one\""]);
+    broker.wait_log(&["WARN", "two clients use the same client ID", "client=\"one\""]);
     broker.v5("another").ping();
 }
 

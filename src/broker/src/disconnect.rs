@@ -1,13 +1,12 @@
-//! How a connection has ended: the reason code for the client, and the words for the log.
+//! Why a connection ended: the reason code for the client, the cause for alerts, and the message for the log.
 
 use crate::limits::reached::LimitReached;
 use crate::outbound::client::CloseReason;
+use crate::refusal::{DRAINING, SHUTTING_DOWN, cause_of_violation};
+use nightjar_diagnostics::Cause;
 use nightjar_flow::{Overdue, Violation};
 use nightjar_mqtt::{DecodeError, ReasonCode};
 use std::io;
-
-/// Why a connection ended whose client, or another one with its identifier, has connected again.
-pub(crate) const TAKEN_OVER: &str = "another connection took over the client id";
 
 /// How a connection ended.
 #[derive(Debug)]
@@ -47,36 +46,54 @@ impl DisconnectCause {
         }
     }
 
+    pub(crate) fn cause(&self) -> Cause {
+        use CloseReason as Close;
+        match self {
+            Self::Disconnected | Self::WithWill => Cause::ClientDisconnected,
+            Self::Decode(DecodeError { reason, .. }) | Self::Violation(reason, _) => cause_of_violation(*reason),
+            Self::LimitReached(_) | Self::Told(Close::QueueFull) => Cause::Quota,
+            Self::KeepAlive | Self::PacketTimeout | Self::WriteTimeout => Cause::SlowClient,
+            Self::Told(Close::TooSlow | Close::MemoryShort) => Cause::SlowClient,
+            Self::Told(Close::TakenOver) => Cause::DuplicateClientId,
+            Self::Told(Close::ShuttingDown | Close::Moved) => Cause::Maintenance,
+            Self::Told(Close::Revoked | Close::Expired) => Cause::Credentials,
+            Self::Closed | Self::Io(_) | Self::Panicked | Self::Told(_) => Cause::Other,
+        }
+    }
+
     pub(crate) fn describe(&self) -> String {
         match self {
             Self::Disconnected => "client disconnected".into(),
-            Self::WithWill => "client disconnected, with will".into(),
+            Self::WithWill => "client disconnected and requested its last will".into(),
             Self::Closed => "closed by the client without DISCONNECT".into(),
-            Self::Io(error) => format!("socket: {error}"),
+            Self::Io(error) => format!("socket error: {error}"),
             Self::Decode(error) => error.to_string(),
             Self::Violation(reason, what) => format!("{what} (0x{:02x})", reason.as_u8()),
             Self::LimitReached(limit) => {
                 format!("a message was refused by {} (0x{:02x})", limit.setting(), ReasonCode::QuotaExceeded.as_u8())
             }
-            Self::KeepAlive => "no packet for one and a half keep alives".into(),
-            Self::PacketTimeout => "one packet took too long to arrive".into(),
-            Self::WriteTimeout => "the client read nothing for too long".into(),
-            Self::Panicked => "a fault in the broker".into(),
-            Self::Told(CloseReason::TakenOver) => TAKEN_OVER.into(),
-            Self::Told(CloseReason::ShuttingDown) => "the broker stops".into(),
-            Self::Told(CloseReason::QueueFull) => "its queue was full".into(),
-            Self::Told(CloseReason::TooSlow) => "too much waited to be sent to it".into(),
-            Self::Told(CloseReason::MemoryShort) => {
-                "it held most of the memory for connections, a part of limits.memory_high_watermark".into()
+            Self::KeepAlive => "keep alive timeout".into(),
+            Self::PacketTimeout => "timeout while receiving a packet".into(),
+            Self::WriteTimeout => "the client stopped reading (limits.write_timeout)".into(),
+            Self::Panicked => "internal error in the broker".into(),
+            Self::Told(reason) => match reason {
+                CloseReason::TakenOver => "another connection took over the client ID",
+                CloseReason::ShuttingDown => SHUTTING_DOWN.message,
+                CloseReason::QueueFull => "the client's queue is full",
+                CloseReason::TooSlow => "the client's send buffer is full (limits.outbox_max)",
+                CloseReason::MemoryShort => {
+                    "buffer memory is exhausted, and this client used the most (limits.memory_high_watermark)"
+                }
+                CloseReason::TooSmall => "the client's Maximum Packet Size is too small for CONNACK",
+                CloseReason::StoreFailed => "the client's queue cannot be read",
+                CloseReason::Revoked => "the client's credentials were revoked",
+                CloseReason::Expired => "the client's credentials have expired",
+                CloseReason::RightsChanged => "the client's user, roles or groups have changed",
+                CloseReason::Kicked => "disconnected by an operator",
+                CloseReason::CutOff => "this node is temporarily unable to acknowledge messages",
+                CloseReason::Moved => DRAINING.message,
             }
-            Self::Told(CloseReason::TooSmall) => "its maximum packet size is too small for CONNACK".into(),
-            Self::Told(CloseReason::StoreFailed) => "its queue cannot be read".into(),
-            Self::Told(CloseReason::Revoked) => "its credentials do not stand any more".into(),
-            Self::Told(CloseReason::Expired) => "its credentials have expired".into(),
-            Self::Told(CloseReason::RightsChanged) => "its user, roles or groups have changed".into(),
-            Self::Told(CloseReason::Kicked) => "disconnected by an operator".into(),
-            Self::Told(CloseReason::CutOff) => "this node cannot acknowledge for now".into(),
-            Self::Told(CloseReason::Moved) => "this node is being drained".into(),
+            .into(),
         }
     }
 }
@@ -84,11 +101,12 @@ impl DisconnectCause {
 impl From<Violation> for DisconnectCause {
     fn from(violation: Violation) -> Self {
         match violation {
-            Violation::ReceiveMaximum => {
-                Self::Violation(ReasonCode::ReceiveMaximumExceeded, "more under way than the receive maximum")
-            }
+            Violation::ReceiveMaximum => Self::Violation(
+                ReasonCode::ReceiveMaximumExceeded,
+                "too many messages in flight: Receive Maximum exceeded",
+            ),
             Violation::AliasInvalid => Self::Violation(ReasonCode::TopicAliasInvalid, "topic alias out of range"),
-            Violation::AliasUnknown => Self::Violation(ReasonCode::ProtocolError, "topic alias that was never set"),
+            Violation::AliasUnknown => Self::Violation(ReasonCode::ProtocolError, "unknown topic alias"),
         }
     }
 }

@@ -6,7 +6,9 @@
 use crate::Broker;
 use crate::limits::overload::Shortage;
 use crate::outbound::client::{ClientHandle, CloseReason};
+use crate::refusal::{ConnectError, DRAINING};
 use crate::registry::Registry;
+use nightjar_diagnostics::Cause;
 use nightjar_mqtt::property::DisconnectProperties;
 use nightjar_mqtt::{Disconnect, Packet, ReasonCode, Version, encode};
 use parking_lot::Mutex;
@@ -108,13 +110,14 @@ pub(crate) fn send_elsewhere(broker: &Broker, others_serve: bool) {
 }
 
 /// Why a client that connects should use another node, if it should.
-pub(crate) fn why_elsewhere(broker: &Broker) -> Option<&'static str> {
+pub(crate) fn why_elsewhere(broker: &Broker) -> Option<ConnectError> {
     if broker.drain.is_draining() {
-        return Some("this node is being drained");
+        return Some(DRAINING);
     }
-    // Near the mark of memory a node still serves most clients, and some know no other address.
+    // Near the memory watermark a node still serves most clients, and some know no other address.
     if broker.pressure.shortage() >= Shortage::Messages && broker.cluster.others_have_more_room() {
-        return Some("this node is short of memory or disk, and others have more room");
+        let message = "this node is low on memory or disk space, and other nodes have more";
+        return Some(ConnectError::new(ReasonCode::UseAnotherServer, Cause::Resources, message));
     }
     None
 }

@@ -14,22 +14,22 @@ macro_rules! drop_reasons {
             // variant, counter, name, the alert unless somebody wants it so; what it means; why, as it is said of one client
             Slow, dropped_slow, "slow", Some(Trouble::Dropped),
                 "The subscriber reads too slowly (QoS 0), or its cluster node is slow or unreachable.",
-                "it read too slowly";
+                "the subscriber read too slowly";
             QueueFull, dropped_queue_full, "queue_full", Some(Trouble::QueueFull),
                 "The subscriber's queue is full.",
-                "its queue was full";
+                "the queue was full";
             TooLarge, dropped_too_large, "too_large", Some(Trouble::Dropped),
                 "The message exceeds the subscriber's Maximum Packet Size.",
-                "larger than it takes (its Maximum Packet Size)";
+                "larger than the client's Maximum Packet Size";
             Expired, dropped_expired, "expired", None,
                 "The message expired before it could be sent.",
-                "expired before it could be sent";
+                "expired before delivery";
             Denied, dropped_denied, "denied", None,
                 "The subscriber is not authorized to receive the message.",
-                "it may not receive that";
+                "not authorized to receive";
             Loop, dropped_loop, "loop", None,
                 "The message had already reached this broker by another route.",
-                "it had come by another way already";
+                "already received by another route";
         }
     };
 }

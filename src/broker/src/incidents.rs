@@ -1,12 +1,12 @@
-//! What went wrong for clients lately, and how their connections ended: who asks why a device is silent finds it here.
+//! Recent refusals, drops and disconnections of each client, for `explain` and the alerts.
 //!
-//! Written where something is refused, dropped or over, never where a message passes. Each client has a few examples, in
-//! which repetitions are counted, and a tally for each kind of trouble, whatever the topic and the reason. So a client that
-//! tries again and again costs no more room than one that tried once, and drives out nobody else's.
+//! Nothing is recorded for a message that is delivered normally. Each client has a few examples, in which repetitions are
+//! counted, and one tally for each kind of trouble. A client that keeps retrying therefore uses no more memory than one that
+//! tried once, and evicts no other client's records.
 
-use crate::disconnect::TAKEN_OVER;
+use crate::disconnect::DisconnectCause;
 use crate::drop_reason::DropReason;
-use crate::names::{named, short};
+use crate::names::short;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::drops::{DropRun, Drops};
 use crate::outbound::send_state::AckReason;
@@ -15,6 +15,7 @@ use crate::time::streak::Streak;
 use crate::trouble::Trouble;
 use nightjar_auth::shown_user;
 use nightjar_base::{IncarnationId, Wall};
+use nightjar_diagnostics::{Cause, IncidentKind as Kind, Reason};
 use nightjar_mqtt::ReasonCode;
 use nightjar_transport::{AcceptError, ClientAddress};
 use parking_lot::Mutex;
@@ -23,30 +24,18 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Examples of one client, or of one address that was not let in. Beyond it its own oldest one goes.
+/// The number of examples for one client or refused address. A further one replaces the oldest.
 const MAX_OF_ONE: usize = 16;
-/// Examples of all clients together; the clients that were heard of last keep theirs.
+/// The number of examples for all clients together. The least recently active client is evicted first.
 const MAX_REFUSALS: usize = 8_192;
-/// The same for the ends of connections, so that a network that fails for all does not drive out the refusals.
+/// The same for disconnections, which have their own table so that a network outage does not evict the refusals.
 const MAX_ENDS: usize = 16_384;
-/// The same for addresses that were not let in: whoever guesses passwords does not drive out the others.
+/// The same for refused connections, which have their own table so that password guessing evicts nothing else.
 const MAX_STRANGERS: usize = 2_048;
-/// Behind it the reason of a failed TLS handshake has the time, and would never be the same twice.
-const TIME_OF_CHECK: &str = ": verification time";
 
-/// What happened.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
-    ConnectRefused,
-    Disconnected,
-    PublishRefused,
-    SubscribeRefused,
-    Dropped,
-}
-
-/// Why.
+/// The reason for an incident, in a form that is cheap to record and compare.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Cause {
+pub(crate) enum Why {
     Refused(AckReason),
     Dropped(DropReason),
     /// Dropped from a queue in the store. Each node of a cluster has the same queue, and knows it.
@@ -55,14 +44,15 @@ pub(crate) enum Cause {
     QueueRefused,
     /// The process that had the connection was fenced. Each node of a cluster knows it.
     NodeLost(IncarnationId),
-    Text(Box<str>),
+    /// An error, with its log message.
+    Logged(Cause, Box<str>),
 }
 
 /// Incidents in a row of one kind, on one topic, for one reason, of one user and from one address.
 #[derive(Clone, Debug)]
 pub(crate) struct Run {
     pub(crate) kind: Kind,
-    pub(crate) cause: Cause,
+    pub(crate) why: Why,
     /// The topic or filter; empty if there is none.
     pub(crate) topic: Box<str>,
     /// As it may be shown.
@@ -86,7 +76,7 @@ pub(crate) struct Tally {
 /// Something that has just happened.
 struct Incident<'a> {
     kind: Kind,
-    cause: Cause,
+    why: Why,
     topic: Cow<'a, str>,
     user: Option<Cow<'a, str>>,
     address: Option<ClientAddress>,
@@ -94,8 +84,8 @@ struct Incident<'a> {
 }
 
 impl<'a> Incident<'a> {
-    fn new(kind: Kind, cause: Cause, topic: &'a str, streak: Streak) -> Self {
-        Self { kind, cause, topic: short(topic), user: None, address: None, streak }
+    fn new(kind: Kind, why: Why, topic: &'a str, streak: Streak) -> Self {
+        Self { kind, why, topic: short(topic), user: None, address: None, streak }
     }
 
     fn of(self, client: Option<&'a ClientHandle>) -> Self {
@@ -108,12 +98,12 @@ impl<'a> Incident<'a> {
         let ip = |address: Option<ClientAddress>| address.and_then(|address| address.ip());
         // The texts last: they take longest.
         (run.kind, ip(run.address)) == (self.kind, ip(self.address))
-            && (&run.cause, &*run.topic, run.user.as_deref()) == (&self.cause, &*self.topic, self.user.as_deref())
+            && (&run.why, &*run.topic, run.user.as_deref()) == (&self.why, &*self.topic, self.user.as_deref())
     }
 
     fn to_run(&self) -> Run {
         let (topic, user) = (Box::from(&*self.topic), self.user.as_deref().map(Box::from));
-        Run { kind: self.kind, cause: self.cause.clone(), topic, user, address: self.address, streak: self.streak }
+        Run { kind: self.kind, why: self.why.clone(), topic, user, address: self.address, streak: self.streak }
     }
 }
 
@@ -122,7 +112,7 @@ impl<'a> Incident<'a> {
 pub(crate) struct Incidents {
     refusals: Mutex<Table>,
     ends: Mutex<Table>,
-    /// By address. A client identifier that was not let in proves nothing.
+    /// By address. The client ID of a refused connection is not trustworthy.
     strangers: Mutex<Table>,
     /// Messages that were dropped from queues in the store.
     stored_drops: AtomicU64,
@@ -138,34 +128,39 @@ impl Default for Incidents {
     }
 }
 
-fn text(why: &str) -> Cause {
-    Cause::Text(short(why).into())
+fn logged(cause: Cause, message: &str) -> Why {
+    Why::Logged(cause, short(message).into())
+}
+
+fn of_disconnect(end: &DisconnectCause) -> Why {
+    logged(end.cause(), &end.describe())
 }
 
 impl Incidents {
     /// A PUBLISH or SUBSCRIBE of a client was refused.
     pub(crate) fn refused(&self, client: &ClientHandle, kind: Kind, topic: &str, reason: AckReason, now: Wall) {
         let trouble = if kind == Kind::PublishRefused { Trouble::Publish } else { Trouble::Subscribe };
-        let incident = Incident::new(kind, Cause::Refused(reason), topic, Streak::new(1, now)).of(Some(client));
+        let incident = Incident::new(kind, Why::Refused(reason), topic, Streak::new(1, now)).of(Some(client));
         self.refusals.lock().note(&client.client_id, &incident, Some(trouble));
     }
 
     /// A PUBLISH breaks the settings, and its connection ends for it.
-    pub(crate) fn violated(&self, client: &ClientHandle, topic: &str, why: &str, now: Wall) {
-        let incident = Incident::new(Kind::PublishRefused, text(why), topic, Streak::new(1, now)).of(Some(client));
+    pub(crate) fn violated(&self, client: &ClientHandle, topic: &str, end: &DisconnectCause, now: Wall) {
+        let incident =
+            Incident::new(Kind::PublishRefused, of_disconnect(end), topic, Streak::new(1, now)).of(Some(client));
         self.refusals.lock().note(&client.client_id, &incident, None);
     }
 
     /// So many messages were dropped from a queue in the store.
     pub(crate) fn dropped_from_store(&self, name: &str, reason: DropReason, count: u64, now: Wall) {
         self.stored_drops.fetch_add(count, Ordering::Relaxed);
-        let incident = Incident::new(Kind::Dropped, Cause::DroppedFromStore(reason), "", Streak::new(count, now));
+        let incident = Incident::new(Kind::Dropped, Why::DroppedFromStore(reason), "", Streak::new(count, now));
         self.refusals.lock().note(name, &incident, reason.trouble());
     }
 
     /// A publisher was refused, because the queue of this client or shared subscription was full.
     pub(crate) fn queue_refused(&self, name: &str, now: Wall) {
-        let incident = Incident::new(Kind::Dropped, Cause::QueueRefused, "", Streak::new(1, now));
+        let incident = Incident::new(Kind::QueueRefused, Why::QueueRefused, "", Streak::new(1, now));
         self.refusals.lock().note(name, &incident, Some(Trouble::QueueFull));
     }
 
@@ -193,7 +188,7 @@ impl Incidents {
     fn dropped(&self, name: &str, client: Option<&ClientHandle>, drops: &[DropRun]) {
         for run in drops {
             let Some(streak) = run.new else { continue };
-            let incident = Incident::new(Kind::Dropped, Cause::Dropped(run.reason), &run.topic, streak).of(client);
+            let incident = Incident::new(Kind::Dropped, Why::Dropped(run.reason), &run.topic, streak).of(client);
             self.refusals.lock().note(name, &incident, run.reason.trouble());
         }
     }
@@ -209,8 +204,8 @@ impl Incidents {
     }
 
     /// The broker ends a connection for what its client does.
-    pub(crate) fn thrown_out(&self, client: &ClientHandle, why: &str, now: Wall) {
-        let incident = Incident::new(Kind::Disconnected, text(why), "", Streak::new(1, now)).of(Some(client));
+    pub(crate) fn thrown_out(&self, client: &ClientHandle, end: &DisconnectCause, now: Wall) {
+        let incident = Incident::new(Kind::Disconnected, of_disconnect(end), "", Streak::new(1, now)).of(Some(client));
         if !client.info.identity.is_operator() {
             // Its end, which follows, is the example.
             self.ends.lock().change(&client.client_id, |of| of.count(&incident, Trouble::ThrownOut));
@@ -218,12 +213,13 @@ impl Incidents {
     }
 
     /// A connection is over. What it did not get is kept beyond its end.
-    pub(crate) fn ended(&self, client: &ClientHandle, why: &str, drops: &[DropRun], now: Wall) {
+    pub(crate) fn ended(&self, client: &ClientHandle, end: &DisconnectCause, drops: &[DropRun], now: Wall) {
         if client.info.identity.is_operator() {
             return;
         }
-        let incident = Incident::new(Kind::Disconnected, text(why), "", Streak::new(1, now)).of(Some(client));
-        self.ends.lock().note(&client.client_id, &incident, (why == TAKEN_OVER).then_some(Trouble::TakenOver));
+        let incident = Incident::new(Kind::Disconnected, of_disconnect(end), "", Streak::new(1, now)).of(Some(client));
+        let trouble = (end.cause() == Cause::DuplicateClientId).then_some(Trouble::TakenOver);
+        self.ends.lock().note(&client.client_id, &incident, trouble);
         if drops.iter().any(|run| run.new.is_some()) {
             self.collect(client);
         }
@@ -231,18 +227,17 @@ impl Incidents {
 
     /// The connection of a persistent session is over, because its node is.
     pub(crate) fn lost_with_node(&self, client_id: &str, incarnation: IncarnationId, now: Wall) {
-        let incident = Incident::new(Kind::Disconnected, Cause::NodeLost(incarnation), "", Streak::new(1, now));
+        let incident = Incident::new(Kind::Disconnected, Why::NodeLost(incarnation), "", Streak::new(1, now));
         self.ends.lock().note(client_id, &incident, None);
     }
 
-    /// A connection was not let in.
+    /// A connection was refused.
     pub(crate) fn stranger(&self, address: &ClientAddress, refusal: &ConnectRefused, now: Wall) {
-        let reason = refusal.reason();
-        let cause = text(reason.split(TIME_OF_CHECK).next().unwrap_or_default());
+        let why = logged(refusal.cause(), &refusal.stable_reason());
         let client_id = refusal.client_id().unwrap_or_default();
-        let mut incident = Incident::new(Kind::ConnectRefused, cause, client_id, Streak::new(1, now));
+        let mut incident = Incident::new(Kind::ConnectRefused, why, client_id, Streak::new(1, now));
         (incident.user, incident.address) = (refusal.user().map(|user| short(shown_user(user))), Some(*address));
-        // Whoever goes or falls silent is not refused: balancers check ports so.
+        // A peer that closes or stays silent was not refused: load balancers probe ports in this way.
         let has_gone = matches!(
             refusal,
             ConnectRefused::Timeout
@@ -382,34 +377,22 @@ impl Table {
 }
 
 impl Run {
-    /// Why, as an operator reads it.
-    pub(crate) fn why(&self) -> String {
-        match &self.cause {
-            Cause::Refused(reason) => describe_refusal(self.kind, *reason),
-            Cause::Text(text) => nightjar_telemetry::plain(text),
-            Cause::NodeLost(_) => node_lost(None),
-            Cause::Dropped(reason) | Cause::DroppedFromStore(reason) => reason.why().to_owned(),
-            Cause::QueueRefused => DropReason::QueueFull.why().to_owned(),
+    pub(crate) fn reason(&self) -> Reason {
+        let dropped = |reason: DropReason| Reason::Logged(Cause::Other, reason.why().into());
+        match &self.why {
+            Why::Refused(AckReason { limit: Some(limit), .. }) => Reason::Limit(limit.setting()),
+            Why::Refused(AckReason { code, .. }) => match code {
+                ReasonCode::NotAuthorized if self.kind == Kind::PublishRefused => Reason::PublishDenied,
+                ReasonCode::NotAuthorized => Reason::SubscribeDenied,
+                ReasonCode::PayloadFormatInvalid => Reason::InvalidPayload,
+                ReasonCode::TopicFilterInvalid => Reason::InvalidFilter,
+                code => Reason::Logged(Cause::Setting, code.to_string().into()),
+            },
+            Why::Logged(cause, message) => Reason::Logged(*cause, message.clone()),
+            Why::NodeLost(_) => Reason::NodeFailed(None),
+            Why::Dropped(reason) | Why::DroppedFromStore(reason) => dropped(*reason),
+            Why::QueueRefused => dropped(DropReason::QueueFull),
         }
-    }
-}
-
-/// Why a connection is over whose node was lost, with the name of that node if it is known.
-pub(crate) fn node_lost(node: Option<&str>) -> String {
-    let name = node.map_or_else(String::new, |node| format!(" {}", named(node)));
-    format!("its node{name} was lost")
-}
-
-fn describe_refusal(kind: Kind, reason: AckReason) -> String {
-    if let Some(limit) = reason.limit {
-        return format!("{} leaves no room", limit.setting());
-    }
-    match reason.code {
-        ReasonCode::NotAuthorized if kind == Kind::PublishRefused => "it may not publish there".to_owned(),
-        ReasonCode::NotAuthorized => "it may not subscribe to that".to_owned(),
-        ReasonCode::PayloadFormatInvalid => "the payload is said to be text and is not".to_owned(),
-        ReasonCode::TopicFilterInvalid => "the filter is invalid, too long or too deep".to_owned(),
-        code => format!("{code} (0x{:02x})", code.as_u8()),
     }
 }
 
@@ -419,7 +402,7 @@ mod tests {
     use crate::time::streak::PAUSE_MS;
 
     fn note(table: &mut Table, key: &str, topic: &str, now: u64) {
-        let incident = Incident::new(Kind::Dropped, Cause::QueueRefused, topic, Streak::new(1, Wall(now)));
+        let incident = Incident::new(Kind::Dropped, Why::QueueRefused, topic, Streak::new(1, Wall(now)));
         table.note(key, &incident, Some(Trouble::QueueFull));
     }
 

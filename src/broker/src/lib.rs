@@ -11,7 +11,7 @@
 //!
 //! | module | what it does |
 //! | --- | --- |
-//! | `time`, `names`, `message` | deadlines and timestamps; names as they are kept and shown; a message on its way |
+//! | `time`, `names`, `message` | deadlines and timestamps; shortened names; a message on its way |
 //! | `trouble`, `drop_reason`, `stats` | what needs attention; why a receiver does not get a message; counters |
 //! | `topics`, `sys_topics` | who publishes what; the broker's own topics |
 //! | `cluster`, `ids` | the other nodes, if there are any; the numbers of brokers, subscribers and connections |

@@ -132,7 +132,7 @@ impl Listener {
             return Err(TOO_MANY);
         }
         if self.rate.lock().as_mut().is_some_and(|rate| !rate.try_take(1, now)) {
-            return Err("too many new connections of this listener at once");
+            return Err("the listener's connection rate limit was reached");
         }
         Ok(place)
     }
@@ -159,7 +159,7 @@ impl OpenListeners {
     }
 }
 
-const TOO_MANY: &str = "too many connections of this listener";
+const TOO_MANY: &str = "too many connections on this listener (max_connections)";
 
 fn bucket(rate: u64) -> Option<Bucket> {
     (rate > 0).then(|| Bucket::new(rate, rate))

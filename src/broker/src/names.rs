@@ -1,7 +1,7 @@
-//! Names that clients choose, as they are kept and shown: an identifier, a user or a topic may have 65,535 bytes.
+//! Names for diagnostics. A client ID, user name or topic can have 65,535 bytes, so it is shortened for storage.
 
 use nightjar_flow::digest;
-use nightjar_telemetry::escape;
+use nightjar_mqtt::Version;
 use std::borrow::Cow;
 
 /// The most bytes of a name that are kept.
@@ -25,18 +25,13 @@ pub(crate) fn is_cut(name: &str) -> bool {
     name.len() > MAX_NAME / 2 && name.rsplit_once(CUT).is_some_and(|(_, digest)| digest.len() == DIGITS)
 }
 
-/// A name in a sentence: harmless, and in quotes where it could be taken for a part of the sentence.
-#[must_use]
-pub fn named(name: &str) -> String {
-    let escaped = escape(name).to_string();
-    let is_word = !name.is_empty() && !name.contains(char::is_whitespace) && escaped == format!("\"{name}\"");
-    if is_word { name.to_owned() } else { escaped }
-}
-
-/// `1 message`, `2 messages`.
-#[must_use]
-pub fn messages(count: u64) -> String {
-    if count == 1 { "1 message".to_owned() } else { format!("{count} messages") }
+/// The version number that users know, as opposed to the protocol level in CONNECT.
+pub(crate) fn version_name(version: Version) -> &'static str {
+    match version {
+        Version::V31 => "3.1",
+        Version::V311 => "3.1.1",
+        Version::V5 => "5",
+    }
 }
 
 #[cfg(test)]
@@ -49,6 +44,5 @@ mod tests {
         assert!(short(&one).len() <= MAX_NAME && short(&one) != short(&other));
         assert_eq!(short(&short(&one)), short(&one));
         assert!(is_cut(&short(&one)) && !is_cut("lamp…"));
-        assert_eq!([named("lamp"), named("a b"), named("a\u{202e}")], ["lamp", "\"a b\"", "\"a\\u{202e}\""]);
     }
 }

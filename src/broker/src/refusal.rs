@@ -1,29 +1,39 @@
-//! Why a client is not let in, and the CONNACK that tells it so.
+//! Why a connection is refused, and the CONNACK that says so.
 
 use crate::stats;
+use nightjar_auth::Denied;
+use nightjar_diagnostics::Cause;
 use nightjar_mqtt::{ConnAck, Connect, DecodeError, MAX_PACKET_SIZE, Packet, ReasonCode, Version, encode};
-use nightjar_transport::Socket;
+use nightjar_transport::{AcceptError, Socket};
+use rustls::CertificateError;
 use std::io;
 
-/// Why a CONNECT that was understood is refused.
+pub(crate) const SHUTTING_DOWN: ConnectError =
+    ConnectError::new(ReasonCode::ServerUnavailable, Cause::Maintenance, "the broker is shutting down");
+pub(crate) const DRAINING: ConnectError =
+    ConnectError::new(ReasonCode::UseAnotherServer, Cause::Maintenance, "this node is being drained");
+
+/// Why a well-formed CONNECT is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ConnectError {
     /// For the client, in CONNACK.
     pub(crate) reason: ReasonCode,
+    /// For alerts.
+    pub(crate) cause: Cause,
     /// For the log.
-    pub(crate) why: &'static str,
+    pub(crate) message: &'static str,
 }
 
 impl ConnectError {
-    pub(crate) const fn new(reason: ReasonCode, why: &'static str) -> Self {
-        Self { reason, why }
+    pub(crate) const fn new(reason: ReasonCode, cause: Cause, message: &'static str) -> Self {
+        Self { reason, cause, message }
     }
 }
 
 /// Why a socket never became a connection.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectRefused {
-    #[error("no CONNECT within the time allowed")]
+    #[error("timeout while waiting for CONNECT")]
     Timeout,
     #[error("closed before CONNECT")]
     Closed,
@@ -31,26 +41,26 @@ pub(crate) enum ConnectRefused {
     NotConnect,
     #[error("{0}")]
     Decode(#[from] DecodeError),
-    #[error("socket: {0}")]
+    #[error("socket error: {0}")]
     Io(#[from] io::Error),
     #[error("{0}")]
-    Transport(#[from] nightjar_transport::AcceptError),
-    #[error("{0}")]
-    TooMany(&'static str),
-    /// Above the mark not even the rest of a CONNECT is read.
-    #[error("a large CONNECT, and too much memory is taken (limits.memory_high_watermark)")]
+    Transport(#[from] AcceptError),
+    /// A limit of the client's address, checked before anything is read.
+    #[error("{}", .0.message)]
+    TooMany(ConnectError),
+    /// Above the memory watermark, the rest of a large CONNECT is not read.
+    #[error("not enough memory for a large CONNECT (limits.memory_high_watermark)")]
     Full,
     #[error("{0}")]
-    Refused(&'static str),
-    #[error("{reason}, client {client_id:?}")]
-    OfClient { client_id: String, reason: &'static str },
+    Protocol(&'static str),
+    #[error("{}, client {client_id:?}", error.message)]
+    OfClient { client_id: String, error: ConnectError },
     #[error("{reason}, client {client_id:?}, user {user:?}")]
-    Denied { client_id: String, user: String, reason: String },
+    Denied { client_id: String, user: String, cause: Cause, reason: String },
 }
 
 impl ConnectRefused {
-    /// Whether there is nothing to tell an operator: a health check of a balancer, or one of very many refused
-    /// connections.
+    /// Whether it is logged only at debug level: a health check, or a refusal that can come in floods.
     pub(crate) fn is_quiet(&self) -> bool {
         match self {
             Self::Transport(refused) => refused.is_quiet(),
@@ -59,8 +69,8 @@ impl ConnectRefused {
         }
     }
 
-    /// Whether it tells nothing about a client: a health check, or somebody who looks which ports are open.
-    pub(crate) fn is_of_nobody(&self) -> bool {
+    /// Whether the peer was a health check or a port scan instead of a client.
+    pub(crate) fn is_probe(&self) -> bool {
         match self {
             Self::Transport(refused) => refused.is_quiet(),
             Self::Closed => true,
@@ -68,7 +78,7 @@ impl ConnectRefused {
         }
     }
 
-    /// The client identifier that it claimed, if it came so far.
+    /// The claimed client ID, if the CONNECT was read.
     pub(crate) fn client_id(&self) -> Option<&str> {
         match self {
             Self::Denied { client_id, .. } | Self::OfClient { client_id, .. } => Some(client_id),
@@ -76,7 +86,7 @@ impl ConnectRefused {
         }
     }
 
-    /// The user that it claimed to be, as it may be shown.
+    /// The claimed user name, in a form that is safe to log.
     pub(crate) fn user(&self) -> Option<&str> {
         match self {
             Self::Denied { user, .. } => Some(user).filter(|user| !user.is_empty()).map(String::as_str),
@@ -84,17 +94,85 @@ impl ConnectRefused {
         }
     }
 
-    /// Why, without who it was.
+    pub(crate) fn cause(&self) -> Cause {
+        match self {
+            Self::Timeout | Self::Closed | Self::Io(_) => Cause::Other,
+            Self::NotConnect => Cause::WrongTransport,
+            Self::Decode(error) => cause_of_violation(error.reason),
+            Self::Transport(error) => cause_of_transport(error),
+            Self::Full => Cause::Resources,
+            Self::Protocol(_) => Cause::Protocol,
+            Self::TooMany(error) | Self::OfClient { error, .. } => error.cause,
+            Self::Denied { cause, .. } => *cause,
+        }
+    }
+
+    /// The message without the client ID and the user name.
     pub(crate) fn reason(&self) -> String {
         match self {
             Self::Denied { reason, .. } => reason.clone(),
-            Self::OfClient { reason, .. } => (*reason).to_owned(),
+            Self::OfClient { error, .. } => error.message.to_owned(),
             other => other.to_string(),
+        }
+    }
+
+    /// Like [`Self::reason`], but without the current time that TLS errors contain, so that repetitions can be counted.
+    pub(crate) fn stable_reason(&self) -> String {
+        match self.cause() {
+            Cause::CertificateExpired => "TLS: client certificate expired".to_owned(),
+            Cause::CertificateNotYetValid => "TLS: client certificate not valid yet".to_owned(),
+            _ => self.reason(),
         }
     }
 }
 
-/// Sends a CONNACK that refuses; whether it arrives does not matter any more.
+/// The cause of an invalid packet that is answered with `reason`.
+pub(crate) fn cause_of_violation(reason: ReasonCode) -> Cause {
+    match reason {
+        ReasonCode::NotAuthorized => Cause::NotAuthorized,
+        ReasonCode::MalformedPacket
+        | ReasonCode::ProtocolError
+        | ReasonCode::UnsupportedProtocolVersion
+        | ReasonCode::PayloadFormatInvalid
+        | ReasonCode::ReceiveMaximumExceeded
+        | ReasonCode::TopicAliasInvalid => Cause::Protocol,
+        _ => Cause::Setting,
+    }
+}
+
+pub(crate) fn cause_of_denial(denied: &Denied) -> Cause {
+    match denied {
+        Denied::BadCredentials | Denied::KeptOut(_) | Denied::NoCredentials => Cause::Credentials,
+        Denied::Banned { .. } => Cause::LoginThrottled,
+        Denied::Busy => Cause::LoginBacklog,
+        Denied::Unavailable(_) => Cause::AuthService,
+    }
+}
+
+pub(crate) fn cause_of_transport(error: &AcceptError) -> Cause {
+    use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
+    match error {
+        AcceptError::Tls(error) | AcceptError::Certificate { error, .. } => match error {
+            rustls::Error::AlertReceived(_) => Cause::TlsRejectedByClient,
+            rustls::Error::InvalidCertificate(Expired | ExpiredContext { .. }) => Cause::CertificateExpired,
+            rustls::Error::InvalidCertificate(NotValidYet | NotValidYetContext { .. }) => Cause::CertificateNotYetValid,
+            rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented => Cause::CertificateInvalid,
+            _ => Cause::WrongTransport,
+        },
+        AcceptError::Origin(_) => Cause::Origin,
+        AcceptError::Full => Cause::Resources,
+        AcceptError::Closed | AcceptError::HealthCheck | AcceptError::Io(_) => Cause::Other,
+        AcceptError::Proxy(_)
+        | AcceptError::Untrusted
+        | AcceptError::Http(_)
+        | AcceptError::TlsOnPlain
+        | AcceptError::PlainOnTls
+        | AcceptError::NotConnect
+        | AcceptError::NotWebSocket => Cause::WrongTransport,
+    }
+}
+
+/// Sends a refusing CONNACK, without checking that it arrives.
 pub(crate) async fn send_connack(stream: &Socket, version: Version, maximum: usize, connack: &ConnAck) {
     let mut bytes = Vec::new();
     encode(&Packet::ConnAck(Box::new(connack.clone())), version, &mut bytes);
@@ -106,7 +184,7 @@ pub(crate) async fn send_connack(stream: &Socket, version: Version, maximum: usi
     }
 }
 
-/// The largest packet that a client takes.
+/// The largest packet that a client accepts.
 pub(crate) fn client_maximum(connect: &Connect) -> usize {
     match connect.properties.maximum_packet_size.map(usize::try_from) {
         Some(Ok(size)) if size < MAX_PACKET_SIZE => size,

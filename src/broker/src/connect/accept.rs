@@ -8,7 +8,7 @@ use crate::limits::half_sent::ArrivingShare;
 use crate::limits::quotas::Counted;
 use crate::listener::{Arrival, Ingress, Listener};
 use crate::outbound::event_loop::EventLoop;
-use crate::refusal::ConnectRefused;
+use crate::refusal::{ConnectRefused, cause_of_transport};
 use crate::{Broker, stats, trace};
 use nightjar_platform::task;
 use nightjar_telemetry::{LogThrottle, escape};
@@ -27,19 +27,19 @@ static NO_FILES: LogThrottle = LogThrottle::new(Duration::from_secs(60));
 /// There is one throttle for each last byte of an address: memory is bounded, and a regular probe rarely hides another host.
 static UNTRUSTED_PROXY: [LogThrottle; 256] = [const { LogThrottle::new(Duration::from_secs(60)) }; 256];
 
-/// Lets a socket in, or closes it if there are too many.
+/// Accepts a socket, or closes it if there are too many.
 pub(crate) fn admit(broker: &Arc<Broker>, event_loop: &Arc<EventLoop>, listener: &Arc<Listener>, socket: NewSocket) {
     let (limits, now) = (broker.limits.load(), broker.clock.tick());
     let half_open = broker.counts.half_open.load(Ordering::Relaxed);
     let place = if half_open.saturating_sub(broker.counts.waiting_for_disk.load(Ordering::Relaxed)) >= limits.half_open
     {
-        Err("too many connections without CONNECT")
+        Err("too many connections are waiting to send CONNECT")
     } else if broker.registry.connected().saturating_add(half_open) >= limits.max_sockets {
         if let Some(held_back) = NO_FILES.admit(now) {
             tracing::warn!(
                 connections = limits.max_sockets,
                 held_back,
-                "the limit on open files leaves room for no more connections: raise it (ulimit -Hn, LimitNOFILE)"
+                "refusing connections: the limit on open files was reached; raise it with ulimit -Hn or LimitNOFILE"
             );
         }
         Err("too many open files")
@@ -96,7 +96,7 @@ async fn open(
         trace::refused(broker.clock.now(), &remote, refusal.to_string());
     }
     if let Err(refusal) = &result
-        && !refusal.is_of_nobody()
+        && !refusal.is_probe()
     {
         broker.incidents.stranger(&remote, refusal, broker.clock.now());
     }
@@ -154,7 +154,8 @@ async fn enter(
         let arrived = arrived.map_err(|refused| match &refused {
             // As with a wrong password, it is the name that the client claims.
             AcceptError::Certificate { name, .. } => {
-                ConnectRefused::Denied { client_id: String::new(), user: name.clone(), reason: refused.to_string() }
+                let (cause, reason) = (cause_of_transport(&refused), refused.to_string());
+                ConnectRefused::Denied { client_id: String::new(), user: name.clone(), cause, reason }
             }
             _ => refused.into(),
         })?;

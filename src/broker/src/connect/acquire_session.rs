@@ -14,6 +14,7 @@ use crate::session::takeover::{AttachRequest, IN_USE, MAX_TAKEOVER_TRIES, NO_QUO
 use crate::session::{SessionBinding, previous, takeover};
 use crate::{Broker, routes, stats};
 use nightjar_base::{ClientId, IncarnationId, SessionId, ShardId, Tick};
+use nightjar_diagnostics::Cause;
 use nightjar_mqtt::{Connect, ReasonCode};
 use nightjar_platform::task;
 use nightjar_policy::Rights;
@@ -26,16 +27,13 @@ use std::time::Duration;
 
 /// The client has closed its connection while it waited.
 pub(super) const LEFT: ConnectError =
-    ConnectError::new(ReasonCode::ServerUnavailable, "the client disconnected before CONNACK");
+    ConnectError::new(ReasonCode::ServerUnavailable, Cause::Other, "the client disconnected before CONNACK");
 /// The sync time, in milliseconds, above which a client may time out and reconnect before its CONNACK.
 const SLOW_SYNC_MS: u64 = 200;
 /// The same for the time that a client has waited.
 const LONG_WAIT_MS: u64 = 1_000;
 /// How often the connection of a client that waits for the disk is checked.
 const FULL_DISK_POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Why a client may not have a session. It is told so, since no other credentials of its own would help.
-pub(super) const FOREIGN_SESSION: &str = "the client id belongs to another user (auth.foreign_session)";
 
 /// The session that a connection starts with.
 pub(crate) struct SessionStart {
@@ -275,7 +273,11 @@ pub(super) fn check_login(broker: &Broker, client: &AuthenticatedClient) -> Resu
     let AuthenticatedClient { authenticated, connect, ingress, .. } = client;
     access.check_again(&authenticated.identity, &connect.client_id, ingress).map_err(|denied| {
         stats::add(|s| &s.refused_credentials, 1);
-        ConnectError::new(reason_of(&denied, connect.version), "its login was withdrawn a moment ago")
+        ConnectError::new(
+            reason_of(&denied, connect.version),
+            Cause::Credentials,
+            "the credentials were revoked during the login",
+        )
     })
 }
 
@@ -287,7 +289,8 @@ pub(super) fn check_owner(client: &AuthenticatedClient, owner: Option<&str>) -> 
         return Ok(());
     }
     stats::add(|s| &s.refused_owner, 1);
-    Err(ConnectError::new(ReasonCode::NotAuthorized, FOREIGN_SESSION))
+    let message = "the client ID belongs to another user (auth.foreign_session)";
+    Err(ConnectError::new(ReasonCode::NotAuthorized, Cause::ForeignSession, message))
 }
 
 /// Refuses a client that takes over a connection, the one at `connected`, if that happens to its client identifier
@@ -304,9 +307,9 @@ pub(super) fn check_takeover(
     stats::add(|s| &s.refused_takeover, 1);
     tracing::warn!(
         client = %escape(client_id), address = %client.ingress.client_address, %connected,
-        "two clients use one client id: takeovers are refused for a while"
+        "two clients use the same client ID: further takeovers are temporarily refused"
     );
-    Err(ConnectError::new(ReasonCode::ServerBusy, "taken over too often"))
+    Err(ConnectError::new(ReasonCode::ServerBusy, Cause::DuplicateClientId, "the client ID was taken over too often"))
 }
 
 /// Waits until the disk takes something again.

@@ -6,19 +6,20 @@ use crate::connect::refuse::Applicant;
 use crate::connection::reauthentication::auth_packet;
 use crate::limits::half_sent::ArrivingShare;
 use crate::listener::Ingress;
-use crate::refusal::ConnectRefused;
+use crate::refusal::{ConnectRefused, cause_of_denial};
 use crate::{Broker, stats};
 use nightjar_auth::{ConnectionDetails, Credentials, Denied, Identity, Refusal, Step};
 use nightjar_base::millis;
+use nightjar_diagnostics::Cause;
 use nightjar_dynsec::KeptOut;
 use nightjar_mqtt::{ConnAck, Connect, Packet, ReasonCode, Version, decode, frame};
 use nightjar_platform::task;
 use nightjar_transport::{ClientAddress, Socket, TlsInfo};
 use std::sync::Arc;
 
-/// Why a client without credentials is refused where `anonymous` was left unsaid.
-const NOT_LOCAL: &str = "no credentials, and only programs on this machine need none here: it comes by a proxy or from \
-    the page of another site (listeners.*.anonymous = true lets in everybody)";
+/// Why a client without credentials is refused by a listener that does not set `anonymous`.
+const NOT_LOCAL: &str = "no credentials: this listener accepts anonymous clients only from this host, and not through a \
+    proxy or from a foreign web page (set listeners.NAME.anonymous = true to accept all)";
 /// The most steps of an exchange.
 const MOST_STEPS: usize = 16;
 
@@ -44,7 +45,7 @@ pub(super) async fn client(
         None => by_credentials(access, socket, ingress, tls, connect).await,
     };
     let connect = &request.connect;
-    // Who is disabled, or bound to another client identifier, is kept out whatever way he comes.
+    // A user that is disabled or bound to another client ID is refused with every authentication method.
     let result = result.and_then(|found| match access.auth.keeps_out(&found.identity, &connect.client_id) {
         None => Ok(found),
         Some(why) => Err(Failed::Denied(Denied::KeptOut(why).into())),
@@ -54,13 +55,15 @@ pub(super) async fn client(
         Ok(authenticated) => Ok(authenticated),
         Err(Failed::Denied(refusal)) => {
             let code = reason_of(&refusal.denied, connect.version);
-            Err(deny(access, applicant, code, refusal.reason).await)
+            Err(deny(access, applicant, code, cause_of_denial(&refusal.denied), refusal.reason).await)
         }
-        Err(Failed::NotLocal) => Err(deny(access, applicant, ReasonCode::NotAuthorized, NOT_LOCAL.to_owned()).await),
+        Err(Failed::NotLocal) => {
+            Err(deny(access, applicant, ReasonCode::NotAuthorized, Cause::Credentials, NOT_LOCAL.to_owned()).await)
+        }
         Err(Failed::Method) => {
             let refused = ConnAck::new(false, ReasonCode::BadAuthenticationMethod);
             applicant.answer(&refused).await;
-            Err(refused_login(access, connect, "no such authentication method here".to_owned()))
+            Err(refused_login(access, connect, Cause::Credentials, "unsupported authentication method".to_owned()))
         }
         Err(Failed::Socket(refusal)) => Err(refusal),
     }
@@ -156,17 +159,23 @@ enum Failed {
 }
 
 /// Refuses a client for its credentials.
-async fn deny(access: &Access, applicant: Applicant<'_>, reason: ReasonCode, why: String) -> ConnectRefused {
+async fn deny(
+    access: &Access,
+    applicant: Applicant<'_>,
+    reason: ReasonCode,
+    cause: Cause,
+    why: String,
+) -> ConnectRefused {
     stats::add(|s| &s.refused_credentials, 1);
     applicant.answer(&ConnAck::new(false, reason)).await;
-    refused_login(access, applicant.connect, why)
+    refused_login(access, applicant.connect, cause, why)
 }
 
 /// A refusal that names the client and the user, unless the user name may be a token.
-fn refused_login(access: &Access, connect: &Connect, why: String) -> ConnectRefused {
+fn refused_login(access: &Access, connect: &Connect, cause: Cause, why: String) -> ConnectRefused {
     let (client_id, user) =
         (connect.client_id.clone(), connect.username.as_deref().map(|user| access.auth.shown_refused(user)));
-    ConnectRefused::Denied { client_id, user: user.unwrap_or_default().to_owned(), reason: why }
+    ConnectRefused::Denied { client_id, user: user.unwrap_or_default().to_owned(), cause, reason: why }
 }
 
 pub(super) fn reason_of(denied: &Denied, version: Version) -> ReasonCode {
@@ -196,11 +205,11 @@ async fn read_auth(
             let size = frame.size;
             stats::add(|s| &s.packets_received, 1);
             let Packet::Auth(auth) = decode(&frame, Version::V5)? else {
-                return Err(ConnectRefused::Refused("another packet than AUTH before CONNACK [MQTT-3.1.2-30]"));
+                return Err(ConnectRefused::Protocol("expected AUTH before CONNACK [MQTT-3.1.2-30]"));
             };
             let same = auth.properties.authentication_method.as_deref() == Some(method);
             if auth.reason != ReasonCode::ContinueAuthentication || !same {
-                return Err(ConnectRefused::Refused("AUTH does not go on with the method of CONNECT [MQTT-4.12.0-5]"));
+                return Err(ConnectRefused::Protocol("AUTH does not continue the method of CONNECT [MQTT-4.12.0-5]"));
             }
             rest.drain(..size);
             return Ok(auth.properties.authentication_data.unwrap_or_default());

@@ -8,6 +8,7 @@ use crate::deliver::backlog;
 use crate::limits::Limits;
 use crate::limits::quotas::UserQuota;
 use crate::loops::{BRIDGE_PROPERTY, CLOCK_PROPERTY, is_nightjar};
+use crate::names::version_name;
 use crate::outbound::client::{ClientHandle, CloseReason, ConnectionInfo};
 use crate::outbound::event_loop::EventLoop;
 use crate::outbound::retained_replay::RetainedReplay;
@@ -151,7 +152,8 @@ fn log_connected(broker: &Broker, client: &ClientHandle, connect: &Connect) {
         client = %escape(&client.client_id), user = %escape(client.info.identity.user.as_deref().map(shown_user).unwrap_or_default()),
         address = %client.info.ingress.client_address, listener = %client.info.ingress.listener.name,
         transport = client.info.ingress.transport.name(), version = client.version as u8, clean = connect.clean_start,
-        present = client.info.present, keep_alive = connect.keep_alive, expiry = client.info.expiry, "connected"
+        present = client.info.present, keep_alive = connect.keep_alive, expiry = client.info.expiry,
+        mqtt = %version_name(client.version), "connected"
     );
     if trace::is_enabled() {
         trace::connected(broker.clock.now(), client.traced(), client.info.present);

@@ -3,9 +3,10 @@
 use crate::limits::half_sent::ArrivingShare;
 use crate::limits::overload::Lasting;
 use crate::limits::{Limits, overload};
-use crate::refusal::{ConnectError, ConnectRefused, send_connack};
+use crate::refusal::{ConnectError, ConnectRefused, SHUTTING_DOWN, send_connack};
 use crate::sys_topics::is_reserved_topic;
 use crate::{Broker, stats};
+use nightjar_diagnostics::Cause;
 use nightjar_mqtt::{
     ConnAck, Connect, DecodeError, ErrorKind, PacketType, ReasonCode, Version, connect_version, decode_connect, frame,
 };
@@ -83,80 +84,68 @@ async fn answer_bad_connect(stream: &Socket, version: Option<Version>, error: &D
     }
 }
 
-/// Checks a CONNECT against the settings.
+/// Checks a CONNECT against the settings and the broker's state.
 pub(super) fn check_connect(broker: &Broker, connect: &Connect, limits: &Limits) -> Result<(), ConnectError> {
-    if connect.version == Version::V31 && !limits.allow_v31 {
-        return Err(ConnectError::new(
-            ReasonCode::UnsupportedProtocolVersion,
-            "MQTT 3.1 is turned off (mqtt.allow_v31)",
-        ));
-    }
-    if connect.client_id.is_empty() {
-        // [MQTT-3.1.3-8]: a client before v5 is not told the id, so it could never resume the session.
-        if connect.version != Version::V5 && !connect.clean_start {
-            return Err(ConnectError::new(
-                ReasonCode::ClientIdentifierNotValid,
-                "empty client id without clean session",
-            ));
-        }
-        if !limits.allow_empty_client_id || connect.version == Version::V31 {
-            return Err(ConnectError::new(
-                ReasonCode::ClientIdentifierNotValid,
-                "empty client id (mqtt.allow_empty_client_id)",
-            ));
-        }
-    }
-    if connect.client_id.len() > limits.max_client_id {
-        return Err(ConnectError::new(
-            ReasonCode::ClientIdentifierNotValid,
-            "client id longer than mqtt.max_client_id_length",
-        ));
-    }
-    if let Some(will) = &connect.will {
-        if will.qos > limits.max_qos {
-            return Err(ConnectError::new(ReasonCode::QoSNotSupported, "will QoS above mqtt.max_qos"));
-        }
-        if will.retain && !limits.retain_available {
-            return Err(ConnectError::new(
-                ReasonCode::RetainNotSupported,
-                "will retain, but mqtt.retain_available is false",
-            ));
-        }
-        if will.payload.len() + will.topic.len() > limits.max_will_size {
-            return Err(ConnectError::new(ReasonCode::PacketTooLarge, "will larger than limits.max_will_size"));
-        }
-        if is_reserved_topic(&will.topic) {
-            return Err(ConnectError::new(ReasonCode::NotAuthorized, "will topic in $SYS"));
-        }
-        if broker.dynsec.is_reserved(&will.topic) {
-            return Err(ConnectError::new(ReasonCode::NotAuthorized, "will topic in $CONTROL"));
-        }
-        if !limits.takes_topic(&will.topic) {
-            return Err(ConnectError::new(
-                ReasonCode::TopicNameInvalid,
-                "will topic above mqtt.max_topic_length or mqtt.max_topic_levels",
-            ));
-        }
-    }
+    check_settings(broker, connect, limits)
+        .map_err(|(reason, message)| ConnectError::new(reason, Cause::Setting, message))?;
     if broker.drain.is_stopping() {
-        return Err(ConnectError::new(ReasonCode::ServerUnavailable, "the broker stops"));
+        return Err(SHUTTING_DOWN);
     }
+    let low_memory = |message| Err(ConnectError::new(ReasonCode::ServerBusy, Cause::Resources, message));
     let will = connect.will.as_ref().map_or(0, |will| will.topic.len() + will.properties.len() + will.payload.len());
     // A large will may stay with its session, and must leave room for who would end that.
     let what = if will > CONNECTION_BYTES { Lasting::RetainedTopic } else { Lasting::Connection };
     // A bridge has no such limit, since it takes messages away.
     if limits.memory_mark != u64::MAX && !overload::has_memory_for(broker, what, CONNECTION_BYTES + will) {
-        return Err(ConnectError::new(ReasonCode::ServerBusy, "memory is above limits.memory_high_watermark"));
+        return low_memory("memory use is above limits.memory_high_watermark");
     }
-    // Else sessions that are away would leave no room for their clients to come back.
+    // Otherwise offline sessions could use the memory that their clients need to reconnect.
     let is_new =
         || broker.store.lock(broker.store.shard_of(&connect.client_id)).session_by_client(&connect.client_id).is_none();
     let stays = limits.memory_mark != u64::MAX && limits.expiry(connect) > 0;
     if stays && !overload::has_memory_for(broker, Lasting::Subscription, 0) && is_new() {
-        return Err(ConnectError::new(
-            ReasonCode::ServerBusy,
-            "no new sessions: memory is near limits.memory_high_watermark",
-        ));
+        return low_memory("new sessions are refused: memory use is near limits.memory_high_watermark");
+    }
+    Ok(())
+}
+
+/// Returns the reason code and the message for the first setting that a CONNECT violates.
+fn check_settings(broker: &Broker, connect: &Connect, limits: &Limits) -> Result<(), (ReasonCode, &'static str)> {
+    use ReasonCode::{ClientIdentifierNotValid, NotAuthorized};
+    if connect.version == Version::V31 && !limits.allow_v31 {
+        return Err((ReasonCode::UnsupportedProtocolVersion, "MQTT 3.1 is disabled (mqtt.allow_v31)"));
+    }
+    if connect.client_id.is_empty() {
+        // [MQTT-3.1.3-8]: before MQTT 5, a client is not told its assigned ID, so it could never resume the session.
+        if connect.version != Version::V5 && !connect.clean_start {
+            return Err((ClientIdentifierNotValid, "an empty client ID requires a clean session"));
+        }
+        if !limits.allow_empty_client_id || connect.version == Version::V31 {
+            return Err((ClientIdentifierNotValid, "the client ID is empty (mqtt.allow_empty_client_id)"));
+        }
+    }
+    if connect.client_id.len() > limits.max_client_id {
+        return Err((ClientIdentifierNotValid, "the client ID exceeds mqtt.max_client_id_length"));
+    }
+    let Some(will) = &connect.will else { return Ok(()) };
+    if will.qos > limits.max_qos {
+        return Err((ReasonCode::QoSNotSupported, "the last will's QoS exceeds mqtt.max_qos"));
+    }
+    if will.retain && !limits.retain_available {
+        return Err((ReasonCode::RetainNotSupported, "the last will is retained, but mqtt.retain_available is false"));
+    }
+    if will.payload.len() + will.topic.len() > limits.max_will_size {
+        return Err((ReasonCode::PacketTooLarge, "the last will exceeds limits.max_will_size"));
+    }
+    if is_reserved_topic(&will.topic) {
+        return Err((NotAuthorized, "the last will uses a reserved $SYS topic"));
+    }
+    if broker.dynsec.is_reserved(&will.topic) {
+        return Err((NotAuthorized, "the last will uses a reserved $CONTROL topic"));
+    }
+    if !limits.takes_topic(&will.topic) {
+        let message = "the last will's topic exceeds mqtt.max_topic_length or mqtt.max_topic_levels";
+        return Err((ReasonCode::TopicNameInvalid, message));
     }
     Ok(())
 }

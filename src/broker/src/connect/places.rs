@@ -9,13 +9,30 @@ use crate::listener::{Arrival, ConnectionPermit, Ingress};
 use crate::outbound::client::ClientHandle;
 use crate::refusal::{ConnectError, ConnectRefused};
 use crate::{Broker, stats};
+use nightjar_diagnostics::Cause;
 use nightjar_mqtt::ReasonCode;
 use nightjar_platform::net::network;
 use nightjar_transport::ClientAddress;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-const TOO_MANY_OF_ADDRESS: &str = "too many connections of this address";
+const NODE_LIMIT: ConnectError =
+    ConnectError::new(ReasonCode::ServerBusy, Cause::NodeConnections, "too many connections (limits.max_connections)");
+const ADDRESS_LIMIT: ConnectError = ConnectError::new(
+    ReasonCode::QuotaExceeded,
+    Cause::AddressConnections,
+    "too many connections from this address (limits.connections_per_address)",
+);
+const ADDRESS_RATE: ConnectError = ConnectError::new(
+    ReasonCode::QuotaExceeded,
+    Cause::ConnectRate,
+    "this address connects too often (limits.connect_rate_per_address)",
+);
+const USER_LIMIT: ConnectError = ConnectError::new(
+    ReasonCode::QuotaExceeded,
+    Cause::UserConnections,
+    "too many connections for this user (limits.connections_per_user)",
+);
 
 /// The place of a connection in the count of its address, if addresses are counted.
 pub(crate) type AddressPlace = Option<Box<QuotaGuard<IpAddr>>>;
@@ -40,8 +57,8 @@ pub(super) fn count_address(broker: &Broker, remote: &ClientAddress) -> Result<A
         Err(why) => {
             stats::add(|s| &s.refused_address, 1);
             Err(ConnectRefused::TooMany(match why {
-                QuotaExceeded::Connections => TOO_MANY_OF_ADDRESS,
-                QuotaExceeded::Arrivals => "too many new connections of this address at once",
+                QuotaExceeded::Connections => ADDRESS_LIMIT,
+                QuotaExceeded::Arrivals => ADDRESS_RATE,
             }))
         }
     }
@@ -60,17 +77,19 @@ pub(super) fn take(
     if old.is_none()
         && broker.registry.connected().saturating_sub(broker.loops.own_connected()) >= limits.max_connections
     {
-        return Err(ConnectError::new(ReasonCode::ServerBusy, "too many connections"));
+        return Err(NODE_LIMIT);
     }
     let old = old.map(|old| &old.info);
     let same_listener = old.is_some_and(|old| Arc::ptr_eq(&old.ingress.listener, &ingress.listener));
-    let listener = listener.connect(same_listener).map_err(|why| ConnectError::new(ReasonCode::QuotaExceeded, why))?;
+    let listener = listener
+        .connect(same_listener)
+        .map_err(|why| ConnectError::new(ReasonCode::QuotaExceeded, Cause::ListenerConnections, why))?;
     if let Some(address) = &mut address {
         let of = |ingress: &Ingress| ingress.client_address.ip().map(network);
         let same_address = old.is_some_and(|old| of(&old.ingress) == of(ingress));
         address.connect(same_address).map_err(|_| {
             stats::add(|s| &s.refused_address, 1);
-            ConnectError::new(ReasonCode::QuotaExceeded, TOO_MANY_OF_ADDRESS)
+            ADDRESS_LIMIT
         })?;
     }
     let same_user = old.is_some_and(|old| old.identity.owner() == identity.owner());
@@ -79,7 +98,7 @@ pub(super) fn take(
         .count_user(identity, limits, limits.connections_per_user, same_user, &broker.clock)
         .map_err(|_| {
             stats::add(|s| &s.refused_user, 1);
-            ConnectError::new(ReasonCode::QuotaExceeded, "too many connections of this user")
+            USER_LIMIT
         })?;
     Ok((Places { _listener: listener, _address: address }, user_quota))
 }

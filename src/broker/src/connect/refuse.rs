@@ -3,13 +3,14 @@
 //! Many clients retry after a closed connection, but give up after any CONNACK that refuses. So a temporary condition gets no
 //! CONNACK, unless that names another server or `mqtt.temporary_refusal` asks for one.
 
-use crate::connect::acquire_session::{FOREIGN_SESSION, LEFT};
+use crate::connect::acquire_session::LEFT;
 use crate::connect::handshake::ConnectRequest;
 use crate::listener::Ingress;
 use crate::loops::connects_as_bridge;
 use crate::refusal::{ConnectError, ConnectRefused, client_maximum, send_connack};
 use crate::session::takeover::NO_QUORUM;
 use crate::{Broker, drain, stats};
+use nightjar_diagnostics::Cause;
 use nightjar_mqtt::{ConnAck, Connect, Packet, ReasonCode, Version, encode};
 use nightjar_platform::task;
 use nightjar_transport::Socket;
@@ -42,20 +43,21 @@ impl Applicant<'_> {
         }
     }
 
-    pub(super) async fn refuse(self, ConnectError { reason, why }: ConnectError) -> ConnectRefused {
-        let mut connack = ConnAck::new(false, reason);
-        connack.properties.reason_string = (why == FOREIGN_SESSION).then(|| why.to_owned());
-        self.refuse_with(&connack, why).await
+    pub(super) async fn refuse(self, error: ConnectError) -> ConnectRefused {
+        let mut connack = ConnAck::new(false, error.reason);
+        // Otherwise the client would suspect its credentials, which are correct.
+        connack.properties.reason_string = (error.cause == Cause::ForeignSession).then(|| error.message.to_owned());
+        self.refuse_with(&connack, error).await
     }
 
-    async fn refuse_with(self, connack: &ConnAck, why: &'static str) -> ConnectRefused {
+    async fn refuse_with(self, connack: &ConnAck, error: ConnectError) -> ConnectRefused {
         stats::add(|s| &s.refused_connect, 1);
         self.answer(connack).await;
-        ConnectRefused::OfClient { client_id: self.connect.client_id.clone(), reason: why }
+        ConnectRefused::OfClient { client_id: self.connect.client_id.clone(), error }
     }
 
     /// Refuses a client that should use another node.
-    async fn redirect(self, broker: &Broker, why: &'static str) -> ConnectRefused {
+    async fn redirect(self, broker: &Broker, error: ConnectError) -> ConnectRefused {
         let mut connack = ConnAck::new(false, ReasonCode::UseAnotherServer);
         connack.properties.server_reference = broker.drain.next_address().map(|address| address.to_string());
         let mut bytes = Vec::new();
@@ -66,13 +68,13 @@ impl Applicant<'_> {
         if connack.properties.server_reference.is_none() && !self.gets_temporary_reasons() {
             task::sleep(HOLD_TIME).await;
         }
-        self.refuse_with(&connack, why).await
+        self.refuse_with(&connack, error).await
     }
 
     /// Refuses a client because this node has no lease. The other nodes may have none either, so by default it names none.
     pub(super) async fn refuse_without_lease(self, broker: &Broker) -> ConnectRefused {
         if self.gets_temporary_reasons() && !self.ingress.listener.settings().bridge {
-            self.redirect(broker, NO_QUORUM.why).await
+            self.redirect(broker, NO_QUORUM).await
         } else {
             self.refuse(NO_QUORUM).await
         }

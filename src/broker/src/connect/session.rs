@@ -15,11 +15,12 @@ use crate::connection::Connection;
 use crate::listener::{Arrival, Ingress};
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::event_loop::EventLoop;
-use crate::refusal::{ConnectError, ConnectRefused};
+use crate::refusal::{ConnectError, ConnectRefused, SHUTTING_DOWN};
 use crate::session::takeover::NO_QUORUM;
 use crate::session::wills::interval_as_expiry;
 use crate::{Broker, stats};
 use nightjar_base::ClientId;
+use nightjar_diagnostics::Cause;
 use nightjar_mqtt::{Message, ReasonCode};
 use nightjar_policy::is_bridge;
 use nightjar_shard::Will;
@@ -43,7 +44,8 @@ pub(super) async fn attach(
     let checked = match reserved {
         true => Err(ConnectError::new(
             ReasonCode::ClientIdentifierNotValid,
-            "client ids that begin so are those of bridges",
+            Cause::Protocol,
+            "the client ID prefix $bridge/ is reserved for bridges",
         )),
         false => checked,
     };
@@ -88,7 +90,11 @@ async fn start_session(
         && !rights.publish(&will.topic, will.qos, will.retain)
     {
         stats::add(|s| &s.denied_publish, 1);
-        let refused = ConnectError::new(ReasonCode::NotAuthorized, "a will that it may not publish");
+        let refused = ConnectError::new(
+            ReasonCode::NotAuthorized,
+            Cause::NotAuthorized,
+            "not authorized to publish the last will",
+        );
         return Err(applicant.refuse(refused).await);
     }
     let client_lock = match acquire_session::unless_it_leaves(
@@ -113,10 +119,9 @@ async fn start_session(
         old.wait_closed().await;
     }
     if broker.drain.is_stopping() {
-        let refused = ConnectError::new(ReasonCode::ServerUnavailable, "the broker stops");
-        return Err(applicant.refuse(refused).await);
+        return Err(applicant.refuse(SHUTTING_DOWN).await);
     }
-    // Where roles decide, the client is let in all the same, as by mosquitto, and its will is never published.
+    // Where roles decide, the client is accepted anyway, as by mosquitto, and its will is never published.
     let will = connect.will.as_ref();
     let will = will.filter(|will| !rights.has_roles() || rights.publish(&will.topic, will.qos, will.retain));
     let will = will.map(will_of);

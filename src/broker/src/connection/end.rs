@@ -29,7 +29,7 @@ impl Connection {
         };
         // Before its routes go: with the last of them, what waits behind these is passed on.
         groups::take_back(&self.broker, shared);
-        self.broker.incidents.ended(&self.client, &end.describe(), &drops, self.broker.clock.now());
+        self.broker.incidents.ended(&self.client, end, &drops, self.broker.clock.now());
         let filters = self.subscriber.disconnected(&self.client, sent);
         // All nodes queue the same for it, and the others do not know what its credentials grant. One of them may even have let
         // somebody in while this connection was here.

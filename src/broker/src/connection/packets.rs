@@ -48,7 +48,7 @@ impl Connection {
         match frame.kind {
             PacketType::Connect => return Err(protocol("a second CONNECT [MQTT-3.1.0-2]")),
             PacketType::ConnAck | PacketType::SubAck | PacketType::UnsubAck | PacketType::PingResp => {
-                return Err(protocol("a packet that only a server may send"));
+                return Err(protocol("the client sent a packet type that only servers may send"));
             }
             _ => {}
         }
@@ -62,7 +62,7 @@ impl Connection {
             Packet::Disconnect(disconnect) => Err(self.disconnect(&disconnect)),
             Packet::Auth(auth) => self.auth(&auth),
             // Answered or refused above; PINGREQ with a body, and whatever else is malformed, by the decoder.
-            _ => Err(protocol("a packet out of place")),
+            _ => Err(protocol("unexpected packet")),
         }
     }
 
@@ -184,7 +184,7 @@ impl Connection {
         stats::add(|s| &s.denied_publish, 1);
         let disconnects = self.broker.access.load().denied_publish == DeniedPublish::Disconnect;
         if self.client.version != Version::V5 && disconnects {
-            return Err(DisconnectCause::Violation(ReasonCode::NotAuthorized, "published what it may not"));
+            return Err(DisconnectCause::Violation(ReasonCode::NotAuthorized, "not authorized to publish"));
         }
         Ok(ReasonCode::NotAuthorized)
     }
@@ -195,13 +195,13 @@ impl Connection {
         if publish.qos > limits.max_qos {
             return Err(DisconnectCause::Violation(
                 ReasonCode::QoSNotSupported,
-                "QoS above the maximum [MQTT-3.2.2-11]",
+                "the QoS exceeds mqtt.max_qos [MQTT-3.2.2-11]",
             ));
         }
         if publish.retain && !limits.retain_available {
             return Err(DisconnectCause::Violation(
                 ReasonCode::RetainNotSupported,
-                "retain is turned off [MQTT-3.2.2-14]",
+                "retained messages are disabled by mqtt.retain_available [MQTT-3.2.2-14]",
             ));
         }
         // The stamp of a bridge does not count as the client's property.
@@ -256,7 +256,10 @@ impl Connection {
         }
         let name = topic::validate_name(bytes)?;
         if !self.limits.takes_topic(name) {
-            return Err(DisconnectCause::Violation(ReasonCode::TopicNameInvalid, "topic too long or too deep"));
+            return Err(DisconnectCause::Violation(
+                ReasonCode::TopicNameInvalid,
+                "the topic exceeds mqtt.max_topic_length or mqtt.max_topic_levels",
+            ));
         }
         let mut route = publish::find_route(&self.broker, name, self.subscriber.id);
         route.may_publish = MayPublish::of(&self.subscriber.rights(), name);
@@ -283,9 +286,10 @@ impl Connection {
             return match publish.qos {
                 // A bridge is not to suffer for a client of the remote's.
                 QoS::AtMostOnce if self.is_bridge_connection => Ok(ReasonCode::PayloadFormatInvalid.into()),
-                QoS::AtMostOnce => {
-                    Err(DisconnectCause::Violation(ReasonCode::PayloadFormatInvalid, "payload is not UTF-8"))
-                }
+                QoS::AtMostOnce => Err(DisconnectCause::Violation(
+                    ReasonCode::PayloadFormatInvalid,
+                    "the payload is marked as UTF-8 but is not valid UTF-8",
+                )),
                 _ => Ok(ReasonCode::PayloadFormatInvalid.into()),
             };
         }
@@ -477,7 +481,7 @@ impl Connection {
             (Acked::Received(sequence), Some(binding)) => {
                 results.record_sequence((binding.shard, binding.session), sequence, true);
             }
-            (Acked::Misplaced, _) => return Err(protocol("an acknowledgement that belongs to another QoS")),
+            (Acked::Misplaced, _) => return Err(protocol("the acknowledgement does not match the message's QoS")),
             _ => {}
         }
         Ok(())
@@ -487,7 +491,7 @@ impl Connection {
         if let Some(expiry) = disconnect.properties.session_expiry {
             // [MQTT-3.14.2-2]
             if self.connect_expiry == 0 && expiry > 0 {
-                return protocol("session expiry interval above 0 after 0 at CONNECT");
+                return protocol("DISCONNECT sets a session expiry interval, but CONNECT had none");
             }
             self.expiry = expiry.min(self.limits.max_expiry);
         }

@@ -356,7 +356,7 @@ impl Connection {
         if self.limits.rate_policy == RatePolicy::Disconnect {
             return Err(DisconnectCause::Violation(
                 ReasonCode::MessageRateTooHigh,
-                "published more in a second than it may",
+                "the client exceeded its publish rate limit",
             ));
         }
         self.pause = Some(Box::pin(task::sleep(Duration::from_millis(wait))));

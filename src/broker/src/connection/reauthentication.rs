@@ -25,7 +25,7 @@ impl Connection {
         let violation = |what| DisconnectCause::Violation(ReasonCode::ProtocolError, what);
         let Some(renewal) = &mut self.renewal else { return Err(violation("AUTH without enhanced authentication")) };
         if auth.properties.authentication_method.as_deref() != Some(&renewal.method) {
-            return Err(violation("AUTH with another method than CONNECT [MQTT-4.12.1-1]"));
+            return Err(violation("AUTH uses a different method than CONNECT [MQTT-4.12.1-1]"));
         }
         match auth.reason {
             ReasonCode::ReAuthenticate => {
@@ -35,7 +35,7 @@ impl Connection {
                 renewal.exchange = exchange.map(|exchange| exchange.for_client(&self.client.client_id));
             }
             ReasonCode::ContinueAuthentication if renewal.exchange.is_some() => {}
-            _ => return Err(violation("AUTH out of place")),
+            _ => return Err(violation("unexpected AUTH")),
         }
         let data = auth.properties.authentication_data.as_deref().unwrap_or_default();
         let step = match &mut renewal.exchange {

@@ -2,11 +2,11 @@
 
 use crate::connection::Connection;
 use crate::disconnect::DisconnectCause;
-use crate::incidents::Kind;
 use crate::limits::reached::LimitReached;
 use crate::outbound::client::CloseReason;
 use crate::outbound::send_state::AckReason;
 use nightjar_base::Wall;
+use nightjar_diagnostics::IncidentKind;
 use nightjar_mqtt::ReasonCode;
 use nightjar_telemetry::{LogThrottle, escape};
 use std::time::Duration;
@@ -17,13 +17,13 @@ static REFUSED: LogThrottle = LogThrottle::new(Duration::from_secs(10));
 impl Connection {
     /// Remembers and logs that a PUBLISH or a SUBSCRIBE of this client was refused.
     pub(super) fn log_refused(&self, packet: &'static str, topic: &str, reason: AckReason) {
-        let kind = if packet == "PUBLISH" { Kind::PublishRefused } else { Kind::SubscribeRefused };
+        let kind = if packet == "PUBLISH" { IncidentKind::PublishRefused } else { IncidentKind::SubscribeRefused };
         self.broker.incidents.refused(&self.client, kind, topic, reason, self.broker.clock.now());
         let Some(held_back) = REFUSED.admit(self.broker.clock.tick()) else { return };
         let (client, user) = (escape(&self.client.client_id), self.client.info.identity.user.as_deref());
         tracing::info!(
             %client, user = %escape(user.map(nightjar_auth::shown_user).unwrap_or_default()), listener = %self.client.info.ingress.listener.name, packet,
-            topic = %escape(topic), reason = ?reason.code, setting = deciding_setting(reason), held_back, "refused"
+            topic = %escape(topic), reason = reason.code.to_string(), setting = deciding_setting(reason), held_back, "refused"
         );
     }
 
@@ -39,7 +39,7 @@ impl Connection {
     /// Remembers the topic of a PUBLISH for which the connection ends.
     #[cold]
     pub(super) fn note_violation(&self, topic: &[u8], end: &DisconnectCause, now: Wall) {
-        self.broker.incidents.violated(&self.client, &String::from_utf8_lossy(topic), &end.describe(), now);
+        self.broker.incidents.violated(&self.client, &String::from_utf8_lossy(topic), end, now);
     }
 
     /// An end that the broker forces on a client is a refusal too, unless what caused it is counted as one.
@@ -53,7 +53,7 @@ impl Connection {
             _ => false,
         };
         if is_forced {
-            self.broker.incidents.thrown_out(&self.client, &end.describe(), self.broker.clock.now());
+            self.broker.incidents.thrown_out(&self.client, end, self.broker.clock.now());
         }
     }
 }

@@ -312,7 +312,7 @@ impl Connection {
             // An answer that is too large for the client [MQTT-3.1.2-24], and without which it cannot continue.
             return Err(DisconnectCause::Violation(
                 ReasonCode::PacketTooLarge,
-                "the answer is larger than the client takes",
+                "the response exceeds the client's Maximum Packet Size",
             ));
         }
         let durable = !results.ops.is_empty() || self.waits_for_earlier;

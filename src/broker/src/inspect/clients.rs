@@ -4,11 +4,11 @@ use crate::Handle;
 use crate::inspect::order::columns;
 use crate::inspect::page::Paging;
 use crate::inspect::{Order, Page, SortValue, Sorting, SubscriptionOfClient, Time, WillSummary};
+use crate::names::version_name;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::send_state::SendStats;
 use nightjar_auth::shown_user;
 use nightjar_base::{IncarnationId, SessionId, ShardId};
-use nightjar_mqtt::Version;
 use serde::Serialize;
 use std::sync::Arc;
 
@@ -210,7 +210,7 @@ impl Handle {
             Column::User => text(info.identity.user.as_deref().map(shown_user).unwrap_or_default()),
             Column::Address => SortValue::Text(info.ingress.client_address.to_string()),
             Column::Listener => text(&info.ingress.listener.name),
-            Column::Version => text(version(client.version)),
+            Column::Version => text(version_name(client.version)),
             Column::ConnectedAt => SortValue::Number(info.since.0),
             Column::Subscriptions | Column::Queued | Column::Inflight => {
                 SortValue::Number(self.count_of(client, column))
@@ -366,7 +366,7 @@ impl Handle {
             address: info.ingress.client_address.to_string(),
             listener: info.ingress.listener.name.to_string(),
             transport: info.ingress.transport.name(),
-            version: version(client.version),
+            version: version_name(client.version),
             connected_at: Time(info.since),
             keep_alive: info.keep_alive,
             clean_start: info.clean_start,
@@ -408,13 +408,5 @@ impl ClientFilter {
                 Some(ip) => address.parse() == Ok(ip),
                 None => address == "unix",
             })
-    }
-}
-
-pub(super) fn version(version: Version) -> &'static str {
-    match version {
-        Version::V31 => "3.1",
-        Version::V311 => "3.1.1",
-        Version::V5 => "5",
     }
 }

@@ -1,4 +1,4 @@
-//! Queues and limits that are full now: what an operator should know without asking.
+//! Queues and limits that are currently full.
 
 use crate::Handle;
 use crate::inspect::Trouble;
@@ -6,8 +6,8 @@ use crate::limits::reached::LimitReached;
 use crate::names::short;
 use crate::outbound::subscriber::Subscriber;
 use nightjar_base::{SessionId, ShardId};
+use nightjar_diagnostics::{Queue, WhenFull};
 use nightjar_mqtt::topic::is_shared;
-use nightjar_policy::BRIDGE_PREFIX;
 use nightjar_shard::{Overflow, QueueLimits, Session};
 use serde::{Deserialize, Serialize};
 
@@ -40,71 +40,49 @@ pub struct FullLimit {
     pub is_of_cluster: bool,
 }
 
-/// How any queue stands.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Queue {
-    pub(super) messages: u64,
-    pub(super) is_full: bool,
-    pub(super) consequence: &'static str,
-    pub(super) is_stored: bool,
-}
-
-/// The settings that bound the queue of this client, bridge or shared subscription.
-#[must_use]
-pub fn queue_settings(name: &str, is_stored: bool) -> String {
-    let begin = match name.strip_prefix(BRIDGE_PREFIX) {
-        Some(bridge) => format!("bridges.{bridge}."),
-        None if is_stored => "session.".to_owned(),
-        None => "session.transient_".to_owned(),
-    };
-    format!("{begin}queue_messages, {begin}queue_bytes")
-}
-
-/// Whether one more of the usual size would be too much.
+/// Whether one more item of average size would exceed a limit.
 fn is_full((count, bytes): (u64, u64), (most, most_bytes): (u64, u64)) -> bool {
     count > 0 && (count >= most || bytes.saturating_add(bytes / count) > most_bytes)
 }
 
-impl Queue {
-    fn new(waiting: (u64, u64), limits: &QueueLimits, is_stored: bool) -> Self {
-        let consequence = match limits.policy {
-            Overflow::DropOldest | Overflow::ReplaceOldest => "the oldest messages are dropped",
-            Overflow::DropNewest => "new messages are dropped",
-            Overflow::Refuse => "publishers are refused",
-        };
-        let is_full = is_full(waiting, (limits.messages, limits.bytes));
-        Self { messages: waiting.0, is_full, consequence, is_stored }
-    }
+fn queue(size: (u64, u64), limits: &QueueLimits, is_stored: bool) -> Queue {
+    let when_full = match limits.policy {
+        Overflow::DropOldest | Overflow::ReplaceOldest => WhenFull::DropOldest,
+        Overflow::DropNewest => WhenFull::DropNewest,
+        Overflow::Refuse => WhenFull::RefusePublisher,
+    };
+    Queue::new(size.0, is_full(size, (limits.messages, limits.bytes)), when_full, is_stored)
+}
 
-    pub(super) fn stored(session: &Session) -> Self {
-        Self::new(session.waiting(), session.limits(), true)
-    }
+pub(super) fn stored_queue(session: &Session) -> Queue {
+    queue(session.waiting(), session.limits(), true)
+}
 
-    fn if_full(self, name: &str) -> Option<FullQueue> {
-        let Self { messages, is_full, consequence, is_stored } = self;
-        is_full.then(|| FullQueue { name: short(name).into(), messages, consequence: consequence.into(), is_stored })
-    }
+fn if_full(name: &str, Queue { messages, is_full, when_full, is_stored, .. }: Queue) -> Option<FullQueue> {
+    is_full.then(|| FullQueue { name: short(name).into(), messages, consequence: when_full.to_string(), is_stored })
 }
 
 impl Handle {
     /// The queue of a client: in the store, or in the memory of its connection.
     pub(super) fn queue_of(&self, subscriber: &Subscriber) -> Option<Queue> {
         if let Some((shard, id)) = subscriber.session {
-            return self.broker.store.lock(shard).session(id).map(Queue::stored);
+            return self.broker.store.lock(shard).session(id).map(stored_queue);
         }
         let client = subscriber.client().clone()?;
         let (stats, limits) = (client.lock().send_stats(), client.info.ingress.listener.limits().waiting);
-        let queue = Queue::new((stats.waiting as u64, stats.waiting_bytes), &limits, false);
-        let is_cut_off = limits.policy == Overflow::Refuse;
-        Some(if is_cut_off { Queue { consequence: "the next message disconnects the client", ..queue } } else { queue })
+        let mut queue = queue((stats.waiting as u64, stats.waiting_bytes), &limits, false);
+        if limits.policy == Overflow::Refuse {
+            queue.when_full = WhenFull::Disconnect;
+        }
+        Some(queue)
     }
 
     /// The queue of a shared subscription: in the store, or in the memory of this node.
     pub(super) fn queue_of_share(&self, share: &str) -> Option<Queue> {
-        let stored = self.broker.store.lock(self.broker.store.shard_of(share)).group(share).map(Queue::stored);
+        let stored = self.broker.store.lock(self.broker.store.shard_of(share)).group(share).map(stored_queue);
         stored.or_else(|| {
             let (messages, bytes) = self.broker.groups.get(share)?.waiting_in_memory();
-            Some(Queue::new((messages as u64, bytes), &self.broker.limits.load().waiting, false))
+            Some(queue((messages as u64, bytes), &self.broker.limits.load().waiting, false))
         })
     }
 
@@ -123,7 +101,7 @@ impl Handle {
         for name in losers {
             let of_client = self.subscriber_of(&name).and_then(|subscriber| self.queue_of(&subscriber));
             let queue = of_client.or_else(|| is_shared(&name).then(|| self.queue_of_share(&name))?);
-            found.extend(queue.filter(|queue| !queue.is_stored).and_then(|queue| queue.if_full(&name)));
+            found.extend(queue.filter(|queue| !queue.is_stored).and_then(|queue| if_full(&name, queue)));
         }
         found
     }
@@ -134,7 +112,7 @@ impl Handle {
             if store.queued_messages() == 0 {
                 return;
             }
-            found.extend(store.groups().filter_map(|(share, queue)| Queue::stored(queue).if_full(share)));
+            found.extend(store.groups().filter_map(|(share, queue)| if_full(share, stored_queue(queue))));
         }
         let all: Vec<SessionId> = self.broker.routes.of_shard(shard).keys().copied().collect();
         for some in all.chunks(AT_A_TIME) {
@@ -143,7 +121,7 @@ impl Handle {
             }
             let store = self.broker.store.lock(shard);
             let sessions = some.iter().filter_map(|id| store.session(*id));
-            found.extend(sessions.filter_map(|session| Queue::stored(session).if_full(session.client_id())));
+            found.extend(sessions.filter_map(|session| if_full(session.client_id(), stored_queue(session))));
         }
     }
 

@@ -1,119 +1,80 @@
-//! Who receives a topic, who has published on it, and what has matched a filter.
+//! The subscribers and the last publisher of a topic.
 //!
-//! Each node tells of the clients that are connected to it. All know those that are away, so one is asked to tell of them.
+//! Each node reports the clients that are connected to it. All nodes know the offline sessions, so only one reports them.
 
 use crate::Handle;
-use crate::incidents::Kind;
-use crate::inspect::story::{NAMED, by_rule};
-use crate::inspect::{Sentence, Story};
-use crate::names::{is_cut, named};
+use crate::inspect::findings::MAX_LISTED;
+use crate::names::{is_cut, short};
 use crate::outbound::subscriber::Subscriber;
 use crate::topics::{BY_API, BY_WILL};
 use nightjar_base::Wall;
+use nightjar_diagnostics::{Fact, Finding, Findings, IncidentKind, Publisher};
 use nightjar_mqtt::topic;
-use nightjar_policy::{Action, BRIDGE_PREFIX};
-use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Subscribers that are looked at step by step for one question.
+/// How many subscribers get the full delivery check in one query.
 const MAX_EXAMINED: usize = 10_000;
-/// Subscribers that are counted for one question, whatever the number of its topics.
+/// How many subscribers are counted in one query, over all of its topics.
 const MAX_COUNTED: usize = 200_000;
 
-/// Subscribers of a topic beside those that are named.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Unnamed {
-    /// Nothing is in their way.
-    pub served: usize,
-    /// Something is.
-    pub hindered: usize,
-    /// The rules allow it to them; more was not looked at.
-    pub unexamined: usize,
-}
-
 impl Handle {
-    /// The subscribers of a topic that this node tells of.
-    fn own_subscribers(&self, name: &str, tells_absent: bool) -> (Vec<Arc<Subscriber>>, usize) {
+    /// The subscribers of a topic that this node reports, and the number of all subscribers.
+    fn own_subscribers(&self, name: &str, include_offline: bool) -> (Vec<Arc<Subscriber>>, usize) {
         let mut all = self.subscribers(None, Some(name));
         let known = all.len();
-        all.retain(|of| of.client().is_some() || (tells_absent && of.remote_incarnation().is_none()));
+        all.retain(|one| one.client().is_some() || (include_offline && one.remote_incarnation().is_none()));
         (all, known)
     }
 
-    /// Adds who has subscribed to a topic: a few of those whom it reaches, a few of those whom it does not, and numbers.
-    pub(super) fn add_receivers(&self, story: &mut Story, name: &str, tells_absent: bool) {
-        let (mut all, _) = self.own_subscribers(name, tells_absent);
+    /// Lists a few subscribers with a delivery problem and a few without, and counts the rest.
+    pub(super) fn add_receivers(&self, found: &mut Findings, name: &str, include_offline: bool) {
+        let (mut all, _) = self.own_subscribers(name, include_offline);
         all.sort_by(|one, other| one.client_id.cmp(&other.client_id));
-        let mut told = [0, 0];
+        let (others, mut listed) = (&mut found.other_receivers, [0, 0]);
         for (number, subscriber) in all.iter().enumerate() {
             if number >= MAX_EXAMINED && subscriber.may_receive(name) {
-                story.unnamed.unexamined += 1;
+                others.unexamined += 1;
                 continue;
             }
-            let sentence = self.receiver_sentence(subscriber, name);
-            let is_hindered = sentence.ok == Some(false);
-            if told[usize::from(is_hindered)] < NAMED {
-                told[usize::from(is_hindered)] += 1;
-                story.state.push(sentence);
-            } else if is_hindered {
-                story.unnamed.hindered += 1;
+            let fact = Fact::Receiver(subscriber.client_id.to_string(), self.delivery_to(subscriber, name));
+            let has_problem = fact.is_ok() == Some(false);
+            if listed[usize::from(has_problem)] < MAX_LISTED {
+                listed[usize::from(has_problem)] += 1;
+                found.state.push(Finding::new(fact, None, Some(short(&subscriber.client_id).into_owned())));
+            } else if has_problem {
+                others.hindered += 1;
             } else {
-                story.unnamed.served += 1;
+                others.served += 1;
             }
         }
     }
 
-    /// What the steps between the topic and a subscriber come to.
-    fn receiver_sentence(&self, subscriber: &Arc<Subscriber>, name: &str) -> Sentence {
-        let (steps, id) = (self.steps(subscriber, name), &subscriber.client_id);
-        let (who, gets) = match (id.strip_prefix(BRIDGE_PREFIX), subscriber.client().is_some()) {
-            (Some(bridge), _) => (format!("The bridge {}", named(bridge)), "accepts this topic for forwarding"),
-            (None, true) => (named(id), "receives this topic"),
-            (None, false) => (named(id), "is offline. QoS 1 and 2 messages are queued"),
-        };
-        let (ok, text) = match (steps.obstacle(), steps.caveat()) {
-            (Some(step), _) if step.what == "rights" => {
-                let verdict = subscriber.rights().explain(Action::Receive, name);
-                (
-                    Some(false),
-                    format!("{who} is subscribed, but is not authorized to receive this topic: {}.", by_rule(&verdict)),
-                )
-            }
-            (Some(step), _) => (Some(false), format!("{who} is subscribed, but {}.", step.detail)),
-            (None, Some(step)) => (None, format!("{who} {gets}, but {}.", step.detail)),
-            (None, None) => (Some(true), format!("{who} {gets}.")),
-        };
-        Sentence::new("receivers", ok, text).of(id)
-    }
-
-    /// For each topic, how many of those that this node tells of have subscribed to it and may receive it; `None` if there
-    /// are too many to count.
+    /// For each topic, the number of authorized subscribers that this node reports; `None` if there are too many to count.
     #[must_use]
-    pub fn count_receivers(&self, names: &[String], tells_absent: bool) -> Vec<Option<usize>> {
+    pub fn count_receivers(&self, names: &[String], include_offline: bool) -> Vec<Option<usize>> {
         let mut counted = 0;
         let count = |name: &String| {
             if counted > MAX_COUNTED || is_cut(name) || topic::validate_name(name.as_bytes()).is_err() {
                 return None;
             }
-            let (own, known) = self.own_subscribers(name, tells_absent);
+            let (own, known) = self.own_subscribers(name, include_offline);
             counted += known;
             Some(own.iter().filter(|subscriber| subscriber.may_receive(name)).count())
         };
         names.iter().map(count).collect()
     }
 
-    /// Who published last on a topic at this node, if that is still known.
-    pub(super) fn last_published(&self, name: &str) -> Option<Sentence> {
+    /// The last publisher on a topic at this node, if it is still known.
+    pub(super) fn last_published(&self, name: &str) -> Option<Finding> {
         let (client, at) = self.broker.topics.last(name)?;
         let client_id = self.client_by_hash(client);
-        let text = format!("{} published last.", publisher(client_id.as_deref()));
-        let client_id = client_id.filter(|id| id != BY_API && id != BY_WILL);
-        Some(Sentence { client_id, ..Sentence::new("published", true, text).at(at) })
+        let fact = Fact::Published(publisher(client_id.as_deref()));
+        Some(Finding::new(fact, Some(at), client_id.filter(|id| id != BY_API && id != BY_WILL)))
     }
 
-    /// The last message at this node that has matched a filter. With wildcards that is known only of live topics.
+    /// The last message at this node that matched a filter. A wildcard matches only topics with current traffic.
     #[must_use]
-    pub fn last_matched(&self, filter: &str) -> Option<Sentence> {
+    pub fn last_match(&self, filter: &str) -> Option<Finding> {
         let inner = topic::parse_filter(filter).ok()?.filter;
         let mut last: Option<(Wall, String, Option<String>)> = None;
         if topic::has_wildcard(inner) {
@@ -126,11 +87,10 @@ impl Handle {
             last = Some((at, inner.to_owned(), self.client_by_hash(client)));
         }
         let (at, name, client_id) = last?;
-        let text = format!("{} published last on {}.", publisher(client_id.as_deref()), named(&name));
-        Some(Sentence { node: self.own_node(), ..Sentence::new("matched", None, text).at(at) })
+        Some(Finding::new(Fact::Matched(publisher(client_id.as_deref()), name), Some(at), None))
     }
 
-    /// The client identifier with this hash, of a client that is connected, has a session, or has left lately.
+    /// The client ID with this hash, if that client is connected, has a session or disconnected recently.
     fn client_by_hash(&self, hash: u64) -> Option<String> {
         let topics = &self.broker.topics;
         let mut found = [BY_API, BY_WILL].into_iter().find(|by| topics.hash(by) == hash).map(str::to_owned);
@@ -139,14 +99,14 @@ impl Handle {
                 found = Some(client.client_id.to_string());
             }
         });
-        let absent = || {
+        let offline = || {
             let session = self.broker.routes.persistent().find(|subscriber| topics.hash(&subscriber.client_id) == hash);
             session.map(|subscriber| subscriber.client_id.to_string())
         };
-        found.or_else(absent).or_else(|| {
+        found.or_else(offline).or_else(|| {
             let mut gone = None;
             self.broker.incidents.for_each(|client_id, run| {
-                if gone.is_none() && run.kind == Kind::Disconnected && topics.hash(client_id) == hash {
+                if gone.is_none() && run.kind == IncidentKind::Disconnected && topics.hash(client_id) == hash {
                     gone = Some(client_id.to_owned());
                 }
             });
@@ -155,12 +115,11 @@ impl Handle {
     }
 }
 
-/// Who has published, at the beginning of a sentence.
-fn publisher(client_id: Option<&str>) -> String {
+fn publisher(client_id: Option<&str>) -> Publisher {
     match client_id {
-        Some(BY_API) => "The admin API".to_owned(),
-        Some(BY_WILL) => "The broker (sending a client's last will)".to_owned(),
-        Some(client_id) => named(client_id),
-        None => "An unknown client".to_owned(),
+        Some(BY_API) => Publisher::AdminApi,
+        Some(BY_WILL) => Publisher::Will,
+        Some(client_id) => Publisher::Client(client_id.to_owned()),
+        None => Publisher::Unknown,
     }
 }

@@ -1,9 +1,10 @@
-//! Clients that are refused, thrown out, or lose messages. Whether that is often enough follows from what all nodes count.
+//! Clients that are refused, are disconnected or lose messages. Alerts add up the counts of all nodes.
 
 use crate::Handle;
-use crate::incidents::{Kind, host};
+use crate::incidents::host;
 use crate::inspect::Streak;
 use crate::trouble::Trouble;
+use nightjar_diagnostics::{Cause, IncidentKind};
 use serde::{Deserialize, Serialize};
 
 /// How often one kind of trouble has happened to one client at one node.
@@ -26,9 +27,9 @@ pub struct Troubled {
 }
 
 impl Handle {
-    /// Those to whom something has happened within the last ten minutes.
+    /// The clients with incidents in the last ten minutes, each with the cause of the latest incident.
     #[must_use]
-    pub fn troubled_clients(&self) -> Vec<Troubled> {
+    pub fn troubled_clients_with_causes(&self) -> Vec<(Troubled, Cause)> {
         self.collect_drops();
         let (now, mut found) = (self.broker.clock.now(), Vec::new());
         self.broker.incidents.for_each_tally(|name, tally| {
@@ -36,15 +37,17 @@ impl Handle {
                 return;
             }
             let (last, text) = (&tally.last, |text: &str| (!text.is_empty()).then(|| text.to_owned()));
-            found.push(Troubled {
+            let reason = last.reason();
+            let troubled = Troubled {
                 trouble: tally.trouble,
                 name: text(name),
                 user: last.user.as_deref().filter(|_| tally.is_one_user).map(str::to_owned),
                 address: last.address.as_ref().map(host),
-                topic: text(&last.topic).filter(|_| last.kind != Kind::ConnectRefused),
-                reason: last.why(),
+                topic: text(&last.topic).filter(|_| last.kind != IncidentKind::ConnectRefused),
+                reason: reason.to_string(),
                 streak: tally.streak,
-            });
+            };
+            found.push((troubled, reason.cause()));
         });
         found
     }
@@ -55,7 +58,7 @@ impl Handle {
         self.broker.incidents.stored_drops()
     }
 
-    /// Makes incidents of what connections have dropped. They keep it to themselves until somebody asks.
+    /// Records the messages that connections have dropped. Connections only count them until a query needs them.
     pub(super) fn collect_drops(&self) {
         let broker = &*self.broker;
         let dropped: u64 = broker.counters.totals().dropped().map(|(_, count)| count).sum();

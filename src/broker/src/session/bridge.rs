@@ -90,7 +90,9 @@ impl Handle {
             client.close(crate::outbound::client::CloseReason::TakenOver);
             client.wait_closed().await;
         }
-        if let Err(ConnectError { why, .. }) = takeover::take_over(broker, &client_id, false, |_, _| Ok(())).await {
+        if let Err(ConnectError { message: why, .. }) =
+            takeover::take_over(broker, &client_id, false, |_, _| Ok(())).await
+        {
             tracing::warn!(client = %client_id, why, "cannot take over the bridge's session");
         }
         let shard = broker.store.shard_of(&client_id);

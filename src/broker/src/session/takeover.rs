@@ -15,6 +15,7 @@ use crate::session::SessionBinding;
 use crate::session::stored::is_persistent;
 use crate::{Broker, rights, routes};
 use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall};
+use nightjar_diagnostics::Cause;
 use nightjar_mqtt::ReasonCode;
 use nightjar_platform::task;
 use nightjar_shard::{Op, QueueLimits, Session, Will};
@@ -27,10 +28,11 @@ pub(crate) const MAX_TAKEOVER_TRIES: usize = 4;
 /// Recently fenced processes, whose operations may still be in flight.
 const MAX_FENCED: usize = 32;
 
-/// The answer to a client that cannot be let in without a quorum.
+/// The answer to a client that cannot be accepted without a quorum.
 pub(crate) const NO_QUORUM: ConnectError =
-    ConnectError::new(ReasonCode::ServerUnavailable, "this node cannot reach the rest of the cluster");
-pub(crate) const IN_USE: ConnectError = ConnectError::new(ReasonCode::ServerBusy, "others use the client id");
+    ConnectError::new(ReasonCode::ServerUnavailable, Cause::NoQuorum, "this node has no quorum");
+pub(crate) const IN_USE: ConnectError =
+    ConnectError::new(ReasonCode::ServerBusy, Cause::DuplicateClientId, "another connection is using the client ID");
 
 /// A connection of this node that is about to have its session.
 pub(crate) struct AttachRequest {

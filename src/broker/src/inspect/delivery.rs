@@ -1,0 +1,117 @@
+//! Checks whether a client would receive a message on a topic.
+
+use crate::Handle;
+use crate::inspect::queues::stored_queue;
+use crate::outbound::client::ClientHandle;
+use crate::outbound::subscriber::Subscriber;
+use nightjar_diagnostics::{Check, Delivery, Presence, Queue};
+use nightjar_mqtt::{QoS, topic};
+use nightjar_policy::Action;
+use std::sync::Arc;
+
+impl Handle {
+    /// The checks between the topic `name` and a client; `None` if the client has neither a connection nor a session.
+    #[must_use]
+    pub fn delivery(&self, client_id: &str, name: &str) -> Option<Delivery> {
+        Some(self.delivery_to(&self.subscriber_of(client_id)?, name))
+    }
+
+    pub(super) fn delivery_to(&self, subscriber: &Arc<Subscriber>, name: &str) -> Delivery {
+        let client = subscriber.client().clone();
+        let node = if client.is_none() { self.node_of(&subscriber.client_id) } else { None };
+        let mut delivery = Delivery::default();
+        let checks = &mut delivery.checks;
+        checks.push(Check::Client(match (&client, &node) {
+            (Some(_), _) => Presence::Here,
+            (None, Some(node)) => Presence::Node(node.to_string()),
+            (None, None) => Presence::Offline,
+        }));
+        let highest_qos = self.check_subscriptions(subscriber, name, checks);
+        checks.push(check_access(subscriber, name));
+        match (highest_qos, &client, node) {
+            (None, ..) => {}
+            (Some(qos), Some(client), _) => check_connection(client, self.queue_of(subscriber), qos, checks),
+            (Some(_), None, Some(node)) => checks.push(Check::RemoteConnection(node.to_string())),
+            (Some(qos), None, None) => self.check_offline_queue(subscriber, qos, checks),
+        }
+        delivery
+    }
+
+    /// Returns the highest QoS of the matching subscriptions.
+    fn check_subscriptions(&self, subscriber: &Arc<Subscriber>, name: &str, checks: &mut Vec<Check>) -> Option<QoS> {
+        let all = self.filters_of(subscriber);
+        let matches =
+            |filter: &str| topic::parse_filter(filter).is_ok_and(|parsed| topic::matches(parsed.filter, name));
+        let matching: Vec<_> = all.iter().filter(|one| matches(&one.filter)).collect();
+        let Some(first) = matching.first() else {
+            checks.push(Check::NoSubscription(all.len()));
+            return None;
+        };
+        if matching.iter().all(|one| subscriber.mutes(&one.filter)) {
+            let action = Action::Subscribe { qos: QoS::AtMostOnce, shared: first.share.is_some() };
+            let verdict = subscriber.rights().explain(action, &first.filter);
+            checks.push(Check::Suspended(matching.iter().map(|one| one.filter.clone()).collect(), verdict));
+            return None;
+        }
+        checks.push(Check::Subscribed(matching.iter().map(|one| (one.filter.clone(), one.qos)).collect()));
+        if matching.iter().all(|one| one.share.is_some()) {
+            checks.push(Check::OnlyShared);
+        }
+        let shared = matching.iter().filter(|one| one.share.is_some());
+        let queues = shared.filter_map(|one| self.queue_of_share(&one.filter));
+        checks.extend(queues.filter(|queue| queue.is_full).map(Check::SharedQueueFull));
+        if matching.iter().all(|one| one.no_local) {
+            checks.push(Check::NoLocal);
+        }
+        matching.iter().map(|one| one.qos).max().and_then(QoS::from_bits)
+    }
+
+    fn check_offline_queue(&self, subscriber: &Subscriber, qos: QoS, checks: &mut Vec<Check>) {
+        let limits = self.broker.limits.load();
+        if !limits.queue_qos0 && !subscriber.bridge_queue_policy().is_some_and(|policy| policy.keeps_qos0()) {
+            if qos == QoS::AtMostOnce {
+                return checks.push(Check::Qos0Subscription);
+            }
+            checks.push(Check::Qos0NotQueued);
+        }
+        let Some((shard, id)) = subscriber.session else { return };
+        let store = self.broker.store.lock(shard);
+        let Some(session) = store.session(id) else { return };
+        let (messages, bytes) = (session.queued(), session.queued_bytes());
+        checks.push(Check::OfflineQueue { queue: stored_queue(session), messages, bytes });
+        let (stored, limit) = (self.broker.store.stored(), limits.total());
+        if stored.queued >= limit.queued || stored.queued_bytes >= limit.queued_bytes || self.broker.pressure.disk() {
+            checks.push(Check::StorageLimit);
+        }
+    }
+}
+
+fn check_access(subscriber: &Subscriber, name: &str) -> Check {
+    let verdict = subscriber.rights().explain(Action::Receive, name);
+    if !verdict.allowed && subscriber.may_have_more_rights() {
+        Check::DependsOnCredentials(verdict)
+    } else if subscriber.may_receive(name) {
+        Check::Authorized(verdict)
+    } else {
+        Check::Denied(verdict)
+    }
+}
+
+fn check_connection(client: &ClientHandle, queue: Option<Queue>, qos: QoS, checks: &mut Vec<Check>) {
+    let (stats, is_slow, is_lagging) = {
+        let state = client.lock();
+        (state.send_stats(), state.is_slow(), state.session.is_some() && state.lagging)
+    };
+    checks.push(Check::Outbox { bytes: stats.outbox_bytes, is_slow });
+    if qos > QoS::AtMostOnce {
+        checks.push(Check::Window { in_flight: stats.in_flight, size: stats.window });
+        if let Some(queue) = queue.filter(|queue| queue.is_full) {
+            checks.push(Check::QueueFull(queue));
+        } else if is_lagging {
+            checks.push(Check::Backlog(None));
+        } else if stats.waiting > 0 {
+            checks.push(Check::Backlog(Some(stats.waiting)));
+        }
+    }
+    checks.extend(stats.maximum_packet.map(Check::PacketSize));
+}

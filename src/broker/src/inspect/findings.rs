@@ -1,0 +1,252 @@
+//! What this node knows about a client, user, address, topic or shared subscription.
+//!
+//! One node reports a client's current state: the node that it is connected to, or else the node that received the query.
+//! Each node reports its own events.
+
+use crate::incidents::Run;
+use crate::inspect::{ClientFilter, SubscriptionOfClient};
+use crate::names::{is_cut, short, version_name};
+use crate::outbound::client::ClientHandle;
+use crate::outbound::subscriber::Subscriber;
+use crate::{Handle, retained, routes};
+use nightjar_auth::shown_user;
+use nightjar_diagnostics::{Fact, Finding, Findings, IncidentKind, Login, Permission};
+use nightjar_mqtt::{QoS, topic};
+use nightjar_policy::{Action, is_bridge};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+/// How many subscriptions, receivers or clients are listed. The rest are counted.
+pub(super) const MAX_LISTED: usize = 8;
+/// How many subscriptions of one client are checked against the access rules.
+const MAX_EXAMINED: usize = 1_000;
+
+/// The subject of a query.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Subject<'a> {
+    /// A client ID.
+    Client(&'a str),
+    /// A user.
+    User(&'a str),
+    /// An IP address.
+    Address(IpAddr),
+    /// A topic.
+    Topic(&'a str),
+    /// A shared subscription, by its whole filter.
+    Share(&'a str),
+}
+
+impl Handle {
+    /// What this node knows about `subject`. All nodes know the offline sessions, so only one should `include_offline`.
+    #[must_use]
+    pub fn findings(&self, subject: Subject<'_>, include_offline: bool) -> Findings {
+        match subject {
+            Subject::Client(client_id) => self.client_findings(client_id),
+            Subject::User(user) => {
+                let filter = ClientFilter { user: Some(user.to_owned()), ..ClientFilter::default() };
+                let key = short(user);
+                let mut found = self.findings_of_clients(&filter, |_, run| run.user.as_deref() == Some(&*key));
+                found.state.extend(self.login(user).map(|login| Fact::User(user.to_owned(), login).into()));
+                found.is_known |= !found.state.is_empty();
+                found
+            }
+            Subject::Address(address) => {
+                let filter = ClientFilter { address: Some(address.to_string()), ..ClientFilter::default() };
+                self.findings_of_clients(&filter, |_, run| run.address.and_then(|from| from.ip()) == Some(address))
+            }
+            Subject::Topic(name) => self.topic_findings(name, include_offline),
+            Subject::Share(share) => self.share_findings(share, include_offline),
+        }
+    }
+
+    fn client_findings(&self, client_id: &str) -> Findings {
+        // Alerts and events refer to a long client ID by its shortened form.
+        let by_short_id =
+            || routes::all_subscribers(&self.broker).into_iter().find(|other| short(&other.client_id) == client_id);
+        let subscriber = self.subscriber_of(client_id).or_else(|| is_cut(client_id).then(by_short_id)?);
+        let client = subscriber.as_ref().and_then(|subscriber| subscriber.client().clone());
+        let mut found = Findings::default();
+        (found.is_here, found.is_known) = (client.is_some(), subscriber.is_some());
+        let mut keys = vec![short(client_id).into_owned()];
+        if let Some(subscriber) = &subscriber {
+            found.state.push(client.as_deref().map_or_else(|| self.session_fact(subscriber), connection_fact).into());
+            let subscriptions = self.filters_of(subscriber);
+            self.add_subscriptions(&mut found, subscriber, &subscriptions);
+            found.state.extend(client.as_deref().map(|client| Fact::Sent(client.lock().sent).into()));
+            found.state.push(self.queue_fact(subscriber, client.as_deref()).into());
+            let shared = subscriptions.iter().filter(|subscription| subscription.share.is_some());
+            for SubscriptionOfClient { filter, .. } in shared.take(MAX_LISTED) {
+                let queue = self.queue_of_share(filter).filter(|queue| queue.messages > 0);
+                found.state.extend(queue.map(|queue| Fact::SharedQueue(filter.clone(), queue).into()));
+                keys.push(short(filter).into_owned());
+            }
+        } else if topic::is_shared(client_id) {
+            return found;
+        }
+        self.add_events(&mut found, |name, _| keys.iter().any(|key| key == name));
+        // A link to the client that was asked about would be of no use.
+        found.events.iter_mut().chain(&mut found.replicated).for_each(|event| event.client_id = None);
+        found
+    }
+
+    fn session_fact(&self, subscriber: &Subscriber) -> Fact {
+        let session = subscriber.session.and_then(|(shard, id)| {
+            self.broker.store.lock(shard).session(id).map(|session| (session.attached(), session.expires()))
+        });
+        match session {
+            Some((true, _)) => Fact::ConnectedElsewhere,
+            Some((false, expires)) => Fact::Offline(expires),
+            None => Fact::SessionEnded,
+        }
+    }
+
+    /// Adds the client's subscriptions, starting with those that the access rules restrict.
+    fn add_subscriptions(&self, found: &mut Findings, subscriber: &Subscriber, all: &[SubscriptionOfClient]) {
+        if all.is_empty() {
+            return found.state.push(Fact::NoSubscriptions.into());
+        }
+        let denied = if subscriber.rights().is_open() { Vec::new() } else { self.denied_filters(subscriber) };
+        let examine = |subscription @ SubscriptionOfClient { filter, qos, .. }: &SubscriptionOfClient| {
+            (filter.clone(), Fact::Subscription(filter.clone(), *qos, permission(subscriber, subscription, &denied)))
+        };
+        let mut facts: Vec<_> = all.iter().take(MAX_EXAMINED).map(examine).collect();
+        facts.sort_by_key(|(_, fact)| fact.is_ok() != Some(false));
+        for (filter, fact) in facts.into_iter().take(MAX_LISTED) {
+            found.filters.push(filter);
+            found.state.push(fact.into());
+        }
+        if all.len() > MAX_LISTED {
+            found.state.push(Fact::MoreSubscriptions(all.len() - MAX_LISTED).into());
+        }
+    }
+
+    /// The filters of all rules and roles that can deny a message to this subscriber.
+    fn denied_filters(&self, subscriber: &Subscriber) -> Vec<Arc<str>> {
+        let (access, user) = (self.broker.access.load(), subscriber.user());
+        let client = nightjar_policy::Subject {
+            user: user.as_deref(),
+            client_id: &subscriber.client_id,
+            ..nightjar_policy::Subject::default()
+        };
+        let mut filters = access.policy.receive_denials(&client);
+        if let Some(directory) = access.auth.directory() {
+            let state = directory.read();
+            filters.extend(nightjar_policy::receive_denials_of_roles(state.roles(), &client));
+        }
+        filters.sort();
+        filters.dedup();
+        filters
+    }
+
+    fn queue_fact(&self, subscriber: &Subscriber, client: Option<&ClientHandle>) -> Fact {
+        let Some(queue) = self.queue_of(subscriber) else { return Fact::NoQueue };
+        if queue.is_full {
+            return Fact::QueueFull(subscriber.client_id.to_string(), queue);
+        }
+        let Some(client) = client else { return Fact::Queued(queue.messages) };
+        let (stats, is_slow) = {
+            let state = client.lock();
+            (state.send_stats(), state.is_slow())
+        };
+        if is_slow {
+            return Fact::SlowReader(stats.outbox_bytes);
+        }
+        // A stored queue may not know yet which messages are in flight.
+        let stored = subscriber
+            .session
+            .and_then(|(shard, id)| self.broker.store.lock(shard).session(id).map(nightjar_shard::Session::queued));
+        let queued = stored.map_or(queue.messages, |all| all.saturating_sub(stats.in_flight as u64));
+        if stats.in_flight >= stats.window {
+            return Fact::WindowFull { in_flight: stats.in_flight, size: stats.window, queued };
+        }
+        Fact::Queued(queued)
+    }
+
+    /// The connected clients that match `filter`, and the selected events.
+    fn findings_of_clients(&self, filter: &ClientFilter, is_selected: impl Fn(&str, &Run) -> bool) -> Findings {
+        let clients = self.clients(filter, None, MAX_LISTED + 1).items;
+        let (mut found, has_more) = (Findings::default(), clients.len() > MAX_LISTED);
+        (found.is_here, found.is_known) = (!clients.is_empty(), !clients.is_empty());
+        found.state.extend(clients.into_iter().take(MAX_LISTED).map(|client| {
+            let (link, since) = (short(&client.client_id).into_owned(), client.connected_at.0);
+            let fact = Fact::Client { client_id: client.client_id, user: client.user, address: client.address, since };
+            Finding::new(fact, None, Some(link))
+        }));
+        found.state.extend(has_more.then(|| Fact::MoreClients.into()));
+        self.add_events(&mut found, is_selected);
+        found
+    }
+
+    /// Whether a dynamic security user can log in; `None` if there is no such user.
+    fn login(&self, name: &str) -> Option<Login> {
+        let state = self.directory().read();
+        let client_id = state.user(name)?.client_id.as_deref();
+        Some(match (state.keeps_out(name, client_id.unwrap_or_default(), self.broker.clock.now()), client_id) {
+            _ if !state.settings().is_on => Login::Inactive,
+            (Some(error), _) => Login::Refused(error.to_string()),
+            (None, Some(client_id)) => Login::OnlyAs(client_id.to_owned()),
+            (None, None) => Login::Allowed,
+        })
+    }
+
+    fn topic_findings(&self, name: &str, include_offline: bool) -> Findings {
+        let mut found = Findings::default();
+        found.events.extend(self.last_published(name));
+        let key = short(name);
+        self.add_events(&mut found, |_, run| match run.kind {
+            IncidentKind::PublishRefused | IncidentKind::Dropped => *run.topic == *key,
+            IncidentKind::SubscribeRefused => {
+                topic::parse_filter(&run.topic).is_ok_and(|parsed| topic::matches(parsed.filter, name))
+            }
+            _ => false,
+        });
+        if let Some((retained, _)) = retained::message(&self.broker, name) {
+            found.state.push(Fact::Retained(retained.payload().len()).into());
+        }
+        self.add_receivers(&mut found, name, include_offline);
+        found.is_known = !found.events.is_empty() || !found.state.is_empty();
+        found
+    }
+
+    fn share_findings(&self, share: &str, include_offline: bool) -> Findings {
+        let (mut found, queue) = (Findings::default(), self.queue_of_share(share));
+        found.is_known = queue.is_some();
+        let reported = queue.filter(|queue| include_offline || !queue.is_stored);
+        found.state.extend(reported.map(|queue| Fact::SharedQueue(share.to_owned(), queue).into()));
+        let key = short(share);
+        self.add_events(&mut found, |name, _| name == key);
+        found
+    }
+}
+
+/// Checks a subscription against the access rules. A denied topic, if there is one, matches a filter in `denied`.
+fn permission(subscriber: &Subscriber, subscription: &SubscriptionOfClient, denied: &[Arc<str>]) -> Permission {
+    let (rights, whole) = (subscriber.rights(), &subscription.filter);
+    if is_bridge(&subscriber.client_id) && rights.is_open() {
+        return Permission::Bridge;
+    }
+    let filter = topic::parse_filter(whole).map_or(&**whole, |parsed| parsed.filter);
+    let verdict = if topic::has_wildcard(filter) || rights.mutes(whole) {
+        let qos = QoS::from_bits(subscription.qos).unwrap_or(QoS::AtMostOnce);
+        rights.explain(Action::Subscribe { qos, shared: subscription.share.is_some() }, whole)
+    } else {
+        rights.explain(Action::Receive, filter)
+    };
+    match rights.withheld(filter, denied) {
+        _ if !verdict.allowed => Permission::Denied(verdict),
+        Some((name, verdict)) => Permission::PartlyDenied(name.to_string(), verdict),
+        None => Permission::Allowed(verdict),
+    }
+}
+
+fn connection_fact(client: &ClientHandle) -> Fact {
+    let info = &client.info;
+    Fact::Connected {
+        since: info.since,
+        user: info.identity.user.as_deref().map(|user| shown_user(user).to_owned()),
+        address: info.ingress.client_address.to_string(),
+        listener: info.ingress.listener.name.to_string(),
+        version: version_name(client.version),
+        published: client.received(),
+    }
+}
