@@ -96,6 +96,22 @@ fn ctl_shows_and_changes_clients_and_sessions() {
 }
 
 #[test]
+fn explain_prints_the_verdict_first() {
+    let admin = AdminClient::open(&["session.queue_messages=1", "session.queue_overflow=drop_newest"]);
+    let first_line = |name| ctl_output(&admin, &["ctl", "explain", name]).lines().next().unwrap().to_owned();
+    crate::headline::leave_subscribed(&admin, "archive", "readings", 1);
+    let mut sensor = admin.broker.v5("sensor");
+    sensor.publish("readings", "1", 1);
+    assert_eq!(first_line("sensor"), "client sensor, connected: No problem found.");
+    for (name, start) in [
+        ("archive", "client archive, not connected: The queue is full with 1 message"),
+        ("readings", "topic readings: archive is subscribed, but 1 message is queued"),
+    ] {
+        assert!(first_line(name).starts_with(start), "{}", first_line(name));
+    }
+}
+
+#[test]
 fn long_names_neither_hide_clients_nor_fill_the_terminal() {
     let admin = AdminClient::open(&["mqtt.retain_available=false"]);
     let name = |number: usize| format!("{number}\u{202e}{}", "x".repeat(60_000));
@@ -114,7 +130,7 @@ fn long_names_neither_hide_clients_nor_fill_the_terminal() {
     assert!(status.len() < 1_000 && !status.contains('\u{202e}'), "{status}");
     let alerts = admin.get("/api/v1/alerts").json();
     let told = ctl_output(&admin, &["ctl", "explain", alerts["alerts"][0]["subject"].as_str().unwrap()]);
-    assert!(told.contains("to publish on t: retain is turned off"), "{told}");
+    assert!(told.contains("to publish on t: retained messages are disabled"), "{told}");
 }
 
 #[test]

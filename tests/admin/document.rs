@@ -51,7 +51,7 @@ fn the_document_is_up_to_date() {
 fn only_what_the_document_is_made_of_counts_for_its_checksum() {
     let source = "/// A.\n#[derive(JsonSchema)]\nstruct A {\n    /// One.\n    one: u8,\n\n    two: u8,\n}\n\n\
                   impl A {\n    /// The OpenAPI document lists them.\n    const ALL: [u8; 1] =\n        [7];\n\n    \
-                  fn helper() {}\n}\n\npub(super) async fn handler(_: Query<A>) -> Json<A> {\n    body\n}\n";
+                  fn helper() {}\n}\n\npub(crate) async fn handler(_: Query<A>) -> Json<A> {\n    body\n}\n";
     let counted = |source: &str| {
         checksum::described_items(source).concat() + &checksum::handler_signatures(source).collect::<String>()
     };

@@ -113,11 +113,35 @@ fn refusals_are_counted_whatever_the_identifier_and_the_topic() {
     }
     let alert = told(&admin, "client_refused", "A client at 127.0.0.1 (user gate) failed to connect 6 times");
     assert_eq!(alert["command"], "nightjar ctl explain 127.0.0.1");
+    assert_advice(&alert, "credentials");
     let mut gateway = Connect::v5("gateway").user("gate", Some(b"right")).open(&admin.broker);
     for number in 0..60 {
         assert_eq!(gateway.publish(&format!("job/{number}"), "x", 1), 0x87);
     }
-    told(&admin, "client_refused", "gateway failed to publish 60 times, most recently on job/59");
+    let alert = told(&admin, "client_refused", "gateway failed to publish 60 times, most recently on job/59");
+    assert_advice(&alert, "access rules");
+}
+
+#[track_caller]
+fn assert_advice(alert: &Value, part: &str) {
+    assert!(alert["next"].as_str().unwrap().contains(part), "{alert}");
+}
+
+#[test]
+fn the_advice_for_a_connection_limit_names_that_limit() {
+    for limit in ["limits.max_connections", "limits.connections_per_address"] {
+        let admin = AdminClient::open(&[&format!("{limit}=1"), "mqtt.temporary_refusal=reason_code"]);
+        let mut first = None;
+        // The readiness probe may still hold the only slot.
+        wait_until("the first client is accepted", secs(10), || {
+            first = Some(Connect::v5("first").open_any(&admin.broker));
+            first.as_ref().is_some_and(|(_, code)| *code == 0)
+        });
+        for _ in 0..5 {
+            assert_ne!(Connect::v5("meter").open_any(&admin.broker).1, 0);
+        }
+        assert_advice(&told(&admin, "client_refused", "meter failed to connect"), limit);
+    }
 }
 
 #[test]
@@ -143,6 +167,7 @@ fn a_device_with_an_expired_certificate_is_told() {
     }
     let alert = told(&admin, "client_refused", "A client at 127.0.0.1 (user scale) failed to connect 5 times");
     assert!(alert["text"].as_str().unwrap().ends_with("certificate expired."), "{alert}");
+    assert_advice(&alert, "Renew");
     assert_eq!(sentences(&explain(&admin, "127.0.0.1"), "refused_connect").len(), 1);
 }
 

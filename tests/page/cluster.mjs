@@ -130,7 +130,7 @@ async function main(program, many, ports) {
     // The question of the night: the panel gets nothing. It is at another node than this page, the machine at a third.
     await page.getByLabel('Diagnose a connection or delivery problem').fill('hall/press/temp');
     await page.getByRole('button', { name: 'Explain' }).click();
-    await page.getByText('press-1 was refused 4 times').waitFor();
+    await page.locator('.verdict', { hasText: 'press-1 was refused 4 times' }).waitFor();
     await page.getByText('panel receives this topic.').waitFor();
     await picture('explain');
     await visit(page, '#/clients/panel');

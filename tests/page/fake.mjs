@@ -167,7 +167,7 @@ export function fake(broker, many = 120) {
       say('queue', null, '1204 messages are queued for this client.'),
       say('refused_publish', false, `${ODD.markup} failed to publish 71 times on hall/press: denied by an access rule (rules:1: deny everyone to publish on hall/#).`, { at: at(-90_000), client_id: ODD.markup, node: 'n2' }),
     ];
-    return { about: subject, answers: [{ kind, name: subject, node: 'n1', connected: kind === 'topic' ? null : true, sentences: all }], missing: [] };
+    return { about: subject, answers: [{ kind, name: subject, node: 'n1', connected: kind === 'topic' ? null : true, ok: false, summary: all.at(-1).text, sentences: all }], missing: [] };
   }
 
   /** The order that a list is asked for. */

@@ -92,7 +92,7 @@ mod tests {
         let script = ASSETS.iter().find(|asset| file(asset) == "bridges.js").unwrap().text;
         let (_, signs) = script.split_once("const STATES = {").unwrap();
         let signs = signs.split_once("};").unwrap().0;
-        for state in crate::BRIDGE_STATES {
+        for state in crate::model::BRIDGE_STATES {
             assert!(signs.contains(&format!(" {state}: [")), "{state} has none");
         }
     }

@@ -127,7 +127,7 @@ pub(super) fn format_explanation(answer: &Value) -> String {
     text
 }
 
-/// Shows what is known of a name, sentence by sentence.
+/// Shows the verdict for each subject, followed by its findings.
 pub(super) fn format_answers(answer: &Value) -> String {
     let mut text = String::new();
     for subject in answer["answers"].as_array().into_iter().flatten() {
@@ -137,7 +137,9 @@ pub(super) fn format_answers(answer: &Value) -> String {
             (Some(false), _) => ", not connected".to_owned(),
             (None, _) => String::new(),
         };
-        text += &format!("{} {}{state}\n", cell(&subject["kind"]), cell(&subject["name"]));
+        // Earlier releases send no summary.
+        let verdict = subject.get("summary").map(|summary| format!(": {}", printable(summary))).unwrap_or_default();
+        text += &format!("{} {}{state}{verdict}\n", cell(&subject["kind"]), cell(&subject["name"]));
         for sentence in subject["sentences"].as_array().into_iter().flatten() {
             let mark = match sentence["ok"].as_bool() {
                 Some(true) => "ok",
@@ -159,7 +161,7 @@ pub(super) fn format_answers(answer: &Value) -> String {
     text
 }
 
-/// A sentence of the broker, in which names are escaped already.
+/// Text from the broker, in which names are already escaped.
 pub(super) fn printable(text: &Value) -> String {
     text.as_str().unwrap_or_default().chars().filter(|character| !character.is_control()).collect()
 }

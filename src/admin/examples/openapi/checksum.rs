@@ -9,7 +9,7 @@ pub(crate) const DOCUMENT: &str = "src/admin/src/openapi.json";
 pub(crate) const FILE: &str = "src/admin/src/openapi.sum";
 
 /// The table and the generator, which count as a whole.
-const GENERATOR: [&str; 2] = ["src/admin/src/operations.rs", "src/admin/src/openapi"];
+const GENERATOR: [&str; 2] = ["src/admin/src/server/operations.rs", "src/admin/src/openapi"];
 /// Elsewhere the items count that have one of these words: types, and what says in its comment that the document shows it.
 const WORDS: [&str; 2] = ["JsonSchema", "The OpenAPI document"];
 
@@ -62,6 +62,6 @@ pub(crate) fn described_items(source: &str) -> Vec<String> {
 
 /// The signatures of the functions that can be handlers.
 pub(crate) fn handler_signatures(source: &str) -> impl Iterator<Item = &str> {
-    let signatures = source.split("pub(super) async fn ").skip(1).filter_map(|rest| Some(rest.split_once(" {\n")?.0));
+    let signatures = source.split("pub(crate) async fn ").skip(1).filter_map(|rest| Some(rest.split_once(" {\n")?.0));
     signatures.filter(|signature| !signature.contains("self"))
 }

@@ -2,8 +2,8 @@
 
 use super::Operation;
 use super::bodies::Body;
-use crate::health::HealthReport;
-use crate::response::{ApiError, Json, Name, NameQuery, Query};
+use crate::api::health::HealthReport;
+use crate::http::response::{ApiError, Json, Name, NameQuery, Query};
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode, Uri};

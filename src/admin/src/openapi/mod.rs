@@ -8,10 +8,12 @@ mod schemas;
 
 pub(crate) use bodies::{AtNode, Binary, Commands, Lines, MetricsText, TraceEvent};
 
-use crate::access::PUBLIC_PATHS;
-use crate::operations::{self, meanings::PATH_PARAMETERS};
-use crate::peers::{NodeQuery, is_answered};
-use crate::response::ErrorBody;
+use crate::http::response::ErrorBody;
+use crate::server::forward::NodeQuery;
+use crate::server::operations;
+use crate::server::operations::meanings::PATH_PARAMETERS;
+use crate::state::peers::is_answered;
+use crate::state::public_paths::PUBLIC_PATHS;
 use axum::http::Method;
 use bodies::Body;
 use handlers::Handler;

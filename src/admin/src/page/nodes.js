@@ -89,7 +89,7 @@ function reasonTable(title, empty) {
 /** A node with an expired certificate is ready as long as another listener serves. */
 function checked(check) {
   if (!check.ok) return { text: '✕ failed', mark: 'is-bad' };
-  return check.detail.startsWith('expired') ? { text: '! degraded', mark: 'is-warn' } : { text: '✓ ok', mark: 'is-good' };
+  return check.degraded ? { text: '! degraded', mark: 'is-warn' } : { text: '✓ ok', mark: 'is-good' };
 }
 
 /** What one node drops and refuses, its listeners, checks and disk; `of` names another node than the one that is asked. */

@@ -35,6 +35,18 @@ export function sentences(label) {
   return { element, update: (all, ownClient) => update(all.map((one) => (one.client_id === ownClient ? { ...one, client_id: null } : one))) };
 }
 
+/** The verdict of an answer, which is shown above its findings. */
+function verdict() {
+  const element = h('p', { class: 'verdict' });
+  return {
+    element,
+    update(answer) {
+      element.className = `verdict ${(MARKS[String(answer?.ok)] || MARKS.null)[1]}`;
+      say(element, told(answer?.summary || ''));
+    },
+  };
+}
+
 /** The nodes that have not said what they know. */
 function lacking(found) {
   const missing = (found.missing || []).map((node) => `${node.node} ${node.why}`).join(', ');
@@ -83,7 +95,9 @@ export function explain(root, _rest, parameters) {
     answers.replaceChildren(...found.answers.map((answer) => {
       const list = sentences(`Diagnostics for ${answer.name}`);
       list.update(answer.sentences, answer.kind === 'client' ? answer.name : null);
-      return h('section', { class: 'panel' }, h('h2', {}, `${KINDS[answer.kind]} `, name(answer.name)), list.element, h('p', { class: 'more' }, links(answer)));
+      const summary = verdict();
+      summary.update(answer);
+      return h('section', { class: 'panel' }, h('h2', {}, `${KINDS[answer.kind]} `, name(answer.name)), summary.element, list.element, h('p', { class: 'more' }, links(answer)));
     }));
   });
   form.addEventListener('submit', (event) => {
@@ -113,10 +127,11 @@ export function storyPanel(kind, subject) {
   const list = sentences(`Diagnostics for ${subject}`);
   const none = h('p', { class: 'empty' }, 'No activity recorded yet.');
   const note = h('p', { class: 'note' });
+  const summary = verdict();
   let asked = 0;
   let seen;
   return {
-    element: panel(kind === 'topic' ? 'Publishers and subscribers' : 'Diagnostics', note, list.element, none),
+    element: panel(kind === 'topic' ? 'Publishers and subscribers' : 'Diagnostics', summary.element, note, list.element, none),
     /** Each look asks all nodes, and a story changes slowly: unless `state`, which is shown beside it, has changed. */
     async refresh(state, now = Date.now()) {
       if (now - asked < 8000 && state === seen) return;
@@ -126,6 +141,7 @@ export function storyPanel(kind, subject) {
       const answer = found.answers.find((one) => one.kind === kind)
         || (kind === 'client' && (await known({ about: subject })).answers.find((one) => one.kind === 'user'));
       none.hidden = Boolean(answer);
+      summary.update(answer);
       say(note, lacking(found));
       list.update(answer ? answer.sentences : [], kind === 'client' ? subject : null);
     },

@@ -1,0 +1,196 @@
+//! Bridges: status, topic mapping and configuration changes.
+
+use crate::api::sorting::NodesQuery;
+use crate::http::caller::Caller;
+use crate::http::response::{ApiError, ApiResult, Json, Query};
+use crate::model::{BridgeChange, BridgeChangeError, BridgeStatus, MappedTopic};
+use crate::state::AdminState;
+use crate::state::peers::split;
+use axum::Extension;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use nightjar_mqtt::topic;
+use nightjar_platform::task;
+use serde::Deserialize;
+use serde_json::{Map, Value};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+impl From<BridgeChangeError> for ApiError {
+    fn from(refused: BridgeChangeError) -> Self {
+        match refused {
+            BridgeChangeError::Unknown => Self::not_found("bridge"),
+            BridgeChangeError::Conflict(why) => Self::new(StatusCode::CONFLICT, why),
+            BridgeChangeError::InvalidConfig(mistakes) => Self::invalid_config(mistakes),
+            BridgeChangeError::Cluster(refused) => refused.into(),
+            failed @ BridgeChangeError::Failed(_) => Self::internal(&failed),
+        }
+    }
+}
+
+/// Bridge settings, with the same value types as in the configuration file: strings, numbers, booleans and lists.
+#[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[serde(transparent)]
+pub(crate) struct BridgeSettings(Map<String, Value>);
+
+#[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct TopicQuery {
+    /// The topic name to map.
+    topic: String,
+}
+
+/// Lists all bridges, sorted by name. With `nodes=all`, each status comes from the node that runs the bridge.
+pub(crate) async fn bridges(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    Query(nodes): Query<NodesQuery>,
+) -> Result<Response, ApiError> {
+    if !nodes.is_of_all()? || caller.is_peer() {
+        return Ok(Json(state.node.bridges()).into_response());
+    }
+    let (answers, _) = split(state.ask_all("/api/v1/bridges").await);
+    let mut found: BTreeMap<String, Value> = BTreeMap::new();
+    for (node, answer) in answers {
+        for mut bridge in answer.as_array().cloned().unwrap_or_default() {
+            let name = bridge["name"].as_str().unwrap_or_default().to_owned();
+            let is_here = bridge["state"] != "elsewhere";
+            if is_here || !found.contains_key(&name) {
+                bridge["node"] = Value::from(node.clone().filter(|_| is_here));
+                found.insert(name, bridge);
+            }
+        }
+    }
+    Ok(Json(found.into_values().collect::<Vec<_>>()).into_response())
+}
+
+/// Returns the status of one bridge.
+pub(crate) async fn bridge(State(state): State<Arc<AdminState>>, Path(name): Path<String>) -> ApiResult<BridgeStatus> {
+    state.node.bridge(&name).map(Json).ok_or_else(|| BridgeChangeError::Unknown.into())
+}
+
+/// Shows how a bridge's rules map a topic.
+pub(crate) async fn map_topic(
+    State(state): State<Arc<AdminState>>,
+    Path(name): Path<String>,
+    Query(query): Query<TopicQuery>,
+) -> ApiResult<MappedTopic> {
+    topic::validate_name(query.topic.as_bytes()).map_err(|error| ApiError::invalid(format!("topic: {error}")))?;
+    state.node.map_topic(&name, &query.topic).map(Json).ok_or_else(|| BridgeChangeError::Unknown.into())
+}
+
+/// The interval and maximum number of checks while a request waits for a bridge to apply a change.
+const SETTLE_INTERVAL: Duration = Duration::from_millis(20);
+const SETTLE_ROUNDS: u32 = 150;
+
+/// Applies a change and returns the bridge's new status. The audit log shows `summary`, without values, which may be
+/// secrets.
+async fn apply_change(
+    state: &AdminState,
+    caller: Caller,
+    name: &str,
+    summary: &str,
+    change: BridgeChange,
+) -> ApiResult<BridgeStatus> {
+    state.node.change_bridge(name, change).await?;
+    caller.audit("change bridge", &format!("{name}: {summary}"));
+    state.mark(format!("bridge {name}: {summary}"));
+    let mut status = state.node.bridge(name);
+    for _ in 0..SETTLE_ROUNDS {
+        if status.as_ref().is_none_or(BridgeStatus::follows_mode) {
+            break;
+        }
+        task::sleep(SETTLE_INTERVAL).await;
+        status = state.node.bridge(name);
+    }
+    status.map(Json).ok_or_else(|| BridgeChangeError::Unknown.into())
+}
+
+/// Adds a bridge. It is stored in the data directory and overrides the configuration file.
+pub(crate) async fn add(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+    Json(BridgeSettings(settings)): Json<BridgeSettings>,
+) -> ApiResult<BridgeStatus> {
+    apply_change(&state, caller, &name, "added", BridgeChange::Add(settings)).await
+}
+
+/// Changes settings of a bridge and keeps the others. `null` restores the value of the config file.
+pub(crate) async fn set(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+    Json(BridgeSettings(settings)): Json<BridgeSettings>,
+) -> ApiResult<BridgeStatus> {
+    let keys: Vec<&str> = settings.keys().map(String::as_str).collect();
+    let summary = format!("set {}", keys.join(" "));
+    apply_change(&state, caller, &name, &summary, BridgeChange::Set(settings)).await
+}
+
+/// Removes a bridge with its queue. A bridge of the config file stays removed until it is reset.
+pub(crate) async fn remove(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> Result<StatusCode, ApiError> {
+    state.node.change_bridge(&name, BridgeChange::Remove).await?;
+    caller.audit("change bridge", &format!("{name}: removed"));
+    state.mark(format!("bridge {name}: removed"));
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Undoes all run-time changes of a bridge, including its removal.
+pub(crate) async fn reset(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> ApiResult<BridgeStatus> {
+    apply_change(&state, caller, &name, "reset", BridgeChange::Reset(None)).await
+}
+
+/// Restores one setting of a bridge from the config file.
+pub(crate) async fn reset_setting(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    Path((name, setting)): Path<(String, String)>,
+) -> ApiResult<BridgeStatus> {
+    let summary = format!("reset {setting}");
+    apply_change(&state, caller, &name, &summary, BridgeChange::Reset(Some(setting))).await
+}
+
+/// Sets the mode of a bridge.
+async fn set_mode(state: &AdminState, caller: Caller, name: &str, mode: &'static str) -> ApiResult<BridgeStatus> {
+    let settings = Map::from_iter([("mode".to_owned(), Value::from(mode))]);
+    apply_change(state, caller, name, mode, BridgeChange::Set(settings)).await
+}
+
+/// Disconnects a bridge. Messages are queued meanwhile.
+pub(crate) async fn pause(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> ApiResult<BridgeStatus> {
+    set_mode(&state, caller, &name, "paused").await
+}
+
+/// Reconnects a paused or draining bridge.
+pub(crate) async fn resume(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> ApiResult<BridgeStatus> {
+    set_mode(&state, caller, &name, "running").await
+}
+
+/// Sends the queue of a bridge without accepting new messages, then disconnects.
+pub(crate) async fn drain(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+) -> ApiResult<BridgeStatus> {
+    set_mode(&state, caller, &name, "draining").await
+}

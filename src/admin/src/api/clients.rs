@@ -1,0 +1,202 @@
+//! Endpoints for connected clients and persistent sessions.
+
+use crate::api::sorting::{NodesQuery, OrderQuery, merge};
+use crate::http::caller::Caller;
+use crate::http::response::{ApiError, ApiResult, Json, Name, PageQuery, Query, encode_cursor};
+use crate::state::AdminState;
+use axum::Extension;
+use axum::extract::State;
+use axum::http::{Method, StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use futures_util::future::join_all;
+use nightjar_broker::inspect::{ClientDetail, ClientFilter, ClientSummary, Page, SessionDetail, SessionSummary};
+use nightjar_broker::{BRIDGE_PREFIX, Handle};
+use serde::Deserialize;
+use serde_json::Value;
+use std::sync::Arc;
+
+/// Filters for the list of clients.
+#[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct ClientQuery {
+    /// Return only clients with this user name.
+    user: Option<String>,
+    /// Return only clients from this IP address, given without a port. Use `unix` for Unix socket clients.
+    address: Option<String>,
+    /// Return only clients connected to the listener with this name.
+    listener: Option<String>,
+    /// Return only clients whose client ID contains this text.
+    #[serde(rename = "match")]
+    part: Option<String>,
+}
+
+fn non_empty(text: Option<String>) -> Option<String> {
+    text.filter(|text| !text.is_empty())
+}
+
+/// Lists the clients connected to this node, or to any node with `nodes=all`.
+pub(crate) async fn clients(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    Query(query): Query<ClientQuery>,
+    Query(order): Query<OrderQuery>,
+    Query(nodes): Query<NodesQuery>,
+    Query(page_query): Query<PageQuery>,
+) -> Result<Response, ApiError> {
+    let of_all = nodes.is_of_all()?;
+    let order_by = match of_all {
+        true => Some(order.order_or_first(Handle::CLIENT_COLUMNS)?),
+        false => order.order(Handle::CLIENT_COLUMNS)?,
+    };
+    if let Some(order_by) = order_by.as_ref().filter(|_| of_all && !caller.is_peer()) {
+        return Ok(merge(&state, &uri, order_by, &page_query, client_id_of).await?.into_response());
+    }
+    let ClientQuery { user, address, listener, part: contained } = query;
+    let filter = ClientFilter {
+        user: non_empty(user),
+        address: non_empty(address),
+        listener: non_empty(listener),
+        part: non_empty(contained),
+    };
+    let (cursor, limit) = (page_query.cursor()?, page_query.limit());
+    let page: Page<ClientSummary> = match order_by {
+        Some(order) => state.handle.clients_by(&order, &filter, cursor.as_deref(), limit),
+        None => state.handle.clients(&filter, cursor.as_deref(), limit),
+    };
+    Ok(Json(encode_cursor(page)).into_response())
+}
+
+fn client_id_of(item: &Value) -> String {
+    item["client_id"].as_str().unwrap_or_default().to_owned()
+}
+
+/// Returns the details of a client that is connected to any node.
+pub(crate) async fn client(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    Name(client_id): Name,
+) -> Result<Response, ApiError> {
+    let detail: Option<ClientDetail> = state.handle.client(&client_id);
+    match detail {
+        Some(detail) => Ok(Json(detail).into_response()),
+        None => ask_its_node(&state, caller, &Method::GET, &uri, &client_id, "client is connected").await,
+    }
+}
+
+/// Forwards the request to the node that the client is connected to.
+async fn ask_its_node(
+    state: &Arc<AdminState>,
+    caller: Caller,
+    method: &Method,
+    uri: &Uri,
+    client_id: &str,
+    what: &str,
+) -> Result<Response, ApiError> {
+    let Some(node) = state.handle.node_of(client_id).filter(|_| !caller.is_peer()) else {
+        return Err(not_on_this_node(state, client_id, what));
+    };
+    let path = uri.path_and_query().map_or_else(String::new, ToString::to_string);
+    state.forward(&node, method, &path, None).await
+}
+
+/// The error for a client that is not connected to this node. Names the other node if there is one.
+pub(crate) fn not_on_this_node(state: &AdminState, client_id: &str, what: &str) -> ApiError {
+    match state.handle.node_of(client_id) {
+        Some(node) => ApiError::new(
+            StatusCode::NOT_FOUND,
+            format!("the client is connected to node {node}: send the request to that node"),
+        ),
+        None => ApiError::not_found(what).without(state.nodes_down()),
+    }
+}
+
+/// Disconnects a client. MQTT 5 clients receive 0x98 (administrative action). The session stays, the will is published.
+pub(crate) async fn kick(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    Name(client_id): Name,
+) -> Result<Response, ApiError> {
+    forget_login(&state, caller, &uri, &client_id).await;
+    let answer = match state.handle.kick(&client_id) {
+        true => StatusCode::NO_CONTENT.into_response(),
+        false => ask_its_node(&state, caller, &Method::DELETE, &uri, &client_id, "client is connected").await?,
+    };
+    if answer.status().is_success() {
+        caller.audit("disconnect client", &client_id);
+    }
+    Ok(answer)
+}
+
+/// Drops a client's cached login before it is disconnected, on every node that it might reconnect to.
+async fn forget_login(state: &Arc<AdminState>, caller: Caller, uri: &Uri, client_id: &str) {
+    if !state.handle.forget_login(client_id) || caller.is_peer() {
+        return;
+    }
+    // On a node without the client, a kick only drops the cached login.
+    let path = uri.path().replacen("/api/v1/sessions/", "/api/v1/clients/", 1);
+    let connected_to = state.handle.node_of(client_id);
+    let nodes = state.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default();
+    // Not only those that are `up`: a node may already serve clients before its first heartbeat arrives here.
+    let others = nodes.iter().filter(|node| !node.this && connected_to.as_deref() != Some(&node.name));
+    join_all(others.map(|node| state.forward(&node.name, &Method::DELETE, &path, None))).await;
+}
+
+/// The filter for the list of sessions.
+#[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct SessionQuery {
+    /// Return only sessions whose client ID contains this text.
+    #[serde(rename = "match")]
+    part: Option<String>,
+}
+
+/// Lists online and offline persistent sessions. Every node has the complete list.
+pub(crate) async fn sessions(
+    State(state): State<Arc<AdminState>>,
+    Query(query): Query<SessionQuery>,
+    Query(order): Query<OrderQuery>,
+    Query(page_query): Query<PageQuery>,
+) -> ApiResult<Page<SessionSummary>> {
+    let (cursor, limit, part) = (page_query.cursor()?, page_query.limit(), non_empty(query.part));
+    let order = match part.is_some() {
+        true => Some(order.order_or_first(Handle::SESSION_COLUMNS)?),
+        false => order.order(Handle::SESSION_COLUMNS)?,
+    };
+    Ok(Json(encode_cursor(match order {
+        Some(order) => state.handle.sessions_by(&order, part.as_deref(), cursor.as_deref(), limit),
+        None => state.handle.sessions(cursor.as_deref(), limit),
+    })))
+}
+
+/// Details of one persistent session.
+pub(crate) async fn session(State(state): State<Arc<AdminState>>, Name(client_id): Name) -> ApiResult<SessionDetail> {
+    state.handle.session(&client_id).map(Json).ok_or_else(|| ApiError::not_found("session"))
+}
+
+/// Deletes a session with its queue and subscriptions. A connected client is disconnected.
+pub(crate) async fn end_session(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    Name(client_id): Name,
+) -> Result<Response, ApiError> {
+    if state.handle.session(&client_id).is_none() {
+        return Err(ApiError::not_found("session"));
+    }
+    if client_id.starts_with(BRIDGE_PREFIX) {
+        return Err(ApiError::new(StatusCode::CONFLICT, "this session belongs to a bridge: remove the bridge instead"));
+    }
+    caller.audit("end session", &client_id);
+    forget_login(&state, caller, &uri, &client_id).await;
+    if !caller.is_peer() && state.handle.node_of(&client_id).is_some() {
+        // The client's node must close the connection before the session is deleted.
+        return ask_its_node(&state, caller, &Method::DELETE, &uri, &client_id, "session").await;
+    }
+    if state.handle.end_session(&client_id).await {
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    }
+    Err(ApiError::not_found("session"))
+}

@@ -1,0 +1,218 @@
+//! The handlers of `explain`, which ask all nodes about a client, user, address or topic.
+
+use crate::api::clients::not_on_this_node;
+use crate::diagnostics::explain::{Answer, Checklist, Kind};
+use crate::http::caller::Caller;
+use crate::http::response::{ApiError, ApiResult, Json, Query};
+use crate::model::Missing;
+use crate::state::AdminState;
+use crate::state::attention::FULL_TIMEOUT;
+use crate::state::peers::{Peer, read_all};
+use axum::Extension;
+use axum::extract::State;
+use axum::http::Method;
+use futures_util::future::{join, join_all};
+use nightjar_broker::BRIDGE_PREFIX;
+use nightjar_broker::inspect::Subject;
+use nightjar_diagnostics::{Report, Statement};
+use nightjar_mqtt::topic;
+use nightjar_telemetry::percent_encode;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::sync::Arc;
+
+/// The subject of the query: either `about` alone, or one or both of `client` and `topic`.
+#[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct ExplainQuery {
+    /// A client ID.
+    client: Option<String>,
+    /// A topic.
+    topic: Option<String>,
+    /// A client ID, user, IP address, topic or shared subscription filter. Excludes the other parameters.
+    about: Option<String>,
+}
+
+/// The diagnoses of all subjects with one name.
+#[derive(Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct Answers {
+    /// The name in the query.
+    about: String,
+    /// One entry for each known subject with that name.
+    answers: Vec<Answer>,
+    /// The nodes that did not respond.
+    missing: Vec<Missing>,
+}
+
+/// An `Explanation` for a client and a topic, otherwise `Answers`.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+#[serde(untagged)]
+pub(crate) enum Explained {
+    Delivery(#[cfg_attr(feature = "openapi", schemars(with = "nightjar_broker::inspect::Explanation"))] Checklist),
+    About(Answers),
+}
+
+/// Another node's query.
+#[derive(Debug, Deserialize)]
+pub(crate) struct ReportQuery {
+    kind: Kind,
+    name: String,
+    /// Whether to include offline sessions.
+    absent: bool,
+}
+
+/// Returns `None` if `name` is not valid for this kind of subject.
+fn subject(kind: Kind, name: &str) -> Option<Subject<'_>> {
+    match kind {
+        Kind::Client => Some(Subject::Client(name)),
+        Kind::User => Some(Subject::User(name)),
+        Kind::Address => name.parse().ok().map(Subject::Address),
+        Kind::Topic => topic::validate_name(name.as_bytes()).ok().map(Subject::Topic),
+        Kind::Share => topic::is_shared(name).then_some(Subject::Share(name)),
+    }
+}
+
+/// Returns this node's findings to another node.
+pub(crate) async fn own_report(
+    State(state): State<Arc<AdminState>>,
+    Query(query): Query<ReportQuery>,
+) -> ApiResult<Report> {
+    let subject = subject(query.kind, &query.name).ok_or_else(|| ApiError::not_found("subject"))?;
+    Ok(Json(Report::of(state.handle.findings(subject, query.absent), state.handle.own_node().as_deref())))
+}
+
+/// Returns this node's last message for each filter to another node.
+pub(crate) async fn own_matches(
+    State(state): State<Arc<AdminState>>,
+    Json(filters): Json<Vec<String>>,
+) -> Json<Vec<Option<Statement>>> {
+    let node = state.handle.own_node();
+    Json(filters.iter().map(|filter| Some(Statement::of(state.handle.last_match(filter)?, node.as_deref()))).collect())
+}
+
+/// Diagnoses a client, user, address or topic, or checks whether a client would receive a message on a topic.
+pub(crate) async fn explain(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    Query(query): Query<ExplainQuery>,
+) -> ApiResult<Explained> {
+    let (about, kinds): (_, &[Kind]) = match (query.about, query.client, query.topic) {
+        (None, Some(client), Some(topic)) => {
+            return Ok(Json(Explained::Delivery(check_delivery(&state, caller, &client, &topic).await?)));
+        }
+        (Some(about), None, None) => (about, &[Kind::Client, Kind::User, Kind::Address, Kind::Topic, Kind::Share]),
+        (None, Some(client), None) => (client, &[Kind::Client]),
+        (None, None, Some(topic)) => (topic, &[Kind::Topic]),
+        _ => return Err(ApiError::invalid("specify either `about` alone, or one or both of `client` and `topic`")),
+    };
+    Ok(Json(Explained::About(diagnose_all(&state, about, kinds).await?)))
+}
+
+async fn diagnose_all(state: &Arc<AdminState>, about: String, kinds: &[Kind]) -> Result<Answers, ApiError> {
+    let (mut answers, mut missing) = (Vec::new(), Vec::new());
+    let mut subjects: Vec<(Kind, String)> = kinds.iter().map(|kind| (*kind, about.clone())).collect();
+    if kinds.len() > 1 && state.node.bridges().iter().any(|bridge| bridge.name == about) {
+        subjects.insert(0, (Kind::Client, format!("{BRIDGE_PREFIX}{about}")));
+    }
+    for (answer, unresponsive) in join_all(subjects.iter().map(|(kind, name)| diagnose(state, *kind, name))).await {
+        answers.extend(answer);
+        if !unresponsive.is_empty() {
+            missing = unresponsive;
+        }
+    }
+    if answers.is_empty() {
+        let what = "client, user, address or topic: the name matches no connection, session or recent activity. \
+                    If a device fails the TLS handshake, look it up by IP address";
+        return Err(ApiError::not_found(what).without(missing));
+    }
+    Ok(Answers { about, answers, missing })
+}
+
+/// Asks all nodes about one subject.
+async fn diagnose(state: &Arc<AdminState>, kind: Kind, name: &str) -> (Option<Answer>, Vec<Missing>) {
+    if subject(kind, name).is_none() {
+        return (None, Vec::new());
+    }
+    let query = format!("kind={}&name={}", json!(kind).as_str().unwrap_or_default(), percent_encode(name));
+    let path = |node: Peer<'_>| Some(format!("/peer/story?{query}&absent={}", node.this));
+    let (mut reports, missing) = read_all::<Report>(state.ask_each(path, None).await);
+    let own = state.handle.own_node();
+    reports.sort_by_key(|(node, _)| *node != own);
+    let with_state = reports.iter().find(|(_, report)| report.is_here).or(reports.first());
+    let filters = with_state.map(|(_, report)| report.filters.clone()).unwrap_or_default();
+    let unresponsive = unresponsive_node_of(state, name, &missing).filter(|_| kind == Kind::Client);
+    reports.iter_mut().for_each(|(_, report)| report.is_known |= unresponsive.is_some());
+    let Some(mut answer) = Answer::merge(kind, name, reports) else { return (None, missing) };
+    if let Some(node) = unresponsive {
+        answer.add_unresponsive_node(node);
+    }
+    if !filters.is_empty() {
+        let path = |node: Peer<'_>| missing.iter().all(|down| down.node != node.name).then(|| "/peer/matched".into());
+        let (matches, _) = read_all::<Vec<Option<Statement>>>(state.ask_each(path, Some(&json!(filters))).await);
+        for (index, filter) in filters.iter().enumerate() {
+            answer.add_last_match(filter, matches.iter().filter_map(|(_, of_node)| of_node.get(index)?.as_ref()));
+        }
+    }
+    if answer.depends_on_bridges(!state.node.bridges().is_empty()) {
+        let alerts = state.attention(FULL_TIMEOUT).await.alerts;
+        alerts.iter().filter(|alert| alert.kind.starts_with("bridge_")).for_each(|one| answer.add_bridge_alert(one));
+    }
+    (Some(answer.conclude(state.handle.now().0)), missing)
+}
+
+/// The node that `client` is connected to, if it did not respond.
+fn unresponsive_node_of<'a>(state: &AdminState, client: &str, missing: &'a [Missing]) -> Option<&'a Missing> {
+    let node = state.handle.node_of(client)?;
+    missing.iter().find(|down| down.node == *node)
+}
+
+async fn check_delivery(
+    state: &Arc<AdminState>,
+    caller: Caller,
+    client: &str,
+    name: &str,
+) -> Result<Checklist, ApiError> {
+    topic::validate_name(name.as_bytes()).map_err(|error| ApiError::invalid(format!("topic: {error}")))?;
+    if caller.is_peer() {
+        return own_checklist(state, client, name).ok_or_else(|| not_on_this_node(state, client, "client"));
+    }
+    // Only the client's node knows the state of the connection.
+    let remote = async { remote_checklist(state, &state.handle.node_of(client)?, client, name).await };
+    let (remote, (topic, missing)) = join(remote, diagnose(state, Kind::Topic, name)).await;
+    if let Some(node) = unresponsive_node_of(state, client, &missing).filter(|_| remote.is_none()) {
+        return Ok(Checklist::of_unresponsive_node(node));
+    }
+    let Some(mut checklist) = remote.or_else(|| own_checklist(state, client, name)) else {
+        return Err(match state.handle.node_of(client) {
+            Some(_) => not_on_this_node(state, client, "client"),
+            None => ApiError::not_found("client").without(missing),
+        });
+    };
+    if let Some(topic) = &topic {
+        checklist.add_publisher(topic);
+    }
+    missing.iter().for_each(|node| checklist.add_missing_node(node));
+    Ok(checklist)
+}
+
+fn own_checklist(state: &AdminState, client: &str, name: &str) -> Option<Checklist> {
+    let delivery = state.handle.delivery(client, name)?;
+    let drops = state.handle.client(client).map(|client| client.drops).unwrap_or_default();
+    let mut checklist = Checklist::new(&delivery, &drops);
+    if let Some(cluster) = state.node.cluster().filter(|cluster| !cluster.has_quorum) {
+        checklist.add_lost_quorum(&cluster.name);
+    }
+    Some(checklist)
+}
+
+async fn remote_checklist(state: &Arc<AdminState>, node: &str, client: &str, name: &str) -> Option<Checklist> {
+    let path = format!("/api/v1/explain?client={}&topic={}", percent_encode(client), percent_encode(name));
+    let response = state.forward(node, &Method::GET, &path, None).await.ok()?;
+    let is_success = response.status().is_success();
+    let body = axum::body::to_bytes(response.into_body(), 1 << 20).await.ok()?;
+    let mut checklist: Checklist = serde_json::from_slice(&body).ok().filter(|_| is_success)?;
+    checklist.add_remote_node(node);
+    Some(checklist)
+}

@@ -1,0 +1,75 @@
+//! The handlers for the dashboard's charts, and the exchange of their history between nodes.
+
+use crate::http::caller::Caller;
+use crate::http::response::{ApiResult, Json, Query};
+use crate::model::Missing;
+use crate::state::AdminState;
+use crate::state::history::{COARSE, Charts, DAY, FINE, HOUR, Known, LATE};
+use crate::state::peers::{Peer, read_all};
+use axum::Extension;
+use axum::extract::State;
+use nightjar_platform::task;
+use nightjar_telemetry::percent_encode;
+use serde::Deserialize;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The requested period.
+#[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct HistoryQuery {
+    /// The length of the period in seconds, from 60 to 86400 (one day). The default is 3600.
+    span: Option<u64>,
+}
+
+/// Another node's request for the history after `since`, which is Unix time in seconds.
+#[derive(Debug, Deserialize)]
+pub(crate) struct SinceQuery {
+    since: u64,
+    /// The name of the requesting node, which also receives its own history.
+    of: String,
+}
+
+/// Returns the histories of this node, of the requesting node, and of nodes that are down.
+pub(crate) async fn known_past(State(state): State<Arc<AdminState>>, Query(query): Query<SinceQuery>) -> Json<Known> {
+    let nodes = state.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default();
+    let is_wanted = |name: &str| name == query.of || !nodes.iter().any(|node| node.name == name && node.up);
+    Json(state.history.lock().since(query.since, is_wanted))
+}
+
+/// Fetches new samples from the other nodes. Returns the nodes that did not respond.
+async fn hear_others(state: &Arc<AdminState>) -> Vec<Missing> {
+    let Some(own) = state.node.cluster().map(|cluster| cluster.name) else { return Vec::new() };
+    let heard = state.history.lock().heard.clone();
+    let path = |node: Peer<'_>| {
+        let since = heard.get(node.name).map_or(0, |at| at.saturating_sub(2 * COARSE));
+        (!node.this).then(|| format!("/peer/history?since={since}&of={}", percent_encode(&own)))
+    };
+    let (answers, missing) = read_all(state.ask_each(path, None).await);
+    for (node, known) in answers {
+        state.history.lock().learn(&own, node.unwrap_or_default(), known, state.handle.now().0);
+    }
+    missing
+}
+
+/// Keeps the copies of other nodes' histories current, even when no dashboard is open.
+pub(crate) async fn exchange(state: Arc<AdminState>) {
+    while state.node.cluster().is_some() {
+        // Wait until every node has taken its next sample.
+        let now = state.handle.now().0.0;
+        task::sleep(Duration::from_millis(FINE * 1_000 - now.saturating_sub(LATE * 1_000) % (FINE * 1_000))).await;
+        hear_others(&state).await;
+    }
+}
+
+/// Returns the statistics aggregated over all nodes. A peer node receives only this node's statistics.
+pub(crate) async fn history(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    Query(query): Query<HistoryQuery>,
+) -> ApiResult<Charts> {
+    let (span, now) = (query.span.unwrap_or(HOUR).clamp(60, DAY), state.handle.now().0);
+    let missing = if caller.is_peer() { Vec::new() } else { hear_others(&state).await };
+    let own = state.node.cluster().map(|cluster| cluster.name).unwrap_or_default();
+    Ok(Json(state.history.lock().charts(&own, !caller.is_peer(), span, now, &missing)))
+}

@@ -1,0 +1,362 @@
+//! The table of all metrics. It generates `/metrics` and the manual's metrics page, and tests check dashboards and
+//! alerting rules against it.
+//!
+//! Labels have bounded cardinality, such as reasons, listeners and bridges. Client IDs and topics are never labels.
+
+use crate::api::users::Summary;
+use crate::diagnostics::alerts::{Alert, KINDS};
+use crate::model::{BRIDGE_STATES, BridgeRule, BridgeStatus, Carried, ListenerStatus};
+use nightjar_backup::BackupStatus;
+use nightjar_broker::inspect::Snapshot;
+use nightjar_broker::{DropReason, Totals};
+use nightjar_cluster::Status;
+use nightjar_store::{DiskUsage, Health, Latency};
+use std::fmt::Write as _;
+
+/// The type of a metric.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MetricKind {
+    /// Only grows while the process runs.
+    Counter,
+    /// Goes up and down.
+    Gauge,
+    /// Counts in buckets.
+    Histogram,
+    /// Always 1; the information is in its labels.
+    Info,
+}
+
+impl MetricKind {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Counter => "counter",
+            Self::Gauge => "gauge",
+            Self::Histogram => "histogram",
+            Self::Info => "info",
+        }
+    }
+}
+
+/// A metric.
+pub struct Metric {
+    /// Its full name.
+    pub name: &'static str,
+    /// Its type.
+    pub kind: MetricKind,
+    /// Its unit, as in its name; empty for plain numbers.
+    pub unit: &'static str,
+    /// The labels that distinguish its series.
+    pub label: &'static str,
+    /// Its help text.
+    pub help: &'static str,
+    pub(crate) read: fn(&MetricSources) -> Values,
+}
+
+/// The data that metrics are computed from.
+#[derive(Debug)]
+pub(crate) struct MetricSources {
+    pub(crate) snapshot: Snapshot,
+    pub(crate) listeners: Vec<ListenerStatus>,
+    pub(crate) bridges: Vec<BridgeStatus>,
+    pub(crate) cluster: Option<Status>,
+    pub(crate) ready: bool,
+    pub(crate) uptime_seconds: u64,
+    pub(crate) node_id: String,
+    pub(crate) durability: &'static str,
+    pub(crate) disk: DiskUsage,
+    pub(crate) backup: BackupStatus,
+    pub(crate) alerts: Vec<Alert>,
+    pub(crate) users: Summary,
+}
+
+/// The values of a metric.
+pub(crate) enum Values {
+    One(f64),
+    /// By the value of its only label.
+    Each(Vec<(String, f64)>),
+    /// By the values of its labels.
+    Series(Vec<(Vec<(&'static str, String)>, f64)>),
+    Times(Latency),
+    Labels(Vec<(&'static str, String)>),
+}
+
+#[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
+fn number(value: u64) -> Values {
+    Values::One(value as f64)
+}
+
+fn size(value: usize) -> Values {
+    number(value as u64)
+}
+
+/// A metric that only exists in a cluster.
+#[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
+fn cluster_number(sources: &MetricSources, value: impl Fn(&Status) -> u64) -> Values {
+    Values::Series(sources.cluster.iter().map(|cluster| (Vec::new(), value(cluster) as f64)).collect())
+}
+
+fn flag(value: bool) -> Values {
+    number(u64::from(value))
+}
+
+#[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
+fn each(values: impl Iterator<Item = (&'static str, u64)>) -> Values {
+    Values::Each(values.map(|(label, value)| (label.to_owned(), value as f64)).collect())
+}
+
+#[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
+fn by_listener(sources: &MetricSources, value: impl Fn(&ListenerStatus) -> Option<u64>) -> Values {
+    let values = sources.listeners.iter().filter_map(|listener| Some((listener.name.clone(), value(listener)? as f64)));
+    Values::Each(values.collect())
+}
+
+#[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
+fn by_bridge(sources: &MetricSources, value: impl Fn(&BridgeStatus) -> u64) -> Values {
+    Values::Each(sources.bridges.iter().map(|bridge| (bridge.name.clone(), value(bridge) as f64)).collect())
+}
+
+/// One or more series for each bridge, with labels in addition to `bridge`.
+#[allow(clippy::cast_precision_loss, reason = "metrics are floating point, to 2^53")]
+fn bridge_series(
+    sources: &MetricSources,
+    of: impl Fn(&BridgeStatus) -> Vec<(Vec<(&'static str, String)>, u64)>,
+) -> Values {
+    let mut series = Vec::new();
+    for bridge in &sources.bridges {
+        series.extend(of(bridge).into_iter().map(|(labels, value)| {
+            let name = [("bridge", bridge.name.clone())];
+            (name.into_iter().chain(labels).collect(), value as f64)
+        }));
+    }
+    Values::Series(series)
+}
+
+/// How many alerts there are of each kind.
+fn alerts(sources: &MetricSources) -> Values {
+    each(KINDS.iter().map(|kind| {
+        let of_kind = sources.alerts.iter().filter(|alert| alert.kind == kind.name);
+        (kind.name, of_kind.count() as u64)
+    }))
+}
+
+fn bridge_states(sources: &MetricSources) -> Values {
+    bridge_series(sources, |bridge| {
+        let state = |state: &&str| (vec![("state", (*state).to_owned())], u64::from(bridge.state == *state));
+        BRIDGE_STATES.iter().map(state).collect()
+    })
+}
+
+fn by_reason(sources: &MetricSources, values: impl Fn(&BridgeStatus) -> Vec<(&'static str, u64)>) -> Values {
+    bridge_series(sources, |bridge| {
+        values(bridge).into_iter().map(|(reason, value)| (vec![("reason", reason.to_owned())], value)).collect()
+    })
+}
+
+fn dead_letters(sources: &MetricSources) -> Values {
+    by_reason(sources, |bridge| {
+        let letters = &bridge.set_aside;
+        vec![("too_large", letters.too_large), ("refused", letters.refused), ("closed_at", letters.closed_at)]
+    })
+}
+
+fn by_rule(sources: &MetricSources, value: impl Fn(&Carried) -> u64) -> Values {
+    bridge_series(sources, |bridge| {
+        let series = |(number, rule): (usize, &BridgeRule)| {
+            let labels =
+                |direction: &str| vec![("rule", (number + 1).to_string()), ("direction", direction.to_owned())];
+            [(labels("out"), value(&rule.sent)), (labels("in"), value(&rule.received))]
+        };
+        bridge.rules.iter().enumerate().flat_map(series).collect()
+    })
+}
+
+macro_rules! metrics {
+    ($($name:literal $kind:ident $unit:literal $label:literal $help:literal $read:expr;)*) => {
+        /// All metrics.
+        pub const METRICS: &[Metric] = &[$(Metric {
+            name: $name, kind: MetricKind::$kind, unit: $unit, label: $label, help: $help, read: $read,
+        },)*];
+    };
+}
+
+metrics! {
+    "nightjar_build_info" Info "" "version, node, durability" "Broker version, broker ID and durability mode."
+        |f| Values::Labels(vec![
+            ("version", env!("CARGO_PKG_VERSION").to_owned()),
+            ("node", f.node_id.clone()),
+            ("durability", f.durability.to_owned()),
+        ]);
+    "nightjar_uptime_seconds" Gauge "seconds" "" "Time since the broker started." |f| number(f.uptime_seconds);
+    "nightjar_ready" Gauge "" "" "1 if the readiness check (`/readyz`) passes, else 0." |f| flag(f.ready);
+    "nightjar_alerts" Gauge "" "alert" "Active alerts of this node and cluster-wide alerts that it detects, by [kind](alerts.md)." |f| alerts(f);
+
+    "nightjar_clients_connected" Gauge "" "" "Connected clients." |f| size(f.snapshot.clients.connected);
+    "nightjar_sessions" Gauge "" "" "Persistent sessions, online or offline, plus connected transient sessions that have a last will. In a cluster, all transient sessions are included." |f| size(f.snapshot.clients.sessions);
+    "nightjar_sessions_disconnected" Gauge "" "" "Persistent sessions whose client is offline." |f| size(f.snapshot.clients.disconnected);
+    "nightjar_sessions_expired_total" Counter "" "" "Persistent sessions that expired." |f| number(f.snapshot.totals.sessions_expired);
+    "nightjar_connections_half_open" Gauge "" "" "Open sockets that have not completed the MQTT handshake." |f| size(f.snapshot.clients.half_open);
+    "nightjar_sockets_accepted_total" Counter "" "" "Sockets accepted by listeners." |f| number(f.snapshot.totals.sockets_opened);
+    "nightjar_connects_total" Counter "" "" "CONNECT packets accepted." |f| number(f.snapshot.totals.connections);
+    "nightjar_disconnects_total" Counter "" "" "Client connections closed." |f| number(f.snapshot.totals.disconnections);
+    "nightjar_refused_total" Counter "" "reason" "Rejected connections, and messages and subscriptions rejected by a limit." |f| each(f.snapshot.totals.refused());
+    "nightjar_denied_total" Counter "" "action" "Publishes and subscriptions denied by authorization." |f| each(f.snapshot.totals.denied());
+    "nightjar_throttled_total" Counter "" "" "Times the broker paused reading from a client that exceeded a publish rate limit." |f| number(f.snapshot.totals.throttled);
+    "nightjar_listener_connections" Gauge "" "listener" "Open connections on the listener."
+        |f| by_listener(f, |listener| Some(listener.connections as u64));
+    "nightjar_certificate_expiry_timestamp_seconds" Gauge "seconds" "listener" "Earliest expiry of the listener's certificates, as a Unix timestamp."
+        |f| by_listener(f, |listener| Some(listener.certificate_expires?.0.0 / 1000));
+
+    "nightjar_received_bytes_total" Counter "bytes" "" "Bytes read from clients." |f| number(f.snapshot.totals.bytes_received);
+    "nightjar_sent_bytes_total" Counter "bytes" "" "Bytes written to clients." |f| number(f.snapshot.totals.bytes_sent);
+    "nightjar_packets_received_total" Counter "" "" "Control packets of any kind received." |f| number(f.snapshot.totals.packets_received);
+    "nightjar_packets_sent_total" Counter "" "" "Control packets of any kind sent." |f| number(f.snapshot.totals.packets_sent);
+    "nightjar_messages_received_total" Counter "" "" "PUBLISH packets received." |f| number(f.snapshot.totals.publish_received);
+    "nightjar_messages_sent_total" Counter "" "" "PUBLISH packets sent." |f| number(f.snapshot.totals.publish_sent);
+    "nightjar_payload_received_bytes_total" Counter "bytes" "" "Payload bytes of the PUBLISH packets received." |f| number(f.snapshot.totals.publish_bytes_received);
+    "nightjar_payload_sent_bytes_total" Counter "bytes" "" "Payload bytes of the PUBLISH packets sent." |f| number(f.snapshot.totals.publish_bytes_sent);
+    "nightjar_messages_dropped_total" Counter "" "reason" "Messages dropped instead of being delivered to a subscriber." |f| each(f.snapshot.totals.dropped());
+    "nightjar_messages_unmatched_total" Counter "" "" "Messages published by clients that matched no subscription." |f| number(f.snapshot.totals.unmatched);
+
+    "nightjar_subscriptions" Gauge "" "" "Subscriptions, including shared subscriptions." |f| size(f.snapshot.subscriptions);
+    "nightjar_subscriptions_shared" Gauge "" "" "Shared subscriptions." |f| size(f.snapshot.shared_subscriptions);
+    "nightjar_retained_messages" Gauge "" "" "Retained messages." |f| size(f.snapshot.retained.messages);
+    "nightjar_retained_bytes" Gauge "bytes" "" "Total size of retained messages." |f| number(f.snapshot.retained.bytes);
+    "nightjar_queue_messages" Gauge "" "" "Messages in the queues of persistent sessions." |f| number(f.snapshot.queued.messages);
+    "nightjar_queue_bytes" Gauge "bytes" "" "Total size of the messages in the queues of persistent sessions." |f| number(f.snapshot.queued.bytes);
+
+    "nightjar_dynsec_users" Gauge "" "" "Users in [dynamic security](dynamic-security.md)." |f| size(f.users.users);
+    "nightjar_dynsec_groups" Gauge "" "" "Groups in dynamic security." |f| size(f.users.groups);
+    "nightjar_dynsec_roles" Gauge "" "" "Roles in dynamic security." |f| size(f.users.roles);
+    "nightjar_dynsec_changes_total" Counter "" "" "Dynamic security changes applied across the cluster. This counter survives restarts." |f| number(f.users.changes);
+    "nightjar_dynsec_changes_failed_total" Counter "" "" "Dynamic security changes rejected on this node." |f| number(f.snapshot.totals.user_changes_failed);
+
+    "nightjar_bridge_connected" Gauge "" "bridge" "1 if the bridge is connected to the remote broker, else 0."
+        |f| by_bridge(f, |bridge| u64::from(bridge.is_connected()));
+    "nightjar_bridge_state" Gauge "" "bridge, state" "1 for the current state of the bridge, 0 for the other states." bridge_states;
+    "nightjar_bridge_queue_messages" Gauge "" "bridge" "Messages queued for the remote broker (the backlog), including in-flight messages."
+        |f| by_bridge(f, |bridge| bridge.queue.messages);
+    "nightjar_bridge_queue_bytes" Gauge "bytes" "bridge" "Total size of the messages queued for the remote broker." |f| by_bridge(f, |bridge| bridge.queue.bytes);
+    "nightjar_bridge_oldest_waiting_seconds" Gauge "seconds" "bridge" "Age of the oldest queued message in whole seconds, or 0 if the queue is empty. The age resets when the broker restarts or the bridge moves to another node."
+        |f| by_bridge(f, |bridge| bridge.queue.oldest_ms.unwrap_or(0) / 1000);
+    "nightjar_bridge_inflight_messages" Gauge "" "bridge" "Messages sent to the remote broker and not yet acknowledged." |f| by_bridge(f, |bridge| bridge.queue.under_way as u64);
+    "nightjar_bridge_under_way" Gauge "" "bridge" "Older name of `nightjar_bridge_inflight_messages`." |f| by_bridge(f, |bridge| bridge.queue.under_way as u64);
+    "nightjar_bridge_messages_total" Counter "" "bridge, rule, direction" "Messages sent to (`out`) or received from (`in`) the remote broker, including retransmissions. Rules are numbered from 1 in configuration order."
+        |f| by_rule(f, |carried| carried.messages);
+    "nightjar_bridge_payload_bytes_total" Counter "bytes" "bridge, rule, direction" "Payload bytes sent to (`out`) or received from (`in`) the remote broker." |f| by_rule(f, |carried| carried.bytes);
+    "nightjar_bridge_acknowledged_total" Counter "" "bridge" "QoS 1 and 2 messages acknowledged by the remote broker." |f| by_bridge(f, |bridge| bridge.acknowledged);
+    "nightjar_bridge_dropped_total" Counter "" "bridge, reason" "Messages dropped because the bridge queue was full (`queue_full`)."
+        |f| by_reason(f, |bridge| vec![("queue_full", bridge.queue.dropped)]);
+    "nightjar_bridge_dead_letters_total" Counter "" "bridge, reason" "Undeliverable outgoing messages: too large for the remote broker (`too_large`), rejected (`refused`), or repeatedly followed by a disconnect (`closed_at`)."
+        dead_letters;
+    "nightjar_bridge_set_aside_total" Counter "" "bridge, reason" "Older name of `nightjar_bridge_dead_letters_total`."
+        dead_letters;
+    "nightjar_bridge_not_taken_total" Counter "" "bridge, reason" "Incoming messages that this broker rejected (`too_large` or `refused`)."
+        |f| by_reason(f, |bridge| vec![("too_large", bridge.not_taken.too_large), ("refused", bridge.not_taken.refused)]);
+    "nightjar_bridge_unmatched_total" Counter "" "bridge" "Messages not forwarded because they no longer match a bridge rule." |f| by_bridge(f, |bridge| bridge.unmatched);
+    "nightjar_bridge_echoes_total" Counter "" "bridge" "Forwarded messages that the remote broker sent back." |f| by_bridge(f, |bridge| bridge.echoes);
+    "nightjar_bridge_loops_total" Counter "" "bridge" "Incoming messages dropped because they had already arrived by another route." |f| by_bridge(f, |bridge| bridge.loops);
+    "nightjar_bridge_connects_total" Counter "" "bridge" "Successful connections to the remote broker." |f| by_bridge(f, |bridge| bridge.connects);
+    "nightjar_bridge_failures_total" Counter "" "bridge" "Failed connection attempts and lost connections to the remote broker." |f| by_bridge(f, |bridge| bridge.failures);
+
+    "nightjar_cluster_nodes" Gauge "" "" "Nodes in the cluster." |f| cluster_number(f, |cluster| cluster.nodes.len() as u64);
+    "nightjar_cluster_nodes_up" Gauge "" "" "Cluster nodes that this node considers up." |f| cluster_number(f, |cluster| cluster.nodes_up() as u64);
+    "nightjar_cluster_has_quorum" Gauge "" "" "1 if this node has quorum and may acknowledge messages, else 0." |f| cluster_number(f, |cluster| u64::from(cluster.in_touch));
+    "nightjar_cluster_in_touch" Gauge "" "" "Older name of `nightjar_cluster_has_quorum`." |f| cluster_number(f, |cluster| u64::from(cluster.in_touch));
+    "nightjar_cluster_shards_led" Gauge "" "" "Shards that this node leads." |f| cluster_number(f, |cluster| cluster.shards_led as u64);
+    "nightjar_cluster_shards_without_leader" Gauge "" "" "Shards that have no leader with quorum, as seen by this node." |f| cluster_number(f, |cluster| cluster.shards_without_leader.len() as u64);
+    "nightjar_cluster_apply_lag_entries" Gauge "" "" "Committed entries that this node has not applied yet." |f| cluster_number(f, |cluster| cluster.behind_entries);
+    "nightjar_cluster_behind_entries" Gauge "" "" "Older name of `nightjar_cluster_apply_lag_entries`." |f| cluster_number(f, |cluster| cluster.behind_entries);
+    "nightjar_cluster_forward_waiting_bytes" Gauge "bytes" "" "Total size of the messages queued for forwarding to other nodes." |f| cluster_number(f, |cluster| cluster.forward_waiting_bytes);
+
+    "nightjar_ack_latency_seconds" Histogram "seconds" "" "Longest acknowledgement delay in each journal batch: the time from the first submission until the batch is durable." |f| Values::Times(f.snapshot.store.ack_times);
+    "nightjar_journal_sync_seconds" Histogram "seconds" "" "Time to write and sync a journal batch." |f| Values::Times(f.snapshot.store.sync_times);
+    "nightjar_journal_syncs_total" Counter "" "" "Disk syncs of the journal (write-ahead log)." |f| number(f.snapshot.store.syncs);
+    "nightjar_journal_batches_total" Counter "" "" "Journal batches applied." |f| number(f.snapshot.store.batches);
+    "nightjar_journal_ops_total" Counter "" "" "Journal operations applied." |f| number(f.snapshot.store.ops);
+    "nightjar_journal_written_bytes_total" Counter "bytes" "" "Bytes written to the journal." |f| number(f.snapshot.store.bytes);
+    "nightjar_journal_bytes" Gauge "bytes" "" "Size of the journal that a restart would replay." |f| number(f.snapshot.store.journal_bytes);
+    "nightjar_journal_budget_bytes" Gauge "bytes" "" "Journal size above which the broker applies backpressure to publishers (`store.journal_budget`)." |f| number(f.snapshot.store.journal_budget);
+    "nightjar_journal_allocated_bytes" Gauge "bytes" "" "Disk space used by the journal, including preallocated files." |f| number(f.disk.journal_allocated_bytes);
+    "nightjar_journal_waiting_bytes" Gauge "bytes" "" "Bytes queued for writing to the journal." |f| number(f.snapshot.store.pending_bytes);
+    "nightjar_journal_writable" Gauge "" "" "1 if the journal is writable, so that messages can be acknowledged, else 0." |f| flag(f.snapshot.health == Health::Writable);
+    "nightjar_store_overlay_bytes" Gauge "bytes" "" "Memory used by durable changes that are not yet checkpointed to the database." |f| number(f.snapshot.store.overlay_bytes);
+    "nightjar_store_live_bytes" Gauge "bytes" "" "Estimated size of the live data in the database." |f| number(f.disk.live_bytes);
+    "nightjar_store_allocated_bytes" Gauge "bytes" "" "Disk space used by the database." |f| number(f.disk.allocated_bytes);
+    "nightjar_store_compactions_total" Counter "" "" "Completed compactions of the database." |f| number(f.disk.compactions);
+    "nightjar_store_compaction_failed" Gauge "" "" "1 if the most recent compaction failed, else 0." |f| flag(f.disk.compaction_error.is_some());
+    "nightjar_store_checkpoints_total" Counter "" "" "Completed shard checkpoints." |f| number(f.snapshot.store.checkpoints);
+    "nightjar_store_checkpoint_held" Gauge "" "" "1 if checkpoints are waiting for disk space, else 0." |f| flag(f.snapshot.store.checkpoint_held);
+    "nightjar_store_errors_total" Counter "" "" "Database errors from which the broker has recovered or is recovering." |f| number(f.snapshot.store.tables_errors);
+    "nightjar_backup_failed" Gauge "" "" "1 if the most recent scheduled backup (`backup.every`) failed, else 0." |f| flag(f.backup.failed_at.is_some());
+    "nightjar_backup_last_success_timestamp_seconds" Gauge "seconds" "" "Start of the most recent successful backup as a Unix timestamp, or 0 if none is known." |f| number(f.backup.last_at.map_or(0, |at| at.0.0 / 1000));
+    "nightjar_disk_free_bytes" Gauge "bytes" "" "Free space on the file system of the data directory." |f| number(f.snapshot.disk_free.unwrap_or(0));
+    "nightjar_memory_resident_bytes" Gauge "bytes" "" "Resident memory of the process." |f| number(f.snapshot.memory.resident_bytes);
+    "nightjar_memory_resident_maximum_bytes" Gauge "bytes" "" "Peak resident memory of the process." |f| number(f.snapshot.memory.maximum_bytes);
+    "nightjar_memory_mark_bytes" Gauge "bytes" "" "Resident memory above which the broker rejects new work (`limits.memory_high_watermark`)." |f| number(f.snapshot.memory.mark_bytes);
+}
+
+/// The manual's page about metrics.
+#[must_use]
+pub fn manual() -> String {
+    let mut text = String::from(include_str!("metrics.md"));
+    for Metric { name, kind, unit, label, help, .. } in METRICS {
+        let labels: Vec<String> = label.split(", ").filter(|l| !l.is_empty()).map(|l| format!("`{l}`")).collect();
+        let _ = writeln!(text, "| `{name}` | {} | {unit} | {} | {help} |", kind.name(), labels.join(", "));
+    }
+    text.push_str(
+        "\n## Reasons for dropped messages\n\nValues of the `reason` label of `nightjar_messages_dropped_total`:\n\n",
+    );
+    for reason in DropReason::ALL {
+        let _ = writeln!(text, "- `{}`: {}", reason.name(), reason.meaning());
+    }
+    for (heading, label, group) in
+        [("Reasons for refusals", "reason", "refused_"), ("Actions that are denied", "action", "denied_")]
+    {
+        let _ = writeln!(text, "\n## {heading}\n\nValues of the `{label}` label of `nightjar_{group}total`:\n");
+        for (name, meaning) in Totals::MEANINGS {
+            if let Some(value) = name.strip_prefix(group) {
+                let _ = writeln!(text, "- `{value}`: {meaning}");
+            }
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn metric_names_follow_the_conventions() {
+        let mut names = std::collections::BTreeSet::new();
+        for metric in METRICS {
+            assert!(names.insert(metric.name), "{} is there twice", metric.name);
+            assert!(metric.name.starts_with("nightjar_"), "{}", metric.name);
+            assert_eq!(metric.kind == MetricKind::Counter, metric.name.ends_with("_total"), "{}", metric.name);
+            let bare = metric.name.trim_end_matches("_total");
+            assert!(bare.ends_with(metric.unit), "{} is in {}", metric.name, metric.unit);
+            assert!(metric.help.ends_with('.') && !metric.help.contains('|'), "{}", metric.name);
+            let grows = metric.label.split(", ").any(|label| ["client", "topic", "user", "address"].contains(&label));
+            assert!(!grows, "{} grows", metric.name);
+        }
+    }
+
+    #[test]
+    fn the_dashboard_has_a_text_for_each_reason_to_drop_a_message() {
+        let texts =
+            include_str!("../page/nodes.js").split("  dropped: {").nth(1).and_then(|rest| rest.split('}').next());
+        let parts: Vec<&str> = texts.expect("the page has a table of reasons").split(": '").collect();
+        let names: Vec<&str> = parts[..parts.len() - 1].iter().filter_map(|part| part.rsplit(' ').next()).collect();
+        assert_eq!(names, DropReason::ALL.iter().map(|reason| reason.name()).collect::<Vec<_>>());
+    }
+
+    /// Every counter of the broker must have a metric.
+    #[test]
+    fn every_counter_of_the_broker_has_a_metric() {
+        let source = include_str!("metrics.rs");
+        for (name, _) in Totals::default().each() {
+            let grouped = ["dropped_", "refused_", "denied_"].iter().any(|group| name.starts_with(group));
+            assert!(grouped || source.contains(&format!("totals.{name})")), "no metric shows {name}");
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! Endpoints for the node's configuration, log level and access rules.
+
+use crate::http::caller::Caller;
+use crate::http::response::{ApiError, ApiResult, Json, Query};
+use crate::model::{NodeApi, Reloaded};
+use crate::state::AdminState;
+use axum::Extension;
+use axum::extract::State;
+use nightjar_cluster::NodeReload;
+use nightjar_mqtt::{QoS, topic};
+use nightjar_policy::Action;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// The effective configuration.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct Effective {
+    /// The configuration in TOML format, with the origin of each value. Secrets are masked.
+    toml: String,
+}
+
+/// The effective configuration.
+pub(crate) async fn effective_config(State(state): State<Arc<AdminState>>) -> Json<Effective> {
+    Json(Effective { toml: state.node.effective_config() })
+}
+
+/// The nodes to reload.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct ReloadQuery {
+    /// Set to `all` to make every cluster node reload its own configuration. By default, only this node reloads.
+    nodes: Option<String>,
+}
+
+/// The result of a reload on this node and on the other nodes.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Reloaded"))]
+pub(crate) struct ReloadAnswer {
+    #[serde(flatten)]
+    here: Reloaded,
+    /// The other cluster nodes, and whether each one reloaded.
+    others: Vec<NodeReload>,
+    /// Problems that did not prevent the reload. Warnings from other nodes start with `node NAME:`. Omitted if empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
+}
+
+/// Reloads the configuration and the files that it references, atomically. With `nodes=all`, the other nodes then
+/// reload too.
+pub(crate) async fn reload(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    Query(query): Query<ReloadQuery>,
+) -> ApiResult<ReloadAnswer> {
+    let all = match query.nodes.as_deref() {
+        None => false,
+        Some("all") => true,
+        Some(_) => return Err(ApiError::invalid("nodes: expected all")),
+    };
+    caller.audit("reload", if all { "all nodes" } else { "" });
+    let (here, mut warnings) = state.node.reload_with_warnings().map_err(ApiError::not_reloaded)?;
+    let mut others = Vec::new();
+    for (other, other_warnings) in state.node.reload_others_with_warnings(all).await {
+        warnings.extend(other_warnings.iter().map(|warning| format!("node {}: {warning}", other.node)));
+        others.push(other);
+    }
+    Ok(Json(ReloadAnswer { here, others, warnings }))
+}
+
+/// The log level.
+#[derive(Deserialize, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct LogLevel {
+    /// The log level: `error`, `warn`, `info`, `debug` or `trace`.
+    level: String,
+}
+
+/// The log level.
+pub(crate) async fn log_level(State(state): State<Arc<AdminState>>) -> Json<LogLevel> {
+    Json(LogLevel { level: state.node.log_level().to_owned() })
+}
+
+/// Sets the log level until the next reload or restart.
+pub(crate) async fn set_level(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    Json(LogLevel { level }): Json<LogLevel>,
+) -> ApiResult<LogLevel> {
+    if !state.node.set_log_level(&level) {
+        return Err(ApiError::invalid("level: expected error, warn, info, debug or trace"));
+    }
+    caller.audit("set log level", &level);
+    state.mark("changed log.level".to_owned());
+    Ok(Json(LogLevel { level: state.node.log_level().to_owned() }))
+}
+
+/// An action to check against the access rules.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct RuleTest {
+    /// The user name. Omit it to check an anonymous client.
+    user: Option<String>,
+    /// The client ID. The default is an empty ID.
+    client: Option<String>,
+    /// The action to check: `publish`, `subscribe`, `unsubscribe` or `receive`.
+    action: String,
+    /// The topic name, or the topic filter for `subscribe` and `unsubscribe`.
+    topic: String,
+    /// The QoS level: 0, 1 or 2. The default is 0.
+    qos: Option<u8>,
+    /// Whether the published message has the retain flag. The default is `false`.
+    retain: Option<bool>,
+    /// A comma-separated list of the groups in the client's credentials.
+    groups: Option<String>,
+}
+
+/// The authorization decision.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Tested"))]
+pub(crate) struct RuleVerdict {
+    /// Whether the action is allowed.
+    allowed: bool,
+    /// The deciding rule. `null` if no rule decided.
+    rule: Option<RuleLocation>,
+    /// An explanation of the decision.
+    why: String,
+}
+
+/// An access rule and its source.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "RulePlace"))]
+pub(crate) struct RuleLocation {
+    /// The file that contains the rule.
+    file: String,
+    /// The line number, starting at 1. 0 if the rule came from the client's credentials.
+    line: usize,
+    /// The text of the rule.
+    text: String,
+}
+
+/// Checks whether a client is authorized for an action, and returns the deciding rule.
+pub(crate) async fn test_rule(
+    State(state): State<Arc<AdminState>>,
+    Query(test): Query<RuleTest>,
+) -> ApiResult<RuleVerdict> {
+    let node: &dyn NodeApi = &*state.node;
+    let groups: Vec<Arc<str>> = test
+        .groups
+        .iter()
+        .flat_map(|groups| groups.split(','))
+        .map(str::trim)
+        .filter(|g| !g.is_empty())
+        .map(Arc::from)
+        .collect();
+    let user = test.user.as_deref().filter(|user| !user.is_empty());
+    let rights = node.rights(user, test.client.as_deref().unwrap_or_default(), &groups);
+    let qos = QoS::from_bits(test.qos.unwrap_or(0)).ok_or_else(|| ApiError::invalid("qos: expected 0, 1 or 2"))?;
+    let name = |error| ApiError::invalid(format!("topic: {error}"));
+    let verdict = match test.action.as_str() {
+        "publish" => {
+            topic::validate_name(test.topic.as_bytes()).map_err(name)?;
+            rights.explain(Action::Publish { qos, retain: test.retain.unwrap_or(false) }, &test.topic)
+        }
+        "receive" => {
+            topic::validate_name(test.topic.as_bytes()).map_err(name)?;
+            rights.explain(Action::Receive, &test.topic)
+        }
+        "subscribe" => {
+            let shared = topic::parse_filter(&test.topic).map_err(name)?.share.is_some();
+            rights.explain(Action::Subscribe { qos, shared }, &test.topic)
+        }
+        "unsubscribe" => {
+            topic::parse_filter(&test.topic).map_err(name)?;
+            rights.explain_unsubscribe(&test.topic)
+        }
+        _ => return Err(ApiError::invalid("action: expected publish, subscribe, unsubscribe or receive")),
+    };
+    let location =
+        |rule: nightjar_policy::RuleRef| RuleLocation { file: rule.file.to_string(), line: rule.line, text: rule.text };
+    Ok(Json(RuleVerdict { allowed: verdict.allowed, rule: verdict.rule.map(location), why: verdict.why }))
+}

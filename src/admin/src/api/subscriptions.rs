@@ -1,0 +1,62 @@
+//! The endpoint that lists subscriptions.
+
+use crate::api::sorting::{NodesQuery, OrderQuery, merge};
+use crate::http::caller::Caller;
+use crate::http::response::{ApiError, Json, PageQuery, Query, encode_cursor};
+use crate::state::AdminState;
+use axum::Extension;
+use axum::extract::State;
+use axum::http::Uri;
+use axum::response::{IntoResponse, Response};
+use nightjar_broker::Handle;
+use nightjar_broker::inspect::{Page, SubscriptionSummary};
+use nightjar_mqtt::topic;
+use serde::Deserialize;
+use serde_json::Value;
+use std::sync::Arc;
+
+/// Filters for the list of subscriptions.
+#[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct SubscriptionQuery {
+    /// Return only the subscriptions of this client ID.
+    client: Option<String>,
+    /// Return only subscriptions whose filter matches this topic name.
+    topic: Option<String>,
+}
+
+/// Lists the subscriptions of persistent sessions and of this node's clients, or of all clients with `nodes=all`.
+pub(crate) async fn subscriptions(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    Query(query): Query<SubscriptionQuery>,
+    Query(order): Query<OrderQuery>,
+    Query(nodes): Query<NodesQuery>,
+    Query(page_query): Query<PageQuery>,
+) -> Result<Response, ApiError> {
+    let columns = Handle::SUBSCRIPTION_COLUMNS;
+    let of_all = nodes.is_of_all()?;
+    let order_by = if of_all { Some(order.order_or_first(columns)?) } else { order.order(columns)? };
+    if let Some(order_by) = order_by.as_ref().filter(|_| of_all && !caller.is_peer()) {
+        return Ok(merge(&state, &uri, order_by, &page_query, key_of).await?.into_response());
+    }
+    let client = query.client.filter(|client| !client.is_empty());
+    let name = query.topic.filter(|name| !name.is_empty());
+    if let Some(name) = &name {
+        topic::validate_name(name.as_bytes()).map_err(|error| ApiError::invalid(format!("topic: {error}")))?;
+    }
+    let cursor = page_query.cursor()?;
+    let (client, name, cursor, limit) = (client.as_deref(), name.as_deref(), cursor.as_deref(), page_query.limit());
+    let found: Page<SubscriptionSummary> = match order_by {
+        Some(order) => state.handle.subscriptions_by(&order, client, name, cursor, limit),
+        None => state.handle.subscriptions(client, name, cursor, limit),
+    };
+    Ok(Json(encode_cursor(found)).into_response())
+}
+
+/// The key that identifies a subscription. It must match the key that the nodes sort by.
+fn key_of(item: &Value) -> String {
+    let text = |name: &str| item[name].as_str().unwrap_or_default().to_owned();
+    format!("{}\n{}", text("client_id"), text("filter"))
+}

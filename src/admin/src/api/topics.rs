@@ -1,0 +1,100 @@
+//! The live topic tree: topics with recent traffic on any node, one level at a time.
+
+use crate::http::caller::Caller;
+use crate::http::response::{ApiResult, Json, PageQuery, Query, encode_text};
+use crate::model::Missing;
+use crate::state::AdminState;
+use crate::state::peers::{Peer, read_all};
+use axum::Extension;
+use axum::extract::State;
+use axum::http::Uri;
+use nightjar_broker::inspect::{SeenLevels, TopicLevel};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::sync::Arc;
+
+/// The position in the topic tree.
+#[derive(Debug, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct TopicsQuery {
+    /// The parent topic whose child levels are listed. By default, the top-level topics are listed.
+    under: Option<String>,
+}
+
+/// A page of topic levels with recent traffic.
+#[derive(Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct Levels {
+    /// The topic levels, sorted by name.
+    items: Vec<TopicLevel>,
+    /// The `cursor` value for the next page. `null` on the last page.
+    next: Option<String>,
+    /// Whether more topics are active than a node can track. If `true`, the least recently active topics are omitted.
+    too_many: bool,
+    /// The nodes that did not respond. Their topics may be missing.
+    missing: Vec<Missing>,
+}
+
+/// Returns the levels recorded on this node to a peer node.
+pub(crate) async fn own_levels(
+    State(state): State<Arc<AdminState>>,
+    Query(query): Query<TopicsQuery>,
+    Query(page): Query<PageQuery>,
+) -> ApiResult<SeenLevels> {
+    Ok(Json(state.handle.moving_topics(query.under.as_deref(), page.cursor()?.as_deref(), page.limit())))
+}
+
+/// Whether the count includes offline subscribers.
+#[derive(Debug, Deserialize)]
+pub(crate) struct ReceiversQuery {
+    absent: bool,
+}
+
+/// Returns this node's subscriber count for each topic to a peer node.
+pub(crate) async fn own_receivers(
+    State(state): State<Arc<AdminState>>,
+    Query(query): Query<ReceiversQuery>,
+    Json(topics): Json<Vec<String>>,
+) -> Json<Vec<Option<usize>>> {
+    Json(state.handle.count_receivers(&topics, query.absent))
+}
+
+/// Lists the levels below a topic that have had traffic since recording started. Recording continues for 15 seconds
+/// after each request. A peer node receives only this node's levels.
+pub(crate) async fn topics(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+    // Each node parses this from the forwarded query string.
+    _: Query<TopicsQuery>,
+    Query(page): Query<PageQuery>,
+) -> ApiResult<Levels> {
+    page.cursor()?;
+    let path = format!("/peer/topics?{}", uri.query().unwrap_or_default());
+    let asked = state.ask_each(|node| (node.this || !caller.is_peer()).then(|| path.clone()), None).await;
+    let (answers, mut missing) = read_all(asked);
+    let mut seen = SeenLevels::default();
+    answers.into_iter().for_each(|(_, of_node)| seen.merge(of_node, page.limit()));
+    let (has_more, too_many) = (seen.has_more, seen.has_forgotten);
+    let mut items = seen.into_levels();
+    add_receivers(&state, &mut items, &mut missing).await;
+    let next = items.last().map(|level| encode_text(level.topic.clone())).filter(|_| has_more);
+    Ok(Json(Levels { items, next, too_many, missing }))
+}
+
+/// Adds the subscriber counts. Every node is queried, because a transient session is known only to its own node.
+async fn add_receivers(state: &Arc<AdminState>, levels: &mut [TopicLevel], missing: &mut Vec<Missing>) {
+    let topics: Vec<&String> =
+        levels.iter().filter(|level| level.message.is_some()).map(|level| &level.topic).collect();
+    if topics.is_empty() {
+        return;
+    }
+    let path = |node: Peer<'_>| {
+        missing.iter().all(|of| of.node != node.name).then(|| format!("/peer/receivers?absent={}", node.this))
+    };
+    let (answers, silent) = read_all::<Vec<Option<usize>>>(state.ask_each(path, Some(&json!(topics))).await);
+    missing.extend(silent);
+    for (index, message) in levels.iter_mut().filter_map(|level| level.message.as_mut()).enumerate() {
+        message.receivers = answers.iter().map(|(_, counts)| counts.get(index).copied().flatten()).sum();
+    }
+}

@@ -1,0 +1,26 @@
+//! This node's part of a cluster-wide trace. Queries between nodes cannot stream, so events are buffered here until the
+//! node that serves the trace polls for them.
+
+use super::TraceQuery;
+use crate::http::response::{ApiError, ApiResult, Json, Query};
+use crate::state::AdminState;
+use crate::state::traces::{Batch, PollQuery};
+use axum::extract::State;
+use axum::http::StatusCode;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+use tokio::task::unconstrained;
+
+/// Answers a poll without waiting for events, because a node answers only a few queries at a time.
+pub(crate) async fn poll(
+    State(state): State<Arc<AdminState>>,
+    Query(poll): Query<PollQuery>,
+    Query(query): Query<TraceQuery>,
+) -> ApiResult<Batch> {
+    let (filter, now) = (query.filter()?, state.handle.totals().0);
+    let take = poll_fn(|context| Poll::Ready(state.traces.lock().take(&poll, &filter, now, context)));
+    // Tokio's cooperative budget would otherwise end each batch after 128 events.
+    let batch = unconstrained(take).await;
+    batch.map(Json).ok_or_else(|| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "too many traces are running"))
+}

@@ -1,0 +1,446 @@
+//! The alerts of the whole cluster, as a pure function of the nodes' [`Report`]s.
+//!
+//! A client may try one node after another, so its incidents on all nodes are added up before a threshold applies. Alerts
+//! about incidents use the past tense and give the time of the last one. Only current state uses the present tense.
+
+use crate::diagnostics::alerts::{Alert, Other, alert, sort, word};
+use crate::model::Missing;
+use nightjar_base::Wall;
+use nightjar_broker::BRIDGE_PREFIX;
+use nightjar_broker::inspect::{FullQueue, Streak, Trouble};
+use nightjar_diagnostics::{Cause, messages, named, queue_settings};
+use nightjar_mqtt::topic::is_shared;
+use nightjar_telemetry::percent_encode;
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A node reports at most this many full queues, and this many clients for each kind of trouble.
+const REPORTED: usize = 200;
+/// How many other affected subjects an alert lists, and how many its text names.
+const LISTED: usize = 20;
+const NAMED: usize = 3;
+/// This many refused or dropped packets raise an alert.
+const REPEATED: u64 = 3;
+/// This many refused connections or takeovers raise an alert. An occasional one is normal.
+const OFTEN: u64 = 5;
+
+/// What one node reports. Nodes of different releases exchange the field names.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Report {
+    /// The node's name; `None` on a standalone broker.
+    pub(crate) node: Option<String>,
+    /// The node's own alerts.
+    pub(crate) alerts: Vec<Alert>,
+    pub(crate) full_queues: Vec<FullQueue>,
+    pub(crate) troubled: Vec<Troubled>,
+    /// The bridges that should run, each with whether this node runs it.
+    pub(crate) bridges: BTreeMap<String, bool>,
+    pub(crate) publishes_presence: bool,
+}
+
+/// The broker's [`Troubled`](nightjar_broker::inspect::Troubled), with the cause of the last incident.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Troubled {
+    trouble: Trouble,
+    name: Option<String>,
+    user: Option<String>,
+    address: Option<String>,
+    topic: Option<String>,
+    reason: String,
+    /// Nodes of earlier releases report none.
+    #[serde(default)]
+    cause: Cause,
+    streak: Streak,
+}
+
+impl Troubled {
+    pub(crate) fn new((troubled, cause): (nightjar_broker::inspect::Troubled, Cause)) -> Self {
+        let nightjar_broker::inspect::Troubled { trouble, name, user, address, topic, reason, streak } = troubled;
+        Self { trouble, name, user, address, topic, reason, cause, streak }
+    }
+
+    /// Lost messages that only a counter has recorded. They raise an alert too.
+    pub(crate) fn unattributed(trouble: Trouble, streak: Streak) -> Self {
+        let reason = match trouble {
+            Trouble::QueueFull => "a queue was full",
+            _ => "the subscriber was too slow, or the messages were too large",
+        };
+        let (reason, cause) = (reason.to_owned(), Cause::Other);
+        Self { trouble, name: None, user: None, address: None, topic: None, reason, cause, streak }
+    }
+}
+
+impl Report {
+    /// Keeps only the worst queues and clients.
+    pub(crate) fn bounded(mut self) -> Self {
+        self.full_queues.sort_by(|one, other| (other.messages, &one.name).cmp(&(one.messages, &other.name)));
+        self.full_queues.truncate(REPORTED);
+        self.troubled.sort_by_key(|of| Reverse((of.streak.count.min(OFTEN), of.streak.last)));
+        let mut counts: BTreeMap<Trouble, usize> = BTreeMap::new();
+        self.troubled.retain(|of| {
+            let count = counts.entry(of.trouble).or_default();
+            *count += 1;
+            *count <= REPORTED
+        });
+        self
+    }
+}
+
+/// Everything that needs attention, worst first. An alert that several nodes report is listed once.
+pub(crate) fn alerts(reports: &[Report], missing: &[Missing], now: Wall) -> Vec<Alert> {
+    let mut found: Vec<Alert> = Vec::new();
+    for alert in reports.iter().flat_map(|report| &report.alerts) {
+        if !found.iter().any(|of| (&of.kind, &of.subject, &of.node) == (&alert.kind, &alert.subject, &alert.node)) {
+            found.push(alert.clone());
+        }
+    }
+    let is_down = |node: &String| found.iter().any(|of| of.kind == "node_missing" && of.subject.as_ref() == Some(node));
+    let unheard: Vec<Alert> = missing.iter().filter(|of| !is_down(&of.node)).map(unheard).collect();
+    // A node that is up but did not respond may be running the bridges.
+    found.extend(if unheard.is_empty() { bridges_nowhere(reports) } else { unheard });
+    found.extend(presence(reports));
+    let queues = full_queues(reports);
+    found.extend(queue_alert(&queues));
+    for trouble in TROUBLES {
+        let mut all = troubled(reports, trouble, now);
+        if trouble == Trouble::QueueFull && !queues.is_empty() {
+            all.retain(|of| of.name.as_ref().is_some_and(|name| queues.iter().all(|queue| queue.name != *name)));
+        }
+        found.extend(trouble_alert(&all));
+    }
+    sort(&mut found);
+    found
+}
+
+const TROUBLES: [Trouble; 7] = [
+    Trouble::Publish,
+    Trouble::Subscribe,
+    Trouble::Connect,
+    Trouble::ThrownOut,
+    Trouble::TakenOver,
+    Trouble::QueueFull,
+    Trouble::Dropped,
+];
+
+fn unheard(Missing { node, why }: &Missing) -> Alert {
+    let next = "The node's alerts are missing from this list. Query the node directly.";
+    alert("node_unheard", format!("{} {why}.", named(node)), next)
+        .subject(node)
+        .command("nightjar ctl nodes")
+        .link("#/nodes")
+}
+
+fn bridges_nowhere(reports: &[Report]) -> Vec<Alert> {
+    let all: BTreeSet<&String> = reports.iter().flat_map(|report| report.bridges.keys()).collect();
+    let is_run = |name: &String| reports.iter().any(|report| report.bridges.get(name) == Some(&true));
+    let next = "If its node is unreachable, the bridge fails over after cluster.grace_period. Otherwise, \
+         configure the bridge on every node.";
+    let alert = |name: &String| {
+        alert("bridge_nowhere", format!("The bridge {} is not running on any node.", named(name)), next).of_bridge(name)
+    };
+    all.into_iter().filter(|name| !is_run(name)).map(alert).collect()
+}
+
+fn presence(reports: &[Report]) -> Option<Alert> {
+    let off = reports.iter().find(|report| !report.publishes_presence)?.node.as_deref()?;
+    let on = reports.iter().find(|report| report.publishes_presence)?.node.as_deref()?;
+    let text = format!(
+        "sys.presence is enabled on {} but not on {}, so some presence topics are incorrect.",
+        named(on),
+        named(off)
+    );
+    let alert =
+        alert("presence_differs", text, "Use the same value on every node, and restart the nodes that you change.");
+    Some(alert.subject(off).command(format!("nightjar ctl --node {} config", word(off))).link("#/nodes"))
+}
+
+/// The full queues, the longest first.
+fn full_queues(reports: &[Report]) -> Vec<&FullQueue> {
+    let by_name: BTreeMap<&String, &FullQueue> =
+        reports.iter().flat_map(|report| &report.full_queues).map(|queue| (&queue.name, queue)).collect();
+    let mut all: Vec<&FullQueue> = by_name.into_values().collect();
+    all.sort_by_key(|queue| Reverse(queue.messages));
+    all
+}
+
+fn queue_alert(all: &[&FullQueue]) -> Option<Alert> {
+    let (first, others) = all.split_first()?;
+    let subject = Subject::Named(&first.name);
+    let text =
+        format!("The queue of {} is full with {}: {}.", subject.phrase(), messages(first.messages), first.consequence);
+    let settings: BTreeSet<String> =
+        all.iter().take(1 + NAMED).map(|queue| queue_settings(&queue.name, queue.is_stored)).collect();
+    let settings = Vec::from_iter(settings).join("; ");
+    let next = format!("Check whether the consumer is offline or too slow, or raise the limit ({settings}).");
+    Some(
+        subject
+            .fill_in(alert("queue_full", text, next), others.iter().map(|queue| Subject::Named(&queue.name)).collect()),
+    )
+}
+
+/// The clients that currently have this trouble, on all nodes together, worst first.
+fn troubled(reports: &[Report], trouble: Trouble, now: Wall) -> Vec<Troubled> {
+    let enough = match trouble {
+        Trouble::QueueFull => 1,
+        Trouble::Connect | Trouble::TakenOver => OFTEN,
+        _ => REPEATED,
+    };
+    let all = reports.iter().flat_map(|report| &report.troubled).filter(|of| of.trouble == trouble).cloned();
+    let (with_name, mut rest): (Vec<_>, Vec<_>) = all.partition(|of| of.name.is_some());
+    let (mut found, seldom): (Vec<_>, Vec<_>) =
+        add_up(with_name, |of| of.name.clone()).into_iter().partition(|of| of.streak.count >= enough);
+    let is_refusal = !matches!(trouble, Trouble::TakenOver | Trouble::QueueFull | Trouble::Dropped);
+    if is_refusal {
+        // A program may use a new client ID each time.
+        rest.extend(seldom.into_iter().map(|of| Troubled { name: None, ..of }));
+    } else if found.iter().any(|of| of.streak.goes_on(now)) {
+        // Unattributed losses are reported only if no client is named.
+        rest.clear();
+    }
+    found.extend(add_up(rest, |of| (of.address.clone(), of.user.clone())));
+    found.retain(|of| of.streak.count >= enough && of.streak.goes_on(now));
+    found.sort_by_key(|of| Reverse(of.streak.count));
+    found
+}
+
+/// Merges entries with the same key. The result has the topic and the reason of the latest one.
+fn add_up<K: Ord>(mut all: Vec<Troubled>, key: impl Fn(&Troubled) -> K) -> Vec<Troubled> {
+    all.sort_by_key(|of| Reverse(of.streak.last));
+    let mut sums: BTreeMap<K, Troubled> = BTreeMap::new();
+    for one in all {
+        match sums.get_mut(&key(&one)) {
+            // Each node has the queues of the store, and has counted the same.
+            Some(sum) if one.trouble == Trouble::QueueFull => sum.streak.count = sum.streak.count.max(one.streak.count),
+            Some(sum) => sum.streak.join(one.streak),
+            None => drop(sums.insert(key(&one), one)),
+        }
+    }
+    sums.into_values().collect()
+}
+
+fn trouble_alert(all: &[Troubled]) -> Option<Alert> {
+    let (first, others) = all.split_first()?;
+    let Troubled { trouble, topic, reason, cause, streak, .. } = first;
+    let (subject, count, last) = (Subject::of(first), streak.count, streak.last);
+    let on = topic.as_deref().map_or_else(String::new, |topic| format!(" on {}", named(topic)));
+    let who = subject.phrase();
+    let advice = cause.advice();
+    let (kind, what, next) = match trouble {
+        Trouble::Publish => ("client_refused", format!("failed to publish {count} times, most recently{on}"), advice),
+        Trouble::Subscribe => {
+            ("client_refused", format!("failed to subscribe {count} times, most recently{on}"), advice)
+        }
+        Trouble::Connect => ("client_refused", format!("failed to connect {count} times, most recently"), advice),
+        Trouble::ThrownOut => ("client_refused", format!("was disconnected {count} times, most recently"), advice),
+        Trouble::TakenOver => (
+            "client_taken_over",
+            format!("was disconnected {count} times, most recently"),
+            Cause::DuplicateClientId.advice(),
+        ),
+        Trouble::QueueFull => (
+            "queue_full",
+            format!("missed {}, most recently{on}", messages(count)),
+            "Check whether the consumer was offline or too slow, or raise the queue limit.",
+        ),
+        Trouble::Dropped => (
+            "messages_dropped",
+            format!("missed {}, most recently{on}", messages(count)),
+            "Check that the client reads fast enough and that the messages fit its Maximum Packet Size.",
+        ),
+    };
+    let (head, tail) = who.split_at(if matches!(subject, Subject::Named(name) if who == named(name)) { 0 } else { 1 });
+    let text = format!("{}{tail} {what} at {last}: {reason}.", head.to_uppercase());
+    Some(subject.fill_in(alert(kind, text, next).since(streak.since), others.iter().map(Subject::of).collect()))
+}
+
+/// The subject of an alert.
+#[derive(Clone, Copy)]
+enum Subject<'a> {
+    /// A client, a bridge or a shared subscription.
+    Named(&'a str),
+    /// The clients at an address, optionally of one user.
+    From(&'a str, Option<&'a str>),
+    /// Known only from the counters.
+    Unknown,
+}
+
+impl<'a> Subject<'a> {
+    fn of(troubled: &'a Troubled) -> Self {
+        match (&troubled.name, &troubled.address) {
+            (Some(name), _) => Self::Named(name),
+            (None, Some(address)) => Self::From(address, troubled.user.as_deref()),
+            (None, None) => Self::Unknown,
+        }
+    }
+
+    fn phrase(self) -> String {
+        match self {
+            Self::Named(name) => match name.strip_prefix(BRIDGE_PREFIX) {
+                Some(bridge) => format!("the bridge {}", named(bridge)),
+                None if is_shared(name) => format!("the shared subscription {}", named(name)),
+                None => named(name),
+            },
+            Self::From(address, None) => format!("a client at {address}"),
+            Self::From(address, Some(user)) => format!("a client at {address} (user {})", named(user)),
+            Self::Unknown => "a subscriber".to_owned(),
+        }
+    }
+
+    /// Its name and its dashboard page.
+    fn other(self) -> Option<Other> {
+        let (name, screen) = match self {
+            Self::Named(name) => match name.strip_prefix(BRIDGE_PREFIX) {
+                Some(bridge) => (bridge, "#/bridges/"),
+                None if is_shared(name) => (name, "#/explain?about="),
+                None => (name, "#/clients/"),
+            },
+            Self::From(address, _) => (address, "#/explain?about="),
+            Self::Unknown => return None,
+        };
+        Some(Other { name: name.to_owned(), link: format!("{screen}{}", percent_encode(name)) })
+    }
+
+    /// The same in a list of subjects, which may share its address.
+    fn among_others(self) -> Option<Other> {
+        match self {
+            Self::From(_, Some(user)) => Self::From(user, None).other(),
+            _ => self.other(),
+        }
+    }
+
+    /// Makes it the subject of an alert, and lists the other affected subjects.
+    fn fill_in(self, mut alert: Alert, others: Vec<Self>) -> Alert {
+        alert.others = others.iter().filter_map(|other| other.among_others()).take(LISTED).collect();
+        let mut names: Vec<String> = alert.others.iter().take(NAMED).map(|other| named(&other.name)).collect();
+        match others.len() - names.len() {
+            0 => {}
+            more if others.len() + 1 >= REPORTED => names.push(format!("and at least {more} more")),
+            more => names.push(format!("and {more} more")),
+        }
+        if !alert.others.is_empty() {
+            alert.text += &format!(" Also affected: {}.", names.join(", "));
+        }
+        let Some(Other { name, link }) = self.other() else { return alert.command("nightjar ctl status --figures") };
+        if link.starts_with("#/bridges/") {
+            return alert.of_bridge(&name);
+        }
+        let end_of_options = if name.starts_with('-') { "-- " } else { "" };
+        alert.command(format!("nightjar ctl explain {end_of_options}{}", word(&name))).subject(name).link(link)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn troubled(trouble: Trouble, name: Option<&str>, count: u64) -> Troubled {
+        let (name, address, topic) = (name.map(str::to_owned), Some("10.0.0.1".into()), Some("hall/press 1".into()));
+        Troubled {
+            trouble,
+            name,
+            user: None,
+            address,
+            topic,
+            reason: "why".into(),
+            cause: Cause::Other,
+            streak: Streak::new(count, Wall(0)),
+        }
+    }
+
+    fn texts(of_nodes: Vec<Vec<Troubled>>, now: u64) -> Vec<String> {
+        let reports: Vec<Report> =
+            of_nodes.into_iter().map(|troubled| Report { troubled, ..Report::default() }).collect();
+        let found = alerts(&reports, &[], Wall(now));
+        found.into_iter().map(|alert| alert.text.replace("1970-01-01T00:00:00.000Z", "T")).collect()
+    }
+
+    #[test]
+    fn what_happens_to_a_client_is_added_up_over_the_nodes_and_ends() {
+        let twin = || vec![vec![troubled(Trouble::TakenOver, Some("twin"), 2)]; 3];
+        assert_eq!(texts(twin(), 0), ["twin was disconnected 6 times, most recently at T: why."]);
+        assert_eq!(texts(twin(), 120_000), [""; 0]);
+        let lost = vec![vec![troubled(Trouble::QueueFull, Some("$bridge/hub"), 100)]; 3];
+        assert_eq!(
+            texts(lost, 0),
+            ["The bridge hub missed 100 messages, most recently on \"hall/press 1\" at T: why."]
+        );
+    }
+
+    #[test]
+    fn who_has_a_new_identifier_each_time_is_known_by_its_address() {
+        let each = |trouble| vec![(0..5).map(|id| troubled(trouble, Some(&id.to_string()), 1)).collect()];
+        assert_eq!(
+            texts(each(Trouble::Connect), 0),
+            ["A client at 10.0.0.1 failed to connect 5 times, most recently at T: why."]
+        );
+        assert_eq!(texts(each(Trouble::TakenOver), 0), [""; 0], "devices behind one address come back now and then");
+    }
+
+    #[test]
+    fn advice_follows_the_cause_and_is_generic_for_an_earlier_release() {
+        let advice = |troubled| {
+            let report = Report { troubled: vec![troubled], ..Report::default() };
+            alerts(&[report], &[], Wall(0)).remove(0).next
+        };
+        let refused = Troubled { reason: "wrong password".into(), ..troubled(Trouble::Connect, Some("meter"), 5) };
+        let at_limit = Troubled { cause: Cause::NodeConnections, ..refused };
+        assert!(advice(at_limit.clone()).contains("limits.max_connections"));
+        let mut released = serde_json::json!(at_limit);
+        released.as_object_mut().expect("it is an object").remove("cause");
+        assert_eq!(advice(serde_json::from_value(released).expect("the cause is optional")), Cause::Other.advice());
+    }
+
+    #[test]
+    fn each_subject_leads_to_its_own_screen() {
+        let queue =
+            |name: &str, messages| FullQueue { name: name.into(), messages, consequence: "c".into(), is_stored: true };
+        let full_queues = vec![queue("$bridge/cloud", 9), queue("archiver", 5), queue("$share/g/a", 2)];
+        let report = Report {
+            full_queues,
+            troubled: vec![troubled(Trouble::QueueFull, Some("archiver"), 7)],
+            ..Report::default()
+        };
+        let [alert] = &alerts(&[report.clone(), report], &[], Wall(0))[..] else { panic!("one alert") };
+        assert_eq!(
+            alert.text,
+            "The queue of the bridge cloud is full with 9 messages: c. Also affected: archiver, $share/g/a."
+        );
+        for setting in ["bridges.cloud.queue_messages", "session.queue_messages"] {
+            assert!(alert.next.contains(setting), "{}", alert.next);
+        }
+        let links: Vec<&str> =
+            alert.link.iter().chain(alert.others.iter().map(|of| &of.link)).map(String::as_str).collect();
+        assert_eq!(links, ["#/bridges/cloud", "#/clients/archiver", "#/explain?about=%24share%2Fg%2Fa"]);
+    }
+
+    #[test]
+    fn what_only_all_nodes_together_know_is_told() {
+        let report = |node: &str, publishes_presence| Report {
+            node: Some(node.into()),
+            alerts: vec![
+                alert("node_missing", "x.", "y.").subject("n3"),
+                alert("disk_filling", "x.", "y.").at_node(Some(node)),
+            ],
+            bridges: [("hub".into(), false), ("cloud".into(), publishes_presence)].into(),
+            publishes_presence,
+            ..Report::default()
+        };
+        let kinds = |missing: &[&str]| -> Vec<String> {
+            let missing: Vec<_> =
+                missing.iter().map(|node| Missing { node: (*node).into(), why: "is silent".into() }).collect();
+            alerts(&[report("n1", true), report("n2", false)], &missing, Wall(0))
+                .into_iter()
+                .map(|alert| alert.kind)
+                .collect()
+        };
+        assert_eq!(
+            kinds(&["n3"]),
+            ["node_missing", "disk_filling", "disk_filling", "bridge_nowhere", "presence_differs"]
+        );
+        assert_eq!(
+            kinds(&["n3", "n4"]),
+            ["node_missing", "disk_filling", "disk_filling", "node_unheard", "presence_differs"]
+        );
+    }
+}

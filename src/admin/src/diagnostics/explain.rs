@@ -1,0 +1,424 @@
+//! Merges the nodes' findings about one subject, and selects the verdict.
+
+use crate::diagnostics::alerts::Alert;
+use crate::model::Missing;
+use nightjar_base::Wall;
+use nightjar_broker::BRIDGE_PREFIX;
+use nightjar_broker::inspect::{DroppedRun, Streak};
+use nightjar_diagnostics::{Category, Check, Delivery, OtherReceivers, Report, Statement, caveat_summary, named};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::cmp::Reverse;
+
+/// The kind of subject.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Kind {
+    Client,
+    User,
+    Address,
+    Topic,
+    Share,
+}
+
+/// The categories from which a verdict is chosen, root causes first.
+const VERDICT_ORDER: [Category; 10] = [
+    Category::Connection,
+    Category::Clients,
+    Category::RefusedConnect,
+    Category::RefusedPublish,
+    Category::RefusedSubscribe,
+    Category::Subscriptions,
+    Category::Queue,
+    Category::Receivers,
+    Category::Dropped,
+    Category::Disconnected,
+];
+
+/// The diagnosis of one subject.
+#[derive(Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct Answer {
+    /// The kind of subject: `client`, `user`, `address`, `topic` or `share`.
+    #[cfg_attr(feature = "openapi", schemars(with = "String"))]
+    kind: Kind,
+    /// The name of the subject.
+    name: String,
+    /// The node that the client is connected to; `null` if it is offline, and on a standalone broker.
+    node: Option<String>,
+    /// Whether the subject is connected; `null` for a topic or shared subscription.
+    connected: Option<bool>,
+    /// `false` if there is a current problem, `true` if there is none, and `null` if the subject is offline or idle.
+    ok: Option<bool>,
+    /// The verdict in English: the most likely cause of a problem, if there is one.
+    summary: String,
+    /// All findings, sorted by category.
+    sentences: Vec<Statement>,
+}
+
+impl Answer {
+    /// Merges the reports of the nodes, of which the queried node is the first. Returns `None` for an unknown subject.
+    ///
+    /// A client's current state comes from the node that it is connected to, or else from the queried node.
+    pub(crate) fn merge(kind: Kind, name: &str, reports: Vec<(Option<String>, Report)>) -> Option<Self> {
+        if !reports.iter().any(|(_, report)| report.is_known) {
+            return None;
+        }
+        let here = reports.iter().position(|(_, report)| report.is_here);
+        let node = here.and_then(|here| reports[here].0.clone()).filter(|_| kind == Kind::Client);
+        let (mut all, mut replicated, mut others) = (Vec::<Statement>::new(), Vec::new(), OtherReceivers::default());
+        for (index, (_, report)) in reports.into_iter().enumerate() {
+            for statement in report.state.into_iter().filter(|_| kind != Kind::Client || index == here.unwrap_or(0)) {
+                // Every node reports replicated state, such as a retained message.
+                if !all.iter().any(|known| known.text == statement.text) {
+                    all.push(statement);
+                }
+            }
+            all.extend(report.events);
+            if replicated.is_empty() {
+                replicated = report.replicated;
+            }
+            others.served += report.other_receivers.served;
+            others.hindered += report.other_receivers.hindered;
+            others.unexamined += report.other_receivers.unexamined;
+        }
+        if here.is_some() && kind == Kind::Client {
+            for lost in replicated.iter_mut().filter(|statement| statement.about == Category::Disconnected) {
+                lost.ok = None;
+                lost.text += " The client has since reconnected.";
+            }
+        }
+        all.extend(replicated);
+        let connected = (!matches!(kind, Kind::Topic | Kind::Share)).then_some(here.is_some());
+        let name = name.to_owned();
+        let mut answer = Self { kind, name, node, connected, ok: None, summary: String::new(), sentences: all };
+        if kind == Kind::Topic {
+            answer.complete_topic(others);
+        }
+        Some(answer)
+    }
+
+    /// Adds what follows from the reports of all nodes together.
+    fn complete_topic(&mut self, others: OtherReceivers) {
+        let last = self.latest(Category::Published).map(|published| published.at.clone());
+        self.sentences.retain(|one| one.about != Category::Published || Some(&one.at) == last.as_ref());
+        // The broker does not record its own messages.
+        if !self.name.starts_with('$') {
+            if let Some(refused) = self.refused_publisher() {
+                let who = refused.client_id.as_deref().map_or_else(|| "its publisher".to_owned(), named);
+                let text = format!("The last message on this topic was not delivered: {who} was refused.");
+                let mut statement = Statement::new(Category::Published, false, text);
+                statement.client_id.clone_from(&refused.client_id);
+                self.sentences.push(statement);
+            } else if last.is_none() && self.latest(Category::Retained).is_none() {
+                self.add(Category::Published, None, "The broker has no record of a message on this topic.");
+            }
+        }
+        if self.latest(Category::Receivers).is_none() {
+            self.add(Category::Receivers, Some(false), "The topic has no subscribers.");
+        }
+        for (count, ok, which) in [
+            (others.hindered, Some(false), "with a delivery problem"),
+            (others.served, None, "that receive this topic"),
+            (others.unexamined, None, "that are authorized (delivery not checked)"),
+        ] {
+            if count > 0 {
+                self.add(Category::Receivers, ok, format!("Other subscribers {which}: {count}."));
+            }
+        }
+    }
+
+    fn add(&mut self, category: Category, ok: Option<bool>, text: impl Into<String>) {
+        self.sentences.push(Statement::new(category, ok, text));
+    }
+
+    fn latest(&self, category: Category) -> Option<&Statement> {
+        self.sentences.iter().filter(|statement| statement.about == category).max_by_key(|statement| &statement.at)
+    }
+
+    /// The last refused publish on the topic, unless a later one was accepted.
+    fn refused_publisher(&self) -> Option<&Statement> {
+        let published = self.latest(Category::Published).and_then(|published| published.at.as_ref());
+        self.latest(Category::RefusedPublish).filter(|refused| refused.at.as_ref() > published)
+    }
+
+    /// Adds that the client's node did not respond, unless another node has the connection.
+    pub(crate) fn add_unresponsive_node(&mut self, Missing { node, why }: &Missing) {
+        if self.node.is_none() {
+            (self.node, self.connected) = (Some(node.clone()), Some(true));
+            self.add(Category::Connection, Some(false), format!("The client's node {node} {why}."));
+        }
+    }
+
+    /// Adds the last message on any node that matched `filter`.
+    pub(crate) fn add_last_match<'a>(&mut self, filter: &str, of_nodes: impl Iterator<Item = &'a Statement>) {
+        match of_nodes.max_by_key(|statement| &statement.at) {
+            Some(last) => self.sentences.push(last.clone()),
+            // Wildcards are matched only against topics with current traffic, so no match proves nothing.
+            None if nightjar_mqtt::topic::has_wildcard(filter) => {}
+            None => {
+                let text = format!("The broker has no record of a message on {}.", named(filter));
+                self.add(Category::Matched, None, text);
+            }
+        }
+    }
+
+    /// The bridge that is the subject.
+    fn bridge(&self) -> Option<&str> {
+        self.name.strip_prefix(BRIDGE_PREFIX).filter(|_| self.kind == Kind::Client)
+    }
+
+    /// The topics on which a client publishes are unknown, so any bridge may forward its messages.
+    fn may_use_any_bridge(&self) -> bool {
+        self.kind == Kind::Client && self.connected == Some(true) && self.bridge().is_none()
+    }
+
+    /// Whether [`Self::add_bridge_alert`] could add anything.
+    pub(crate) fn depends_on_bridges(&self, has_bridges: bool) -> bool {
+        self.bridge().is_some()
+            || (has_bridges && self.may_use_any_bridge())
+            || self.sentences.iter().any(|statement| receiving_bridge(statement).is_some())
+    }
+
+    /// Adds an alert of a bridge. A bridge queues messages even if its remote broker is down.
+    pub(crate) fn add_bridge_alert(&mut self, alert: &Alert) {
+        let Some(name) = alert.subject.as_deref() else { return };
+        for statement in self.sentences.iter_mut().filter(|statement| receiving_bridge(statement) == Some(name)) {
+            (statement.ok, statement.text) = (Some(false), format!("{} {}", statement.text, alert.text));
+        }
+        if self.bridge() == Some(name) {
+            self.add(Category::Connection, Some(false), &alert.text);
+        } else if self.may_use_any_bridge() {
+            self.add(Category::Receivers, None, format!("A bridge problem may affect this client: {}", alert.text));
+        }
+    }
+
+    /// Sorts the findings and selects the verdict.
+    pub(crate) fn conclude(mut self, now: Wall) -> Self {
+        self.sentences.sort_by_cached_key(|statement| {
+            let problems_first = matches!(statement.about, Category::Published | Category::Receivers);
+            (statement.about, problems_first && statement.ok != Some(false), Reverse(statement.at.clone()))
+        });
+        (self.ok, self.summary) = self.verdict(now);
+        self
+    }
+
+    fn verdict(&self, now: Wall) -> (Option<bool>, String) {
+        let problems = || self.sentences.iter().filter(|one| one.ok == Some(false) && self.is_current(one, now));
+        if let Some(problem) = VERDICT_ORDER.iter().find_map(|about| problems().find(|one| one.about == *about)) {
+            return (Some(false), problem.text.clone());
+        }
+        let idle = match self.connected {
+            Some(true) => None,
+            Some(false) => {
+                let known = [Category::Disconnected, Category::Session].iter().find_map(|about| self.latest(*about));
+                Some(known.map_or("No client is connected.", |statement| &statement.text))
+            }
+            None => self.latest(Category::Published).filter(|last| last.ok.is_none()).map(|last| &*last.text),
+        };
+        idle.map_or_else(|| (Some(true), "No problem found.".to_owned()), |text| (None, text.to_owned()))
+    }
+
+    /// Whether a problem still applies. The findings also contain problems that were fixed long ago.
+    fn is_current(&self, problem: &Statement, now: Wall) -> bool {
+        let Some(at) = problem.at.as_deref().and_then(Wall::from_date_time) else { return true };
+        let is_recent = Streak::new(1, at).reaches(now);
+        match (problem.about, self.kind, self.connected) {
+            (Category::RefusedPublish, Kind::Topic, _) => self.refused_publisher() == Some(problem),
+            (Category::RefusedConnect, Kind::Client, Some(true)) => false,
+            // The last connection event explains why a client is offline, however old it is.
+            (Category::RefusedConnect | Category::Disconnected, _, Some(false)) => {
+                let events = [Category::RefusedConnect, Category::Disconnected].map(|about| self.latest(about));
+                events.iter().flatten().all(|event| event.at <= problem.at)
+            }
+            _ => is_recent,
+        }
+    }
+}
+
+fn receiving_bridge(statement: &Statement) -> Option<&str> {
+    statement.client_id.as_deref().filter(|_| statement.about == Category::Receivers)?.strip_prefix(BRIDGE_PREFIX)
+}
+
+/// The delivery checks between a topic and a client, in the format of `Explanation`. Unlike that type, it can be read
+/// from another node's response.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Checklist {
+    receives: bool,
+    summary: String,
+    steps: Vec<Step>,
+    drops: Value,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Step {
+    what: String,
+    ok: Option<bool>,
+    detail: String,
+}
+
+impl Step {
+    fn of_node(ok: Option<bool>, detail: String) -> Self {
+        Self { what: "node".into(), ok, detail }
+    }
+}
+
+impl Checklist {
+    pub(crate) fn new(delivery: &Delivery, drops: &[DroppedRun]) -> Self {
+        let step = |check: &Check| Step { what: check.name().into(), ok: check.passes(), detail: check.to_string() };
+        let steps = delivery.checks.iter().map(step).collect();
+        Self { receives: delivery.failure().is_none(), summary: delivery.summary(), steps, drops: json!(drops) }
+    }
+
+    /// The result for a client whose node did not respond.
+    pub(crate) fn of_unresponsive_node(Missing { node, why }: &Missing) -> Self {
+        let mut checklist = Self::new(&Delivery::default(), &[]);
+        checklist.fail_at_node(format!("the client is connected to node {node}, which {why}"));
+        checklist
+    }
+
+    pub(crate) fn add_lost_quorum(&mut self, node: &str) {
+        self.fail_at_node(format!("node {node} has no quorum, so only its own QoS 0 messages are delivered"));
+    }
+
+    /// Makes the node the verdict, unless another check has already failed.
+    fn fail_at_node(&mut self, detail: String) {
+        if std::mem::take(&mut self.receives) {
+            self.summary.clone_from(&detail);
+            self.steps.push(Step::of_node(Some(false), detail));
+        }
+    }
+
+    /// Adds that the checks ran on another node.
+    pub(crate) fn add_remote_node(&mut self, node: &str) {
+        self.steps.insert(0, Step::of_node(Some(true), format!("connected to node {node}")));
+    }
+
+    pub(crate) fn add_missing_node(&mut self, Missing { node, why }: &Missing) {
+        self.steps.push(Step::of_node(None, format!("{node} {why}, so this result may be incomplete")));
+    }
+
+    /// Adds the topic's last publisher. A subscriber also receives nothing if the publisher is refused.
+    pub(crate) fn add_publisher(&mut self, topic: &Answer) {
+        let published = topic.latest(Category::Published).and_then(|last| Some((&last.text, last.at.as_ref()?)));
+        let (ok, detail) = match (topic.refused_publisher(), published) {
+            (Some(refused), _) => (None, refused.text.clone()),
+            (None, Some((text, at))) => (Some(true), format!("{text} (at {at})")),
+            (None, None) => return,
+        };
+        if ok.is_none() && self.receives {
+            self.summary = caveat_summary("publishers", &detail);
+        }
+        self.steps.push(Step { what: "publishers".into(), ok, detail });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MINUTE: u64 = 60_000;
+
+    fn event(about: Category, ok: Option<bool>, text: &str, minute: u64) -> Statement {
+        let mut statement = Statement::new(about, ok, text);
+        statement.at = Some(Wall(minute * MINUTE).to_date_time());
+        statement
+    }
+
+    fn report(is_here: bool, state: Vec<Statement>, events: Vec<Statement>) -> Report {
+        let mut report = Report::default();
+        (report.is_here, report.is_known, report.state, report.events) = (is_here, true, state, events);
+        report
+    }
+
+    fn conclude(kind: Kind, reports: Vec<(Option<String>, Report)>, minute: u64) -> Answer {
+        Answer::merge(kind, "name", reports).expect("the subject is known").conclude(Wall(minute * MINUTE))
+    }
+
+    fn texts(answer: &Answer) -> Vec<&str> {
+        answer.sentences.iter().map(|statement| &*statement.text).collect()
+    }
+
+    fn verdict(kind: Kind, report: Report, minute: u64) -> (Option<bool>, String) {
+        let answer = conclude(kind, vec![(None, report)], minute);
+        (answer.ok, answer.summary)
+    }
+
+    #[test]
+    fn the_node_of_a_client_reports_its_state() {
+        let of_node = |node: &str, is_here, state: &str, end: &str| {
+            let state = vec![Statement::new(Category::Connection, None, state)];
+            let mut report = report(is_here, state, vec![event(Category::Disconnected, None, end, 1)]);
+            report.replicated = vec![event(Category::Dropped, None, node, 2)];
+            (Some(node.to_owned()), report)
+        };
+        let reports = vec![of_node("n1", false, "offline", "a"), of_node("n2", true, "here", "b")];
+        let answer = conclude(Kind::Client, reports, 2);
+        assert_eq!(texts(&answer), ["here", "n1", "a", "b"]);
+        assert_eq!((answer.node.as_deref(), answer.connected), (Some("n2"), Some(true)));
+        assert!(Answer::merge(Kind::Client, "x", vec![(None, Report::default())]).is_none());
+    }
+
+    #[test]
+    fn a_failed_node_is_no_problem_after_the_client_has_reconnected() {
+        let mut back = report(true, Vec::new(), Vec::new());
+        back.replicated = vec![Statement::new(Category::Disconnected, false, "Lost.")];
+        let answer = conclude(Kind::Client, vec![(None, back)], 0);
+        assert_eq!((answer.ok, texts(&answer)), (Some(true), vec!["Lost. The client has since reconnected."]));
+    }
+
+    #[test]
+    fn the_receivers_of_all_nodes_are_added_up_and_one_has_published_last() {
+        let of_node = |name: &str, ok, minute: u64| {
+            let published = event(Category::Published, Some(true), &minute.to_string(), minute);
+            let mut report = report(false, vec![Statement::new(Category::Receivers, ok, name)], vec![published]);
+            report.other_receivers.served = 194;
+            (None, report)
+        };
+        let answer = conclude(Kind::Topic, vec![of_node("fine", true, 1), of_node("denied", false, 2)], 2);
+        assert_eq!(texts(&answer), ["2", "denied", "fine", "Other subscribers that receive this topic: 388."]);
+        assert_eq!((answer.ok, &*answer.summary), (Some(false), "denied"));
+    }
+
+    #[test]
+    fn the_verdict_for_a_connected_client_ignores_resolved_problems_and_unrelated_bridges() {
+        let events = vec![
+            event(Category::RefusedConnect, Some(false), "wrong password", 4),
+            event(Category::Dropped, Some(false), "dropped", 5),
+            event(Category::RefusedPublish, Some(false), "denied", 1),
+        ];
+        let state = vec![Statement::new(Category::Receivers, None, "a bridge is down")];
+        let at = |minute| verdict(Kind::Client, report(true, state.clone(), events.clone()), minute);
+        assert_eq!(at(5), (Some(false), "denied".into()));
+        assert_eq!(at(12), (Some(false), "dropped".into()));
+        assert_eq!(at(60), (Some(true), "No problem found.".into()));
+    }
+
+    #[test]
+    fn the_verdict_for_an_offline_client_is_its_last_connection_event() {
+        let refused = event(Category::RefusedConnect, Some(false), "wrong password", 2);
+        let left_at = |minute| {
+            let events = vec![refused.clone(), event(Category::Disconnected, None, "left", minute)];
+            verdict(Kind::Client, report(false, Vec::new(), events), 600)
+        };
+        assert_eq!(left_at(1), (Some(false), "wrong password".into()));
+        assert_eq!(left_at(3), (None, "left".into()));
+    }
+
+    #[test]
+    fn a_refused_publisher_is_the_verdict_until_a_message_is_accepted() {
+        let refused = event(Category::RefusedPublish, Some(false), "press-1 was refused", 1);
+        let check = |events| {
+            let state = vec![Statement::new(Category::Receivers, true, "panel")];
+            let topic = conclude(Kind::Topic, vec![(None, report(false, state, events))], 600);
+            let mut checklist = Checklist::new(&Delivery::default(), &[]);
+            checklist.add_publisher(&topic);
+            (topic.summary, checklist.summary, checklist.steps[0].ok)
+        };
+        let caveat = "deliverable with a caveat (publishers): press-1 was refused";
+        assert_eq!(check(vec![refused.clone()]), (refused.text.clone(), caveat.into(), None));
+        let accepted = event(Category::Published, Some(true), "press-2 published last.", 2);
+        let fine = ("No problem found.".into(), "all delivery checks pass".into(), Some(true));
+        assert_eq!(check(vec![refused, accepted]), fine);
+    }
+}

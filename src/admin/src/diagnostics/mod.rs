@@ -1,0 +1,14 @@
+//! Alerts and `explain`, as pure functions of what the nodes report.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `alerts` | the kinds of alerts, and the headline |
+//! | `trends` | whether a counter is still rising, and since when a bridge is down |
+//! | `node_alerts`, `cluster_alerts` | the alerts of one node, and of all nodes together |
+//! | `explain` | merges the nodes' findings about a subject, and selects the verdict |
+
+pub(crate) mod alerts;
+pub(crate) mod cluster_alerts;
+pub(crate) mod explain;
+pub(crate) mod node_alerts;
+pub(crate) mod trends;

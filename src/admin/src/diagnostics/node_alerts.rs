@@ -1,0 +1,516 @@
+//! The alerts that a node detects locally, as a pure function from [`Facts`] to [`Alert`]s.
+
+use crate::diagnostics::alerts::{Alert, alert, sort, word};
+use crate::diagnostics::trends::Trends;
+use crate::model::{BridgeStatus, Concern, ListenerStatus, Validity};
+use nightjar_base::Wall;
+use nightjar_broker::inspect::{FullLimit, Memory, Time, messages, named};
+use nightjar_cluster::Status;
+use nightjar_store::{DiskUsage, Health};
+use nightjar_telemetry::{escape, plain};
+use std::collections::BTreeMap;
+
+/// Free space below which a large disk raises an alert. For a small disk the limit is a third of its capacity.
+const LITTLE_SPACE: u64 = 1 << 30;
+/// Draining the queues is advised only if they hold at least this much.
+const SIGNIFICANT_QUEUED_BYTES: u64 = 1 << 20;
+/// An alert is raised if the disk will be full within this many hours at the current growth rate.
+const SOON_HOURS: f64 = 24.0;
+
+const FIGURES: &str = "nightjar ctl status --figures";
+const LONGEST_QUEUES: &str = "#/sessions?sort=queued&order=desc";
+
+/// The inputs from which a node's alerts are computed.
+#[derive(Debug)]
+pub(crate) struct Facts {
+    /// The node's name, or `None` on a standalone node.
+    pub(crate) node: Option<String>,
+    pub(crate) now: Wall,
+    pub(crate) durability: &'static str,
+    pub(crate) health: Health,
+    pub(crate) holds_publishers_back: bool,
+    pub(crate) loops_run: bool,
+    pub(crate) is_stopping: bool,
+    pub(crate) disk_free: Option<u64>,
+    pub(crate) disk: DiskUsage,
+    pub(crate) checkpoint_held: bool,
+    pub(crate) queued_bytes: u64,
+    /// Hours until the disk is full, at the growth rate of the last few hours.
+    pub(crate) full_in_hours: Option<f64>,
+    pub(crate) memory: Memory,
+    pub(crate) full_limits: Vec<FullLimit>,
+    pub(crate) listeners: Vec<ListenerStatus>,
+    pub(crate) bridges: Vec<BridgeStatus>,
+    pub(crate) cluster: Option<Status>,
+    /// When this node's cluster certificate expires.
+    pub(crate) node_certificate: Option<Time>,
+    /// Certificate validity periods, by configuration section.
+    pub(crate) validities: BTreeMap<String, Validity>,
+    pub(crate) trends: Trends,
+    pub(crate) concerns: Vec<Concern>,
+    /// Why certificates or keys cannot be refreshed, by configuration section.
+    pub(crate) credential_errors: BTreeMap<String, String>,
+    /// When and why the most recent scheduled backup failed.
+    pub(crate) failed_backup: Option<(Time, String)>,
+}
+
+/// Returns the alerts of a node and of the cluster as that node sees it, most severe first.
+pub(crate) fn alerts(facts: &Facts) -> Vec<Alert> {
+    let mut own = Vec::new();
+    for rule in [store, clients_served, disk, memory, own_limits, certificates, credentials, concerns, bridges, backups]
+    {
+        rule(facts, &mut own);
+    }
+    let mut found: Vec<Alert> = own.into_iter().map(|alert| alert.at_node(facts.node.as_deref())).collect();
+    found.extend(facts.full_limits.iter().filter(|limit| limit.is_of_cluster).map(limit));
+    if let Some(status) = &facts.cluster {
+        nodes(status, &mut found);
+        shards(status, &mut found);
+    }
+    sort(&mut found);
+    found
+}
+
+fn store(facts: &Facts, found: &mut Vec<Alert>) {
+    match &facts.health {
+        Health::Failed { why } => {
+            let text = format!("Messages are not acknowledged because a journal write failed ({}).", escape(why));
+            let next =
+                "Repair the disk, then restart the broker. Publishers keep their unacknowledged QoS 1 and 2 messages.";
+            found.push(alert("not_durable", text, next).command(FIGURES));
+        }
+        Health::Stalled { why, .. } => {
+            let text = format!(
+                "Messages are not acknowledged because the journal is temporarily unwritable ({}).",
+                escape(why)
+            );
+            let next = "Free some disk space. The broker resumes automatically.";
+            found.push(alert("not_durable", text, next).command(FIGURES));
+        }
+        Health::Writable if facts.holds_publishers_back && facts.checkpoint_held => {
+            let text = "Publishers are blocked: the remaining disk space is reserved for delivering stored messages.";
+            let next = "Free some disk space. Publishing resumes automatically.";
+            found.push(alert("publishers_held_back", text, next).command("nightjar ctl store"));
+        }
+        Health::Writable if facts.holds_publishers_back => {
+            let text = "Publishers are under backpressure because storage cannot keep up.";
+            let next = "Check the disk's sync latency and the busiest topics.";
+            found.push(alert("publishers_held_back", text, next).command(FIGURES).link("#/topics"));
+        }
+        Health::Writable => {}
+    }
+    if facts.disk.is_volatile {
+        let text = "The data directory is on a file system in memory: a reboot loses all stored messages and sessions.";
+        let next = "Set node.data to a directory on a disk.";
+        return found.push(alert("acknowledged_early", text, next).command("nightjar ctl config").link("#/config"));
+    }
+    let text = match facts.durability {
+        "memory" => "Acknowledgements are not durable: all data is kept only in memory.",
+        "interval" => {
+            "Messages are acknowledged before they are synced to disk, so a power failure can lose recent messages."
+        }
+        _ => return,
+    };
+    let next = format!(
+        "store.durability is \"{}\". Set it to \"sync\" to make every acknowledgement durable.",
+        facts.durability
+    );
+    found.push(alert("acknowledged_early", text, next).command("nightjar ctl config").link("#/config"));
+}
+
+fn clients_served(facts: &Facts, found: &mut Vec<Alert>) {
+    // A node that starts while it is drained opens its listeners when it is resumed.
+    let is_draining = facts.cluster.as_ref().is_some_and(|cluster| cluster.state == "draining");
+    if !facts.loops_run {
+        let next = "Check the log. Restart the broker if it does not recover.";
+        found.push(
+            alert("not_serving", "The node is not serving clients: an event loop is stalled.", next).command(FIGURES),
+        );
+    } else if facts.listeners.is_empty() && !facts.is_stopping && !is_draining {
+        let next = "Check that a majority of the nodes is reachable. A cluster node opens its listeners only \
+             after it has quorum.";
+        found.push(alert("not_serving", "Clients cannot connect: no listener is open.", next).command(FIGURES));
+    }
+    if let Some(why) = facts.cluster.as_ref().filter(|_| !is_draining).and_then(Status::unready) {
+        let text = format!("This node cannot acknowledge messages: {}.", plain(&why));
+        let next = "Start any offline nodes, or repair the network. This node disconnects its clients after \
+             cluster.grace_period.";
+        found.push(alert("not_acknowledging", text, next).command("nightjar ctl cluster status").link("#/nodes"));
+    }
+}
+
+fn disk(facts: &Facts, found: &mut Vec<Alert>) {
+    let Some(free) = facts.disk_free else { return };
+    let alert = |text| {
+        if facts.queued_bytes < SIGNIFICANT_QUEUED_BYTES {
+            return alert("disk_filling", text, "Free some space, or enlarge the disk.").command("nightjar ctl store");
+        }
+        let next = "Free some space, or let offline clients connect and receive their queued messages.";
+        alert("disk_filling", text, next).command("nightjar ctl sessions list").link(LONGEST_QUEUES)
+    };
+    let megabytes = free >> 20;
+    let limit = facts.disk.capacity_bytes.map_or(LITTLE_SPACE, |capacity| LITTLE_SPACE.min(capacity / 3));
+    if free < limit || facts.checkpoint_held {
+        found.push(alert(format!("The disk has {megabytes} MiB left.")));
+    } else if let Some(hours) = facts.full_in_hours.filter(|hours| *hours < SOON_HOURS) {
+        found.push(alert(format!("The disk will be full in about {hours:.0} hours at the current growth rate.")));
+    }
+}
+
+fn memory(facts: &Facts, found: &mut Vec<Alert>) {
+    let Memory { resident_bytes, mark_bytes, .. } = facts.memory;
+    // The broker starts rejecting new retained topics at three quarters of the watermark.
+    if resident_bytes > mark_bytes - mark_bytes / 4 {
+        let text = "Memory use is near or above the high watermark. The broker rejects new retained topics \
+             first, then subscriptions and connections.";
+        let next = "Check for slow consumers, or raise limits.memory_high_watermark.";
+        let alert = alert("memory_high", text, next).command("nightjar ctl clients list");
+        found.push(alert.link("#/clients?sort=queued&order=desc"));
+    }
+}
+
+fn limit(limit: &FullLimit) -> Alert {
+    let FullLimit { setting, consequence, .. } = *limit;
+    let (list, link) = match setting {
+        _ if setting.contains("retained") => ("retained", "#/retained"),
+        _ if setting.contains("subscriptions") => ("subscriptions", "#/subscriptions"),
+        _ => ("sessions", LONGEST_QUEUES),
+    };
+    let alert = alert(
+        "limit_reached",
+        format!("{setting} has been reached: {consequence}."),
+        "Reduce usage, or change the limit.",
+    );
+    alert.subject(setting).command(format!("nightjar ctl {list} list")).link(link)
+}
+
+fn own_limits(facts: &Facts, found: &mut Vec<Alert>) {
+    found.extend(facts.full_limits.iter().filter(|limit| !limit.is_of_cluster).map(limit));
+    if let Some(closed) = facts.trends.closed_connections.going_on(facts.now) {
+        let text = format!(
+            "{} connections were rejected by a connection limit or rate limit, most recently at {}.",
+            closed.count, closed.last
+        );
+        let next = "Compare each listener's connection count with its limits and with the file descriptor limit.";
+        let alert = alert("limit_reached", text, next).subject("connections").since(closed.since);
+        found.push(alert.command("nightjar ctl listeners").link("#/"));
+    }
+}
+
+fn certificates(facts: &Facts, found: &mut Vec<Alert>) {
+    let next = "Replace the certificate and key files. The broker loads them automatically.";
+    let check = |section: &str, until: Option<Time>, name: String| {
+        // A certificate of unknown lifetime gets the longest warning period.
+        let validity = facts.validities.get(section).copied().or(until.map(|until| Validity::new(Wall(0), until.0)))?;
+        if validity.until <= facts.now {
+            let text = format!("The certificate of {name} has expired.");
+            return Some(alert("certificate_expired", text, next).since(Time(validity.until)));
+        }
+        let text = format!("The certificate of {name} expires in {}.", validity.remaining(facts.now));
+        validity.needs_renewal(facts.now).then(|| alert("certificate_expiring", text, next))
+    };
+    for ListenerStatus { name, certificate_expires, .. } in &facts.listeners {
+        let alert = check(&format!("listeners.{name}"), *certificate_expires, format!("the listener {}", named(name)));
+        found.extend(alert.map(|alert| alert.subject(name).command("nightjar ctl listeners").link("#/")));
+    }
+    for BridgeStatus { name, certificate_expires, .. } in &facts.bridges {
+        let alert = check(&format!("bridges.{name}"), *certificate_expires, format!("the bridge {}", named(name)));
+        found.extend(alert.map(|alert| alert.of_bridge(name)));
+    }
+    let alert = check("cluster", facts.node_certificate, "this node (cluster.certificate)".to_owned());
+    found.extend(alert.map(|alert| alert.subject("cluster.certificate").command("nightjar ctl config")));
+}
+
+fn credentials(facts: &Facts, found: &mut Vec<Alert>) {
+    found.extend(facts.credential_errors.iter().map(|(section, error)| {
+        let text = format!("The certificates or keys of [{section}] cannot be refreshed: {}.", plain(error));
+        let next = "Fix the files or the connection to the identity provider. The broker retries automatically.";
+        alert("credentials_stale", text, next).subject(section).command("nightjar ctl config").link("#/config")
+    }));
+}
+
+fn concerns(facts: &Facts, found: &mut Vec<Alert>) {
+    let of_list = |listener: &str, what: String, next: &str| {
+        let text = format!("A revocation list of the listener {} {what}.", named(listener));
+        alert("revocation_list", text, next).subject(listener).command("nightjar ctl config").link("#/config")
+    };
+    found.extend(facts.concerns.iter().map(|concern| match concern {
+        Concern::RestartPending(settings) => {
+            let text = format!("Changes to these settings require a restart: {}.", settings.join(", "));
+            let alert = alert("restart_pending", text, "Restart the broker, or revert the changes and reload.");
+            alert.command("nightjar ctl config").link("#/config")
+        }
+        Concern::ListEnded { listener, at } => {
+            let next = "Install a current CRL. The broker loads it automatically.";
+            of_list(listener, "has expired, so recently revoked certificates are still accepted".to_owned(), next)
+                .since(*at)
+        }
+        Concern::ForeignList { listener, issuer } => {
+            let next = "Install the correct CRL. If its issuer is an intermediate CA of your clients, add that CA to \
+                 intermediates.";
+            of_list(listener, format!("was issued by {}, which is not in client_ca", plain(issuer)), next)
+        }
+        Concern::OtherShards { address, shards } => {
+            let own = facts.cluster.as_ref().map_or(0, |cluster| cluster.shards);
+            let text = format!("{} cannot join: it has {shards} shards, and the cluster has {own}.", named(address));
+            let next = format!("Set store.shards = {own} on that node, and start it with an empty data directory.");
+            alert("node_refused", text, next).subject(address).command("nightjar ctl cluster status").link("#/nodes")
+        }
+    }));
+}
+
+fn nodes(cluster: &Status, found: &mut Vec<Alert>) {
+    // `has_quorum` stays true for a moment after the other nodes fail.
+    let can_replace = cluster.has_quorum && cluster.nodes_up() * 2 > cluster.nodes.len();
+    for node in &cluster.nodes {
+        let (name, word) = (named(&node.name), word(&node.name));
+        let alert = if !node.up && !node.this {
+            let next = if can_replace {
+                format!("Start the node. If it is permanently lost, run: nightjar ctl cluster replace {word}.")
+            } else {
+                "Start the node, or repair the network. If most nodes are permanently lost, see docs/cluster.md."
+                    .to_owned()
+            };
+            alert("node_missing", format!("{name} does not answer."), next).since(node.last_seen.unwrap_or(node.since))
+        } else if node.stage == "draining" {
+            let mut text = format!("{name} is drained and does not accept clients.");
+            if cluster.replicas == 1 {
+                text += " Each shard has a single voter, so an acknowledged message may be on only one disk.";
+            }
+            let next = format!(
+                "Return the node to service (nightjar ctl cluster resume {word}), \
+                 or remove it (nightjar ctl cluster leave {word})."
+            );
+            alert("node_drained", text, next)
+        } else {
+            continue;
+        };
+        found.push(alert.subject(&node.name).command("nightjar ctl cluster status").link("#/nodes"));
+    }
+}
+
+fn shards(cluster: &Status, found: &mut Vec<Alert>) {
+    let mut add =
+        |alert: Alert| found.push(alert.command("nightjar ctl cluster status").link("#/nodes").subject("shards"));
+    let (unled, thin) = (cluster.shards_without_leader.len(), cluster.shards_missing_replicas.len());
+    let shards = cluster.shards;
+    if unled > 0 {
+        let text = format!("{unled} of {shards} shards have no leader, so their messages are not acknowledged.");
+        let next =
+            "An election takes about two seconds. If the alert persists, start the offline nodes to restore quorum.";
+        add(alert("shard_without_leader", text, next));
+    }
+    if thin > 0 {
+        let text = format!("{thin} of {shards} shards are under-replicated.");
+        let next = "Start any offline nodes. Do not stop another node until all replicas are restored.";
+        add(alert("shard_without_replica", text, next));
+    }
+}
+
+fn bridges(facts: &Facts, found: &mut Vec<Alert>) {
+    for bridge in &facts.bridges {
+        let (name, trends) = (named(&bridge.name), facts.trends.bridges.get(&bridge.name));
+        if bridge.is_late() {
+            let why = plain(bridge.last_error.as_deref().unwrap_or("no error was reported"));
+            let advice = match bridge.state {
+                "ended" => "The bridge is configured to connect only once. To reconnect, pause it and then resume it.",
+                _ => "Check the connection settings and the remote broker's log.",
+            };
+            let next = format!("The bridge has {} queued. {advice}", messages(bridge.queue.messages));
+            let alert = alert("bridge_down", format!("The bridge {name} is not connected: {why}."), next);
+            found
+                .push(alert.of_bridge(&bridge.name).since(trends.and_then(|of| of.down_since).unwrap_or(bridge.since)));
+        }
+        let mut wrongs = Vec::new();
+        if let Some(filter) = bridge.refused_filters.first().filter(|_| bridge.is_connected()) {
+            wrongs.push(format!("the remote broker rejected the subscription to {}", named(filter)));
+        }
+        for (counter, what) in trends.iter().flat_map(|of| {
+            [(&of.set_aside, "the remote broker rejected"), (&of.not_taken, "the local broker rejected")]
+        }) {
+            let streak = counter.going_on(facts.now);
+            wrongs.extend(
+                streak.map(|streak| format!("{what} {}, most recently at {}", messages(streak.count), streak.last)),
+            );
+        }
+        if !wrongs.is_empty() {
+            let text = format!("The bridge {name} is not forwarding all messages: {}.", wrongs.join("; "));
+            let next = "Check the access rules and limits on both brokers. The log lists the affected topics.";
+            found.push(alert("bridge_refused", text, next).of_bridge(&bridge.name));
+        }
+    }
+}
+
+fn backups(facts: &Facts, found: &mut Vec<Alert>) {
+    let Some((at, why)) = &facts.failed_backup else { return };
+    let text = format!("The scheduled backup failed: {}.", plain(why));
+    let next = "Fix the cause. The broker retries every minute.";
+    found.push(alert("backup_failed", text, next).command(FIGURES).since(*at));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nightjar_cluster::NodeStatus;
+
+    const DAY_MILLIS: u64 = 86_400_000;
+
+    /// A healthy node.
+    fn well() -> Facts {
+        let listener = ListenerStatus {
+            name: "main".into(),
+            address: "127.0.0.1:1883".into(),
+            transports: vec!["mqtt"],
+            tls: false,
+            anonymous: false,
+            connections: 0,
+            max_connections: 1,
+            certificate_expires: None,
+        };
+        Facts {
+            node: None,
+            now: Wall(100 * DAY_MILLIS),
+            durability: "sync",
+            health: Health::Writable,
+            holds_publishers_back: false,
+            loops_run: true,
+            is_stopping: false,
+            disk_free: Some(100 << 30),
+            disk: DiskUsage::default(),
+            checkpoint_held: false,
+            queued_bytes: 0,
+            full_in_hours: None,
+            memory: Memory { resident_bytes: 1, maximum_bytes: 2, mark_bytes: 3 },
+            full_limits: Vec::new(),
+            listeners: vec![listener],
+            bridges: Vec::new(),
+            cluster: None,
+            node_certificate: None,
+            validities: BTreeMap::new(),
+            trends: Trends::default(),
+            concerns: Vec::new(),
+            credential_errors: BTreeMap::new(),
+            failed_backup: None,
+        }
+    }
+
+    /// A healthy cluster of `count` nodes, as seen by the first.
+    fn cluster(count: usize) -> Status {
+        let node = |number: usize| NodeStatus {
+            id: number.to_string(),
+            name: format!("n{number}"),
+            address: String::new(),
+            clients: None,
+            this: number == 1,
+            stage: "active",
+            up: true,
+            since: Time(Wall(0)),
+            last_seen: None,
+            version: 1,
+            control: "voter",
+            leads: 0,
+            votes: 1,
+            drained: false,
+            replaceable: false,
+        };
+        Status {
+            cluster: Some("c".into()),
+            node: "1".into(),
+            name: "n1".into(),
+            address: String::new(),
+            state: "active",
+            waiting_for: None,
+            in_touch: true,
+            has_quorum: true,
+            control_leader: None,
+            replicas: 3,
+            shards: 1,
+            protocol: 1,
+            nodes: (1..=count).map(node).collect(),
+            shards_led: 0,
+            shards_without_leader: Vec::new(),
+            shards_missing_replicas: Vec::new(),
+            advice: Vec::new(),
+            behind_entries: 0,
+            forward_waiting_bytes: 0,
+            cannot_acknowledge: None,
+            lack_of_room: None,
+        }
+    }
+
+    #[test]
+    fn replacing_a_node_is_advised_only_with_a_majority() {
+        for (count, up, has_quorum, expected) in
+            [(3, 2, true, true), (3, 1, false, false), (3, 1, true, false), (5, 3, false, false)]
+        {
+            let mut status = Status { has_quorum, shards_missing_replicas: vec![0], ..cluster(count) };
+            status.nodes[up..].iter_mut().for_each(|node| node.up = false);
+            let found = alerts(&Facts { cluster: Some(status), ..well() });
+            assert_eq!(found[0].kind, "node_missing");
+            assert_eq!(found.iter().any(|alert| alert.next.contains("replace")), expected, "{found:#?}");
+        }
+    }
+
+    #[test]
+    fn a_drained_node_warns_of_single_voters() {
+        for (count, replicas, expected) in [(3, 1, true), (4, 3, false)] {
+            let mut status = Status { replicas, ..cluster(count) };
+            status.nodes[2].stage = "draining";
+            let found = alerts(&Facts { cluster: Some(status), ..well() });
+            assert_eq!(found[0].kind, "node_drained");
+            assert_eq!(found[0].text.contains("single voter"), expected, "{found:#?}");
+        }
+    }
+
+    #[test]
+    fn the_worst_comes_first_and_each_has_its_next_step() {
+        assert_eq!(alerts(&well()), []);
+        let mut facts = well();
+        facts.health = Health::Failed { why: "No space\nleft".into() };
+        facts.disk_free = Some(5 << 20);
+        facts.durability = "interval";
+        facts.memory.resident_bytes = 4;
+        facts.failed_backup = Some((Time(Wall(0)), "the folder is not there".into()));
+        facts.listeners[0].certificate_expires = Some(Time(facts.now));
+        facts.node_certificate = Some(Time(Wall(facts.now.0 + 3 * DAY_MILLIS)));
+        let found = alerts(&facts);
+        let kinds: Vec<&str> = found.iter().map(|alert| alert.kind.as_str()).collect();
+        let expected = [
+            "not_durable",
+            "certificate_expired",
+            "disk_filling",
+            "certificate_expiring",
+            "backup_failed",
+            "memory_high",
+            "acknowledged_early",
+        ];
+        assert_eq!(kinds, expected);
+        assert!(found.iter().all(|alert| alert.command.is_some() && alert.text.ends_with('.')), "{found:#?}");
+        assert!(!found[0].text.contains('\n'), "{}", found[0].text);
+    }
+
+    #[test]
+    fn the_disk_alert_fits_the_capacity_and_the_queues() {
+        let mut facts = Facts { disk_free: Some(400 << 20), ..well() };
+        facts.disk.capacity_bytes = Some(1 << 30);
+        assert_eq!(alerts(&facts), []);
+        (facts.checkpoint_held, facts.holds_publishers_back) = (true, true);
+        assert!(alerts(&facts)[1].text.contains("disk space"));
+        assert!(!alerts(&facts)[0].next.contains("queued"));
+        (facts.checkpoint_held, facts.disk_free, facts.queued_bytes) = (false, Some(300 << 20), 400 << 20);
+        assert!(alerts(&facts)[0].next.contains("queued"));
+    }
+
+    #[test]
+    fn a_disk_is_told_of_before_it_is_full() {
+        for (free, hours, expected) in [
+            (LITTLE_SPACE - 1, None, 1),
+            (LITTLE_SPACE, None, 0),
+            (LITTLE_SPACE, Some(23.0), 1),
+            (LITTLE_SPACE, Some(25.0), 0),
+        ] {
+            let facts = Facts { disk_free: Some(free), full_in_hours: hours, ..well() };
+            assert_eq!(alerts(&facts).len(), expected, "{free} {hours:?}");
+        }
+    }
+}

@@ -1,0 +1,6 @@
+//! HTTP building blocks that know nothing about the shared state.
+
+pub(crate) mod caller;
+pub(crate) mod response;
+pub(crate) mod token;
+pub(crate) mod write_timeout;

@@ -1,0 +1,207 @@
+//! Common parts of all responses: JSON, errors as `{"error":"…"}`, lists in pages.
+
+use crate::model::Missing;
+use axum::extract::rejection::{JsonRejection, QueryRejection};
+use axum::extract::{FromRequest, FromRequestParts, Path, Request};
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use nightjar_broker::inspect::Page;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// Default page size.
+const DEFAULT_PAGE_SIZE: usize = 100;
+/// Maximum page size.
+const MAX_PAGE_SIZE: usize = 1_000;
+
+/// The body of an error response.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct ErrorBody {
+    /// The error message.
+    pub(crate) error: String,
+    /// All errors, if the configuration is invalid.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub(crate) mistakes: Option<Vec<String>>,
+    /// The nodes that did not respond and may have the missing item.
+    #[serde(skip_serializing_if = "Vec::is_empty", default)]
+    pub(crate) missing: Vec<Missing>,
+}
+
+/// An error response.
+#[derive(Debug)]
+pub(crate) struct ApiError {
+    status: StatusCode,
+    body: ErrorBody,
+}
+
+/// The result of a handler.
+pub(crate) type ApiResult<T> = Result<Json<T>, ApiError>;
+
+impl ApiError {
+    pub(crate) fn new(status: StatusCode, error: impl Into<String>) -> Self {
+        Self { status, body: ErrorBody { error: error.into(), mistakes: None, missing: Vec::new() } }
+    }
+
+    pub(crate) fn not_found(what: &str) -> Self {
+        Self::new(StatusCode::NOT_FOUND, format!("no such {what}"))
+    }
+
+    /// Adds that something may be at a node that has not answered.
+    pub(crate) fn without(mut self, missing: Vec<Missing>) -> Self {
+        for Missing { node, why } in &missing {
+            self.body.error += &format!("; it may be on {node}, which {why}");
+        }
+        self.body.missing = missing;
+        self
+    }
+
+    pub(crate) fn invalid(error: impl Into<String>) -> Self {
+        Self::new(StatusCode::UNPROCESSABLE_ENTITY, error)
+    }
+
+    pub(crate) fn invalid_config(mistakes: Vec<String>) -> Self {
+        Self::with_mistakes("the configuration is invalid", mistakes)
+    }
+
+    /// An address that is taken, or a node that is not ready, is not an error in the file.
+    pub(crate) fn not_reloaded(mistakes: Vec<String>) -> Self {
+        Self::with_mistakes("the configuration is invalid or cannot be applied now", mistakes)
+    }
+
+    fn with_mistakes(what: &str, mistakes: Vec<String>) -> Self {
+        let error = format!("{what}: nothing was changed");
+        Self {
+            status: StatusCode::UNPROCESSABLE_ENTITY,
+            body: ErrorBody { error, mistakes: Some(mistakes), missing: Vec::new() },
+        }
+    }
+
+    pub(crate) fn internal(error: &dyn std::error::Error) -> Self {
+        tracing::error!(%error, "an admin request failed");
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let mut response = (self.status, Json(self.body)).into_response();
+        if self.status == StatusCode::UNAUTHORIZED {
+            response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
+        response
+    }
+}
+
+/// A JSON body of a request or response.
+#[derive(Debug)]
+pub(crate) struct Json<T>(pub(crate) T);
+
+impl<T: Serialize> IntoResponse for Json<T> {
+    fn into_response(self) -> Response {
+        let mut response = axum::Json(self.0).into_response();
+        // Responses are outdated quickly, and some are confidential.
+        response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        response
+    }
+}
+
+impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
+        let body = axum::Json::<T>::from_request(request, state).await;
+        body.map(|axum::Json(value)| Self(value))
+            .map_err(|rejection: JsonRejection| ApiError::new(rejection.status(), why_refused(&rejection)))
+    }
+}
+
+/// What is wrong with a body, without any value of it: that may be a password.
+fn why_refused(rejection: &JsonRejection) -> String {
+    if rejection.status() == StatusCode::PAYLOAD_TOO_LARGE {
+        return "the request is too large: see admin.max_body".to_owned();
+    }
+    let text = rejection.body_text();
+    let found =
+        ["invalid type", "invalid value"].iter().filter_map(|words| Some(text.find(words)? + words.len())).min();
+    match (found, text.rfind(", expected ")) {
+        (Some(from), Some(to)) if from < to => format!("{}{}", &text[..from], &text[to..]),
+        _ => text,
+    }
+}
+
+/// The query string of a request.
+#[derive(Debug)]
+pub(crate) struct Query<T>(pub(crate) T);
+
+impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Query<T> {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
+        let query = axum::extract::Query::<T>::from_request_parts(parts, state).await;
+        query
+            .map(|axum::extract::Query(value)| Self(value))
+            .map_err(|rejection: QueryRejection| ApiError::new(rejection.status(), rejection.body_text()))
+    }
+}
+
+/// The client identifier or topic at the end of a path. `?name=` takes its place: browsers send no path with `.` or `..`.
+#[derive(Debug)]
+pub(crate) struct Name(pub(crate) String);
+
+/// The other way to give a [`Name`].
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct NameQuery {
+    /// Replaces the last path segment. Use it for the names `.` and `..`, which a path cannot contain.
+    name: Option<String>,
+}
+
+impl<S: Send + Sync> FromRequestParts<S> for Name {
+    type Rejection = Response;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Response> {
+        let Path(segment) =
+            Path::<String>::from_request_parts(parts, state).await.map_err(IntoResponse::into_response)?;
+        let Query(query) =
+            Query::<NameQuery>::from_request_parts(parts, state).await.map_err(IntoResponse::into_response)?;
+        Ok(Self(query.name.unwrap_or(segment)))
+    }
+}
+
+/// Which page of a list is requested.
+#[derive(Debug, Default, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct PageQuery {
+    /// Page size; 100 by default, at most 1000.
+    pub(crate) limit: Option<usize>,
+    /// The `next` of the previous page.
+    pub(crate) cursor: Option<String>,
+}
+
+impl PageQuery {
+    pub(crate) fn limit(&self) -> usize {
+        self.limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE)
+    }
+
+    /// The position where the page begins.
+    pub(crate) fn cursor(&self) -> Result<Option<String>, ApiError> {
+        let Some(cursor) = &self.cursor else { return Ok(None) };
+        let bytes = URL_SAFE_NO_PAD.decode(cursor).ok();
+        let text = bytes.and_then(|bytes| String::from_utf8(bytes).ok());
+        text.map(Some).ok_or_else(|| ApiError::new(StatusCode::BAD_REQUEST, "invalid cursor"))
+    }
+}
+
+/// Encodes the cursor of a page in characters that need no escaping in a URL.
+pub(crate) fn encode_cursor<T>(page: Page<T>) -> Page<T> {
+    Page { next: page.next.map(encode_text), ..page }
+}
+
+/// The same for a cursor alone.
+pub(crate) fn encode_text(cursor: String) -> String {
+    URL_SAFE_NO_PAD.encode(cursor)
+}

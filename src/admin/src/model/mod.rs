@@ -1,0 +1,16 @@
+//! The public types, and the interface to the node.
+
+mod bridge;
+mod missing;
+mod node_api;
+mod settings;
+mod validity;
+
+pub use bridge::{
+    BRIDGE_STATES, BridgeChange, BridgeChangeError, BridgeQueue, BridgeRule, BridgeStatus, Carried, Mapped,
+    MappedTopic, NotTaken, SetAside,
+};
+pub(crate) use missing::Missing;
+pub use node_api::{Concern, ListenerStatus, NodeApi, Reloaded};
+pub use settings::{AdminSettings, ReloadableSettings};
+pub use validity::Validity;

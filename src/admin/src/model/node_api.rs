@@ -1,0 +1,185 @@
+//! What the admin API needs from the node that runs it.
+
+use crate::model::bridge::{BridgeChange, BridgeChangeError, BridgeStatus, MappedTopic};
+use crate::model::validity::Validity;
+use axum::body::Bytes;
+use futures_util::future;
+use nightjar_backup::{BackupStatus, Backups};
+use nightjar_broker::inspect::Time;
+use nightjar_broker::{AdoptedSocket, BoxFuture};
+use nightjar_cluster::{ClusterCommand, CommandError, NodeReload, Status};
+use nightjar_policy::Rights;
+use serde::Serialize;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// What the admin API needs from the node.
+pub trait NodeApi: Send + Sync {
+    /// Reads the configuration again and applies it.
+    ///
+    /// # Errors
+    /// Returns all configuration errors. Nothing has changed in that case.
+    fn reload(&self) -> Result<Reloaded, Vec<String>>;
+
+    /// Like [`Self::reload`], but also returns warnings about the new configuration.
+    ///
+    /// # Errors
+    /// Returns all configuration errors. Nothing has changed in that case.
+    fn reload_with_warnings(&self) -> Result<(Reloaded, Vec<String>), Vec<String>> {
+        Ok((self.reload()?, Vec::new()))
+    }
+
+    /// Whether all event loops have run within the last seconds.
+    fn loops_run(&self) -> bool {
+        true
+    }
+
+    /// The other nodes of the cluster. With `ask` each is told to reload as well.
+    fn reload_others(&self, _ask: bool) -> BoxFuture<Vec<NodeReload>> {
+        Box::pin(future::ready(Vec::new()))
+    }
+
+    /// Like [`Self::reload_others`], with the warnings of each node.
+    fn reload_others_with_warnings(&self, ask: bool) -> BoxFuture<Vec<(NodeReload, Vec<String>)>> {
+        let others = self.reload_others(ask);
+        Box::pin(async { others.await.into_iter().map(|node| (node, Vec::new())).collect() })
+    }
+
+    /// The effective configuration as a file, with secrets masked.
+    fn effective_config(&self) -> String;
+
+    /// The log level.
+    fn log_level(&self) -> &'static str;
+
+    /// Sets the log level. False if there is no such level.
+    fn set_log_level(&self, level: &str) -> bool;
+
+    /// The access rights of a client.
+    fn rights(&self, user: Option<&str>, client_id: &str, groups: &[Arc<str>]) -> Rights;
+
+    /// Accepts a WebSocket of the dashboard as a client with all rights.
+    fn adopt(&self, adopted: AdoptedSocket);
+
+    /// The open listeners.
+    fn listeners(&self) -> Vec<ListenerStatus>;
+
+    /// All bridges, by name.
+    fn bridges(&self) -> Vec<BridgeStatus>;
+
+    /// The bridge `name`.
+    fn bridge(&self, name: &str) -> Option<BridgeStatus>;
+
+    /// Maps a topic by the bridge's rules; `None` if there is no such bridge.
+    fn map_topic(&self, bridge: &str, topic: &str) -> Option<MappedTopic>;
+
+    /// Changes a bridge permanently at all nodes. On an error nothing has changed.
+    fn change_bridge<'a>(
+        &'a self,
+        name: &'a str,
+        change: BridgeChange,
+    ) -> future::BoxFuture<'a, Result<(), BridgeChangeError>>;
+
+    /// The backup service, if there is one.
+    fn backups(&self) -> Option<&Arc<Backups>> {
+        None
+    }
+
+    /// The status of the backups.
+    fn backup_status(&self) -> BackupStatus {
+        self.backups().map(|backups| backups.status()).unwrap_or_default()
+    }
+
+    /// The cluster's status at this node; `None` if it is standalone.
+    fn cluster(&self) -> Option<Status>;
+
+    /// When the certificate expires by which other nodes know this one.
+    fn node_certificate_expires(&self) -> Option<Time> {
+        None
+    }
+
+    /// The validity of the certificates in use, by section: `listeners.NAME`, `bridges.NAME` or `cluster`. For a listener with
+    /// several certificates, this is the one that most urgently needs renewal.
+    fn certificate_validities(&self) -> BTreeMap<String, Validity> {
+        BTreeMap::new()
+    }
+
+    /// Why certificates or keys cannot be refreshed, by configuration section.
+    fn credential_errors(&self) -> BTreeMap<String, String> {
+        BTreeMap::new()
+    }
+
+    /// Problems that no other method reports.
+    fn concerns(&self) -> Vec<Concern> {
+        Vec::new()
+    }
+
+    /// Asks the admin API of another node, by its id. The error says why it has not answered.
+    fn query(&self, _node: &str, _question: Bytes) -> BoxFuture<Result<Bytes, String>> {
+        Box::pin(future::ready(Err("this node cannot query other nodes".to_owned())))
+    }
+
+    /// Runs an operator command; `None` if this node is standalone.
+    fn run_cluster_command(&self, command: ClusterCommand) -> Option<BoxFuture<Result<Status, CommandError>>>;
+}
+
+/// The result of a reload.
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct Reloaded {
+    /// Changed settings that are now in effect.
+    pub applied: Vec<String>,
+    /// Changed settings that need a restart.
+    pub needs_restart: Vec<String>,
+    /// Changed settings that have no effect: they were fixed when the data directory or the cluster was created.
+    pub fixed: Vec<String>,
+}
+
+/// An open listener.
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub struct ListenerStatus {
+    /// The listener's name in the configuration.
+    pub name: String,
+    /// The bound address.
+    pub address: String,
+    /// Protocols: `mqtt`, `websocket`.
+    pub transports: Vec<&'static str>,
+    /// Whether it uses TLS.
+    pub tls: bool,
+    /// Whether clients may connect without credentials.
+    pub anonymous: bool,
+    /// Current connections.
+    pub connections: usize,
+    /// Connection limit.
+    pub max_connections: usize,
+    /// When the first of its certificates expires.
+    pub certificate_expires: Option<Time>,
+}
+
+/// A condition that only the node can detect, and that lasts until an operator acts.
+#[derive(Clone, Debug)]
+pub enum Concern {
+    /// These settings were changed by a reload, but require a restart.
+    RestartPending(Vec<String>),
+    /// A listener's certificate revocation list has expired.
+    ListEnded {
+        /// The listener.
+        listener: String,
+        /// When the list expired.
+        at: Time,
+    },
+    /// A listener's certificate revocation list was issued by an unknown CA.
+    ForeignList {
+        /// The listener.
+        listener: String,
+        /// The issuing CA.
+        issuer: String,
+    },
+    /// A node with a different shard count is trying to join.
+    OtherShards {
+        /// The address of that node.
+        address: String,
+        /// The shard count of that node.
+        shards: u16,
+    },
+}

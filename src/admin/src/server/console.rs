@@ -1,0 +1,73 @@
+//! The dashboard's MQTT console: accepts a WebSocket on the admin API and hands it to the broker.
+
+use crate::http::caller::{Caller, CallerAddress, Scope};
+use crate::http::response::ApiError;
+use crate::http::write_timeout::TimedWriter;
+use crate::state::AdminState;
+use axum::Extension;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::{HeaderMap, HeaderName, Response, StatusCode, header};
+use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper_util::rt::TokioIo;
+use nightjar_broker::AdoptedSocket;
+use nightjar_platform::net::TcpStream;
+use nightjar_platform::task;
+use std::sync::Arc;
+use tungstenite::handshake::derive_accept_key;
+
+/// Accepts a dashboard WebSocket as an MQTT client. Requires the full-access token; access rules do not apply.
+pub(crate) async fn mqtt(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    mut request: Request,
+) -> Result<Response<Body>, ApiError> {
+    if caller.scope != Scope::Full {
+        return Err(ApiError::new(StatusCode::FORBIDDEN, "this token is read-only"));
+    }
+    let CallerAddress::Address(address) = caller.from else {
+        return Err(ApiError::invalid("WebSockets require admin.address and are not supported on the Unix socket"));
+    };
+    let key = websocket_key(request.headers()).ok_or_else(|| ApiError::invalid("expected a WebSocket handshake"))?;
+    let Some(upgrade) = request.extensions_mut().remove::<OnUpgrade>() else {
+        return Err(ApiError::invalid("this connection cannot be upgraded to a WebSocket"));
+    };
+    caller.audit("console", "MQTT connection");
+    task::spawn_isolated(async move {
+        // Completes after the response is sent; fails if the client does not read it.
+        if let Ok(upgraded) = upgrade.await
+            && let Some((stream, rest)) = into_socket(upgraded)
+        {
+            state.node.adopt(AdoptedSocket::WebSocket { stream, address, rest });
+        }
+    });
+    Response::builder()
+        .status(StatusCode::SWITCHING_PROTOCOLS)
+        .header(header::UPGRADE, "websocket")
+        .header(header::CONNECTION, "Upgrade")
+        .header(header::SEC_WEBSOCKET_ACCEPT, derive_accept_key(&key))
+        .header(header::SEC_WEBSOCKET_PROTOCOL, "mqtt")
+        .body(Body::empty())
+        .map_err(|error| ApiError::internal(&error))
+}
+
+/// The key of a WebSocket handshake, or `None` if the request is not one.
+fn websocket_key(headers: &HeaderMap) -> Option<Vec<u8>> {
+    let has = |name: HeaderName, token: &str| {
+        let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
+        values.flat_map(|value| value.split(',')).any(|one| one.trim().eq_ignore_ascii_case(token))
+    };
+    let upgrades = has(header::UPGRADE, "websocket") && has(header::CONNECTION, "upgrade");
+    // [MQTT-6.0.0-3]
+    let mqtt = has(header::SEC_WEBSOCKET_PROTOCOL, "mqtt") && has(header::SEC_WEBSOCKET_VERSION, "13");
+    let key = headers.get(header::SEC_WEBSOCKET_KEY).map(|key| key.as_bytes().to_vec());
+    key.filter(|_| upgrades && mqtt)
+}
+
+/// The socket of an upgraded connection, and the bytes already read from it.
+fn into_socket(upgraded: Upgraded) -> Option<(std::net::TcpStream, Vec<u8>)> {
+    let parts = upgraded.downcast::<TimedWriter<TokioIo<TcpStream>>>().ok()?;
+    // Another thread's runtime will use it.
+    let stream = parts.io.into_inner().into_inner().into_std().ok()?;
+    Some((stream, parts.read_buf.to_vec()))
+}

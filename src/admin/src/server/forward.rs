@@ -1,0 +1,44 @@
+//! Forwards a request to the node that `?node=` names.
+
+use crate::http::response::ApiError;
+use crate::state::AdminState;
+use crate::state::peers::is_answered;
+use axum::body::to_bytes;
+use axum::extract::{Query, Request, State};
+use axum::http::StatusCode;
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use serde::Deserialize;
+use std::sync::Arc;
+
+/// The target node of a request.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct NodeQuery {
+    /// The name or ID of the cluster node that should answer. The default is the node that receives the request.
+    node: Option<String>,
+}
+
+/// Middleware that forwards a request with `?node=`.
+pub(crate) async fn to_named_node(State(state): State<Arc<AdminState>>, request: Request, next: Next) -> Response {
+    let query = Query::<NodeQuery>::try_from_uri(request.uri()).ok();
+    let Some(name) = query.and_then(|query| query.0.node).filter(|name| !name.is_empty()) else {
+        return next.run(request).await;
+    };
+    // A stream cannot be forwarded: the handler polls the named node instead.
+    if request.uri().path() == "/api/v1/trace" {
+        return next.run(request).await;
+    }
+    let method = request.method().clone();
+    let path = request.uri().path_and_query().map_or_else(String::new, ToString::to_string);
+    if !is_answered(&method, &path) || path.starts_with("/peer/") {
+        let text = format!("node: this request cannot be forwarded; omit the node, or send it directly to {name}");
+        return ApiError::invalid(text).into_response();
+    }
+    let limit = state.settings.load().max_body;
+    let Ok(body) = to_bytes(request.into_body(), limit).await else {
+        return ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "the request is too large").into_response();
+    };
+    let body = (!body.is_empty()).then(|| String::from_utf8_lossy(&body).into_owned());
+    state.forward(&name, &method, &path, body).await.unwrap_or_else(IntoResponse::into_response)
+}

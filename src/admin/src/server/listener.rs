@@ -1,0 +1,258 @@
+//! The sockets of the admin API and their limits.
+
+use crate::api::history;
+use crate::http::caller::CallerAddress;
+use crate::http::response::ApiError;
+use crate::http::write_timeout::TimedWriter;
+use crate::model::{AdminSettings, NodeApi, ReloadableSettings};
+use crate::server::routes::{peer_router, router};
+use crate::state::peers::{self, Asked};
+use crate::state::{AdminState, attention};
+use axum::Router;
+use axum::http::{Method, StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use hyper::server::conn::http1;
+use hyper::service::{Service as _, service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use nightjar_broker::Handle;
+use nightjar_cluster::QueryHandler;
+use nightjar_platform::clock;
+use nightjar_platform::net::{self, TcpListener, UnixListener};
+use nightjar_platform::task;
+use parking_lot::Mutex;
+use std::io;
+use std::net::SocketAddr;
+use std::os::unix::net::UnixListener as StdUnixListener;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+use std::thread::JoinHandle;
+use std::time::Duration;
+use tokio::runtime::Builder;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+
+/// Maximum number of TCP connections, and of Unix socket connections. Others wait to be accepted.
+const MAX_CONNECTIONS: usize = 128;
+/// The last of them end after one request. Browsers keep connections open, and a probe must get through beside any number of
+/// pages.
+const BRIEF_CONNECTIONS: usize = 64;
+/// So many may have an answer that goes on, as a trace does. Some of the brief ones are left beside them.
+const MAX_STREAMS: usize = BRIEF_CONNECTIONS - 16;
+/// The paths of probes. HAProxy asks with OPTIONS unless it is told otherwise.
+const HEALTH_PATHS: [&str; 3] = ["/livez", "/readyz", "/startupz"];
+/// Length of the system's queue for connections.
+const BACKLOG: i32 = 64;
+/// Time limit for the head of a request, counted from the connection or the previous request.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(15);
+/// The same for a brief connection. Browsers open some before they have a request.
+const BRIEF_HEAD_TIMEOUT: Duration = Duration::from_secs(1);
+/// Size limit for the head of a request, and for buffered parts of a body.
+const BUFFER_BYTES: usize = 64 * 1024;
+/// Delay after accepting has failed, usually for lack of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How often rates are sampled.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The running admin API.
+pub struct Server {
+    state: Arc<AdminState>,
+    address: Option<SocketAddr>,
+    socket: Option<PathBuf>,
+    queries: Mutex<Option<QueryHandler>>,
+    stop: watch::Sender<bool>,
+    thread: JoinHandle<()>,
+}
+
+/// Starts the admin API.
+///
+/// # Errors
+/// When it cannot listen on the address or the socket. The error names it and the setting to change.
+pub fn start(settings: AdminSettings, handle: Handle, node: Arc<dyn NodeApi>) -> io::Result<Server> {
+    let explain = |what: String, key: &str, error: &io::Error| {
+        let text = format!("cannot open the admin API on {what}: {error} (the setting is admin.{key})");
+        io::Error::new(error.kind(), text)
+    };
+    let tcp = match settings.address {
+        None => None,
+        Some(address) => {
+            let bound =
+                net::bind_only(address, false).and_then(|socket| net::listen(&socket, BACKLOG).map(|()| socket));
+            Some(bound.map_err(|error| explain(address.to_string(), "address", &error))?)
+        }
+    };
+    let unix = match &settings.socket {
+        None => None,
+        Some(path) => {
+            let bound = net::bind_unix(path, 0o600).and_then(|socket| net::listen(&socket, BACKLOG).map(|()| socket));
+            Some(bound.map_err(|error| explain(path.display().to_string(), "socket", &error))?)
+        }
+    };
+    let address = tcp.as_ref().and_then(|socket| socket.local_addr().ok());
+    let loopback = address.is_some_and(|address| address.ip().is_loopback());
+    let state = Arc::new(AdminState::new(handle, node, settings.reloadable, loopback, peer_router));
+    let (stop, stopped) = watch::channel(false);
+    state.mark("started".to_owned());
+    let (queries, asked) = peers::channel();
+    let thread = {
+        let state = Arc::clone(&state);
+        task::thread("admin", move || run(&state, tcp, unix, asked, stopped))?
+    };
+    if let Some(address) = address {
+        tracing::info!(%address, "the admin API is listening");
+    }
+    Ok(Server { state, address, socket: settings.socket, queries: Mutex::new(Some(queries)), stop, thread })
+}
+
+impl Server {
+    /// The bound TCP address.
+    #[must_use]
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.address
+    }
+
+    /// What answers the questions of other nodes. There is one, for the first who asks.
+    pub fn take_query_handler(&self) -> Option<QueryHandler> {
+        self.queries.lock().take()
+    }
+
+    /// Marks the charts with something that explains why figures changed.
+    pub fn mark(&self, what: String) {
+        self.state.mark(what);
+    }
+
+    /// Applies settings that a reload can change.
+    pub fn replace(&self, rules: ReloadableSettings) {
+        self.state.update_settings(rules);
+    }
+
+    /// Stops the admin API. Responses in progress are cut off.
+    pub fn stop(self) {
+        // Fails only if the thread has already ended.
+        let _ = self.stop.send(true);
+        let _ = self.thread.join();
+        if let Some(path) = self.socket {
+            let _ = std::fs::remove_file(path);
+        }
+    }
+}
+
+fn run(
+    state: &Arc<AdminState>,
+    tcp: Option<std::net::TcpListener>,
+    unix: Option<StdUnixListener>,
+    asked: mpsc::Receiver<Asked>,
+    mut stopped: watch::Receiver<bool>,
+) {
+    state.handle.enter_thread();
+    let runtime = match Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return tracing::error!(%error, "the admin API cannot start its runtime"),
+    };
+    runtime.block_on(async {
+        let router = router(Arc::clone(state));
+        // Separate limits, so that a full TCP listener leaves the Unix socket usable.
+        let new_permits = || Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        if let Some(socket) = tcp.and_then(|socket| TcpListener::from_std(socket).ok()) {
+            task::spawn(accept_tcp(socket, router.clone(), new_permits()));
+        }
+        if let Some(socket) = unix.and_then(|socket| UnixListener::from_std(socket).ok()) {
+            task::spawn(accept_unix(socket, router, new_permits()));
+        }
+        task::spawn(sample_rates(Arc::clone(state)));
+        task::spawn(history::exchange(Arc::clone(state)));
+        task::spawn(attention::end_presence(Arc::clone(state)));
+        task::spawn(peers::answer_all(Arc::clone(state), asked));
+        let _ = stopped.wait_for(|stopped| *stopped).await;
+    });
+    runtime.shutdown_background();
+}
+
+async fn sample_rates(state: Arc<AdminState>) {
+    let mut seconds = task::interval(SAMPLE_INTERVAL);
+    loop {
+        let (now, totals) = state.handle.totals();
+        state.samples.lock().add(now, totals);
+        if state.history.lock().is_due(state.handle.now().0) {
+            let snapshot = state.handle.snapshot();
+            state.history.lock().add(&snapshot, state.handle.stored_drops(), clock::processor_time());
+        }
+        state.look_at_counters();
+        state.traces.lock().expire(now);
+        state.handle.rest_from_topics();
+        seconds.tick().await;
+    }
+}
+
+async fn accept_tcp(socket: TcpListener, router: Router, permits: Arc<Semaphore>) {
+    let streams = Arc::new(Semaphore::new(MAX_STREAMS));
+    // The semaphore is never closed.
+    while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
+        match socket.accept().await {
+            Ok((stream, address)) => {
+                let from = CallerAddress::Address(address);
+                task::spawn_isolated(serve(TokioIo::new(stream), from, router.clone(), permit, Arc::clone(&streams)));
+            }
+            Err(error) => {
+                tracing::warn!(%error, "the admin API cannot accept");
+                task::sleep(ACCEPT_RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+async fn accept_unix(socket: UnixListener, router: Router, permits: Arc<Semaphore>) {
+    let streams = Arc::new(Semaphore::new(MAX_STREAMS));
+    while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
+        match socket.accept().await {
+            Ok((stream, _)) => match net::peer_uid(&stream) {
+                Ok(uid) => {
+                    let from = CallerAddress::User(uid);
+                    task::spawn_isolated(serve(
+                        TokioIo::new(stream),
+                        from,
+                        router.clone(),
+                        permit,
+                        Arc::clone(&streams),
+                    ));
+                }
+                Err(error) => tracing::warn!(%error, "cannot identify the caller on the admin socket"),
+            },
+            Err(error) => {
+                tracing::warn!(%error, "the admin API cannot accept");
+                task::sleep(ACCEPT_RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+/// Refuses an answer that goes on if there are too many. Otherwise its connection has a place among them until it ends.
+fn limit_streams(answer: Response, streams: Arc<Semaphore>, place: &OnceLock<OwnedSemaphorePermit>) -> Response {
+    let goes_on = answer.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == "application/x-ndjson");
+    if !goes_on || place.get().is_some() || streams.try_acquire_owned().is_ok_and(|free| place.set(free).is_ok()) {
+        return answer;
+    }
+    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, format!("{MAX_STREAMS} traces are running: end one")).into_response()
+}
+
+async fn serve<I>(io: I, from: CallerAddress, router: Router, permit: OwnedSemaphorePermit, streams: Arc<Semaphore>)
+where
+    I: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
+{
+    let (inner, place) = (TowerToHyperService::new(router), Arc::new(OnceLock::new()));
+    let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
+        request.extensions_mut().insert(from);
+        if request.method() == Method::OPTIONS && HEALTH_PATHS.contains(&request.uri().path()) {
+            *request.method_mut() = Method::GET;
+        }
+        let (answer, streams, place) = (inner.call(request), Arc::clone(&streams), Arc::clone(&place));
+        async move { answer.await.map(|answer| limit_streams(answer, streams, &place)) }
+    });
+    let mut server = http1::Builder::new();
+    let is_brief = permit.semaphore().available_permits() < BRIEF_CONNECTIONS;
+    let head_timeout = if is_brief { BRIEF_HEAD_TIMEOUT } else { HEAD_TIMEOUT };
+    server.timer(TokioTimer::new()).header_read_timeout(head_timeout).max_buf_size(BUFFER_BYTES).keep_alive(!is_brief);
+    if let Err(error) = server.serve_connection(TimedWriter::new(io), service).with_upgrades().await {
+        tracing::debug!(%error, %from, "an admin connection ended");
+    }
+    drop(permit);
+}

@@ -1,0 +1,669 @@
+//! The table of all public API operations. The router and the OpenAPI document are both generated from it.
+//!
+//! ```text
+//! "/path/{parameter}" in tag {
+//!     /// The summary. Further sentences are the description.
+//!     method operation_id = handler {
+//!         sort = the columns that `?sort=` takes, if it does;
+//!         status => what it means,
+//!         status: type of the body => what it means,
+//!     }
+//! }
+//! ```
+//!
+//! Query parameters and the request body are derived from the handler's arguments. The body of a 200 response is the
+//! handler's return type, and is named here only if that type is a bare `Response`. Errors use `ErrorBody`. `openapi`
+//! adds the responses common to all operations, such as 401. After a change, run `make openapi`.
+
+use crate::api::{
+    alerts, backup, bridges, clients, cluster, explain, health, history, login, node, nodes, openmetrics, publish,
+    retained, status, store, subscriptions, topics, trace, users,
+};
+use crate::state::AdminState;
+use axum::Router;
+use axum::routing::MethodRouter;
+use std::sync::Arc;
+#[cfg(feature = "openapi")]
+use {
+    crate::api::{health::HealthReport, login::LoggedIn, sorting::Merged},
+    crate::model::{BridgeStatus, ListenerStatus},
+    crate::openapi::{AtNode, Binary, Document, Lines, MetricsText, TraceEvent},
+    meanings::*,
+    nightjar_broker::Handle,
+    nightjar_broker::inspect::{ClientDetail, ClientSummary, SubscriptionSummary},
+    nightjar_dynsec::{GroupView, RoleView, UserView},
+};
+
+macro_rules! operations {
+    ($($path:literal in $tag:ident {$(
+        $(#[doc = $about:literal])+
+        $method:ident $id:ident = $handler:path {
+            $(sort = $columns:expr;)?
+            $($status:literal $(: $body:ty)? => $meaning:expr,)+
+        }
+    )+})+) => {
+        /// Builds the router from the table.
+        pub(crate) fn routes() -> Router<Arc<AdminState>> {
+            Router::new()$(.route($path, MethodRouter::new()$(.$method($handler))+))+
+        }
+
+        /// Adds the table to the OpenAPI document.
+        #[cfg(feature = "openapi")]
+        pub(crate) fn describe(document: &mut Document) {$($(
+            let mut operation = document.operation(stringify!($method), $path, $handler);
+            $(operation.sorts_by($columns);)?
+            $(operation.answers($status, $meaning); $(operation.with_body::<$body>($status);)?)+
+            operation.finish(stringify!($id), stringify!($tag), concat!($($about),+));
+        )+)+}
+    };
+}
+
+operations! {
+    "/livez" in health {
+        /// Liveness probe. Restart the process if this request fails or times out.
+        get livez = health::livez {
+            200: HealthReport => "The process is responding, and all event loops are running.",
+            503: HealthReport => "An event loop is stalled.",
+        }
+    }
+    "/readyz" in health {
+        /// Readiness probe. Direct clients to other nodes if this request fails.
+        get readyz = health::readyz {
+            200: HealthReport => "Clients can connect, and their messages are acknowledged.",
+            503: HealthReport => "The node is not ready to serve clients. The checks with `ok: false` give the reason.",
+        }
+    }
+    "/startupz" in health {
+        /// Startup probe. The admin API opens only after the store has been recovered.
+        get startupz = health::startupz {
+            200: HealthReport => "The listeners are open.",
+            503: HealthReport => "No listener is open yet.",
+        }
+    }
+    "/metrics" in health {
+        /// Returns this node's Prometheus metrics. A token is required only with `admin.open_metrics = false`.
+        get metrics = openmetrics::metrics {
+            200: MetricsText => "The metrics as OpenMetrics 1.0, or in Prometheus's text format 0.0.4 if `Accept` prefers that.",
+        }
+    }
+
+    "/api/v1/login" in login {
+        /// Returns the caller's permissions.
+        get who = login::current_login {
+            200 => "The scope of the caller's token or cookie.",
+        }
+        /// Logs in. The response sets a cookie that can be used instead of the token.
+        post login = login::login {
+            200: LoggedIn => "The token is valid. `Set-Cookie` contains the login cookie.",
+        }
+        /// Logs out. A copy of the cookie stays valid until the login expires.
+        delete logout = login::logout {
+            204 => "`Set-Cookie` deletes the cookie.",
+        }
+    }
+
+    "/api/v1/status" in status {
+        /// Returns the status of this node.
+        get status = status::status {
+            200 => "The node's current statistics, and its counters since startup.",
+        }
+    }
+    "/api/v1/alerts" in broker {
+        /// Lists the active alerts of the whole cluster.
+        get attention = alerts::attention {
+            200 => "The active alerts, most severe first, each with a recommended action.",
+        }
+    }
+    "/api/v1/nodes" in cluster {
+        /// Lists all nodes with their statistics.
+        get nodes = nodes::nodes {
+            200 => "One item per node, including unreachable nodes. A standalone node returns one item.",
+        }
+    }
+    "/api/v1/history" in broker {
+        /// Returns cluster-wide statistics for the last few hours.
+        get history = history::history {
+            200 => "A time series for each statistic, oldest value first.",
+        }
+    }
+    "/api/v1/listeners" in status {
+        /// Lists the open listeners.
+        get listeners = status::listeners {
+            200: Vec<AtNode<ListenerStatus>> => "The listeners of this node, or of every reachable node with `nodes=all`.",
+            422 => BAD_NODES,
+        }
+    }
+
+    "/api/v1/clients" in clients {
+        /// Lists connected clients.
+        get clients = clients::clients {
+            sort = Handle::CLIENT_COLUMNS;
+            200: Merged<ClientSummary> => "A page of matching clients, sorted by client ID unless `sort` is given.",
+            422 => "`sort`, `order` or `nodes` has an unknown value.",
+        }
+    }
+    "/api/v1/clients/{client_id}" in clients {
+        /// Returns the details of a client that is connected to any node.
+        get client = clients::client {
+            200: ClientDetail => "The client's connection, session, limits and subscriptions.",
+            404 => NO_CLIENT,
+        }
+        /// Disconnects a client from any node. MQTT 5 clients receive reason code 0x98 (administrative action).
+        delete kick = clients::kick {
+            204 => "The connection is being closed. The session is kept, and the last will is published.",
+            404 => NO_CLIENT,
+        }
+    }
+    "/api/v1/sessions" in sessions {
+        /// Lists online and offline persistent sessions. Every node has the complete list.
+        get sessions = clients::sessions {
+            sort = Handle::SESSION_COLUMNS;
+            200 => "A page of matching sessions, sorted by client ID unless `sort` is given.",
+            422 => "`sort` or `order` has an unknown value.",
+        }
+    }
+    "/api/v1/sessions/{client_id}" in sessions {
+        /// Returns the details of a persistent session.
+        get session = clients::session {
+            200 => "The session's queue, subscriptions and last will.",
+            404 => NO_SESSION,
+        }
+        /// Deletes a session permanently. A connected client is disconnected.
+        delete end_session = clients::end_session {
+            204 => "The session was deleted, including its queue and subscriptions.",
+            404 => NO_SESSION,
+            409 => "The session belongs to a bridge. Remove the bridge instead.",
+        }
+    }
+    "/api/v1/subscriptions" in subscriptions {
+        /// Lists the subscriptions of persistent sessions and of this node's clients.
+        get subscriptions = subscriptions::subscriptions {
+            sort = Handle::SUBSCRIPTION_COLUMNS;
+            200: Merged<SubscriptionSummary> =>
+                "A page of matching subscriptions, sorted by client ID and filter unless `sort` is given.",
+            422 => "`topic` is not a valid topic name, or `sort`, `order` or `nodes` has an unknown value.",
+        }
+    }
+
+    "/api/v1/topics" in watch {
+        /// Lists the active topic levels below a topic. Topics are recorded for 15 seconds after each request.
+        get topics = topics::topics {
+            200 => "A page of topic levels from all nodes. Topics are recorded only while they are being viewed, \
+                 so the first response may be empty.",
+        }
+    }
+    "/api/v1/retained" in retained {
+        /// Lists retained messages. Without `sort`, the order is arbitrary but stable.
+        get list = retained::list {
+            sort = Handle::RETAINED_COLUMNS;
+            200 => "A page of matching messages. Each request scans a limited number of topics, so a short or \
+                 empty page can still have a `next`.",
+            422 => "`filter` is invalid or matches too many messages to sort, or `sort` or `order` has an unknown value.",
+        }
+        /// Deletes all retained messages that a filter matches.
+        delete forget_all = retained::delete_all {
+            200 => "The number of deleted messages. If `more` is true, repeat the request to delete the rest.",
+            409 => "A limit prevented the deletion of a message. Other messages may have been deleted.",
+            422 => "`filter` is missing, is invalid, or names reserved topics.",
+            503 => LOST_TOUCH,
+        }
+    }
+    "/api/v1/retained/{topic}" in retained {
+        /// Returns the retained message of a topic.
+        get read = retained::read {
+            200 => "The message, with its full payload and properties.",
+            404 => NO_RETAINED,
+        }
+        /// Replaces the payload of a retained message. Its other fields are kept, and subscribers receive the update.
+        put edit = retained::edit {
+            200 => "The payload was updated. The response contains a PUBACK reason code.",
+            404 => NO_RETAINED,
+            409 => "A limit was reached. The message is unchanged.",
+            422 => "The payload is empty, given twice or not valid base64, or the topic is reserved.",
+            503 => LOST_TOUCH,
+        }
+        /// Deletes the retained message of a topic. Subscribers are notified only with `notify=true`.
+        delete forget = retained::delete {
+            204 => "The retained message was deleted.",
+            404 => NO_RETAINED,
+            409 => "A limit prevented the deletion. The message is unchanged.",
+            422 => "The topic is a presence topic, or `notify` is set for a reserved topic.",
+            503 => LOST_TOUCH,
+        }
+    }
+    "/api/v1/publish" in publish {
+        /// Publishes a message. Access rules do not apply.
+        post publish = publish::publish {
+            200 => "The result of the publish, with the same timing and durability as a PUBACK. `code` indicates \
+                 whether the message was accepted.",
+            422 => "The topic is invalid, reserved, or exceeds `mqtt.max_topic_length` or `mqtt.max_topic_levels`; the \
+                    payload is given twice or is not base64; or `qos` is above 2.",
+        }
+    }
+
+    "/api/v1/bridges" in bridges {
+        /// Lists all bridges. With `nodes=all`, each status comes from the node that runs the bridge.
+        get bridges = bridges::bridges {
+            200: Vec<AtNode<BridgeStatus>> => "The status of each bridge, sorted by name.",
+            422 => BAD_NODES,
+        }
+    }
+    "/api/v1/bridges/{bridge}" in bridges {
+        /// Returns the status of a bridge.
+        get bridge = bridges::bridge {
+            200 => "The bridge's status on this node.",
+            404 => NO_BRIDGE,
+        }
+        /// Adds a bridge. The bridge is stored in the data directory and overrides the configuration file.
+        put add = bridges::add {
+            200 => "The bridge was added. It may not be connected yet.",
+            409 => "The name belongs to an existing bridge or to a removed bridge in the configuration file, or \
+                 the cluster rejected the change.",
+            422 => BAD_BRIDGE,
+            503 => NOT_AGREED,
+        }
+        /// Changes the given settings of a bridge. `null` restores the value from the configuration file.
+        patch set = bridges::set {
+            200 => "The settings were stored and applied. `changed` lists all settings that were changed at run time.",
+            404 => NO_BRIDGE,
+            409 => CHANGE_REFUSED,
+            422 => BAD_BRIDGE,
+            503 => NOT_AGREED,
+        }
+        /// Removes a bridge. A bridge from the configuration file stays removed until its settings are reset.
+        delete remove = bridges::remove {
+            204 => "The bridge and its queued messages were removed.",
+            404 => NO_BRIDGE,
+            409 => CHANGE_REFUSED,
+            422 => BAD_BRIDGE,
+            503 => NOT_AGREED,
+        }
+    }
+    "/api/v1/bridges/{bridge}/settings" in bridges {
+        /// Reverts all run-time changes to a bridge, including its removal.
+        delete reset = bridges::reset {
+            200 => "The bridge was reset to its settings in the configuration file.",
+            404 => NO_BRIDGE,
+            409 => "The configuration file has no bridge with this name, or the cluster rejected the change.",
+            422 => BAD_BRIDGE,
+            503 => NOT_AGREED,
+        }
+    }
+    "/api/v1/bridges/{bridge}/settings/{setting}" in bridges {
+        /// Reverts the run-time change to one bridge setting.
+        delete reset_one = bridges::reset_setting {
+            200 => "The setting was reset to its value in the configuration file, or to its default if the file \
+                 has none.",
+            404 => NO_BRIDGE,
+            409 => CHANGE_REFUSED,
+            422 => BAD_BRIDGE,
+            503 => NOT_AGREED,
+        }
+    }
+    "/api/v1/bridges/{bridge}/pause" in bridges {
+        /// Pauses a bridge. The bridge disconnects, and outgoing messages are queued.
+        post pause = bridges::pause {
+            200 => "The bridge's `mode` is `paused`.",
+            404 => NO_BRIDGE,
+            409 => CHANGE_REFUSED,
+            422 => BAD_BRIDGE,
+            503 => NOT_AGREED,
+        }
+    }
+    "/api/v1/bridges/{bridge}/resume" in bridges {
+        /// Reconnects a bridge that is paused or draining.
+        post resume = bridges::resume {
+            200 => "The bridge's `mode` is `running`; `state` indicates whether it is connected.",
+            404 => NO_BRIDGE,
+            409 => CHANGE_REFUSED,
+            422 => BAD_BRIDGE,
+            503 => NOT_AGREED,
+        }
+    }
+    "/api/v1/bridges/{bridge}/drain" in bridges {
+        /// Drains a bridge. The bridge stops accepting messages, forwards its backlog and then disconnects.
+        post drain = bridges::drain {
+            200 => "The bridge's `mode` is `draining`; its `state` becomes `drained` when the queue is empty.",
+            404 => NO_BRIDGE,
+            409 => CHANGE_REFUSED,
+            422 => BAD_BRIDGE,
+            503 => NOT_AGREED,
+        }
+    }
+    "/api/v1/bridges/{bridge}/map" in bridges {
+        /// Shows how a bridge's current rules map a topic.
+        get map = bridges::map_topic {
+            200 => "The mapped topic name for each direction in which a rule forwards the topic.",
+            404 => NO_BRIDGE,
+            422 => "`topic` is not a valid topic name.",
+        }
+    }
+
+    "/api/v1/store" in operate {
+        /// Returns the disk usage of this node.
+        get store_status = store::status {
+            200 => "Live and allocated bytes, and the state of the compaction.",
+        }
+    }
+    "/api/v1/store/compact" in operate {
+        /// Starts a compaction of this node's database, unless one is running. Clients are served meanwhile.
+        post compact_store = store::compact {
+            200 => "The compaction was requested. Poll `GET /api/v1/store` until `compacting` is false.",
+        }
+    }
+    "/api/v1/backup" in operate {
+        /// Returns the backup status of this node.
+        get backup_status = backup::status {
+            200 => "Whether a backup is running, the schedule, and the result of the last backup.",
+        }
+        /// Creates and streams a full backup. The backup contains all stored messages and bridge passwords.
+        post backup = backup::make {
+            200: Binary => "A backup file for `nightjar store restore`, which verifies that the file is complete. The \
+                 `nightjar-expected-bytes` header gives the approximate size.",
+            409 => "Another backup is in progress.",
+            503 => "This cluster node may be missing data that other nodes have acknowledged.",
+        }
+    }
+
+    "/api/v1/cluster" in cluster {
+        /// Returns the cluster status as seen by this node.
+        get cluster = cluster::cluster {
+            200 => "The cluster's nodes and shards, with recommended actions. Also available while the node is \
+                 waiting for its cluster.",
+            404 => STANDALONE,
+        }
+    }
+    "/api/v1/cluster/join" in cluster {
+        /// Joins the cluster at an address. This node must be waiting for manual cluster formation.
+        post join = cluster::join {
+            200 => "The cluster accepted this node. `state` shows its progress.",
+            404 => STANDALONE,
+            409 => "This node already belongs to a cluster or is configured for one, or the cluster rejected it. \
+                 A rejected node keeps retrying.",
+            422 => "`address` is not a valid host and port.",
+            503 => "No cluster node responds at the address. This node keeps retrying.",
+        }
+    }
+    "/api/v1/cluster/form" in cluster {
+        /// Forms a new cluster with this node's data. This node must be waiting for manual cluster formation.
+        post form = cluster::form {
+            200 => "The cluster was formed, and other nodes can join.",
+            404 => STANDALONE,
+            409 => "This node already belongs to a cluster or is configured for one.",
+            503 => NOT_AGREED,
+        }
+    }
+    "/api/v1/cluster/replicas" in cluster {
+        /// Sets how many nodes vote on each shard.
+        post replicas = cluster::replicas {
+            200 => "The replica count was committed. Voters are reassigned in the background.",
+            404 => STANDALONE,
+            409 => "This node does not belong to a cluster yet, or a concurrent change was committed first.",
+            422 => "`replicas` is not between 1 and 7.",
+            503 => NOT_AGREED,
+        }
+    }
+    "/api/v1/cluster/nodes/{node}/drain" in cluster {
+        /// Drains a node. Its leader roles, votes and clients move to other nodes.
+        post drain_node = cluster::drain {
+            200 => "The node's `stage` is `draining`. The drain is complete when `drained` is true.",
+            404 => NO_NODE,
+            409 => "The node cannot be drained, for example because it is still joining or is the last active \
+                 node online.",
+            503 => NOT_AGREED,
+        }
+    }
+    "/api/v1/cluster/nodes/{node}/resume" in cluster {
+        /// Cancels a drain and returns the node to service.
+        post resume_node = cluster::resume {
+            200 => "The node's `stage` is `active`.",
+            404 => NO_NODE,
+            409 => "The node cannot become active, for example because it is down or still joining.",
+            503 => NOT_AGREED,
+        }
+    }
+    "/api/v1/cluster/nodes/{node}/leave" in cluster {
+        /// Permanently removes a drained or offline node from the cluster.
+        post leave = cluster::leave {
+            200 => "The node has left the cluster and is no longer listed in `nodes`.",
+            404 => NO_NODE,
+            409 => "The node cannot leave, for example because it is online and not drained, or the cluster \
+                 would lose quorum.",
+            503 => NOT_AGREED,
+        }
+    }
+    "/api/v1/cluster/nodes/{node}/replace" in cluster {
+        /// Permanently replaces an offline node with another node.
+        post replace = cluster::replace {
+            200 => "With `by`, the old node was removed. Otherwise, it is marked `replaceable`, and the next new \
+                 node at its address replaces it.",
+            404 => NO_NODE,
+            409 => "The node cannot be replaced, for example because it is online, or the node named in `by` is \
+                 down or draining.",
+            503 => NOT_AGREED,
+        }
+    }
+
+    "/api/v1/dynsec" in users {
+        /// Returns the status of dynamic security.
+        get dynsec = users::summary {
+            200 => "Whether dynamic security is enabled, and the number of users, groups and roles.",
+        }
+        /// Runs `$CONTROL/dynamic-security/v1` commands.
+        post dynsec_request = users::request {
+            200 => "One entry per command, in order. The entry of a failed command contains `error`.",
+        }
+        /// Enables or disables dynamic security. Existing users, groups and roles are kept.
+        patch dynsec_switch = users::switch {
+            200 => "The setting was applied on all nodes.",
+            422 => "No user exists yet, or the change cannot be committed now.",
+        }
+    }
+    "/api/v1/dynsec/init" in users {
+        /// Enables dynamic security and creates the initial administrator with the role `admin`.
+        post dynsec_init = users::initialize {
+            200 => "Dynamic security is enabled, and the administrator can log in.",
+            409 => "Dynamic security is already enabled, or the user already exists.",
+            422 => "The name or password is invalid, an existing `admin` role lacks administrative permissions, \
+                 or the change cannot be committed now.",
+        }
+    }
+    "/api/v1/dynsec/preview" in users {
+        /// Shows who would keep or lose access if dynamic security were enabled.
+        get dynsec_preview = users::preview {
+            200 => "The clients that would be affected.",
+            409 => "`username` is given, but dynamic security is already on or the user exists.",
+            422 => "A parameter is invalid, or dynamic security cannot be enabled this way.",
+        }
+        /// Checks a `dynamic-security.json` and shows who would keep or lose access, without importing it.
+        post dynsec_preview_import = users::preview_import {
+            200 => "The clients that would be affected, and notes on the file.",
+            422 => "The file or `keep` is invalid.",
+        }
+    }
+    "/api/v1/dynsec/limits" in users {
+        /// Returns the size limit for imports.
+        get dynsec_limits = users::limits {
+            200 => "The limit on this node.",
+        }
+    }
+    "/api/v1/dynsec/file" in users {
+        /// Exports all users, groups and roles as mosquitto's `dynamic-security.json`. Requires the full token.
+        get dynsec_export = users::export {
+            200 => "The exported file, with notes on anything that mosquitto would interpret differently.",
+            403 => "A read-only token cannot export the file, because it contains password hashes.",
+            422 => "`mosquitto` is neither `2.0` nor `2.1`.",
+        }
+        /// Imports a `dynamic-security.json`. Atomically replaces all users, groups and roles, and enables them.
+        put dynsec_import = users::import {
+            200 => "The file was imported. The notes list entries that were skipped or are interpreted differently.",
+            422 => "The file is invalid and nothing was changed, or the change cannot be committed now.",
+        }
+    }
+    "/api/v1/users" in users {
+        /// Lists users.
+        get users = users::users {
+            200 => "A page of the users, sorted by name.",
+        }
+    }
+    "/api/v1/users/{user}" in users {
+        /// Returns the details of a user.
+        get user = users::user {
+            200: UserView => "The user, with its roles, groups and connections.",
+            404 => NO_USER,
+        }
+        /// Creates a user, or updates the given fields of an existing user.
+        put put_user = users::put_user {
+            200: UserView => "The created or updated user.",
+            422 => BAD_FIELDS,
+        }
+        /// Removes a user.
+        delete delete_user = users::delete_user {
+            200 => "The user was removed on all nodes.",
+            404 => NO_USER,
+            422 => NOT_COMMITTED,
+        }
+    }
+    "/api/v1/groups" in users {
+        /// Lists groups.
+        get groups = users::groups {
+            200 => "A page of the groups, sorted by name.",
+        }
+    }
+    "/api/v1/groups/{group}" in users {
+        /// Returns the details of a group.
+        get group = users::group {
+            200: GroupView => "The group, with its members and roles.",
+            404 => NO_GROUP,
+        }
+        /// Creates a group, or updates the given fields of an existing group.
+        put put_group = users::put_group {
+            200: GroupView => "The created or updated group.",
+            422 => BAD_FIELDS,
+        }
+        /// Removes a group.
+        delete delete_group = users::delete_group {
+            200 => "The group was removed on all nodes. Its users were kept.",
+            404 => NO_GROUP,
+            422 => "The group is assigned to anonymous clients, or the change cannot be committed now.",
+        }
+    }
+    "/api/v1/roles" in users {
+        /// Lists roles.
+        get roles = users::roles {
+            200 => "A page of the roles, sorted by name.",
+        }
+    }
+    "/api/v1/roles/{role}" in users {
+        /// Returns the details of a role.
+        get role = users::role {
+            200: RoleView => "The role, with its rules.",
+            404 => NO_ROLE,
+        }
+        /// Creates a role, or updates the given fields of an existing role.
+        put put_role = users::put_role {
+            200: RoleView => "The created or updated role.",
+            422 => BAD_FIELDS,
+        }
+        /// Removes a role.
+        delete delete_role = users::delete_role {
+            200 => "The role was removed on all nodes, and from every user and group.",
+            404 => NO_ROLE,
+            422 => NOT_COMMITTED,
+        }
+    }
+
+    "/api/v1/rules/test" in operate {
+        /// Checks whether a client is authorized for an action, and shows the deciding rule.
+        get test_rule = node::test_rule {
+            200 => "The authorization decision: allow or deny.",
+            422 => "`action` is unknown, `qos` is above 2, or `topic` is not a valid topic name or filter.",
+        }
+    }
+    "/api/v1/config" in operate {
+        /// Returns the active configuration.
+        get config = node::effective_config {
+            200 => "The settings of this node, in configuration file format.",
+        }
+    }
+    "/api/v1/reload" in operate {
+        /// Reloads the configuration and the files that it references. A failed reload changes nothing.
+        post reload = node::reload {
+            200 => "This node reloaded its configuration. The lists name the changed settings, and `others` \
+                 gives the result for each other node.",
+            422 => "Nothing was changed. Either `nodes` is not `all`, or `mistakes` gives the cause: a \
+                 configuration error, an address in use, or a node that is not ready.",
+        }
+    }
+    "/api/v1/log" in operate {
+        /// Returns the log level.
+        get level = node::log_level {
+            200 => "The current log level of this node.",
+        }
+        /// Sets the log level until the next reload or restart.
+        put set_level = node::set_level {
+            200 => "The new log level was applied.",
+            422 => "The log level is unknown.",
+        }
+    }
+    "/api/v1/trace" in watch {
+        /// Streams this node's events in real time. An event must match all of the given conditions.
+        /// With `nodes=all` or `node=`, each event also has the name of its node in `node`, and the events `tracing` and
+        /// `not_tracing` report which nodes are covered.
+        get trace = trace::trace {
+            200: Lines<TraceEvent> => "One JSON object per line, until the trace ends. Empty lines keep the connection alive.",
+            404 => "`node` is not a node of the cluster.",
+            422 => "None of `client`, `topic` and `address` is given, or `topic`, `address` or `nodes` is invalid.",
+            503 => "The maximum number of concurrent traces has been reached.",
+        }
+    }
+    "/api/v1/explain" in watch {
+        /// Diagnoses a client, user, address or topic across all nodes. With `client` and `topic`, explains whether
+        /// the client would receive a message on that topic.
+        get explain = explain::explain {
+            200 => "`Explanation` for `client` with `topic`, otherwise `Answers`.",
+            404 => "No connection, session or recent event matches the name.",
+            422 => "No parameter is given, `about` is combined with another parameter, or `client` is given with \
+                 an invalid `topic`.",
+        }
+    }
+}
+
+/// Descriptions shared by several operations.
+#[cfg(feature = "openapi")]
+pub(crate) mod meanings {
+    /// Descriptions of the path parameters.
+    pub(crate) const PATH_PARAMETERS: &[(&str, &str)] = &[
+        ("client_id", "The client ID."),
+        ("topic", "The topic, with `/` written as `%2F`."),
+        ("bridge", "The name of the bridge."),
+        ("setting", "The key of the setting, such as `keep_alive`."),
+        ("node", "The ID, name or address of the node."),
+        ("user", "The name of the user."),
+        ("group", "The name of the group."),
+        ("role", "The name of the role."),
+    ];
+
+    pub(crate) const NO_CLIENT: &str =
+        "No such client is connected. `missing` lists unreachable nodes that the client may be connected to.";
+    pub(crate) const NO_SESSION: &str = "No session exists for this client ID.";
+    pub(crate) const NO_RETAINED: &str = "The topic has no retained message.";
+    pub(crate) const NO_BRIDGE: &str = "There is no such bridge.";
+    pub(crate) const NO_NODE: &str = "The cluster has no such node, or this is a standalone node.";
+    pub(crate) const NO_USER: &str = "There is no such user.";
+    pub(crate) const NO_GROUP: &str = "There is no such group.";
+    pub(crate) const NO_ROLE: &str = "There is no such role.";
+    pub(crate) const STANDALONE: &str = "This is a standalone node: `cluster.listen` is not set.";
+    pub(crate) const BAD_NODES: &str = "`nodes` is not `all`.";
+    pub(crate) const BAD_BRIDGE: &str =
+        "The resulting configuration is invalid, so nothing was changed. `mistakes` lists the errors.";
+    pub(crate) const BAD_FIELDS: &str = "A field is unknown, is invalid or refers to an object that does not exist, or the change \
+         cannot be committed now.";
+    pub(crate) const CHANGE_REFUSED: &str =
+        "The cluster rejected the change, for example because this node has not joined yet.";
+    pub(crate) const NOT_COMMITTED: &str = "The change cannot be committed now.";
+    pub(crate) const NOT_AGREED: &str =
+        "The cluster did not commit the change in time. The change may still be applied.";
+    pub(crate) const LOST_TOUCH: &str =
+        "The node lost contact with the cluster during the request. The change may not have been applied.";
+}

@@ -1,0 +1,85 @@
+//! The routers for operators and for other nodes. The public API paths are in `operations`.
+
+use crate::api::trace::polled;
+use crate::api::{alerts, explain, history, nodes, topics};
+use crate::http::response::{ApiError, Json};
+use crate::server::access::authorize;
+use crate::server::forward::to_named_node;
+use crate::server::{assets, console, operations};
+use crate::state::AdminState;
+use crate::state::body_limits::{USERS_FILE, USERS_PREVIEW, max_body};
+use axum::Router;
+use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::http::{Method, StatusCode};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use nightjar_platform::task;
+use serde_json::Value;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Time limit for a request until its response begins.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The OpenAPI 3.1 document of all paths, served at `/api/openapi.json`. `make openapi` writes it.
+#[must_use]
+pub fn document() -> Value {
+    let text = include_str!("../openapi.json").replace("{version}", env!("CARGO_PKG_VERSION"));
+    serde_json::from_str(&text).expect("a test reads it")
+}
+
+/// The paths for other nodes of the cluster: the same, and what only they ask.
+pub(crate) fn peer_router(state: Arc<AdminState>) -> Router {
+    operations::routes()
+        .route("/peer/figures", get(nodes::figures))
+        .route("/peer/history", get(history::known_past))
+        .route("/peer/report", get(alerts::report))
+        .route("/peer/story", get(explain::own_report))
+        .route("/peer/matched", get(explain::own_matches))
+        .route("/peer/topics", get(topics::own_levels))
+        .route("/peer/trace", get(polled::poll))
+        .route("/peer/receivers", get(topics::own_receivers))
+        .fallback(|| async { ApiError::not_found("path: this node may run an older release") })
+        .layer(from_fn(limit_time))
+        .with_state(state)
+}
+
+/// All paths.
+pub(crate) fn router(state: Arc<AdminState>) -> Router {
+    // Built on each request: kept in memory, it would be a quarter of what an idle broker uses.
+    let description = || async { Json(document()).into_response() };
+    operations::routes()
+        .route("/api/openapi.json", get(description))
+        .route("/mqtt", get(console::mqtt))
+        .route("/", get(assets::asset))
+        .route("/page/{file}", get(assets::asset))
+        .fallback(|| async { ApiError::not_found("path") })
+        .method_not_allowed_fallback(|| async {
+            ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "this path does not support that method")
+        })
+        .layer(from_fn_with_state(Arc::clone(&state), to_named_node))
+        .layer(from_fn(limit_time))
+        .layer(from_fn_with_state(Arc::clone(&state), limit_body))
+        .layer(from_fn_with_state(Arc::clone(&state), authorize))
+        .with_state(state)
+}
+
+/// Limits the size of a request body. A reload may change the limit.
+async fn limit_body(State(state): State<Arc<AdminState>>, mut request: Request, next: Next) -> Response {
+    DefaultBodyLimit::max(max_body(&state, request.uri().path())).apply(&mut request);
+    next.run(request).await
+}
+
+async fn limit_time(request: Request, next: Next) -> Response {
+    // These take as long as they have passwords to hash and users to write.
+    if matches!(request.uri().path(), USERS_FILE | USERS_PREVIEW | "/api/v1/dynsec") && request.method() != Method::GET
+    {
+        return next.run(request).await;
+    }
+    let answer = task::timeout(REQUEST_TIMEOUT, next.run(request)).await;
+    answer.unwrap_or_else(|_| {
+        let late = "timeout: the request may still be completed";
+        ApiError::new(StatusCode::GATEWAY_TIMEOUT, late).into_response()
+    })
+}

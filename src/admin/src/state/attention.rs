@@ -1,0 +1,176 @@
+//! Collects the inputs of the alerts from this node and the others.
+
+use crate::diagnostics::alerts::{Alert, headline};
+use crate::diagnostics::cluster_alerts::{self, Report, Troubled};
+use crate::diagnostics::node_alerts::{self, Facts};
+use crate::model::Missing;
+use crate::state::AdminState;
+use crate::state::alert_cache::PeerReports;
+use crate::state::peers::read_all;
+use nightjar_broker::inspect::Trouble;
+use nightjar_platform::task;
+use serde::Serialize;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Reports are reused for this many milliseconds, because health probes ask often.
+const FRESH_MS: u64 = 1_000;
+/// For this many milliseconds, the other nodes' last reports stand in for a late response.
+const USABLE_MS: u64 = 30_000;
+/// Longer than the timeout of a query to another node.
+pub(crate) const FULL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often a node without `sys.presence` asks whether the others still have it.
+const PRESENCE_PAUSE: Duration = Duration::from_secs(5);
+
+/// The active alerts.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct Attention {
+    /// Whether there are no alerts.
+    ok: bool,
+    /// A summary in one sentence.
+    headline: String,
+    /// The alerts, most severe first.
+    pub(crate) alerts: Vec<Alert>,
+    /// The number of nodes.
+    nodes: usize,
+    /// The nodes that did not respond.
+    missing: Vec<Missing>,
+}
+
+impl AdminState {
+    /// Follows the counters and the bridges. Called each second.
+    pub(crate) fn look_at_counters(&self) {
+        let (totals, bridges) = (self.handle.totals().1, self.node.bridges());
+        self.alerts.lock().trends.look(&totals, &bridges, self.handle.now().0);
+    }
+
+    /// What this node knows.
+    pub(crate) fn own_report(&self) -> Report {
+        let now = self.handle.totals().0;
+        if let Some((_, report)) = self.alerts.lock().own.as_ref().filter(|(at, _)| now.since(*at) < FRESH_MS) {
+            return report.clone();
+        }
+        self.look_at_counters();
+        let facts = self.facts();
+        let mut troubled: Vec<_> = self.handle.troubled_clients_with_causes().into_iter().map(Troubled::new).collect();
+        let counters = [(Trouble::QueueFull, facts.trends.queue_full), (Trouble::Dropped, facts.trends.dropped)];
+        for (trouble, counter) in counters {
+            troubled.extend(counter.going_on(facts.now).map(|streak| Troubled::unattributed(trouble, streak)));
+        }
+        let running = facts.bridges.iter().filter(|bridge| bridge.mode == "running");
+        let report = Report {
+            alerts: node_alerts::alerts(&facts),
+            full_queues: self.handle.full_queues(),
+            troubled,
+            bridges: running.map(|bridge| (bridge.name.clone(), bridge.state != "elsewhere")).collect(),
+            publishes_presence: self.handle.publishes_presence(),
+            node: facts.node,
+        };
+        let report = report.bounded();
+        self.alerts.lock().own = Some((self.handle.totals().0, report.clone()));
+        report
+    }
+
+    fn facts(&self) -> Facts {
+        let (snapshot, cluster) = (self.handle.snapshot(), self.node.cluster());
+        let backup = self.node.backup_status();
+        Facts {
+            node: cluster.as_ref().map(|cluster| cluster.name.clone()),
+            now: snapshot.now,
+            durability: self.handle.durability(),
+            health: snapshot.health.clone(),
+            holds_publishers_back: self.handle.holds_publishers_back(),
+            loops_run: self.node.loops_run(),
+            is_stopping: self.handle.is_stopping(),
+            disk_free: snapshot.disk_free,
+            disk: self.handle.disk_usage(),
+            checkpoint_held: snapshot.store.checkpoint_held,
+            queued_bytes: snapshot.queued.bytes,
+            full_in_hours: self.history.lock().full_in_hours(),
+            memory: snapshot.memory,
+            full_limits: self.handle.full_limits(),
+            listeners: self.node.listeners(),
+            bridges: self.node.bridges(),
+            cluster,
+            node_certificate: self.node.node_certificate_expires(),
+            validities: self.node.certificate_validities(),
+            concerns: self.node.concerns(),
+            credential_errors: self.node.credential_errors(),
+            trends: self.alerts.lock().trends.clone(),
+            failed_backup: backup.failed_at.map(|at| (at, backup.error.unwrap_or_default())),
+        }
+    }
+
+    async fn ask_others(self: &Arc<Self>) -> (Vec<Report>, Vec<Missing>) {
+        let (answers, missing) =
+            read_all(self.ask_each(|node| (!node.this).then(|| "/peer/report".into()), None).await);
+        (answers.into_iter().map(|(_, report)| report).collect(), missing)
+    }
+
+    /// The other nodes' reports. If they do not arrive within `timeout`, recent ones are used.
+    async fn peer_reports(self: &Arc<Self>, timeout: Duration) -> Option<(Vec<Report>, Vec<Missing>)> {
+        let now = self.handle.totals().0;
+        let is_within =
+            |heard: &Option<PeerReports>, age| heard.as_ref().is_some_and(|heard| now.since(heard.at) < age);
+        let mut heard = {
+            let mut last = self.alerts.lock();
+            if !is_within(&last.peers.borrow(), FRESH_MS) && !last.is_querying {
+                last.is_querying = true;
+                let state = Arc::clone(self);
+                task::spawn(async move {
+                    let (reports, missing) = state.ask_others().await;
+                    let mut last = state.alerts.lock();
+                    last.is_querying = false;
+                    last.peers.send_replace(Some(PeerReports { at: state.handle.totals().0, reports, missing }));
+                });
+            }
+            last.peers.subscribe()
+        };
+        let _ =
+            task::timeout(timeout, async { heard.wait_for(|heard| is_within(heard, FRESH_MS)).await.is_ok() }).await;
+        let heard = heard.borrow();
+        heard
+            .as_ref()
+            .filter(|_| is_within(&heard, USABLE_MS))
+            .map(|heard| (heard.reports.clone(), heard.missing.clone()))
+    }
+
+    /// The alerts of the whole cluster. Waits at most `timeout` for the other nodes.
+    pub(crate) async fn attention(self: &Arc<Self>, timeout: Duration) -> Attention {
+        let others =
+            self.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default().into_iter().filter(|node| !node.this);
+        let silent: Vec<Missing> =
+            others.map(|node| Missing { node: node.name, why: "has not answered yet".into() }).collect();
+        let nodes = silent.len() + 1;
+        let heard = if silent.is_empty() { None } else { self.peer_reports(timeout).await };
+        let (mut reports, missing) = heard.unwrap_or((Vec::new(), silent));
+        reports.insert(0, self.own_report());
+        Attention::new(cluster_alerts::alerts(&reports, &missing, self.handle.now().0), nodes, missing)
+    }
+}
+
+impl Attention {
+    pub(crate) fn new(alerts: Vec<Alert>, nodes: usize, missing: Vec<Missing>) -> Self {
+        Self { ok: alerts.is_empty(), headline: headline(&alerts, nodes, missing.len()), alerts, nodes, missing }
+    }
+}
+
+/// On a cluster node without `sys.presence`, removes the presence topics once no node has that setting.
+pub(crate) async fn end_presence(state: Arc<AdminState>) {
+    while let Some(cluster) = state.node.cluster().filter(|_| !state.handle.publishes_presence()) {
+        if cluster.unready().is_none() {
+            if !state.handle.has_presence_topics() {
+                return;
+            }
+            let (reports, missing) = state.ask_others().await;
+            if missing.is_empty() && !reports.iter().any(|report| report.publishes_presence) {
+                let handle = state.handle.clone();
+                if let Err(error) = task::blocking("presence", move || handle.remove_presence_topics()).await {
+                    tracing::warn!(%error, "cannot remove the sys.presence topics");
+                }
+            }
+        }
+        task::sleep(PRESENCE_PAUSE).await;
+    }
+}

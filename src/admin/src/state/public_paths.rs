@@ -1,0 +1,12 @@
+//! The paths that need no token.
+
+use crate::state::AdminState;
+
+/// Paths without a token: what probes, browsers and API clients need before they have one. The OpenAPI document tells which.
+pub(crate) const PUBLIC_PATHS: &[&str] = &["/", "/livez", "/readyz", "/startupz", "/api/openapi.json", "/api/v1/login"];
+
+pub(crate) fn is_public(state: &AdminState, path: &str) -> bool {
+    PUBLIC_PATHS.contains(&path)
+        || path.starts_with("/page/")
+        || (path == "/metrics" && state.settings.load().open_metrics)
+}
