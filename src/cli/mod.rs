@@ -12,6 +12,7 @@ mod health;
 mod import;
 mod import_service;
 mod interrupt;
+mod packet_log;
 mod passwd;
 mod progress;
 mod serve;
@@ -187,7 +188,7 @@ struct Settings {
     /// Override a setting; can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// Enable debug logging, like --set log.level=debug; to see packets, use `nightjar ctl trace`
+    /// Log at debug level, including the packets of all clients
     #[arg(short, long)]
     verbose: bool,
 }
@@ -228,7 +229,10 @@ pub fn main() -> ExitCode {
     };
     let environment: Vec<_> = std::env::vars_os().collect();
     let done = match cli.command.unwrap_or(Command::Serve(cli.serve)) {
-        Command::Serve(settings) => serve::serve(&settings.into_sources(environment)),
+        Command::Serve(settings) => {
+            let log_packets = settings.verbose;
+            serve::serve(&settings.into_sources(environment), log_packets)
+        }
         Command::CheckConfig { settings, effective } => check_config(&settings.into_sources(environment), effective),
         Command::Version => print(&format!("nightjar {}\n", env!("CARGO_PKG_VERSION"))),
         Command::Ctl(ctl) => ctl::run(ctl, environment),

@@ -140,9 +140,10 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
                 return Err(no_user(user, file));
             }
             if hashes.all(|hash| hash.verify(password.as_bytes())) {
-                return super::print("the password is correct\n");
+                // Scripts may compare this word.
+                return super::print("right\n");
             }
-            Err(Failure::Other("the password is incorrect".into()))
+            Err(Failure::Other("wrong password".into()))
         }
         Command::List { file } => list_users(&read_lines(file, false)?),
     }

@@ -7,18 +7,21 @@ use nightjar_platform::clock::Clock;
 use tracing::{error, info, warn};
 
 /// Runs the broker until it is stopped.
-pub(super) fn serve(sources: &Sources) -> Result<(), Failure> {
+pub(super) fn serve(sources: &Sources, log_packets: bool) -> Result<(), Failure> {
     allocator::set_up();
-    run(sources).inspect_err(|failure| node::notify_failed(&failure.to_string()))
+    run(sources, log_packets).inspect_err(|failure| node::notify_failed(&failure.to_string()))
 }
 
-fn run(sources: &Sources) -> Result<(), Failure> {
+fn run(sources: &Sources, log_packets: bool) -> Result<(), Failure> {
     let loaded = node::load(sources, &Clock::machine())?;
     let Config { log, node, .. } = &loaded.config;
     let has_file = log.file.is_some();
     let log = nightjar_telemetry::setup_with_private_folder(log, Some(&node.data));
     let _log = log.map_err(|error| Failure::Other(error.into()))?;
     announce(sources, &loaded.config);
+    if log_packets {
+        super::packet_log::start().map_err(|error| Failure::Other(format!("cannot log packets: {error}").into()))?;
+    }
     let outcome = node::run(sources, loaded).map_err(Failure::from);
     // The standard error gets it in any case.
     if let (Err(failure), true) = (&outcome, has_file) {

@@ -4,6 +4,21 @@ use crate::support::broker::free_port;
 use crate::support::{Broker, Connect, Publish, VERSIONS, WAIT_TIMEOUT, wait_until};
 
 #[test]
+fn verbose_logs_packets_without_payloads() {
+    let mut broker = Broker::prepare(&[]);
+    broker.add_flag("-v");
+    broker.start_again();
+    let mut client = broker.v311("lamp");
+    client.subscribe("hall/#", 1);
+    client.publish("hall/lamp", "private", 0);
+    client.expect_payload("private");
+    broker.wait_log(&["connected", "client=\"lamp\"", "mqtt=3.1.1"]);
+    broker.wait_log(&["received SUBSCRIBE", "client=\"lamp\""]);
+    broker.wait_log(&["sent PUBLISH", "client=\"lamp\"", "topic=\"hall/lamp\""]);
+    assert!(!broker.log().contains("private"));
+}
+
+#[test]
 fn each_connect_and_disconnect_is_one_log_line() {
     let broker = Broker::start();
     for version in VERSIONS {

@@ -37,10 +37,7 @@ fn refused_by_both(file: &Path) -> String {
 fn f68_config_file_is_not_there() {
     let setup = Setup::without_file();
     let reported = refused_by_both(&setup.path());
-    assert!(
-        reported.starts_with(&format!("{}: does not exist", setup.path().display())),
-        "{reported}"
-    );
+    assert!(reported.starts_with(&format!("{}: does not exist", setup.path().display())), "{reported}");
 }
 
 #[test]

@@ -140,7 +140,10 @@ fn f59_the_address_comes_from_the_proxy_header() {
         assert_eq!(http.bytes_until_closed(), []);
         broker.wait_log(&["refused", "the header is missing"]);
         let log = broker.log();
-        assert!(!log.contains(" WARN ") && !log.contains(" ERROR ") && !log.contains("health check or port probe"), "{log}");
+        assert!(
+            !log.contains(" WARN ") && !log.contains(" ERROR ") && !log.contains("health check or port probe"),
+            "{log}"
+        );
         assert!(!log.contains("client=\"bare\""), "{log}");
     }
 }

@@ -46,6 +46,7 @@ pub struct Broker {
     configured: bool,
     /// The network namespace of the broker, if it is not the test's.
     namespace: Option<String>,
+    flags: Vec<&'static str>,
     /// The program, if it is not the tested one.
     program: Option<String>,
     /// The length of the log when the process was started.
@@ -79,6 +80,7 @@ impl Broker {
             settings,
             configured: false,
             namespace: None,
+            flags: Vec::new(),
             program: None,
             previous_log_length: 0,
         }
@@ -115,6 +117,11 @@ impl Broker {
     pub fn start_with_existing_config(&mut self) {
         self.configured = true;
         self.start_again();
+    }
+
+    /// Adds a command-line flag for the next start.
+    pub fn add_flag(&mut self, flag: &'static str) {
+        self.flags.push(flag);
     }
 
     /// Sets the network namespace for the next start.
@@ -193,6 +200,7 @@ impl Broker {
         for setting in defaults.into_iter().chain(self.settings.iter().map(String::as_str)) {
             command.args(["--set", setting]);
         }
+        command.args(&self.flags);
         command
     }
 
