@@ -107,7 +107,7 @@ fn set_aside(folder: &Path, although_whole: bool) -> Result<(), Failure> {
         let text = format!("{folder} is not damaged, and the broker can use it. Use --yes to quarantine it anyway.");
         return Err(Failure::Answered { code: 1, text });
     }
-    let failed = |source| StoreError::io("cannot set aside", folder, source);
+    let failed = |source| StoreError::io("cannot quarantine", folder, source);
     let (place, before) = (folder.canonicalize().map_err(failed)?, folder.metadata().map_err(failed)?);
     Store::give_to_owner(folder).map_err(failed)?;
     let aside = nightjar_store::set_aside(folder)?;

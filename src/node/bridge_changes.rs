@@ -262,6 +262,7 @@ fn check_origin(loaded: &Loaded, overrides: &OverridesFile, name: &str, field: &
     let key = format!("bridges.{name}.{field}");
     let origin = loaded.origins.get(&key)?;
     let is_override = matches!(origin, Origin::File { path, .. } if *path == overrides.path);
-    let problem = "this source takes precedence over run-time changes: change the setting there".to_owned();
+    let problem =
+        "the setting cannot be changed at run time, because this source overrides it: change it there".to_owned();
     (!is_override).then(|| ConfigError { origin: Some(origin.clone()), key, problem })
 }

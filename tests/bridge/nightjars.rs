@@ -230,7 +230,7 @@ fn refused_messages_become_dead_letters_and_block_nothing() {
         let letter = dead.expect_publish();
         assert_eq!((letter.topic.as_str(), letter.payload.len()), ("dead/a/large", 2_000));
     }
-    broker.wait_log(&["the remote never accepts this message: it becomes a dead letter", "a/large"]);
+    broker.wait_log(&["the remote permanently rejects this message: it becomes a dead letter", "a/large"]);
 }
 
 #[test]

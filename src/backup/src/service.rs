@@ -24,21 +24,21 @@ pub type KeptFile = (&'static str, Vec<u8>);
 /// Reads these files.
 type FileSource = Box<dyn Fn() -> io::Result<Vec<KeptFile>> + Send + Sync>;
 
-/// How it is with the backups.
+/// The status of the backups.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct BackupStatus {
-    /// Whether one is being made.
+    /// Whether a backup is running.
     pub running: bool,
-    /// How many seconds lie between those that the broker makes by itself; `null` if it makes none.
+    /// The interval of scheduled backups in seconds; `null` if none are scheduled.
     pub every_seconds: Option<u64>,
-    /// Where it puts them.
+    /// The directory for scheduled backups.
     pub folder: Option<String>,
-    /// When the newest whole one was begun, as far as is known.
+    /// The start time of the newest known complete backup.
     pub last_at: Option<Time>,
-    /// When the last one of its own was begun, if it has failed.
+    /// The start time of the last scheduled backup, if it failed.
     pub failed_at: Option<Time>,
-    /// Why it has failed.
+    /// The error of that backup.
     pub error: Option<String>,
 }
 

@@ -90,10 +90,10 @@ pub enum TablesError {
         known: u8,
     },
     /// The store below is damaged, and cannot say which row.
-    #[error("the tables are damaged: {0}")]
+    #[error("the database is damaged: {0}")]
     Damaged(String),
     /// The system does not let the store below do its work; what is there is not to blame.
-    #[error("the tables cannot be used: {0}")]
+    #[error("the database cannot be used: {0}")]
     Unavailable(String),
 }
 

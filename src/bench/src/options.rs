@@ -5,34 +5,34 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 const BROKERS: &str = "\
-A BROKER is one of:
+BROKER is one of:
   nightjar, mosquitto, flashmq, rumqttd   the program in NIGHTJAR_BIN, MOSQUITTO_BIN and so on, or else in PATH
-  rabbitmq, nats                          the same, for the cluster rows only
+  rabbitmq, nats                          the same, for cluster benchmarks only
   mosquitto=PROGRAM                       the same recipe with another program
-  FILE, FILE=PROGRAM                      a recipe of your own, written like those in src/bench/recipes
-  mqtt://HOST:PORT, mqtt://HOST:PORT=PID  a broker that runs already; with its process, CPU and memory are measured
+  FILE, FILE=PROGRAM                      a custom recipe, like those in src/bench/recipes
+  mqtt://HOST:PORT, mqtt://HOST:PORT=PID  a running broker; CPU and memory are measured only if PID is given
 
 Examples:
   make bench ARGS='light --rounds 3'
   make bench ARGS='pairs-qos1 --broker nightjar --broker nightjar=../before/nightjar'
   make bench ARGS='retained --growth'
 
-Exit code: 1 if a run of the first broker is void, 2 if a row, a broker or the folder cannot be used.";
+Exit code: 1 if a run of the first broker is invalid, 2 if a benchmark, broker or directory cannot be used.";
 
-/// Measures what the same load costs Nightjar and other MQTT brokers
+/// Compare Nightjar with other MQTT brokers under the same load
 #[derive(Parser)]
 #[command(after_help = BROKERS)]
 pub(crate) struct Options {
-    /// Rows and groups of rows; `goals` are those with a ratio as their goal, `all` are all
+    /// Benchmarks or groups to run; `goals` selects those with a target ratio, and `all` selects all
     #[arg(default_value = "goals")]
     pub(crate) rows: Vec<String>,
-    /// Print the rows and their groups
+    /// List the benchmarks and their groups
     #[arg(long)]
     pub(crate) list: bool,
     /// A broker to measure; can be repeated. The first is compared with the others [default: all that are installed]
     #[arg(long = "broker", value_name = "BROKER")]
     pub(crate) brokers: Vec<String>,
-    /// How often each broker runs each row
+    /// The number of runs for each broker and benchmark
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) rounds: u32,
     /// How long a steady load is measured
@@ -41,13 +41,13 @@ pub(crate) struct Options {
     /// How long CPU and memory still count after messages were stored: a broker may write them to its database later
     #[arg(long, value_name = "SECONDS", default_value = "12", value_parser = settle)]
     pub(crate) settle: Duration,
-    /// Multiply the clients or topics of each row by this
+    /// Multiply the clients or topics of each benchmark by this factor
     #[arg(long, default_value_t = 1.0, value_parser = scale)]
     pub(crate) scale: f64,
-    /// Compare one broker at ten times the size with itself
+    /// Compare one broker at normal and tenfold size
     #[arg(long)]
     pub(crate) growth: bool,
-    /// The folder for the results, and for the brokers' data while they run: its disk is the one that is measured
+    /// The directory for the results and the brokers' data; its disk is measured
     #[arg(long, value_name = "FOLDER", default_value = "target/bench")]
     pub(crate) out: PathBuf,
 }

@@ -119,7 +119,7 @@ impl Row {
 /// The rows that `words` name, each once.
 pub(crate) fn select(words: &[String]) -> Result<Vec<&'static Row>, String> {
     if let Some(unknown) = words.iter().find(|word| !ROWS.iter().any(|row| row.answers_to(word))) {
-        return Err(format!("`{unknown}` is no row and no group; --list prints them"));
+        return Err(format!("`{unknown}` is not a benchmark or group; see --list"));
     }
     Ok(ROWS.iter().filter(|row| words.iter().any(|word| row.answers_to(word))).collect())
 }

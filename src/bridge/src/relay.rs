@@ -494,7 +494,7 @@ impl Relay {
         if let Some(held_back) = self.log_throttle.admit(self.clock.tick()) {
             let (bridge, why) = (&self.config.bridge.name, why.describe());
             let topic = message.as_ref().map_or("?", Message::topic);
-            tracing::warn!(bridge, topic = %escape(topic), why, held_back, "the remote never accepts this message: it becomes a dead letter");
+            tracing::warn!(bridge, topic = %escape(topic), why, held_back, "the remote permanently rejects this message: it becomes a dead letter");
         }
         let (Some(prefix), Some(message)) = (&self.config.bridge.dead_letter, message) else { return Ok(()) };
         let topic = format!("{prefix}{}", message.topic());

@@ -305,7 +305,10 @@ impl Bridge {
         // MQTT before 5 has no password without a user name [MQTT-3.1.2-22].
         let has_password = self.password.is_some() || self.password_file.is_some();
         if has_password && self.username.is_none() && self.version != Version::V5 {
-            reader.mistake(&key("username"), "expected a user name with the password, or version = \"5\"".to_owned());
+            reader.mistake(
+                &key("username"),
+                "a password requires a user name: set one, or use version = \"5\"".to_owned(),
+            );
         }
     }
 }

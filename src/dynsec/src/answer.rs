@@ -76,20 +76,20 @@ impl Query {
     }
 }
 
-/// What became of one command.
+/// The result of one command.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "DynsecReply"))]
 pub struct Reply {
     /// The name of the command.
     command: String,
-    /// What the command had as `correlationData`, if anything.
+    /// The command's `correlationData`, if it had any.
     #[serde(rename = "correlationData", skip_serializing_if = "Option::is_none")]
     correlation: Option<String>,
-    /// What the command has asked for, in the form that mosquitto gives it.
+    /// The requested data, in mosquitto's format.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schemars(with = "serde_json::Map<String, Value>"))]
     data: Option<Told>,
-    /// Why the command has failed; left out if it has not.
+    /// The error. Omitted if the command succeeded.
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
     /// What the command achieved. Present only with `explain=true`, and only if there is something to report.
@@ -131,11 +131,11 @@ impl Reply {
     }
 }
 
-/// The answer to a request.
+/// The response to a request.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "DynsecResponse"))]
 pub struct Response {
-    /// What became of each command.
+    /// The result of each command.
     pub responses: Vec<Reply>,
 }
 

@@ -23,20 +23,20 @@ pub enum Edition {
     V21,
 }
 
-/// All users, groups and roles, as they were at one place in the log.
+/// A consistent snapshot of all users, groups and roles.
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "MosquittoFile"))]
 pub struct File {
     /// The group of clients without a user name, if there is one.
     #[serde(rename = "anonymousGroup", skip_serializing_if = "Option::is_none")]
     anonymous_group: Option<Arc<str>>,
-    /// Commands that have changed something. Not for mosquitto 2.0.
+    /// The number of commands that have changed something. Omitted for mosquitto 2.0.
     #[serde(rename = "changeIndex", skip_serializing_if = "Option::is_none")]
     changes: Option<u64>,
     /// The users.
     #[cfg_attr(feature = "openapi", schemars(with = "Vec<Entry>"))]
     clients: Users,
-    /// What is allowed where no rule decides, by the type of ACL.
+    /// The default access for each ACL type, which applies if no rule matches.
     #[serde(rename = "defaultACLAccess")]
     defaults: BTreeMap<&'static str, bool>,
     /// The groups.

@@ -76,31 +76,31 @@ pub(crate) fn members(field: &'static str, held: &[Held], names: &Names) -> Vec<
     found
 }
 
-/// A user as answers show it, never with its password.
+/// A user. The password is never included.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "User"))]
 pub struct UserView {
-    /// The only client identifier that it may use, if there is one.
+    /// The only client ID that the user may use, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     clientid: Option<Arc<str>>,
-    /// Its connections, at all nodes.
+    /// The user's connections on all nodes.
     connections: Vec<Connection>,
-    /// There, and true, if the user is kept out.
+    /// Present and `true` if the user is disabled.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     disabled: bool,
-    /// When the user ends, if it does.
+    /// When the user expires, if ever.
     #[serde(skip_serializing_if = "Option::is_none")]
     expires: Option<String>,
-    /// Its groups, in the order in which they are asked.
+    /// The user's groups, in evaluation order.
     #[cfg_attr(feature = "openapi", schemars(with = "Vec<schema::UserGroup>"))]
     groups: Vec<Member>,
-    /// Its own roles, in the order in which they are asked.
+    /// The user's own roles, in evaluation order.
     #[cfg_attr(feature = "openapi", schemars(with = "Vec<schema::HeldRole>"))]
     roles: Vec<Member>,
     /// A description.
     #[serde(skip_serializing_if = "Option::is_none")]
     textdescription: Option<Arc<str>>,
-    /// What people call it.
+    /// A display name.
     #[serde(skip_serializing_if = "Option::is_none")]
     textname: Option<Arc<str>>,
     /// The user name.
@@ -138,56 +138,56 @@ impl UserView {
     }
 }
 
-/// A group as answers show it.
+/// A group of users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "UserGroupDetail"))]
 pub struct GroupView {
-    /// Its members.
+    /// The members.
     #[cfg_attr(feature = "openapi", schemars(with = "Vec<schema::GroupMember>"))]
     pub(crate) clients: Vec<Member>,
-    /// Its name.
+    /// The group name.
     groupname: Arc<str>,
-    /// Its roles, in the order in which they are asked.
+    /// The group's roles, in evaluation order.
     #[cfg_attr(feature = "openapi", schemars(with = "Vec<schema::HeldRole>"))]
     roles: Vec<Member>,
     /// A description.
     #[serde(skip_serializing_if = "Option::is_none")]
     textdescription: Option<Arc<str>>,
-    /// What people call it.
+    /// A display name.
     #[serde(skip_serializing_if = "Option::is_none")]
     textname: Option<Arc<str>>,
 }
 
-/// A role as answers show it: what those who have it may do.
+/// A role: a named set of ACLs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Role"))]
 pub struct RoleView {
-    /// Its rules, in the order in which they are asked.
+    /// The ACLs, in evaluation order.
     pub(crate) acls: Vec<AclView>,
-    /// Whether filters with wildcards are looked up in its ACLs; otherwise they are denied. A file for mosquitto 2.0
-    /// lacks it.
+    /// Whether the ACLs apply to filters with wildcards. If not, such filters are denied. Omitted for
+    /// mosquitto 2.0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) allowwildcardsubs: Option<bool>,
-    /// Its name.
+    /// The role name.
     rolename: Arc<str>,
     /// A description.
     #[serde(skip_serializing_if = "Option::is_none")]
     textdescription: Option<Arc<str>>,
-    /// What people call it.
+    /// A display name.
     #[serde(skip_serializing_if = "Option::is_none")]
     textname: Option<Arc<str>>,
 }
 
-/// A rule of a role.
+/// One ACL of a role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "RoleAcl"))]
 pub(crate) struct AclView {
-    /// What it is about.
+    /// The ACL type: the action that it applies to.
     #[cfg_attr(feature = "openapi", schemars(extend("enum" = crate::AclKind::ALL.map(crate::AclKind::name))))]
     acltype: &'static str,
-    /// Whether it allows or denies.
+    /// `true` to allow the action, `false` to deny it.
     allow: bool,
-    /// The highest of a type comes first.
+    /// Among ACLs of one type, higher priorities are evaluated first.
     priority: i32,
     /// A topic filter.
     topic: Arc<str>,

@@ -121,7 +121,7 @@ impl TopicRule {
             }
         }
         if self.pattern.is_empty() && (self.local.is_empty() || self.remote.is_empty()) {
-            return Err("expected a local and a remote topic where the pattern is empty".to_owned());
+            return Err("the pattern is empty, so both a local and a remote topic are required".to_owned());
         }
         for filter in [self.local_filter(), self.remote_filter()] {
             topic::validate_filter(filter).map_err(|error| format!("{filter:?}: {error}"))?;

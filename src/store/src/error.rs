@@ -25,7 +25,7 @@ pub enum StoreError {
         what: String,
     },
     /// The tables (sled) are damaged or do not belong to this journal.
-    #[error("the tables in {} are damaged{}: {what}", folder.display(), key_text(key.as_deref()))]
+    #[error("the database in {} is damaged{}: {what}", folder.display(), key_text(key.as_deref()))]
     Tables {
         /// The folder of the tables.
         folder: PathBuf,

@@ -57,7 +57,7 @@ pub fn export(folder: &Path, out: &mut dyn Write) -> Result<(), StoreError> {
 /// When the folder is in use or is none, or cannot be renamed.
 pub fn set_aside(folder: &Path) -> Result<PathBuf, StoreError> {
     let (_, lock) = lock_data_folder(folder)?;
-    let failed = |source| StoreError::io("cannot set aside", folder, source);
+    let failed = |source| StoreError::io("cannot quarantine", folder, source);
     let name = folder.canonicalize().map_err(failed)?;
     let free = (1..u32::MAX).map(|number| {
         let mut to = name.clone().into_os_string();
@@ -90,7 +90,7 @@ pub fn set_aside_within(folder: &Path, free_space_floor: u64) -> Result<PathBuf,
     let aside = folder.join(SET_ASIDE_FOLDER);
     let refused = |kind, why: &str| Err(StoreError::io("cannot move data to", &aside, io::Error::new(kind, why)));
     if aside.exists() {
-        return refused(io::ErrorKind::AlreadyExists, "files that were set aside earlier are still present");
+        return refused(io::ErrorKind::AlreadyExists, "files from an earlier quarantine are still present");
     }
     // A full disk can look like damage, and the new data needs as much space again.
     if files.free_space().map_err(|source| StoreError::io("cannot inspect", folder, source))? < free_space_floor {
@@ -119,7 +119,7 @@ pub(crate) fn finish_setting_aside(files: &DiskFiles) -> Result<(), StoreError> 
     if !unfinished.exists() {
         return Ok(());
     }
-    let failed = |source| StoreError::io("cannot set aside", folder, source);
+    let failed = |source| StoreError::io("cannot quarantine", folder, source);
     for entry in std::fs::read_dir(folder).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(failed)? {
         if is_data(&entry) {
             std::fs::rename(entry.path(), unfinished.join(entry.file_name())).map_err(failed)?;

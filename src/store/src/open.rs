@@ -104,7 +104,7 @@ impl RecoveredStore {
     ) -> Result<Self, StoreError> {
         let folder = config.folder.join("sled");
         let engine = SledEngine::open(&folder, config.sled_cache_bytes).map_err(|error| match error {
-            OpenError::Full(source) => StoreError::io("cannot open the tables in", folder, source),
+            OpenError::Full(source) => StoreError::io("cannot open the database in", folder, source),
             OpenError::Tables(error) => tables_error(&**files, error),
         })?;
         delay_sessions(&**files, &engine, config.clock.now())?;

@@ -387,14 +387,14 @@ fn finish_checkpoint(
             (mark.newest_index.unwrap_or(state.point.index).max(mark.log.last().index), state.point.index);
         if newest < index {
             return Err(damaged(format!(
-                "the tables hold shard {id} up to {index}, but the journal ends with {newest}"
+                "the database has shard {id} up to {index}, but the journal ends with {newest}"
             )));
         }
     }
     let index = state.point.index;
     if index < start_index {
         return Err(damaged(format!(
-            "the tables hold shard {id} up to {index}, but the journal starts at {start_index}: rows are lost"
+            "the database has shard {id} up to {index}, but the journal starts at {start_index}: rows are lost"
         )));
     }
     Ok(state)
@@ -453,7 +453,7 @@ fn replay(files: &dyn Files, segments: &[Segment], shards: &mut [Shard]) -> Resu
 fn replay_entry(shard: &mut Shard, entry: &Entry<'_>, effects: &mut Vec<nightjar_shard::Effect>) -> Result<(), String> {
     let (id, at) = (entry.shard, shard.applied());
     if entry.index != at + 1 {
-        return Err(format!("shard {id}: the tables end with {at}, but the journal continues with {}", entry.index));
+        return Err(format!("shard {id}: the database ends with {at}, but the journal continues with {}", entry.index));
     }
     let ops = decode_ops(entry.payload).map_err(|error| format!("shard {id}, entry {}: {error}", entry.index))?;
     for op in ops {
@@ -477,6 +477,6 @@ pub(crate) fn tables_error(files: &dyn Files, error: TablesError) -> StoreError 
         }
         TablesError::Corrupt { key, what } => StoreError::Tables { folder, key: Some(key), what },
         TablesError::Damaged(what) => StoreError::Tables { folder, key: None, what },
-        TablesError::Unavailable(what) => StoreError::io("cannot use the tables in", folder, io::Error::other(what)),
+        TablesError::Unavailable(what) => StoreError::io("cannot use the database in", folder, io::Error::other(what)),
     }
 }

@@ -123,7 +123,7 @@ fn sync(file: &std::fs::File) -> Result<(), EngineError> {
 }
 
 fn lost(error: &std::io::Error) -> EngineError {
-    EngineError::Lost(format!("the tables could not be written: {error}"))
+    EngineError::Lost(format!("the database could not be written: {error}"))
 }
 
 impl SledEngine {
@@ -339,7 +339,7 @@ fn remove_leftovers(folder: &Path) -> std::io::Result<()> {
         let name = entry.file_name();
         let name = name.to_string_lossy();
         if name.starts_with("snap.") && name.ends_with(".generating") {
-            tracing::info!(%name, "removing a snapshot of the tables that was never finished");
+            tracing::info!(%name, "removing an unfinished database snapshot");
             std::fs::remove_file(entry.path())?;
         }
     }

@@ -42,7 +42,7 @@ pub enum DialError {
     #[error("{0}")]
     Io(#[from] io::Error),
     /// The remote closed the connection before MQTT began.
-    #[error("closed by the remote before MQTT began")]
+    #[error("the remote closed the connection during the transport handshake")]
     Closed,
     /// TLS failed.
     #[error("TLS: {}", describe(.0))]

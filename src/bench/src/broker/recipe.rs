@@ -69,7 +69,10 @@ impl Recipe {
         let script = match BUILT_IN.iter().find(|(known, _)| *known == name) {
             Some((_, script)) => (*script).to_owned(),
             None => fs::read_to_string(name).map_err(|error| {
-                format!("`{name}` is none of {}, and no recipe: {error}", names().collect::<Vec<_>>().join(", "))
+                format!(
+                    "`{name}` is neither one of {} nor a recipe file: {error}",
+                    names().collect::<Vec<_>>().join(", ")
+                )
             })?,
         };
         // The shell would take a carriage return for a part of the line.
@@ -79,9 +82,8 @@ impl Recipe {
             Some(chosen_program(usual).unwrap_or_else(|| usual.to_owned()))
         });
         let hint = fact(&script, "install").map(|how| format!("; to install it, run {how}")).unwrap_or_default();
-        let program = program.map(|program| {
-            find(&program).ok_or_else(|| format!("no program `{program}` that may be run was found{hint}"))
-        });
+        let program =
+            program.map(|program| find(&program).ok_or_else(|| format!("no executable `{program}` was found{hint}")));
         // A tab would shift the columns of `runs.tsv`.
         let name = fact(&script, "name").unwrap_or(name).replace(char::is_control, " ");
         Ok(Self { name, program: program.transpose()?, script })

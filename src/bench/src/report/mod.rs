@@ -27,7 +27,7 @@ impl Report {
         let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
         let kernel = kernel.trim().split('-').next().unwrap_or_default();
         let (rounds, seconds) = (options.rounds, options.seconds.as_secs_f64());
-        let runs = if rounds == 1 { "One run".to_owned() } else { format!("Medians of {rounds} runs in turn") };
+        let runs = if rounds == 1 { "One run".to_owned() } else { format!("Medians of {rounds} alternating runs") };
         let storing = format!("Storing includes the next {} s, except before a crash.", options.settle.as_secs_f64());
         Self {
             caption: format!(

@@ -184,7 +184,7 @@ fn a_program_that_is_named_and_missing_is_an_error() {
     let mut command = bench(&folder, &["idle"]);
     command.env("NIGHTJAR_BIN", folder.path().join("missing"));
     let (code, printed) = finish(command);
-    assert!(code == 2 && printed.contains("NIGHTJAR_BIN: no program"), "{printed}");
+    assert!(code == 2 && printed.contains("NIGHTJAR_BIN: no executable"), "{printed}");
 }
 
 #[test]

@@ -28,15 +28,15 @@ impl std::fmt::Debug for Reloader {
     }
 }
 
-/// What became of the reload at another node.
+/// The result of the reload on another node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct NodeReload {
-    /// Its name.
+    /// The name of the node.
     pub node: String,
-    /// Whether it has reloaded.
+    /// Whether the node reloaded its configuration.
     pub reloaded: bool,
-    /// Why not, if it was asked to.
+    /// The error, if a requested reload failed.
     pub why: Option<String>,
 }
 

@@ -16,88 +16,88 @@ use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The cluster as one of its nodes sees it.
+/// The cluster's status, as seen by one node.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "ClusterStatus"))]
 pub struct Status {
-    /// The cluster's id; null while this node belongs to none.
+    /// The cluster ID; `null` until this node belongs to a cluster.
     pub cluster: Option<String>,
-    /// This node's id.
+    /// This node's ID.
     pub node: String,
-    /// What people call it.
+    /// This node's name.
     pub name: String,
-    /// Where other nodes reach it.
+    /// This node's address for other nodes.
     pub address: String,
-    /// How far it is: `waiting` (for its cluster), `starting`, `joining`, `active`, `draining` or `gone`.
+    /// This node's state: `waiting` (for its cluster), `starting`, `joining`, `active`, `draining` or `gone`.
     pub state: &'static str,
-    /// What it waits for, while it does.
+    /// What this node is waiting for, if anything.
     pub waiting_for: Option<String>,
-    /// Whether it may acknowledge: it has heard from a majority lately.
+    /// Whether this node holds a lease from a majority, and so may acknowledge messages.
     pub in_touch: bool,
-    /// The same as `in_touch`, by its plain name.
+    /// The same as `in_touch`.
     pub has_quorum: bool,
-    /// The node that leads the control group, as far as this one knows.
+    /// The leader of the control group, if this node knows one.
     pub control_leader: Option<String>,
-    /// How many nodes are to vote on each shard: as many as `cluster.replicas` allows and the nodes give.
+    /// The target number of voters per shard, limited by `cluster.replicas` and the number of nodes.
     pub replicas: u8,
-    /// How many shards there are.
+    /// The number of shards.
     pub shards: u16,
-    /// The version of the protocol that the nodes speak.
+    /// The protocol version that the cluster uses.
     pub protocol: u16,
-    /// The nodes, by id; those that have gone are left out.
+    /// The nodes, sorted by ID, without removed ones.
     pub nodes: Vec<NodeStatus>,
-    /// Shards that this node leads.
+    /// The number of shards that this node leads.
     pub shards_led: usize,
-    /// Shards of which this node knows no leader that reaches most of their voters.
+    /// The shards for which this node knows no leader that reaches a majority of voters.
     pub shards_without_leader: Vec<u16>,
-    /// Shards of which fewer nodes that are up have a vote than there should be.
+    /// The shards with fewer running voters than the target.
     pub shards_missing_replicas: Vec<u16>,
-    /// What an operator can do, a sentence for each thing.
+    /// Suggested actions, one sentence each.
     pub advice: Vec<String>,
-    /// Entries of all groups that have come to this node and are not applied here yet.
+    /// The number of log entries, over all groups, that this node has received but not applied.
     pub behind_entries: u64,
-    /// Bytes of messages that wait to be sent to other nodes.
+    /// The size of the messages queued for other nodes, in bytes.
     pub forward_waiting_bytes: u64,
-    /// Why this node acknowledges nothing at present; null if it does.
+    /// Why this node cannot acknowledge messages; `null` if it can.
     pub cannot_acknowledge: Option<String>,
-    /// Why clients are better off at other nodes, though this one acknowledges. `advice` says it too.
+    /// Why clients should use other nodes although this one acknowledges messages. Also listed in `advice`.
     #[serde(skip)]
     pub lack_of_room: Option<&'static str>,
 }
 
-/// A node of a cluster.
+/// A cluster node.
 #[derive(Clone, Debug, Serialize)]
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 pub struct NodeStatus {
-    /// Its id.
+    /// The node ID.
     pub id: String,
-    /// What people call it.
+    /// The name of the node.
     pub name: String,
-    /// Where other nodes reach it.
+    /// The address for other nodes.
     pub address: String,
-    /// Where clients reach it, if its configuration says so.
+    /// The address for clients, if one is configured.
     pub clients: Option<String>,
-    /// Whether it is the one that was asked.
+    /// Whether this is the node that answered the request.
     pub this: bool,
-    /// How far it is: `joining`, `active` or `draining`.
+    /// The membership stage: `joining`, `active` or `draining`.
     pub stage: &'static str,
-    /// Whether it is there, and the node that was asked hears from it.
+    /// Whether the node is up and the answering node hears from it.
     pub up: bool,
-    /// Since when it is at this stage, and up or down.
+    /// When `stage` or `up` last changed.
     pub since: Time,
-    /// When it was last heard of, if it is not up.
+    /// The time of the last contact, if the node is down.
     pub last_seen: Option<Time>,
-    /// The newest version of the protocol that its program speaks.
+    /// The newest protocol version that the node supports.
     pub version: u16,
-    /// What it is in the control group: `leader`, `voter` or `follower`.
+    /// The role in the control group: `leader`, `voter` or `follower`.
     pub control: &'static str,
-    /// Shards that it leads.
+    /// The number of shards that the node leads.
     pub leads: usize,
-    /// Shards that it votes for; those whose voters are being changed are left out.
+    /// The number of shards in which the node votes, excluding shards whose voters are changing.
     pub votes: usize,
-    /// Whether it is draining and has nothing left, neither roles nor clients: it can leave.
+    /// Whether the node is draining and has no roles or clients left, so that it can be removed.
     pub drained: bool,
-    /// Whether a fresh node may take its place, as this node was told.
+    /// Whether the answering node was told that a new node may replace this one.
     pub replaceable: bool,
 }
 

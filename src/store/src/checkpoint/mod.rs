@@ -269,7 +269,7 @@ impl Checkpointer {
     /// Opens the tables again after an error, with increasing delays.
     fn reopen_tables(&self, error: &str, pause: &mut Duration) -> Result<(), CheckpointAborted> {
         Counters::add(&self.core.counters.tables_errors, 1);
-        tracing::error!(%error, "the tables failed and are being reopened; the journal still has the unwritten changes");
+        tracing::error!(%error, "writing the tables failed: reopening the database; the journal still has the unwritten changes");
         let mut waited = Duration::ZERO;
         while waited < *pause {
             if self.core.is_stopping() {
