@@ -133,7 +133,7 @@ fn a_change_with_mistakes_changes_nothing() {
         ("PATCH", "hub", json!({"mod": "paused"}), "did you mean bridges.hub.mode?"),
         ("PATCH", "hub", json!({"removed": true}), "no such setting"),
         ("PATCH", "hub", json!({"topics": ["a sideways"]}), "bridges.hub.topics"),
-        ("PATCH", "hub", json!({"password": SECRET}), "expected a user name"),
+        ("PATCH", "hub", json!({"password": SECRET}), "requires a user name"),
         ("PATCH", "hub", json!({"password_file": "/none", "username": "u"}), "/none"),
         ("PUT", "new", json!({"topics": ["a"]}), "bridges.new.address: missing"),
         ("PUT", "NEW", bridge_to(&hub), "lower-case letters"),

@@ -52,7 +52,7 @@ fn silent_sockets_of_one_address_leave_room_for_others() {
     for number in 0..10 {
         target.honest_login(&format!("late-{number}"));
     }
-    target.wait_log(&["refused", "too many connections of this address"]);
+    target.wait_log(&["refused", "too many connections from this address"]);
     target.finish(48);
 }
 

@@ -31,7 +31,7 @@ fn without_a_word_only_programs_on_this_machine_need_no_name() {
         let stream = Stream::tcp(broker.port()).upgrade("/mqtt", fields).0;
         assert_eq!(code(stream), expected, "{fields}");
     }
-    broker.wait_log(&["refused", "listeners.*.anonymous"]);
+    broker.wait_log(&["refused", "listeners.NAME.anonymous"]);
     // Said by name, it is for everybody.
     broker.configure(&config.replace("[listeners.balanced]", "anonymous = true\n[listeners.balanced]"));
     broker.reload();

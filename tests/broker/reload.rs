@@ -207,7 +207,7 @@ fn limits_and_the_log_level_change_immediately() {
     broker.configure(&changed.replace("anonymous = true", "anonymous = true\nconnection_rate = 1"));
     broker.reload();
     let held: Vec<_> = (0..3).map(|_| broker.socket()).collect();
-    broker.wait_log(&[" DEBUG ", "too many new connections"]);
+    broker.wait_log(&[" DEBUG ", "connection rate limit"]);
     drop(held);
     // A connection keeps its limits: its packets may be as large as CONNACK announced.
     broker.configure(&format!("{MAIN}[mqtt]\nmax_packet_size = \"1KiB\"\nreceive_maximum = 1\n"));

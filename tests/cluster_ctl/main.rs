@@ -213,7 +213,7 @@ fn what_needs_attention_is_told_by_any_node() {
     let _robot = three.client(&Connect::v5("robot").persistent());
     three.kill();
     wait_until("it is told why a client is away", CLUSTER_TIMEOUT, || {
-        text(&one.run(&["ctl", "explain", "robot"])).contains("ended: its node n3 was lost")
+        text(&one.run(&["ctl", "explain", "robot"])).contains("ended: its node n3 failed")
     });
     for node in [&one, &two] {
         wait_until("the missing node is named, with what to do", CLUSTER_TIMEOUT, || {

@@ -58,7 +58,7 @@ user add bob --no-password | 0 | that entry is ignored
 user remove bob | 0 | can still log in through the password file, with unrestricted access
 user off | 0 | no longer apply
 user off | 0 | no effect: dynamic security is already off
-user disable ann | 0 | no effect until `user on`";
+user disable ann | 0 | no effect until you run `nightjar ctl user on`";
 
 #[test]
 fn commands_without_effect_say_why() {

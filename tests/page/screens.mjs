@@ -25,7 +25,7 @@ const SCREENS = [
   ['odd-client', `#/clients/${id(ODD.long)}`, 'Not delivered'], ['sessions', '#/sessions', 'plant-'],
   ['subscriptions', '#/subscriptions', 'plant/0/+/temperature'], ['retained', '#/retained', 'plant/0/temperature'],
   ['message', `#/retained/${id(ODD.markup)}`, '21.5'], ['bridges', '#/bridges', 'night-shift'],
-  ['bridge', '#/bridges/hub', 'refused: NotAuthorized'], ['bridge-connected', '#/bridges/cloud', 'MQTT 5'],
+  ['bridge', '#/bridges/hub', 'refused: not authorized'], ['bridge-connected', '#/bridges/cloud', 'MQTT 5'],
   ['console', '#/console', 'Publish'], ['trace', '#/trace', 'Address'],
   ['config', '#/config', 'durability'], ['nowhere', '#/nowhere', 'Page not found'],
 ];
