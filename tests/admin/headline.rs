@@ -145,6 +145,22 @@ fn the_advice_for_a_connection_limit_names_that_limit() {
 }
 
 #[test]
+fn refusals_with_different_causes_raise_separate_alerts() {
+    let folder = tempfile::tempdir().unwrap();
+    let passwords = folder.path().join("passwords");
+    std::fs::write(&passwords, password_line("gate", "right")).unwrap();
+    let admin = AdminClient::open(&[&format!("auth.password_file={}", passwords.display()), "mqtt.allow_v31=false"]);
+    for _ in 0..6 {
+        assert_ne!(Connect::v5("meter").user("gate", Some(b"wrong")).open_any(&admin.broker).1, 0);
+    }
+    for _ in 0..7 {
+        assert_ne!(Connect::of(3, "meter").open_any(&admin.broker).1, 0);
+    }
+    assert_advice(&told(&admin, "client_refused", "meter failed to connect 6 times"), "credentials");
+    assert_advice(&told(&admin, "client_refused", "meter failed to connect 7 times"), "change the setting");
+}
+
+#[test]
 fn a_device_with_an_expired_certificate_is_told() {
     let (authority, port) = (Authority::new(), crate::support::broker::free_port());
     let (server, device) = (authority.sign("localhost", 1), authority.sign_for("scale", 2, -60));

@@ -91,7 +91,7 @@ fn anonymous_clients_keep_access_only_on_request() {
         let _sensor = broker.v5("sensor");
         let preview = output_of(&broker, "user init bob --dry-run", 0);
         assert!(
-            preview.contains("anonymous clients (sensor) lose") && preview.contains("takes over (bob)"),
+            preview.contains("anonymous clients (sensor) lose") && preview.contains("takes over existing users (bob)"),
             "{preview}"
         );
         with_password(&broker, &format!("user init admin{option}"));

@@ -1,7 +1,7 @@
 //! Recent refusals, drops and disconnections of each client, for `explain` and the alerts.
 //!
 //! Nothing is recorded for a message that is delivered normally. Each client has a few examples, in which repetitions are
-//! counted, and one tally for each kind of trouble. A client that keeps retrying therefore uses no more memory than one that
+//! counted, and one tally per kind of trouble and cause. A client that keeps retrying therefore uses no more memory than one that
 //! tried once, and evicts no other client's records.
 
 use crate::disconnect::DisconnectCause;
@@ -10,7 +10,7 @@ use crate::names::short;
 use crate::outbound::client::ClientHandle;
 use crate::outbound::drops::{DropRun, Drops};
 use crate::outbound::send_state::AckReason;
-use crate::refusal::ConnectRefused;
+use crate::refusal::{ConnectRefused, cause_of_violation};
 use crate::time::streak::Streak;
 use crate::trouble::Trouble;
 use nightjar_auth::shown_user;
@@ -48,6 +48,17 @@ pub(crate) enum Why {
     Logged(Cause, Box<str>),
 }
 
+impl Why {
+    pub(crate) fn cause(&self) -> Cause {
+        match self {
+            Self::Refused(AckReason { limit: Some(_), .. }) => Cause::Quota,
+            Self::Refused(AckReason { code, .. }) => cause_of_violation(*code),
+            Self::Logged(cause, _) => *cause,
+            Self::Dropped(_) | Self::DroppedFromStore(_) | Self::QueueRefused | Self::NodeLost(_) => Cause::Other,
+        }
+    }
+}
+
 /// Incidents in a row of one kind, on one topic, for one reason, of one user and from one address.
 #[derive(Clone, Debug)]
 pub(crate) struct Run {
@@ -61,7 +72,7 @@ pub(crate) struct Run {
     pub(crate) streak: Streak,
 }
 
-/// All incidents of a client that are one kind of trouble.
+/// All incidents of a client with one kind of trouble and one cause.
 #[derive(Debug)]
 pub(crate) struct Tally {
     pub(crate) trouble: Trouble,
@@ -314,8 +325,10 @@ impl Entries {
     }
 
     fn count(&mut self, incident: &Incident<'_>, trouble: Trouble) {
-        self.tallies.retain(|tally| tally.trouble != trouble || tally.streak.reaches(incident.streak.since.0));
-        let Some(tally) = self.tallies.iter_mut().find(|tally| tally.trouble == trouble) else {
+        let key = (trouble, incident.why.cause());
+        let is_same = |tally: &Tally| (tally.trouble, tally.last.why.cause()) == key;
+        self.tallies.retain(|tally| !is_same(tally) || tally.streak.reaches(incident.streak.since.0));
+        let Some(tally) = self.tallies.iter_mut().find(|tally| is_same(tally)) else {
             let (streak, last) = (incident.streak, incident.to_run());
             self.tallies.reserve_exact(1);
             return self.tallies.push(Tally { trouble, streak, last, is_one_topic: true, is_one_user: true });
@@ -386,7 +399,7 @@ impl Run {
                 ReasonCode::NotAuthorized => Reason::SubscribeDenied,
                 ReasonCode::PayloadFormatInvalid => Reason::InvalidPayload,
                 ReasonCode::TopicFilterInvalid => Reason::InvalidFilter,
-                code => Reason::Logged(Cause::Setting, code.to_string().into()),
+                code => Reason::Logged(self.why.cause(), code.to_string().into()),
             },
             Why::Logged(cause, message) => Reason::Logged(*cause, message.clone()),
             Why::NodeLost(_) => Reason::NodeFailed(None),

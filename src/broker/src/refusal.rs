@@ -142,8 +142,9 @@ pub(crate) fn cause_of_violation(reason: ReasonCode) -> Cause {
 
 pub(crate) fn cause_of_denial(denied: &Denied) -> Cause {
     match denied {
-        Denied::BadCredentials | Denied::KeptOut(_) | Denied::NoCredentials => Cause::Credentials,
-        Denied::Banned { .. } => Cause::LoginThrottled,
+        Denied::BadCredentials | Denied::KeptOut(_) | Denied::NoCredentials | Denied::Banned { .. } => {
+            Cause::Credentials
+        }
         Denied::Busy => Cause::LoginBacklog,
         Denied::Unavailable(_) => Cause::AuthService,
     }

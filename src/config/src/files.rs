@@ -106,7 +106,8 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<Vec<(String, RawValue, Op
     let tree = File::from_str(text, FileFormat::Toml).collect().map_err(|error| {
         let problem = error.to_string();
         let line = line_in_message(&problem);
-        let hint = line.and_then(|line| invisible_character(text.lines().nth(line.checked_sub(1)?)?));
+        let hint = line.and_then(|line| text.lines().nth(line.checked_sub(1)?));
+        let hint = hint.and_then(|line| invisible_character(line).or_else(|| unquoted_unit(line)));
         let problem = if mosquitto::is_conf(text) {
             mosquitto::CONF_HINT.to_owned()
         } else {
@@ -300,6 +301,13 @@ fn invisible_character(line: &str) -> Option<String> {
     })
 }
 
+/// Suggests quotes for a value such as `1.5MiB`, which the parser reports as an invalid number.
+fn unquoted_unit(line: &str) -> Option<String> {
+    let value = line.split_once('=')?.1.split('#').next()?.trim();
+    let has_unit = value.starts_with(|first: char| first.is_ascii_digit()) && value.ends_with(char::is_alphabetic);
+    has_unit.then(|| r#"; write a size or duration in quotes, such as "1.5MiB" or "30s""#.to_owned())
+}
+
 /// The line number in a parser's error message.
 fn line_in_message(message: &str) -> Option<usize> {
     let (_, rest) = message.split_once("at line ")?;
@@ -309,6 +317,14 @@ fn line_in_message(message: &str) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unquoted_unit_gets_a_hint() {
+        for (value, expected) in [("1.5MiB", true), ("30s # comment", true), ("1.2.3", false), ("yes", false)] {
+            let error = parse(Path::new("f"), &format!("[mqtt]\nkey = {value}\n")).expect_err(value);
+            assert_eq!(error.problem.contains("in quotes, such as"), expected, "{value}: {}", error.problem);
+        }
+    }
 
     #[test]
     fn the_line_of_a_key_is_found() {

@@ -5,14 +5,12 @@ use serde::{Deserialize, Serialize};
 /// The class of a refusal or disconnection. Each class has its own remedy.
 ///
 /// Nodes exchange the variant names, so the names must not change.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Cause {
-    /// The credentials are missing, wrong or no longer valid.
+    /// The credentials are missing, wrong or no longer valid, or logins are throttled after repeated failures.
     Credentials,
-    /// Logins are throttled after repeated failures.
-    LoginThrottled,
     /// Too many logins are being checked.
     LoginBacklog,
     /// The external authentication service failed.
@@ -73,7 +71,6 @@ impl Cause {
     pub fn advice(self) -> &'static str {
         match self {
             Self::Credentials => "Check the client's credentials and the broker's authentication settings.",
-            Self::LoginThrottled => "Correct the client's credentials, then wait until the throttling ends.",
             Self::LoginBacklog => "The node is busy with other logins. Make clients retry with a backoff.",
             Self::AuthService => "Check that the authentication service is running and reachable from the broker.",
             Self::CertificateExpired => "Renew the client's certificate.",
@@ -124,21 +121,6 @@ pub enum Reason {
     NodeFailed(Option<String>),
     /// An error of another component, with the message that the log has for it.
     Logged(Cause, Box<str>),
-}
-
-impl Reason {
-    /// The class of this reason.
-    #[must_use]
-    pub fn cause(&self) -> Cause {
-        match self {
-            Self::PublishDenied | Self::SubscribeDenied => Cause::NotAuthorized,
-            Self::Limit(_) => Cause::Quota,
-            Self::InvalidPayload => Cause::Protocol,
-            Self::InvalidFilter => Cause::Setting,
-            Self::NodeFailed(_) => Cause::Other,
-            Self::Logged(cause, _) => *cause,
-        }
-    }
 }
 
 #[cfg(test)]

@@ -153,7 +153,8 @@ impl Incident {
     fn is_routine(&self) -> bool {
         self.kind == IncidentKind::Disconnected
             && !matches!(self.reason, Reason::NodeFailed(_))
-            && (self.count < REPEATED_DISCONNECTS || self.reason.cause() == Cause::ClientDisconnected)
+            && (self.count < REPEATED_DISCONNECTS
+                || matches!(self.reason, Reason::Logged(Cause::ClientDisconnected, _)))
     }
 }
 

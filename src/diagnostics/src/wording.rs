@@ -74,7 +74,11 @@ impl Display for Check {
                 f.write_str("messages published at QoS 0 are not queued while the client is offline")
             }
             Self::OfflineQueue { queue, messages, bytes } => {
-                write!(f, "{} ({bytes} bytes)", queued(*messages))?;
+                write!(f, "{} ({bytes} bytes", queued(*messages))?;
+                match messages.saturating_sub(queue.messages) {
+                    0 => f.write_str(")"),
+                    uncounted => write!(f, "; {uncounted} in flight or expired)"),
+                }?;
                 if queue.is_full { write!(f, " and the queue is full: {}", queue.when_full) } else { Ok(()) }
             }
             Self::StorageLimit => f.write_str("the broker has reached its total queue limit or is low on disk space"),

@@ -423,7 +423,7 @@ impl State {
             }
             // Adding the permission would grant it to every holder of the role.
             Command::Initialize { user, .. } if is_powerless(user) => Err(Refusal::invalid(
-                "the existing role admin may not publish to $CONTROL/#: grant that permission, or remove the role",
+                "the existing role `admin` lacks permission to publish to $CONTROL/#: grant it, or remove the role",
             )),
             _ => Ok(()),
         }

@@ -187,7 +187,10 @@ async fn check_delivery(
     let Some(mut checklist) = remote.or_else(|| own_checklist(state, client, name)) else {
         return Err(match state.handle.node_of(client) {
             Some(_) => not_on_this_node(state, client, "client"),
-            None => ApiError::not_found("client").without(missing),
+            None => {
+                let what = "client: it is offline and has no session; omit the topic to see its recent events";
+                ApiError::not_found(what).without(missing)
+            }
         });
     };
     if let Some(topic) = &topic {

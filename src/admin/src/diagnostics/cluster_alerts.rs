@@ -102,8 +102,10 @@ pub(crate) fn alerts(reports: &[Report], missing: &[Missing], now: Wall) -> Vec<
     found.extend(presence(reports));
     let queues = full_queues(reports);
     found.extend(queue_alert(&queues));
-    for trouble in TROUBLES {
-        let mut all = troubled(reports, trouble, now);
+    // Each cause has its own advice, and therefore its own alert.
+    let reported = reports.iter().flat_map(|report| &report.troubled);
+    for (trouble, cause) in reported.map(|one| (one.trouble, one.cause)).collect::<BTreeSet<_>>() {
+        let mut all = troubled(reports, trouble, cause, now);
         if trouble == Trouble::QueueFull && !queues.is_empty() {
             all.retain(|of| of.name.as_ref().is_some_and(|name| queues.iter().all(|queue| queue.name != *name)));
         }
@@ -112,16 +114,6 @@ pub(crate) fn alerts(reports: &[Report], missing: &[Missing], now: Wall) -> Vec<
     sort(&mut found);
     found
 }
-
-const TROUBLES: [Trouble; 7] = [
-    Trouble::Publish,
-    Trouble::Subscribe,
-    Trouble::Connect,
-    Trouble::ThrownOut,
-    Trouble::TakenOver,
-    Trouble::QueueFull,
-    Trouble::Dropped,
-];
 
 fn unheard(Missing { node, why }: &Missing) -> Alert {
     let next = "The node's alerts are missing from this list. Query the node directly.";
@@ -179,14 +171,18 @@ fn queue_alert(all: &[&FullQueue]) -> Option<Alert> {
     )
 }
 
-/// The clients that currently have this trouble, on all nodes together, worst first.
-fn troubled(reports: &[Report], trouble: Trouble, now: Wall) -> Vec<Troubled> {
+/// The clients that currently have this trouble for this cause, on all nodes together, worst first.
+fn troubled(reports: &[Report], trouble: Trouble, cause: Cause, now: Wall) -> Vec<Troubled> {
     let enough = match trouble {
         Trouble::QueueFull => 1,
         Trouble::Connect | Trouble::TakenOver => OFTEN,
         _ => REPEATED,
     };
-    let all = reports.iter().flat_map(|report| &report.troubled).filter(|of| of.trouble == trouble).cloned();
+    let all = reports
+        .iter()
+        .flat_map(|report| &report.troubled)
+        .filter(|one| (one.trouble, one.cause) == (trouble, cause))
+        .cloned();
     let (with_name, mut rest): (Vec<_>, Vec<_>) = all.partition(|of| of.name.is_some());
     let (mut found, seldom): (Vec<_>, Vec<_>) =
         add_up(with_name, |of| of.name.clone()).into_iter().partition(|of| of.streak.count >= enough);

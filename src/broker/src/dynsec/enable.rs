@@ -238,8 +238,8 @@ fn lost_logins(broker: &Broker, access: &Access, after: &Planned) -> Vec<String>
     let replaced: BTreeSet<_> = existing.filter(|user| after.users.contains(user) && !current.contains(user)).collect();
     if !replaced.is_empty() {
         lost.push(format!(
-            "existing users that dynamic security takes over{} must log in with their dynamic security password or a \
-             certificate, and their roles apply",
+            "dynamic security takes over existing users{}: they must log in with their dynamic security password or \
+             a certificate, and their roles apply",
             listed(replaced.iter())
         ));
     }

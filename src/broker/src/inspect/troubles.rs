@@ -27,7 +27,7 @@ pub struct Troubled {
 }
 
 impl Handle {
-    /// The clients with incidents in the last ten minutes, each with the cause of the latest incident.
+    /// The clients with incidents in the last ten minutes, once for each kind of trouble and cause.
     #[must_use]
     pub fn troubled_clients_with_causes(&self) -> Vec<(Troubled, Cause)> {
         self.collect_drops();
@@ -37,17 +37,16 @@ impl Handle {
                 return;
             }
             let (last, text) = (&tally.last, |text: &str| (!text.is_empty()).then(|| text.to_owned()));
-            let reason = last.reason();
             let troubled = Troubled {
                 trouble: tally.trouble,
                 name: text(name),
                 user: last.user.as_deref().filter(|_| tally.is_one_user).map(str::to_owned),
                 address: last.address.as_ref().map(host),
                 topic: text(&last.topic).filter(|_| last.kind != IncidentKind::ConnectRefused),
-                reason: reason.to_string(),
+                reason: last.reason().to_string(),
                 streak: tally.streak,
             };
-            found.push((troubled, reason.cause()));
+            found.push((troubled, last.why.cause()));
         });
         found
     }
