@@ -4,7 +4,7 @@ use super::reader::Reader;
 use super::sections::{Described, Durability, Section, section};
 use super::{Config, ListenAddress};
 use crate::value::network::{IpAddress, Texts};
-use crate::value::{Count, FilePath, Flag, Or, RawValue, Span, ValueType, quote, show_size};
+use crate::value::{Count, FilePath, Flag, Or, RawValue, Span, ValueType, Word, quote, show_size};
 use nightjar_base::LARGEST_CLUSTER_PACKET;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -13,8 +13,22 @@ use std::time::Duration;
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
+const DAY: Duration = Duration::from_secs(86_400);
 /// The maximum number of nodes, since node slots are limited.
 const MAX_NODES: usize = 64;
+
+/// What a node does in its cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum NodeRole {
+    /// Votes, stores data and serves clients.
+    #[default]
+    Server,
+    /// Votes and stores data, but serves no clients and runs no bridges.
+    Witness,
+}
+
+const ROLE: Word<NodeRole> = Word(&[("server", NodeRole::Server), ("witness", NodeRole::Witness)]);
 
 section! {
     /// Clustering for high availability. Without `listen`, the node is standalone and the other settings must keep
@@ -27,6 +41,9 @@ section! {
         advertise: Option<String> = None, Or("auto", HostPort);
         /// Node name shown in logs and listings. `"auto"` uses `advertise`.
         name: Option<String> = None, Or("auto", NodeName);
+        /// A `"witness"` votes and stores all data like a `"server"`, but accepts no clients and runs no bridges. Use it
+        /// as the third node beside two servers. See docs/two-servers.md.
+        role: NodeRole = NodeRole::Server, ROLE;
         /// The `advertise` addresses of the initial nodes, including this node. Use the same list on all initial nodes.
         /// Nodes that join later do not need to be listed.
         nodes: Vec<String> = Vec::new(), HostPorts;
@@ -38,6 +55,9 @@ section! {
         /// Number of voting replicas per shard. 3 replicas tolerate 1 node failure, and 5 tolerate 2. The value is
         /// capped at the number of nodes and rounded down to an odd number. See docs/cluster.md.
         replicas: u8 = 5, Count(1..=7);
+        /// File with a random secret of at least 32 characters that all nodes share. It enables mTLS between nodes, as an
+        /// alternative to `ca`, `certificate` and `key`. Any holder of the secret is accepted as a node.
+        secret_file: Option<PathBuf> = None, Or("none", FilePath);
         /// Certificate authority (CA) for node certificates, in PEM format. Together with `certificate` and `key`, this
         /// enables mTLS between nodes. Any holder of a certificate from this CA is accepted as a node.
         ca: Option<PathBuf> = None, Or("none", FilePath);
@@ -68,6 +88,10 @@ section! {
         /// Time that a draining node keeps serving clients after `/readyz` starts to fail. Set it higher than the time
         /// that the load balancer needs to remove a node.
         drain_delay: Duration = 5 * SECOND, Span(Duration::ZERO, 300 * SECOND);
+        /// Lets a node with an empty data directory replace the member that had its address, once that member has been
+        /// down for this long. A majority of the other nodes must be available. With `"never"`, the node waits for
+        /// `nightjar ctl cluster replace`.
+        replace_after: Option<Duration> = None, Or("never", Span(5 * SECOND, 30 * DAY));
     }
 }
 

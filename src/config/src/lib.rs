@@ -34,7 +34,7 @@ pub use crate::access_sections::{Access, Admin, Auth, DeniedPublish, ForeignSess
 pub use crate::error::{ConfigError, ConfigErrors};
 pub use crate::value::network::{ListenAddress, Secret, shown_address};
 pub use bridge::{Bridge, Mode, QueueOverflow, Start, Version};
-pub use cluster::{Cluster, is_host};
+pub use cluster::{Cluster, NodeRole, is_host};
 pub use effective::Changes;
 pub use layers::Sources;
 pub use limits::{Limits, RatePolicy};

@@ -176,6 +176,8 @@ section! {
         /// Time that clients have to disconnect at shutdown before the broker closes their connections. Acknowledged
         /// messages are not affected.
         shutdown_timeout: Duration = 5 * SECOND, Span(MILLISECOND, HOUR);
+        /// Reloads the configuration when the config file, or a file that it names, has changed.
+        watch_config: bool = false, Flag;
     }
 }
 
