@@ -4,7 +4,7 @@ use crate::diagnostics::alerts::Alert;
 use crate::model::Missing;
 use nightjar_base::Wall;
 use nightjar_broker::BRIDGE_PREFIX;
-use nightjar_broker::inspect::{DroppedRun, Streak};
+use nightjar_broker::inspect::DroppedRun;
 use nightjar_diagnostics::{Category, Check, Delivery, OtherReceivers, Report, Statement, caveat_summary, named};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -34,6 +34,9 @@ const VERDICT_ORDER: [Category; 10] = [
     Category::Dropped,
     Category::Disconnected,
 ];
+
+/// How long an event counts as a current problem.
+const CURRENT_FOR_MS: u64 = 600_000;
 
 /// The diagnosis of one subject.
 #[derive(Debug, Serialize)]
@@ -222,7 +225,7 @@ impl Answer {
     /// Whether a problem still applies. The findings also contain problems that were fixed long ago.
     fn is_current(&self, problem: &Statement, now: Wall) -> bool {
         let Some(at) = problem.at.as_deref().and_then(Wall::from_date_time) else { return true };
-        let is_recent = Streak::new(1, at).reaches(now);
+        let is_recent = now.0.saturating_sub(at.0) < CURRENT_FOR_MS;
         match (problem.about, self.kind, self.connected) {
             (Category::RefusedPublish, Kind::Topic, _) => self.refused_publisher() == Some(problem),
             (Category::RefusedConnect, Kind::Client, Some(true)) => false,
