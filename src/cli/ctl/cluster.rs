@@ -1,7 +1,7 @@
 //! `nightjar ctl cluster`: the nodes that are one broker, seen and changed.
 
 use super::watch::printable;
-use super::{AdminSession, table};
+use super::{AdminSession, shrink, table};
 use crate::cli::Failure;
 use clap::Subcommand;
 use hyper::Method;
@@ -42,7 +42,7 @@ const COLUMNS: &[(&str, &str)] = &[
 ];
 
 /// How often a draining node is checked.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Cluster {
@@ -76,6 +76,9 @@ pub(super) enum Cluster {
         /// The node's ID, name or address
         node: String,
     },
+    /// Drain and remove the nodes with the highest numbers in their names
+    #[command(after_help = shrink::EXAMPLES)]
+    Shrink(shrink::Shrink),
     /// Permanently replace a node that is down
     #[command(after_help = REPLACE_EXAMPLES)]
     Replace {
@@ -111,6 +114,7 @@ impl AdminSession {
             Cluster::Drain { node, wait: true } => self.drain_and_wait(&node),
             Cluster::Resume { node } => self.post_cluster_command(&node_path(&node, "resume"), None, "drain cancelled"),
             Cluster::Leave { node } => self.post_cluster_command(&node_path(&node, "leave"), None, "node removed"),
+            Cluster::Shrink(options) => self.shrink(&options),
             Cluster::Replicas { count } => self.post_cluster_command(
                 "/api/v1/cluster/replicas",
                 Some(&json!({"replicas": count})),
@@ -162,7 +166,7 @@ impl AdminSession {
     }
 }
 
-fn node_path(node: &str, what: &str) -> String {
+pub(super) fn node_path(node: &str, what: &str) -> String {
     format!("/api/v1/cluster/nodes/{}/{what}", percent_encode(node))
 }
 
@@ -174,11 +178,27 @@ fn find<'a>(answer: &'a Value, text: &str) -> Option<&'a Value> {
     nodes.iter().find(|of| of["id"] == text).or_else(|| nodes.iter().find(is_named))
 }
 
-fn node_table(answer: &Value) -> String {
-    let nodes = answer["nodes"].as_array().map_or(&[][..], Vec::as_slice);
+pub(super) fn node_table(answer: &Value) -> String {
+    let mut nodes = answer["nodes"].as_array().cloned().unwrap_or_default();
+    for node in &mut nodes {
+        node["witness"] = answer["witnesses"].as_array().is_some_and(|ids| ids.contains(&node["id"])).into();
+    }
     // Commands need the ID only to distinguish nodes with the same name.
-    let id = nodes.iter().any(|node| !has_unique_name(nodes, node)).then_some(("ID", "/id"));
-    if nodes.is_empty() { String::new() } else { table::table(&[COLUMNS, id.as_slice()].concat(), nodes) }
+    let id = nodes.iter().any(|node| !has_unique_name(&nodes, node)).then_some(("ID", "/id"));
+    let role = role_column(&mut nodes);
+    if nodes.is_empty() {
+        String::new()
+    } else {
+        table::table(&[COLUMNS, role.as_slice(), id.as_slice()].concat(), &nodes)
+    }
+}
+
+/// Adds `role` to each node. Returns its column if the cluster has a witness.
+pub(super) fn role_column(nodes: &mut [Value]) -> Option<(&'static str, &'static str)> {
+    for node in &mut *nodes {
+        node["role"] = if node["witness"] == true { "witness" } else { "server" }.into();
+    }
+    nodes.iter().any(|node| node["witness"] == true).then_some(("ROLE", "/role"))
 }
 
 fn has_unique_name(nodes: &[Value], node: &Value) -> bool {
@@ -205,6 +225,7 @@ fn format_status(answer: &Value) -> String {
     let mut status = answer.clone();
     if let Some(status) = status.as_object_mut() {
         status.remove("nodes");
+        status.remove("witnesses");
         for key in ["node", "control_leader"] {
             status.insert(key.to_owned(), node_name(answer, &answer[key]).clone());
         }

@@ -66,7 +66,8 @@ fn format_nodes(nodes: &Value) -> String {
             }
         }
     }
-    table::table(NODE_COLUMNS, &nodes)
+    let role = super::cluster::role_column(&mut nodes);
+    table::table(&[NODE_COLUMNS, role.as_slice()].concat(), &nodes)
 }
 
 /// The headline, and a line for each alert: at most `shown`.

@@ -3,6 +3,7 @@
 use super::{AdminSession, labelled, print_note};
 use crate::cli::Failure;
 use crate::cli::ctl::client::NOT_FOUND;
+use crate::cli::ctl::prompt;
 use crate::cli::passwd::PasswordSource;
 use clap::Args;
 use hyper::Method;
@@ -11,7 +12,6 @@ use nightjar_platform::access;
 use nightjar_telemetry::percent_encode;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
-use std::io::{self, IsTerminal as _};
 use std::path::Path;
 
 const PREVIEW: &str = "/api/v1/dynsec/preview";
@@ -98,11 +98,11 @@ impl AdminSession {
                 .print(&preview()?, |answer| file_notes(answer) + &impact(answer) + "dry run: nothing changed\n");
         }
         let mut shown = String::new();
-        if !options.yes && !self.json && io::stdin().is_terminal() && io::stderr().is_terminal() {
+        if !options.yes && !self.json && prompt::is_interactive() {
             match preview() {
                 Ok(answer) if answer["loses_access"].is_array() => {
                     shown = impact(&answer);
-                    confirm(&shown)?;
+                    prompt::confirm(&shown)?;
                 }
                 // An older broker has no preview.
                 Ok(_) | Err(Failure::Answered { code: NOT_FOUND, .. }) => {}
@@ -115,16 +115,6 @@ impl AdminSession {
         }
         print_note(&answer);
         self.print(&answer, |answer| format!("{}{done}\n", file_notes(answer)))
-    }
-}
-
-fn confirm(impact: &str) -> Result<(), Failure> {
-    eprint!("{impact}Continue? [y/N] ");
-    let mut reply = String::new();
-    io::stdin().read_line(&mut reply).map_err(|error| Failure::Other(error.into()))?;
-    match reply.trim().to_ascii_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(Failure::Answered { code: 1, text: "cancelled: nothing changed".to_owned() }),
     }
 }
 
