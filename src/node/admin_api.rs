@@ -118,6 +118,10 @@ impl NodeApi for NodeShared {
         self.member.as_ref().map(|member| member.status())
     }
 
+    fn witnesses(&self) -> Vec<String> {
+        self.member.as_ref().map(|member| member.witnesses()).unwrap_or_default()
+    }
+
     fn node_certificate_expires(&self) -> Option<Time> {
         self.certificate_validities().get(&Credential::Cluster.section()).map(|validity| Time(validity.until))
     }

@@ -77,6 +77,16 @@ pub(super) fn settings(config: &Config) -> Result<Option<ClusterSettings>, TlsPr
     }))
 }
 
+/// The settings that [`ClusterSettings`] does not have.
+pub(super) fn member_options(config: &Config) -> nightjar_cluster::MemberOptions {
+    let (cluster, mut options) = (&config.cluster, nightjar_cluster::MemberOptions::default());
+    options.grace_period = cluster.grace_period;
+    options.drain_delay = cluster.drain_delay;
+    options.replace_after = cluster.replace_after;
+    options.is_witness = cluster.role == nightjar_config::NodeRole::Witness;
+    options
+}
+
 /// Opens the store and, if the settings name a cluster, prepares the membership. Nothing runs yet. If the data is
 /// damaged it is set aside, and the node gets it again from the others.
 pub(super) fn open_store(

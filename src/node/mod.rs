@@ -220,7 +220,7 @@ impl Node {
         parts.access.warn_of_unproved_names();
         let (opened, member) = cluster::open_store(store_config(config), parts.cluster, &clock)?;
         if let Some(member) = &member {
-            member.set_delays(config.cluster.grace_period, config.cluster.drain_delay);
+            member.set_options(cluster::member_options(config));
         }
         private_files::protect(&config.node.data);
         let (store, cluster) = (opened.store().clone(), cluster::cluster_handle(member.as_ref()));

@@ -111,6 +111,9 @@ pub(crate) fn send_elsewhere(broker: &Broker, others_serve: bool) {
 
 /// Why a client that connects should use another node, if it should.
 pub(crate) fn why_elsewhere(broker: &Broker) -> Option<ConnectError> {
+    if broker.cluster.is_witness() {
+        return Some(ConnectError::new(ReasonCode::UseAnotherServer, Cause::Witness, "this node is a witness"));
+    }
     if broker.drain.is_draining() {
         return Some(DRAINING);
     }

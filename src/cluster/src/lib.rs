@@ -54,4 +54,4 @@ pub use crate::reconcile::bridge_assignment::BridgeAssignment;
 pub use crate::rpc::{PROTOCOL, Security, Tls, TlsFiles};
 pub use member::Member;
 pub use raft::RaftTiming;
-pub use settings::{ClusterSettings, InitialMembers, MAX_CACHED_LOG_BYTES};
+pub use settings::{ClusterSettings, InitialMembers, MAX_CACHED_LOG_BYTES, MemberOptions};

@@ -53,15 +53,23 @@ pub enum InitialMembers {
     ByOperator,
 }
 
-/// How long clients stay at a node that cannot or should not serve them.
+/// Further settings of a member, which have defaults.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Delays {
-    pub(crate) grace_period: Duration,
-    pub(crate) drain_delay: Duration,
+#[non_exhaustive]
+pub struct MemberOptions {
+    /// How long clients stay at a node that has no lease.
+    pub grace_period: Duration,
+    /// How long a draining node keeps its clients.
+    pub drain_delay: Duration,
+    /// How long a node must be down until a new node with its address replaces it. `None` waits for an operator.
+    pub replace_after: Option<Duration>,
+    /// Whether this node only votes and stores data.
+    pub is_witness: bool,
 }
 
-impl Default for Delays {
+impl Default for MemberOptions {
     fn default() -> Self {
-        Self { grace_period: Duration::from_secs(15), drain_delay: Duration::from_secs(5) }
+        let (grace_period, drain_delay) = (Duration::from_secs(15), Duration::from_secs(5));
+        Self { grace_period, drain_delay, replace_after: None, is_witness: false }
     }
 }

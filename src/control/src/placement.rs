@@ -59,14 +59,21 @@ impl Control {
     /// shrink: of five voters three that are left bear no further loss, but three voters of three bear one.
     #[must_use]
     pub fn plan_without(&self, away: &BTreeSet<NodeId>) -> Placement {
+        self.plan_with_witnesses(away, &BTreeSet::new())
+    }
+
+    /// Like [`Self::plan_without`]. A node in `witnesses` votes, but is a preferred leader or the only voter of a group only
+    /// if no other node can be.
+    #[must_use]
+    pub fn plan_with_witnesses(&self, away: &BTreeSet<NodeId>, witnesses: &BTreeSet<NodeId>) -> Placement {
         let active = self.nodes.values().filter(|node| node.stage == Stage::Active);
         let (away, present): (Vec<&Node>, Vec<&Node>) = active.partition(|node| away.contains(&node.id));
         let Some(settings) = self.settings.filter(|_| !present.is_empty()) else { return self.placement.clone() };
         let replicas = usize::from(settings.replicas);
         let voters = voter_count(present.len(), away.len(), replicas);
-        let ids: Vec<NodeId> = present.iter().map(|node| node.id).collect();
+        let ids: Vec<NodeId> = candidates(&present, witnesses, voters).iter().map(|node| node.id).collect();
         let away: Vec<NodeId> = away.iter().map(|node| node.id).collect();
-        let planner = Planner::new(&ids, usize::from(settings.shards), &self.placement.shards);
+        let planner = Planner::new(&ids, witnesses, usize::from(settings.shards), &self.placement.shards);
         // More nodes will be added or come back, so moving the single voter of a shard would be wasted work.
         let postpones_balancing = voters == 1 && replicas > 1;
         let mut shards = planner.plan(voters.min(ids.len()), !postpones_balancing, &ids);
@@ -74,10 +81,16 @@ impl Control {
             keep_votes_of_away(shard, self.placement.shards.get(number).map_or(&[], |of| of), &away, voters);
         }
         let voters = voter_count(present.len(), away.len(), replicas.max(CONTROL_VOTERS));
-        let mut control = control_voters(&present, &self.placement.control, voters);
+        let mut control = control_voters(&candidates(&present, witnesses, voters), &self.placement.control, voters);
         keep_votes_of_away(&mut control, &self.placement.control, &away, voters);
         Placement { shards, control }
     }
+}
+
+/// The nodes that may vote in a group of `voters`. A single voter always leads, so it should not be a witness.
+fn candidates<'a>(present: &[&'a Node], witnesses: &BTreeSet<NodeId>, voters: usize) -> Vec<&'a Node> {
+    let servers: Vec<&Node> = present.iter().copied().filter(|node| !witnesses.contains(&node.id)).collect();
+    if voters == 1 && !servers.is_empty() { servers } else { present.to_vec() }
 }
 
 /// The largest odd number up to `count`. One more voter would not tolerate more failures, but lose the majority sooner.
@@ -119,13 +132,19 @@ struct Planner {
     load: Vec<usize>,
     /// The number of shards that each node should lead.
     leads: Vec<usize>,
+    /// Whether each node is a witness.
+    is_witness: Vec<bool>,
 }
 
 impl Planner {
     /// Keeps what is possible of the current placement. `ids` are the nodes that may have shards, sorted.
-    fn new(ids: &[NodeId], shards: usize, current: &[Vec<NodeId>]) -> Self {
-        let mut planner =
-            Self { shards: vec![Vec::new(); shards], load: vec![0; ids.len()], leads: vec![0; ids.len()] };
+    fn new(ids: &[NodeId], witnesses: &BTreeSet<NodeId>, shards: usize, current: &[Vec<NodeId>]) -> Self {
+        let mut planner = Self {
+            shards: vec![Vec::new(); shards],
+            load: vec![0; ids.len()],
+            leads: vec![0; ids.len()],
+            is_witness: ids.iter().map(|id| witnesses.contains(id)).collect(),
+        };
         for (kept, voters) in planner.shards.iter_mut().zip(current) {
             kept.extend(voters.iter().filter_map(|id| ids.binary_search(id).ok()));
             for &node in &*kept {
@@ -216,8 +235,10 @@ impl Planner {
     /// every node would have its number of votes divided by the voters of a shard, and such shares can be rounded to
     /// whole leaderships.
     fn spread_leaders(&mut self) {
-        for &leader in self.shards.iter().filter_map(|shard| shard.first()) {
-            self.leads[leader] += 1;
+        for shard in self.shards.iter_mut().filter(|shard| !shard.is_empty()) {
+            let first_server = shard.iter().position(|&node| !self.is_witness[node]);
+            shard.swap(0, first_server.unwrap_or(0));
+            self.leads[shard[0]] += 1;
         }
         while let Some(path) = find_relief(&self.leads, |node| self.leaderships(node)) {
             for Step { shard, at, to } in path {
@@ -229,14 +250,14 @@ impl Planner {
         }
     }
 
-    /// The shards that `node` leads, each with its other voters.
+    /// The shards that `node` leads, each with the other voters that may lead it.
     fn leaderships(&self, node: usize) -> Vec<Step> {
         let led = self.shards.iter().enumerate().filter(|(_, shard)| shard.first() == Some(&node));
         let others = |(number, shard)| {
             let shard: &Vec<usize> = shard;
             shard.iter().enumerate().skip(1).map(move |(at, &to)| Step { shard: number, at, to })
         };
-        led.flat_map(others).collect()
+        led.flat_map(others).filter(|step| !self.is_witness[step.to]).collect()
     }
 }
 

@@ -268,3 +268,24 @@ fn two_nodes_have_one_voter_and_no_nodes_have_none() {
     assert_eq!(cluster.control.plan(), placement);
     assert_eq!(Control::new(0).plan(), Placement::default());
 }
+
+#[test]
+fn a_witness_votes_but_is_no_preferred_leader() {
+    for (nodes, shards, replicas) in [(2, 1, 5), (2, 4, 5), (3, 1, 5), (3, 16, 5), (3, 4, 1), (4, 7, 3), (5, 16, 5)] {
+        for witness in (0..nodes).map(|number| start(number).id) {
+            let mut cluster = Cluster::new(nodes, shards, replicas);
+            // The role is not known until the node has sent a heartbeat.
+            let (_, before) = cluster.apply_plan();
+            let plan = |cluster: &Cluster| cluster.control.plan_with_witnesses(&BTreeSet::new(), &[witness].into());
+            let placement = plan(&cluster);
+            let case = format!("{nodes} nodes, {replicas} replicas: {placement:?}");
+            for (voters, before) in placement.shards.iter().zip(&before.shards) {
+                assert!(voters[0] != witness && voters.len() == before.len(), "{case}");
+            }
+            assert_ne!(placement.control, [witness], "{case}");
+            assert_eq!(placement.control.len(), before.control.len(), "{case}");
+            cluster.apply(ControlOp::PlacementSet { placement: placement.clone() });
+            assert_eq!(plan(&cluster), placement, "the plan is stable with {case}");
+        }
+    }
+}

@@ -41,6 +41,8 @@ pub enum Cause {
     Resources,
     /// The node is draining or shutting down.
     Maintenance,
+    /// The node is a witness.
+    Witness,
     /// The node has no quorum.
     NoQuorum,
     /// Another connection uses the same client ID.
@@ -90,6 +92,7 @@ impl Cause {
             Self::ConnectRate => "Make the client connect less often, or raise limits.connect_rate_per_address.",
             Self::Resources => "Free memory or disk space on the node, or raise its limits.",
             Self::Maintenance => "Direct clients to another node until this one is back in service.",
+            Self::Witness => "Give the client the address of a server. A witness accepts no clients.",
             Self::NoQuorum => "The node had no quorum. Check that it has recovered: nightjar ctl cluster status.",
             Self::DuplicateClientId => "Give each client a unique client ID.",
             Self::ForeignSession => "Give the client a different client ID, or delete the other user's session.",

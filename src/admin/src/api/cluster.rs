@@ -7,7 +7,7 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use nightjar_cluster::{ClusterCommand, CommandError, NodeStatus, Status};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 impl From<CommandError> for ApiError {
@@ -30,6 +30,16 @@ fn command_error(error: &CommandError, nodes: &[NodeStatus]) -> ApiError {
 
 fn standalone_error() -> ApiError {
     ApiError::new(StatusCode::NOT_FOUND, "this is a standalone node: set cluster.listen to enable clustering")
+}
+
+/// The cluster's status, as seen by one node.
+#[derive(Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct ClusterStatus {
+    #[serde(flatten)]
+    status: Status,
+    /// The IDs of the nodes that are witnesses. A witness is listed once the answering node has heard from it.
+    witnesses: Vec<String>,
 }
 
 /// The cluster to join.
@@ -59,8 +69,9 @@ pub(crate) struct ReplicasBody {
 }
 
 /// Returns the cluster status as seen by this node.
-pub(crate) async fn cluster(State(state): State<Arc<AdminState>>) -> ApiResult<Status> {
-    state.node.cluster().map(Json).ok_or_else(standalone_error)
+pub(crate) async fn cluster(State(state): State<Arc<AdminState>>) -> ApiResult<ClusterStatus> {
+    let status = state.node.cluster().ok_or_else(standalone_error)?;
+    Ok(Json(ClusterStatus { status, witnesses: state.node.witnesses() }))
 }
 
 /// Runs a command and returns the status after it.
@@ -69,12 +80,12 @@ async fn run_command(
     caller: Caller,
     audit: (&'static str, &str),
     command: ClusterCommand,
-) -> ApiResult<Status> {
+) -> ApiResult<ClusterStatus> {
     let Some(result) = state.node.run_cluster_command(command) else { return Err(standalone_error()) };
     let nodes = || state.node.cluster().map(|status| status.nodes).unwrap_or_default();
     let status = result.await.map_err(|error| command_error(&error, &nodes()))?;
     caller.audit(audit.0, audit.1);
-    Ok(Json(status))
+    Ok(Json(ClusterStatus { status, witnesses: state.node.witnesses() }))
 }
 
 /// Joins the cluster at an address. This node must be waiting for manual cluster formation.
@@ -82,7 +93,7 @@ pub(crate) async fn join(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Json(JoinBody { address }): Json<JoinBody>,
-) -> ApiResult<Status> {
+) -> ApiResult<ClusterStatus> {
     run_command(&state, caller, ("join cluster", &address), ClusterCommand::Join(address.clone())).await
 }
 
@@ -90,7 +101,7 @@ pub(crate) async fn join(
 pub(crate) async fn form(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
-) -> ApiResult<Status> {
+) -> ApiResult<ClusterStatus> {
     run_command(&state, caller, ("form cluster", ""), ClusterCommand::Form).await
 }
 
@@ -99,7 +110,7 @@ pub(crate) async fn drain(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Path(node): Path<String>,
-) -> ApiResult<Status> {
+) -> ApiResult<ClusterStatus> {
     run_command(&state, caller, ("drain node", &node), ClusterCommand::Drain(node.clone())).await
 }
 
@@ -108,7 +119,7 @@ pub(crate) async fn resume(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Path(node): Path<String>,
-) -> ApiResult<Status> {
+) -> ApiResult<ClusterStatus> {
     run_command(&state, caller, ("resume node", &node), ClusterCommand::Resume(node.clone())).await
 }
 
@@ -117,7 +128,7 @@ pub(crate) async fn leave(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Path(node): Path<String>,
-) -> ApiResult<Status> {
+) -> ApiResult<ClusterStatus> {
     run_command(&state, caller, ("remove node", &node), ClusterCommand::Leave(node.clone())).await
 }
 
@@ -127,7 +138,7 @@ pub(crate) async fn replace(
     Extension(caller): Extension<Caller>,
     Path(node): Path<String>,
     Json(ReplaceBody { by }): Json<ReplaceBody>,
-) -> ApiResult<Status> {
+) -> ApiResult<ClusterStatus> {
     run_command(&state, caller, ("replace node", &node), ClusterCommand::Replace { old: node.clone(), new: by }).await
 }
 
@@ -136,7 +147,7 @@ pub(crate) async fn replicas(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Json(ReplicasBody { replicas }): Json<ReplicasBody>,
-) -> ApiResult<Status> {
+) -> ApiResult<ClusterStatus> {
     let audit = ("set replicas", &*replicas.to_string());
     run_command(&state, caller, audit, ClusterCommand::Replicas(replicas)).await
 }

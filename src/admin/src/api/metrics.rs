@@ -59,6 +59,7 @@ pub(crate) struct MetricSources {
     pub(crate) listeners: Vec<ListenerStatus>,
     pub(crate) bridges: Vec<BridgeStatus>,
     pub(crate) cluster: Option<Status>,
+    pub(crate) is_witness: bool,
     pub(crate) ready: bool,
     pub(crate) uptime_seconds: u64,
     pub(crate) node_id: String,
@@ -260,6 +261,7 @@ metrics! {
 
     "nightjar_cluster_nodes" Gauge "" "" "Nodes in the cluster." |f| cluster_number(f, |cluster| cluster.nodes.len() as u64);
     "nightjar_cluster_nodes_up" Gauge "" "" "Cluster nodes that this node considers up." |f| cluster_number(f, |cluster| cluster.nodes_up() as u64);
+    "nightjar_cluster_witness" Gauge "" "" "1 if this node is a witness, else 0. `nightjar_ready` is always 0 on a witness." |f| cluster_number(f, |_| u64::from(f.is_witness));
     "nightjar_cluster_has_quorum" Gauge "" "" "1 if this node has quorum and may acknowledge messages, else 0." |f| cluster_number(f, |cluster| u64::from(cluster.in_touch));
     "nightjar_cluster_in_touch" Gauge "" "" "Older name of `nightjar_cluster_has_quorum`." |f| cluster_number(f, |cluster| u64::from(cluster.in_touch));
     "nightjar_cluster_shards_led" Gauge "" "" "Shards that this node leads." |f| cluster_number(f, |cluster| cluster.shards_led as u64);

@@ -55,6 +55,8 @@ pub(crate) struct NodeSummary {
     up: bool,
     /// The membership stage: `joining`, `active` or `draining`. `null` on a standalone node.
     stage: Option<&'static str>,
+    /// Whether the node is known to be a witness. A witness is never `ready`.
+    witness: bool,
     /// The number of shards that the node leads. 0 on a standalone node.
     leads: usize,
     /// The address at which other nodes reach this node. `null` on a standalone node.
@@ -106,6 +108,7 @@ pub(crate) async fn nodes(
     };
     let answers = if caller.is_peer() { vec![own()] } else { state.ask_all("/peer/figures").await };
     let known = state.node.cluster().map(|cluster| cluster.nodes).unwrap_or_default();
+    let witnesses = state.node.witnesses();
     let summary = |FromNode { name, answer }: FromNode| {
         let of: Option<&NodeStatus> = known.iter().find(|node| Some(&node.name) == name.as_ref());
         let read = |value| {
@@ -116,6 +119,7 @@ pub(crate) async fn nodes(
             this: of.is_none_or(|node| node.this),
             up: answer.is_ok() || of.is_some_and(|node| node.up),
             stage: of.map(|node| node.stage),
+            witness: of.is_some_and(|node| witnesses.contains(&node.id)),
             leads: of.map_or(0, |node| node.leads),
             address: of.map(|node| node.address.clone()),
             last_seen: of.and_then(|node| node.last_seen).map(|at| at.to_string()),

@@ -32,6 +32,7 @@ pub(crate) async fn metrics(State(state): State<Arc<AdminState>>, headers: Heade
     alerts.retain(|alert| alert.node.is_none() || alert.node.as_ref() == cluster.as_ref().map(|cluster| &cluster.name));
     let sources = MetricSources {
         ready: readiness(&state.handle, &listeners, cluster.as_ref()).ok,
+        is_witness: cluster.as_ref().is_some_and(|cluster| state.node.witnesses().contains(&cluster.node)),
         uptime_seconds: snapshot.tick.since(state.started_tick) / 1000,
         node_id: state.handle.broker_id_hex(),
         durability: state.handle.durability(),

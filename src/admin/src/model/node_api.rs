@@ -92,6 +92,11 @@ pub trait NodeApi: Send + Sync {
     /// The cluster's status at this node; `None` if it is standalone.
     fn cluster(&self) -> Option<Status>;
 
+    /// The IDs of the cluster's witnesses.
+    fn witnesses(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// When the certificate expires by which other nodes know this one.
     fn node_certificate_expires(&self) -> Option<Time> {
         None

@@ -7,6 +7,7 @@ import { inBrowser, list } from './lists.js';
 import { facts, h, name, panel, say, table } from './ui.js';
 
 function state(node) {
+  if (node.figures && node.witness) return { text: '✓ witness', mark: 'is-good' };
   if (node.figures) return node.figures.ready ? { text: '✓ ready', mark: 'is-good' } : { text: '! not ready', mark: 'is-warn' };
   if (node.up) return { text: `! ${node.why}`, mark: 'is-warn' };
   return { text: `✕ ${node.why}${node.last_seen ? `, last seen ${ago(node.last_seen)}` : ''}`, mark: 'is-bad' };

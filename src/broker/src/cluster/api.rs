@@ -37,6 +37,11 @@ pub trait ClusterHandle: Send + Sync {
         false
     }
 
+    /// Whether this node is a witness, which accepts no clients.
+    fn is_witness(&self) -> bool {
+        false
+    }
+
     /// Whether this process has only just continued after a pause, so that others may have its clients.
     fn is_resuming(&self) -> bool;
 

@@ -131,6 +131,11 @@ impl Cluster {
         self.others.as_ref().is_some_and(|others| others.others_have_more_room())
     }
 
+    /// See [`ClusterHandle::is_witness`].
+    pub(crate) fn is_witness(&self) -> bool {
+        self.others.as_ref().is_some_and(|others| others.is_witness())
+    }
+
     /// Whether clients must wait because others may have them, after a pause of this process.
     #[inline]
     pub(crate) fn is_resuming(&self) -> bool {

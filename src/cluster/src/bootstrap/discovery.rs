@@ -4,7 +4,7 @@
 //! one with the lowest id. No other node can do so, because all must see the same members first.
 
 use crate::bootstrap::identity::ClusterIdentity;
-use crate::bootstrap::rejoin;
+use crate::bootstrap::{rejoin, replacement};
 use crate::control_group;
 use crate::health::timeouts::{CHECK_INTERVAL, OPERATION_TIMEOUT, REQUEST_TIMEOUT};
 use crate::member::Member;
@@ -249,6 +249,7 @@ async fn admit(
     JoinRequest { mut registration, shards, former }: JoinRequest,
 ) -> Result<JoinResponse, String> {
     let identity = member.identity.lock().clone().ok_or("this node is not in a cluster yet")?;
+    let lost = replacement::lost_member(member, &registration.address).await;
     let replaced = {
         let control = member.control.lock();
         let settings = control.settings().ok_or("this node is still starting")?;
@@ -261,7 +262,9 @@ async fn admit(
         }
         registration.version = registered_version(registration.version, control.protocol());
         control.admits(registration.version).map_err(|refusal| refusal.to_string())?;
-        rejoin::former_slots(&control, &registration, former, &member.operator_requests)?
+        let is_replaceable = |id| lost == Some(id) || member.operator_requests.is_replaceable(id);
+        let is_automatic = member.options().replace_after.is_some();
+        rejoin::former_slots(&control, &registration, former, is_replaceable, is_automatic)?
     };
     let (id, incarnation) = (registration.id, registration.incarnation);
     let now = member.clock.now();
@@ -270,6 +273,9 @@ async fn admit(
     }
     for old in replaced {
         commands::take_slots(member, old, id).await.map_err(|refused| refused.to_string())?;
+        if lost == Some(old) {
+            tracing::warn!(%old, new = %id, "a new node has replaced a node that was down for cluster.replace_after");
+        }
     }
     let control = member.control.lock();
     match control.node(id) {

@@ -11,6 +11,7 @@ pub(crate) mod identity;
 pub(crate) mod moved_nodes;
 pub(crate) mod recover;
 pub(crate) mod rejoin;
+mod replacement;
 
 use crate::bootstrap::identity::ClusterIdentity;
 use crate::cluster_time;

@@ -7,7 +7,6 @@
 //! that was set aside says which node to replace, until the new one has joined, whatever crashes.
 
 use crate::bootstrap::identity::ClusterIdentity;
-use crate::operator::commands::OperatorRequests;
 use nightjar_base::NodeId;
 use nightjar_control::{Control, NodeRegistration, Stage};
 use nightjar_store::{StoreConfig, StoreError};
@@ -68,7 +67,7 @@ pub(crate) fn log_set_aside(folder: &Path) {
     }
 }
 
-/// The nodes that a joining node replaces: its own former id, and the node that had its address.
+/// The nodes that a joining node replaces: its own former id, and the node that had its address if that `is_replaceable`.
 ///
 /// # Errors
 /// The reason why it cannot replace them, or not yet.
@@ -76,7 +75,8 @@ pub(crate) fn former_slots(
     control: &Control,
     registration: &NodeRegistration,
     former: Option<NodeId>,
-    operator_requests: &OperatorRequests,
+    is_replaceable: impl Fn(NodeId) -> bool,
+    is_automatic: bool,
 ) -> Result<Vec<NodeId>, String> {
     let is_gone = |id| control.node(id).is_none_or(|node| node.stage() == Stage::Gone);
     // The node may have replaced them already, without having received the answer.
@@ -91,14 +91,16 @@ pub(crate) fn former_slots(
         if former == Some(id) && is_up {
             return Err(format!("the node's previous identity, {id} ({name}), is not marked down yet"));
         }
-        if former == Some(id) || !is_up && operator_requests.is_replaceable(id) {
+        if former == Some(id) || !is_up && is_replaceable(id) {
             return Ok(id);
         }
-        Err(format!(
-            "{} is the address of node {id} ({name}): if that node is permanently lost, replace it \
-             (nightjar ctl cluster replace)",
-            registration.address
-        ))
+        let fix = if is_automatic {
+            "it is replaced when it has been down for cluster.replace_after, if most nodes are up with their data \
+             (see `nightjar ctl cluster status` on another node)"
+        } else {
+            "if that node is permanently lost, replace it (nightjar ctl cluster replace)"
+        };
+        Err(format!("{} is the address of node {id} ({name}): {fix}", registration.address))
     });
     slots.collect()
 }
@@ -202,25 +204,23 @@ mod tests {
             client_address: None,
             version: crate::PROTOCOL,
         };
-        let requests = OperatorRequests::default();
+        let former_slots = |control: &Control, registration: &NodeRegistration, former| {
+            former_slots(control, registration, former, |_| false, false)
+        };
         let (fresh, was) = (registration(9, "n1:1"), Some(NodeId(1)));
-        assert!(former_slots(&control, &fresh, was, &requests).unwrap_err().contains("not marked down yet"));
+        assert!(former_slots(&control, &fresh, was).unwrap_err().contains("not marked down yet"));
         apply(&mut control, ControlOp::NodeDown { id: NodeId(1), incarnation: IncarnationId(1), now: Wall(0) });
-        assert_eq!(former_slots(&control, &fresh, was, &requests), Ok(vec![NodeId(1)]));
-        assert_eq!(former_slots(&control, &registration(9, "elsewhere:1"), was, &requests), Ok(vec![NodeId(1)]));
+        assert_eq!(former_slots(&control, &fresh, was), Ok(vec![NodeId(1)]));
+        assert_eq!(former_slots(&control, &registration(9, "elsewhere:1"), was), Ok(vec![NodeId(1)]));
         // It replaces neither nodes at other addresses, nor the node at its own address unless it was that node.
-        assert!(
-            former_slots(&control, &registration(9, "n2:1"), was, &requests).unwrap_err().contains("cluster replace")
-        );
-        assert!(former_slots(&control, &fresh, None, &requests).unwrap_err().contains("cluster replace"));
-        assert_eq!(former_slots(&control, &registration(9, "n9:1"), None, &requests), Ok(vec![]));
+        assert!(former_slots(&control, &registration(9, "n2:1"), was).unwrap_err().contains("cluster replace"));
+        assert!(former_slots(&control, &fresh, None).unwrap_err().contains("cluster replace"));
+        assert_eq!(former_slots(&control, &registration(9, "n9:1"), None), Ok(vec![]));
 
         apply(&mut control, ControlOp::NodeJoined { start: fresh.clone(), now: Wall(0) });
-        assert_eq!(former_slots(&control, &fresh, was, &requests), Ok(vec![NodeId(1)]), "asked again");
+        assert_eq!(former_slots(&control, &fresh, was), Ok(vec![NodeId(1)]), "asked again");
         apply(&mut control, ControlOp::NodeReplaced { old: NodeId(1), new: NodeId(9), now: Wall(0) });
-        assert_eq!(former_slots(&control, &fresh, was, &requests), Ok(vec![]), "it has them");
-        assert!(
-            former_slots(&control, &registration(10, "n1:1"), was, &requests).unwrap_err().contains("was replaced")
-        );
+        assert_eq!(former_slots(&control, &fresh, was), Ok(vec![]), "it has them");
+        assert!(former_slots(&control, &registration(10, "n1:1"), was).unwrap_err().contains("was replaced"));
     }
 }

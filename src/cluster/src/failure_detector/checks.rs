@@ -11,7 +11,6 @@ use crate::rpc::transfer_time;
 use crate::safeguard::Safeguard;
 use nightjar_base::millis;
 use nightjar_broker::{ClusterHandle as _, Shortage};
-use nightjar_control::Node;
 use nightjar_platform::task;
 use std::sync::Arc;
 
@@ -40,7 +39,7 @@ fn find_stall(member: &Member, running: &RunningCluster, view: &View) -> Option<
     let lags = member.failure_detector.checkpoint_lag.lock().observe(member.store.is_behind_with_checkpoints(), now);
     let another_keeps_up = || {
         view.reports().any(|(id, report)| {
-            let serves = member.control.lock().node(id).is_some_and(Node::is_serving);
+            let serves = member.control.lock().node(id).is_some_and(|node| view.accepts_clients(node));
             serves && report.condition.is_healthy() && report.condition.shortage < Shortage::Messages
         })
     };

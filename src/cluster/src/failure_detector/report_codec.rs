@@ -7,32 +7,35 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_broker::Shortage;
 
-/// Stands among the groups that a node leads if it is emptied. There is no such group, so older programs ignore it.
+// Optional fields are tags in the list of led groups. No group has such a number, so older releases ignore a tag without a value.
+/// The node is draining and has no clients left.
 const EMPTIED: u16 = u16::MAX;
-/// Stands among them before the time of the cluster.
+/// Followed by the cluster time.
 const TIME: u16 = u16::MAX - 1;
-/// Stands among them before the time that the disk took for the last sync.
+/// Followed by the duration of the last sync.
 const SYNC: u16 = u16::MAX - 2;
-/// Stands among them if the node may not acknowledge for now.
+/// The node has no lease at the moment.
 const LACKS_LEASE: u16 = u16::MAX - 3;
-/// Stands among them if the node has had no lease for a while.
+/// The node has had no lease for a while.
 const LACKS_QUORUM: u16 = u16::MAX - 4;
-/// Stands among them before each shard for which its clients wait long.
+/// Followed by a shard in which the node's batches are late.
 const LATE_SHARD: u16 = u16::MAX - 5;
-/// Stands among them before the place of its shortage in [`SHORTAGES`].
+/// Followed by an index into [`SHORTAGES`].
 const SHORTAGE: u16 = u16::MAX - 6;
-/// Stands among them before the time for a large entry.
+/// Followed by the additional time for a large entry.
 const LARGE_ENTRY: u16 = u16::MAX - 7;
-/// Stands behind all of them. The rest means nothing.
+/// The rest of the report is padding.
 const PADDING: u16 = u16::MAX - 8;
-/// Stands among them if the node has committed late as a leader, of late.
+/// The node has recently committed slowly as a leader.
 const SLOW_LEADER: u16 = u16::MAX - 9;
-/// Stands among them if its checkpoints have held publishers back of late.
+/// The node's checkpoints have recently caused backpressure.
 const CHECKPOINTS_LAG: u16 = u16::MAX - 10;
-/// Stands among them if others have only waited for it as a leader, of late.
+/// Other nodes have recently waited for the node as their leader.
 const AWAITED_LEADER: u16 = u16::MAX - 11;
-/// Stands among them if it is far from most voters.
+/// The node has high latency to most voters.
 const DISTANT: u16 = u16::MAX - 12;
+/// The node is a witness.
+const WITNESS: u16 = u16::MAX - 13;
 
 const SHORTAGES: [Shortage; 4] =
     [Shortage::RetainedTopics, Shortage::Subscriptions, Shortage::Messages, Shortage::Connections];
@@ -55,6 +58,9 @@ pub(super) fn encode(report: &HealthReport) -> Bytes {
     report.led_groups.iter().for_each(|group| out.put_u16_le(group.0));
     if report.is_emptied {
         out.put_u16_le(EMPTIED);
+    }
+    if report.is_witness {
+        out.put_u16_le(WITNESS);
     }
     if let Some(SharedTime { now, untrusted_ms }) = report.time {
         out.put_u16_le(TIME);
@@ -103,6 +109,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Option<HealthReport> {
     while !bytes.is_empty() {
         match bytes.try_get_u16_le().ok()? {
             EMPTIED => report.is_emptied = true,
+            WITNESS => report.is_witness = true,
             TIME => {
                 let now = Wall(bytes.try_get_u64_le().ok()?);
                 report.time = Some(SharedTime { now, untrusted_ms: bytes.try_get_u64_le().ok()? });
@@ -141,7 +148,7 @@ mod tests {
         let with_time = HealthReport { time, ..some.clone() };
         let slow =
             HealthReport { sync_ms: 1_500, lacks_lease: true, slowness: Some(Slowness::Commits), ..with_time.clone() };
-        let emptied = HealthReport { is_emptied: true, ..some.clone() };
+        let emptied = HealthReport { is_emptied: true, is_witness: true, ..some.clone() };
         let large = HealthReport { large_entry_ms: 700, slowness: Some(Slowness::Awaited), ..slow.clone() };
         let troubled = SHORTAGES.map(|shortage| HealthReport {
             condition: Condition {

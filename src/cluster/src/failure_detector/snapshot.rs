@@ -16,7 +16,7 @@ use nightjar_control::Control;
 pub(crate) fn timeouts(member: &Member, running: &RunningCluster) -> Timeouts {
     Timeouts {
         heartbeat: millis(member.settings.timing.heartbeat),
-        grace_period: millis(member.delays().grace_period),
+        grace_period: millis(member.options().grace_period),
         write: millis(running.groups.write_time()),
         election: millis(running.groups.election_time()),
         transfer: millis(running.groups.transfer_time()),
@@ -45,6 +45,7 @@ pub(crate) fn view(member: &Member) -> View {
     // A store that cannot be written counts as a hung disk.
     let sync_ms = u32::try_from(member.store.recent_sync_millis()).ok().filter(|_| member.store.is_writable());
     let own = HealthReport {
+        is_witness: member.options().is_witness,
         lacks_lease: state != ServingState::Serving,
         slowness: detector.slow_leader.lock().slowness(now),
         sync_ms: sync_ms.unwrap_or(u32::MAX),
@@ -77,7 +78,7 @@ pub(super) fn report(member: &Member, running: &RunningCluster) -> HealthReport 
         own.time = cluster_time::shared_time(member);
         own.large_entry_ms = running.replicator_state.large_entries.own_ms(now);
     } else {
-        own = HealthReport { unreachable: own.unreachable, ..HealthReport::default() };
+        own = HealthReport { unreachable: own.unreachable, is_witness: own.is_witness, ..HealthReport::default() };
     }
     HealthReport {
         led_groups: running.groups.all().filter(|group| group.leads()).map(|group| group.id()).collect(),

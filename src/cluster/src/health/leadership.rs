@@ -14,6 +14,8 @@ struct Rank {
     is_unready: bool,
     /// The nodes that it does not reach although a majority does. They would get no entries.
     missed_nodes: usize,
+    /// A witness may be a weak machine. It must still be electable, because it may have the only copy of the newest entries.
+    is_witness: bool,
     slowness: Option<Slowness>,
     /// Its position in the placement, which spreads the leaders over the nodes.
     position: usize,
@@ -52,6 +54,7 @@ impl GroupHealth<'_> {
             is_draining: self.control.node(id).is_some_and(|node| node.stage() == Stage::Draining),
             is_unready: !node.is_reached || is_reported && (node.report.condition.lacks_quorum || node.has_hung_disk()),
             missed_nodes: view.missed_by(id).filter(|other| !view.majority_suspects(*other, &self.members)).count(),
+            is_witness: node.report.is_witness,
             slowness: node.report.slowness.filter(|_| is_reported),
             position: self.control.placement().of(self.id).iter().position(|voter| *voter == id).unwrap_or(usize::MAX),
         }
@@ -164,6 +167,23 @@ mod tests {
         });
         let unready = |view: &mut View, ids: [NodeId; 3]| view.node_mut(ids[0]).report.condition.lacks_quorum = true;
         with_group(0, unready, |group, ids| assert_eq!(transfer(&group), Some((ids[1], true))));
+    }
+
+    #[test]
+    fn a_witness_leads_only_while_no_server_can() {
+        let witness = |view: &mut View, [w, a, _]: [NodeId; 3]| {
+            view.node_mut(w).report.is_witness = true;
+            view.node_mut(a).report.slowness = Some(Slowness::Commits);
+        };
+        with_group(0, witness, |group, [w, a, b]| {
+            assert_eq!((group.candidates(), transfer(&group)), (vec![b, a, w], Some((b, true))));
+        });
+        let servers_lag = |view: &mut View, ids: [NodeId; 3]| {
+            witness(view, ids);
+            ids[1..].iter().for_each(|id| view.node_mut(*id).report.lacks_lease = true);
+        };
+        with_group(0, servers_lag, |group, _| assert_eq!(transfer(&group), None));
+        with_group(2, witness, |group, _| assert_eq!(transfer(&group), None));
     }
 
     #[test]

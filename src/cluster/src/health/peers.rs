@@ -64,7 +64,9 @@ impl Peers {
         for node in nodes.iter().filter(|node| **node != self.own) {
             let (peer, is_marked_down) = (self.peers.entry(*node).or_default(), marked_down.contains(node));
             if peer.is_marked_down && !is_marked_down {
-                *peer = PeerState::default();
+                // The role rarely changes, and the placement would change back and forth until the next heartbeat.
+                let report = HealthReport { is_witness: peer.report.is_witness, ..HealthReport::default() };
+                *peer = PeerState { report, ..PeerState::default() };
             }
             peer.is_marked_down = is_marked_down;
         }

@@ -5,7 +5,8 @@ use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_broker::Shortage;
 use std::collections::BTreeSet;
 
-/// The protocol version since which a report has more than clock, unreachable nodes, led groups and `is_emptied`.
+/// The protocol version since which a report has more than clock, unreachable nodes, led groups, `is_emptied` and
+/// `is_witness`.
 pub(crate) const REPORTED_SINCE_PROTOCOL: u16 = 3;
 
 /// What a node says about itself.
@@ -18,6 +19,8 @@ pub(crate) struct HealthReport {
     pub(crate) clock: Wall,
     /// Whether it is being drained, and has no client left.
     pub(crate) is_emptied: bool,
+    /// Whether it only votes and stores data.
+    pub(crate) is_witness: bool,
     /// The time of the cluster, if it knows that.
     pub(crate) time: Option<SharedTime>,
     pub(crate) lacks_lease: bool,

@@ -46,7 +46,7 @@ pub(crate) fn roomier_nodes(view: &View, control: &Control) -> Vec<NodeId> {
     let own = view.node(view.own).report.condition.shortage;
     let roomier =
         view.reports().filter(|(_, report)| !report.condition.lacks_quorum && report.condition.shortage < own);
-    let serves = |id: &NodeId| control.node(*id).is_some_and(|node| node.is_serving());
+    let serves = |id: &NodeId| control.node(*id).is_some_and(|node| view.accepts_clients(node));
     roomier.map(|(id, _)| id).filter(|id| serves(id) && Safeguard::LeaveToRoomier.is_on()).collect()
 }
 

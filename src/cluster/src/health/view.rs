@@ -4,6 +4,7 @@ use crate::health::report::{Condition, HealthReport};
 use crate::health::timeouts::HUNG_MS;
 use crate::raft::Members;
 use nightjar_base::NodeId;
+use nightjar_control::Node;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// One node in a [`View`].
@@ -61,6 +62,16 @@ impl View {
     /// The reports of the other nodes that are reached.
     pub(crate) fn reports(&self) -> impl Iterator<Item = (NodeId, &HealthReport)> {
         self.reached().filter(|(id, _)| *id != self.own).map(|(id, node)| (id, &node.report))
+    }
+
+    /// The nodes whose last report said that they are witnesses.
+    pub(crate) fn witnesses(&self) -> BTreeSet<NodeId> {
+        self.nodes.iter().filter(|(_, node)| node.report.is_witness).map(|(id, _)| *id).collect()
+    }
+
+    /// Whether clients can use `node`: it is active, not marked as down, and not a witness.
+    pub(crate) fn accepts_clients(&self, node: &Node) -> bool {
+        node.is_serving() && !self.node(node.id()).report.is_witness
     }
 
     /// Whether `observer` suspects `node`, by its last report.

@@ -57,6 +57,10 @@ impl ClusterHandle for Member {
         serving::lack_of_room(&snapshot::view(self), &self.control.lock()).is_some()
     }
 
+    fn is_witness(&self) -> bool {
+        self.options().is_witness
+    }
+
     fn is_resuming(&self) -> bool {
         let now = self.clock.tick();
         self.running.get().is_some_and(|running| running.replicator_state.pause_detector.is_resuming(now))

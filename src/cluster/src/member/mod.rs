@@ -31,7 +31,7 @@ use crate::reconcile::node_down::DownRequests;
 use crate::replication::barrier::Barriers;
 use crate::replication::replicator::{Replicator, ReplicatorState};
 use crate::rpc::{Network, Peer, Security, registered_version};
-use crate::settings::{ClusterSettings, Delays};
+use crate::settings::{ClusterSettings, MemberOptions};
 use crate::{bootstrap, reconcile};
 use nightjar_base::{IncarnationId, NodeId, ShardId};
 use nightjar_broker::{Broker, ClusterHandle as _};
@@ -43,7 +43,6 @@ use nightjar_store::{RecoveredStore, Store, StoreError};
 use parking_lot::Mutex;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
 /// The parts that exist once the node knows its cluster.
@@ -62,7 +61,7 @@ pub(super) struct RunningCluster {
 pub struct Member {
     pub(super) node: NodeId,
     pub(super) settings: ClusterSettings,
-    delays: OnceLock<Delays>,
+    options: OnceLock<MemberOptions>,
     pub(super) clock: Clock,
     pub(super) store: Store,
     pub(super) control: Arc<Mutex<Control>>,
@@ -118,7 +117,7 @@ impl Member {
             failure_detector: FailureDetector::new(NodeId(store.node()), settings.timing.heartbeat),
             security: Mutex::new((settings.security.clone(), None)),
             settings,
-            delays: OnceLock::new(),
+            options: OnceLock::new(),
             clock,
             store,
             control: Arc::new(Mutex::new(control)),
@@ -145,13 +144,13 @@ impl Member {
         }))
     }
 
-    /// Sets `cluster.grace_period` and `cluster.drain_delay`. Call it once, before [`Self::run`].
-    pub fn set_delays(&self, grace_period: Duration, drain_delay: Duration) {
-        self.delays.get_or_init(|| Delays { grace_period, drain_delay });
+    /// Sets the options. Call it once, before [`Self::run`].
+    pub fn set_options(&self, options: MemberOptions) {
+        self.options.get_or_init(|| options);
     }
 
-    pub(super) fn delays(&self) -> Delays {
-        self.delays.get().copied().unwrap_or_default()
+    pub(super) fn options(&self) -> MemberOptions {
+        self.options.get().copied().unwrap_or_default()
     }
 
     /// Runs the member on the calling thread, until [`Self::stop`].

@@ -1,6 +1,7 @@
 //! What the program and its admin API ask of a [`Member`].
 
 use crate::bootstrap;
+use crate::failure_detector::snapshot;
 use crate::operator::{commands, queries, reload, status};
 use crate::reconcile::bridge_assignment;
 use crate::{
@@ -74,6 +75,12 @@ impl Member {
     #[must_use]
     pub fn status(&self) -> Status {
         status::current(self)
+    }
+
+    /// The IDs of the witnesses. A node learns the role of another one from its first heartbeat.
+    #[must_use]
+    pub fn witnesses(&self) -> Vec<String> {
+        snapshot::view(self).witnesses().iter().map(ToString::to_string).collect()
     }
 
     /// Sets the bridges that this node has in its configuration and can run.

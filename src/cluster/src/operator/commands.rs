@@ -11,6 +11,7 @@ use crate::bootstrap::rejoin;
 use crate::control_group;
 use crate::failure_detector::snapshot;
 use crate::health::timeouts::{ATTEMPT_TIMEOUT, COMMIT_TIMEOUT, OPERATION_TIMEOUT, RETRY_INTERVAL};
+use crate::health::view::View;
 use crate::member::{Member, RunningCluster};
 use crate::operator::replicas;
 use crate::operator::status::{GroupView, Status, is_drained, stage};
@@ -86,7 +87,7 @@ pub enum CommandError {
     #[error("node {0} is up and cannot be replaced: use `drain` and `leave` to remove a running node")]
     Up(NodeId),
     /// No other node can take over.
-    #[error("node {0} is the last active node that is up")]
+    #[error("node {0} is the last active node that is up and accepts clients")]
     Last(NodeId),
     /// The node still has votes or leaderships.
     #[error("node {0} is not drained: {1}")]
@@ -199,26 +200,24 @@ fn find<'a>(control: &'a Control, text: &str) -> Result<&'a Node, CommandError> 
     }
 }
 
+/// Checks that a node other than `id` accepts clients.
+fn check_not_last(control: &Control, view: &View, id: NodeId) -> Result<(), CommandError> {
+    let has_other = control.members().any(|other| other.id() != id && view.accepts_clients(other));
+    if has_other { Ok(()) } else { Err(CommandError::Last(id)) }
+}
+
 /// Checks whether `node` can be drained.
-fn may_drain(control: &Control, node: &Node) -> Result<(), CommandError> {
+fn may_drain(control: &Control, view: &View, node: &Node) -> Result<(), CommandError> {
     if node.stage() == Stage::Joining {
         return Err(CommandError::Stage(node.id(), stage(node.stage())));
     }
-    let others = control.members().any(|other| other.id() != node.id() && other.is_serving());
-    if others { Ok(()) } else { Err(CommandError::Last(node.id())) }
+    check_not_last(control, view, node.id())
 }
 
 /// Checks whether `node` can be removed.
-fn may_leave(
-    control: &Control,
-    node: &Node,
-    groups: &[GroupView],
-    responds: impl Fn(NodeId) -> bool,
-) -> Result<(), CommandError> {
+fn may_leave(control: &Control, view: &View, node: &Node, groups: &[GroupView]) -> Result<(), CommandError> {
     let id = node.id();
-    if !control.members().any(|other| other.id() != id && other.is_serving()) {
-        return Err(CommandError::Last(id));
-    }
+    check_not_last(control, view, id)?;
     if node.incarnation().is_some() && !is_drained(node, groups) {
         let needing = groups.iter().filter(|group| group.needs(id)).count();
         let why = match node.stage() {
@@ -229,7 +228,7 @@ fn may_leave(
     }
     let is_up = |voter: &&u64| {
         **voter != id.0
-            && responds(NodeId(**voter))
+            && !view.suspects(view.own, NodeId(**voter))
             && control.node(NodeId(**voter)).is_some_and(|of| of.incarnation().is_some())
     };
     for group in groups.iter().filter(|group| group.members.voters.contains(&id.0)) {
@@ -355,10 +354,11 @@ async fn form(member: &Member) -> Result<(), CommandError> {
 
 async fn drain(member: &Member, node: &str) -> Result<(), CommandError> {
     running_cluster(member)?;
+    let view = snapshot::view(member);
     let id = {
         let control = member.control.lock();
         let node = find(&control, node)?;
-        may_drain(&control, node)?;
+        may_drain(&control, &view, node)?;
         node.id()
     };
     let op = ControlOp::NodeDraining { id, now: member.clock.now() };
@@ -386,7 +386,7 @@ async fn leave(member: &Member, node: &str) -> Result<(), CommandError> {
     let id = {
         let control = member.control.lock();
         let node = find(&control, node)?;
-        may_leave(&control, node, &groups, |id| !view.suspects(member.node, id))?;
+        may_leave(&control, &view, node, &groups)?;
         node.id()
     };
     if member.status().nodes.iter().any(|node| node.id == id.to_string() && node.up && !node.drained) {
@@ -448,7 +448,19 @@ mod tests {
     }
 
     fn may_leave(control: &Control, node: &Node, groups: &[GroupView]) -> Result<(), CommandError> {
-        super::may_leave(control, node, groups, |_| true)
+        super::may_leave(control, &View::new(NodeId(1), [].into()), node, groups)
+    }
+
+    fn may_drain(control: &Control, node: &Node) -> Result<(), CommandError> {
+        super::may_drain(control, &View::new(NodeId(1), [].into()), node)
+    }
+
+    #[test]
+    fn a_witness_cannot_take_over_from_the_last_server() {
+        let (control, mut view) = (formed(2), View::new(NodeId(1), [].into()));
+        view.node_mut(NodeId(2)).report.is_witness = true;
+        assert_eq!(super::may_drain(&control, &view, node(&control, "n1")), Err(CommandError::Last(NodeId(1))));
+        assert_eq!(super::may_drain(&control, &view, node(&control, "n2")), Ok(()));
     }
 
     #[test]

@@ -60,7 +60,7 @@ pub struct Status {
     pub forward_waiting_bytes: u64,
     /// Why this node cannot acknowledge messages; `null` if it can.
     pub cannot_acknowledge: Option<String>,
-    /// Why clients should use other nodes although this one acknowledges messages. Also listed in `advice`.
+    /// Why clients should use other nodes although this one acknowledges messages: it is a witness, or has less room.
     #[serde(skip)]
     pub lack_of_room: Option<&'static str>,
 }
@@ -239,7 +239,7 @@ fn advice(
         } else {
             format!(
                 "{name} is down: start it, or repair the network; if most nodes are permanently lost, \
-                 see docs/cluster.md"
+                 use `nightjar store recover` (see docs/cluster.md)"
             )
         });
     }
@@ -264,6 +264,18 @@ fn single_voter_advice(control: &Control) -> Option<String> {
          may be on only one disk: add a node, or cancel the drain (nightjar ctl cluster resume)"
             .to_owned()
     })
+}
+
+/// A warning if the running nodes are witnesses and at most one server.
+fn witness_advice(up: &BTreeSet<NodeId>, witnesses: &BTreeSet<NodeId>) -> Option<String> {
+    let advice = match (up.difference(witnesses).count(), up.len()) {
+        (0, 1..) => "no server is up, and a witness accepts no clients: start a server",
+        (1, 2..) => {
+            "only one server is up beside the witness, so clients cannot fail over: start or add another server"
+        }
+        _ => return None,
+    };
+    Some(advice.to_owned())
 }
 
 impl Status {
@@ -326,13 +338,15 @@ pub(crate) fn current(member: &Member) -> Status {
         |of: &&GroupView| of.members.voters.iter().filter(|id| following.contains(&NodeId(**id))).count() < voters;
     let shards_missing_replicas: Vec<u16> = shards.iter().filter(lacks_replica).map(|of| of.id.0).collect();
     let cannot_acknowledge = obstacle(member, &view, &control, in_touch);
-    let lack_of_room = serving::lack_of_room(&view, &control);
+    let is_witness = member.options().is_witness;
+    let lack_of_room = serving::lack_of_room(&view, &control).filter(|_| !is_witness);
     let mut advice = advice(
         &nodes,
         &impaired_nodes(&view, &control, in_touch),
         cannot_acknowledge.as_deref(),
         shards_missing_replicas.len(),
     );
+    advice.extend(witness_advice(&up, &view.witnesses()));
     advice.extend(single_voter_advice(&control));
     advice.extend(lack_of_room.map(|why| format!("this node redirects clients to other nodes: {why}")));
     advice.extend(is_held_back.then(|| HELD_BACK.to_owned()));
@@ -357,7 +371,7 @@ pub(crate) fn current(member: &Member) -> Status {
         behind_entries: groups.iter().map(|group| group.behind).sum(),
         forward_waiting_bytes,
         cannot_acknowledge,
-        lack_of_room,
+        lack_of_room: lack_of_room.or(is_witness.then_some("this node is a witness and accepts no clients")),
     }
 }
 

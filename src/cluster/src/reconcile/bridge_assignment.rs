@@ -41,6 +41,10 @@ pub struct BridgeAssignment {
 
 /// See [`Member::want_bridges`].
 pub(crate) fn want_bridges(member: &Member, names: BTreeSet<String>) {
+    // The control group assigns a bridge only to nodes that ask for it.
+    if member.options().is_witness {
+        return;
+    }
     *member.bridges.configured.lock() = names;
     member.nodes_changed.notify_one();
 }

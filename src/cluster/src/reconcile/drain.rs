@@ -52,12 +52,12 @@ pub(crate) fn follow_stage(member: &Member) -> bool {
     let (is_draining, others) = {
         let control = member.control.lock();
         let is_draining = control.node(member.node).is_some_and(|node| node.stage() == Stage::Draining);
-        let (mut others, roomier) =
-            (other_client_addresses(&control, member.node), serving::roomier_nodes(&view, &control));
+        let (mut others, roomier) = (other_client_addresses(&view, &control), serving::roomier_nodes(&view, &control));
         others.retain(|(node, _)| roomier.is_empty() || roomier.contains(node));
         (is_draining, prefer_healthy(&view, others))
     };
-    let must_move = member.drain.observe(is_draining, member.clock.tick()) >= Some(millis(member.delays().drain_delay));
+    let must_move =
+        member.drain.observe(is_draining, member.clock.tick()) >= Some(millis(member.options().drain_delay));
     if let Some(broker) = member.broker() {
         if must_move {
             broker.start_drain(others);
@@ -69,9 +69,9 @@ pub(crate) fn follow_stage(member: &Member) -> bool {
     must_move
 }
 
-/// The nodes that may serve the clients of `node`, with their addresses for clients.
-fn other_client_addresses(control: &Control, node: NodeId) -> Vec<(NodeId, Arc<str>)> {
-    let others = control.members().filter(|other| other.id() != node && other.is_serving());
+/// The other nodes that accept clients, with their addresses for clients.
+fn other_client_addresses(view: &View, control: &Control) -> Vec<(NodeId, Arc<str>)> {
+    let others = control.members().filter(|other| other.id() != view.own && view.accepts_clients(other));
     others.filter_map(|other| Some((other.id(), Arc::clone(other.client_address()?)))).collect()
 }
 
@@ -108,10 +108,14 @@ mod tests {
         ] {
             control.apply(1, op, &mut Vec::new());
         }
+        let view = |own| View::new(NodeId(own), [].into());
+        let mut with_witness = view(1);
+        with_witness.node_mut(NodeId(2)).report.is_witness = true;
+        assert_eq!(other_client_addresses(&with_witness, &control), []);
         let b = (NodeId(2), Arc::from("b:1"));
-        assert_eq!(other_client_addresses(&control, NodeId(1)), std::slice::from_ref(&b));
-        assert_eq!(other_client_addresses(&control, NodeId(9)), [(NodeId(1), "a:1".into()), b.clone()]);
+        assert_eq!(other_client_addresses(&view(1), &control), std::slice::from_ref(&b));
+        assert_eq!(other_client_addresses(&view(9), &control), [(NodeId(1), "a:1".into()), b.clone()]);
         control.apply(2, ControlOp::NodeDraining { id: NodeId(1), now }, &mut Vec::new());
-        assert_eq!(other_client_addresses(&control, NodeId(9)), [b]);
+        assert_eq!(other_client_addresses(&view(9), &control), [b]);
     }
 }

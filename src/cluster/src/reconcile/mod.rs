@@ -149,11 +149,12 @@ async fn mark_self_up(member: &Arc<Member>) {
 async fn reconcile_nodes(member: &Arc<Member>, away: &BTreeSet<NodeId>) {
     let Some(running) = member.running.get() else { return };
     node_down::mark_silent_nodes(member, running).await;
+    let witnesses = snapshot::view(member).witnesses();
     let (wanted_placement, next_protocol) = {
         let control = member.control.lock();
         let wanted_placement = control
             .settings()
-            .map(|_| control.plan_without(away))
+            .map(|_| control.plan_with_witnesses(away, &witnesses))
             .filter(|wanted_placement| wanted_placement != control.placement());
         (wanted_placement, control.next_protocol())
     };

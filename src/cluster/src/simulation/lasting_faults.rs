@@ -12,7 +12,7 @@ use crate::operator::commands::ClusterCommand;
 use crate::raft::RaftTiming;
 use crate::requests::ClusterRequest;
 use crate::rpc::LinkConditions;
-use crate::settings::Delays;
+use crate::settings::MemberOptions;
 use futures_util::future::join_all;
 use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_platform::task;
@@ -122,7 +122,7 @@ impl LastingFault {
             Self::WrongClock => profile.clocks_agree = false,
             Self::Pause | Self::Throttling => {
                 // A random client that connects elsewhere would end the grace period.
-                (profile.clients, profile.delays, profile.queue_overflow) = (0, Delays::default(), None);
+                (profile.clients, profile.options, profile.queue_overflow) = (0, MemberOptions::default(), None);
                 profile.timing = RaftTiming { kept_entries: profile.timing.kept_entries, ..RaftTiming::default() };
             }
             _ => {}

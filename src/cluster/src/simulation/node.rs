@@ -9,7 +9,7 @@ use crate::member::Member;
 use crate::raft::{Groups, RaftTiming};
 use crate::request_handler::RequestHandler;
 use crate::rpc::{PROTOCOL, Security, SimNetwork};
-use crate::settings::{ClusterSettings, Delays, InitialMembers};
+use crate::settings::{ClusterSettings, InitialMembers, MemberOptions};
 use nightjar_auth::Auth;
 use nightjar_base::{IncarnationId, NodeId, ShardId};
 use nightjar_broker::{
@@ -44,7 +44,7 @@ pub(super) struct NodeSeed {
     pub(super) initial_members: Vec<String>,
     pub(super) replicas: u8,
     pub(super) timing: RaftTiming,
-    pub(super) delays: Delays,
+    pub(super) options: MemberOptions,
     pub(super) max_cached_log_bytes: usize,
     pub(super) queue_limits: QueueLimits,
     pub(super) folder: PathBuf,
@@ -77,7 +77,7 @@ impl SimulatedNode {
             initial_members,
             replicas,
             timing,
-            delays,
+            options,
             max_cached_log_bytes,
             queue_limits,
             folder,
@@ -100,7 +100,7 @@ impl SimulatedNode {
         };
         let store = opened.store().clone();
         let member = Member::new(&opened, settings, clock.clone()).unwrap();
-        member.set_delays(delays.grace_period, delays.drain_delay);
+        member.set_options(options);
         let access = Access {
             auth: Auth::new(&nightjar_config::Auth::default(), false, clock.clone(), None).unwrap(),
             policy: Policy::Open,

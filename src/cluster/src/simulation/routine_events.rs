@@ -5,7 +5,7 @@ use super::scenarios::{TIMEOUT, is_replication, isolate, node, profile, run, unt
 use super::scripted_client::{Client, with_session, with_will, without_session};
 use super::world::{FaultProfile, World};
 use crate::ClusterCommand;
-use crate::settings::Delays;
+use crate::settings::MemberOptions;
 use futures_util::future::join_all;
 use nightjar_base::ShardId;
 use nightjar_mqtt::{Connect, QoS, ReasonCode, Will};
@@ -91,9 +91,11 @@ pub(super) async fn assert_takeover_from_paused(world: &World, (from, to): (usiz
     assert_eq!(stale.received, [""; 0], "a stale connection got a message");
 }
 
-/// Runs a scenario with the default delays.
+/// Runs a scenario with the default grace period.
 fn scenario(steps: impl AsyncFn(&Arc<World>)) {
-    run(FaultProfile { delays: Delays::default(), ..profile() }, InjectedFault::None, &async |world: &Arc<World>| {
+    run(FaultProfile { options: MemberOptions::default(), ..profile() }, InjectedFault::None, &async |world: &Arc<
+        World,
+    >| {
         steps(world).await;
         true
     });
@@ -271,7 +273,7 @@ fn a_publisher_is_disconnected_although_its_live_messages_are_stuck() {
         let mut publisher = Client::connect(&isolated, "publisher", with_session).await.unwrap();
         isolate(world, isolated.id);
         publisher.send_publish("topic", "stuck", QoS::AtMostOnce, false);
-        let deadline = Delays::default().grace_period + 2 * SECOND;
+        let deadline = MemberOptions::default().grace_period + 2 * SECOND;
         assert!(task::timeout(deadline, publisher.wait_closed()).await.is_ok());
     });
 }

@@ -14,7 +14,7 @@ use crate::raft::RaftTiming;
 use crate::requests::{ClusterRequest, RaftRpc};
 use crate::rpc::{ConnectionClass, LinkConditions, Request};
 use crate::safeguard::{SWITCHED_OFF, Safeguard};
-use crate::settings::Delays;
+use crate::settings::MemberOptions;
 use futures_util::FutureExt as _;
 use nightjar_base::{NodeId, ShardId};
 use nightjar_broker::Handle;
@@ -41,7 +41,11 @@ pub(super) fn profile() -> FaultProfile {
         clients: 0,
         timing: RaftTiming::default(),
         // Short, so that the times in a scenario are those for detecting its fault.
-        delays: Delays { grace_period: Duration::from_secs(2), drain_delay: Duration::ZERO },
+        options: MemberOptions {
+            grace_period: Duration::from_secs(2),
+            drain_delay: Duration::ZERO,
+            ..MemberOptions::default()
+        },
         max_cached_log_bytes: 1 << 20,
         checkpoint_overlay_bytes: 1 << 20,
         journal_budget: JOURNAL_BUDGET,

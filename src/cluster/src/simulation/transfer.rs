@@ -23,7 +23,7 @@ const HANG_MS: u64 = 8_000;
 
 fn profile() -> FaultProfile {
     FaultProfile {
-        delays: Default::default(),
+        options: Default::default(),
         nodes: 3,
         replicas: 3,
         shards: 1,

@@ -9,7 +9,7 @@ use super::node::{NodeSeed, SimulatedNode};
 use super::replicas::ReplicaComparison;
 use crate::raft::RaftTiming;
 use crate::rpc::{LinkConditions, SimNetwork};
-use crate::settings::Delays;
+use crate::settings::MemberOptions;
 use nightjar_base::{NodeId, Wall};
 use nightjar_platform::clock::Clock;
 use nightjar_platform::simulation::{self, Observer};
@@ -36,7 +36,7 @@ pub(super) struct FaultProfile {
     pub(super) shards: u16,
     pub(super) clients: usize,
     pub(super) timing: RaftTiming,
-    pub(super) delays: Delays,
+    pub(super) options: MemberOptions,
     pub(super) max_cached_log_bytes: usize,
     pub(super) checkpoint_overlay_bytes: usize,
     pub(super) journal_budget: u64,
@@ -70,11 +70,12 @@ impl FaultProfile {
                 },
                 kept_entries: [0, 5, 50][random.below(3) as usize],
             },
-            delays: match random.below(3) {
-                0 => Delays::default(),
-                _ => Delays {
+            options: match random.below(3) {
+                0 => MemberOptions::default(),
+                _ => MemberOptions {
                     grace_period: Duration::from_secs(5),
                     drain_delay: Duration::from_millis(random.below(1_000)),
+                    ..MemberOptions::default()
                 },
             },
             max_cached_log_bytes: [0, 2_000, 1 << 20][random.below(3) as usize],
@@ -278,7 +279,7 @@ impl World {
             initial_members: (0..self.profile.nodes).map(node_name).collect(),
             replicas: self.profile.replicas,
             timing: self.profile.timing,
-            delays: self.profile.delays,
+            options: self.profile.options,
             max_cached_log_bytes: self.profile.max_cached_log_bytes,
             queue_limits: *self.queue_limits.lock(),
             folder: slot.folder.path().to_owned(),

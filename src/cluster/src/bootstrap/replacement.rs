@@ -1,0 +1,45 @@
+//! Decides whether a node with an empty data directory replaces the member at its address without an operator.
+
+use crate::health::timeouts::REQUEST_TIMEOUT;
+use crate::member::Member;
+use nightjar_base::{NodeId, Tick, Wall, millis};
+use nightjar_control::Node;
+use nightjar_platform::task;
+use std::time::Duration;
+
+/// The member at `address`, if it has been down for `cluster.replace_after` and the cluster works without it.
+pub(super) async fn lost_member(member: &Member, address: &str) -> Option<NodeId> {
+    let (delay, running) = (member.options().replace_after?, member.running.get()?);
+    let (now, uptime) = (member.clock.now(), member.clock.tick());
+    let is_lost = |node: &&Node| **node.address() == *address && has_been_down(node, delay, now, uptime);
+    let id = member.control.lock().members().find(is_lost)?.id();
+    // The old disk may only be unmounted, and is rejected after a replacement. So every shard must have a majority without it.
+    let has_majorities = task::timeout(REQUEST_TIMEOUT, running.barriers.read_barrier_all()).await == Ok(true);
+    has_majorities.then_some(id)
+}
+
+/// Time during which this process did not run does not count. After a shutdown of all nodes, the delay starts again.
+fn has_been_down(node: &Node, delay: Duration, now: Wall, uptime: Tick) -> bool {
+    node.incarnation().is_none() && now.0.saturating_sub(node.since().0).min(uptime.0) >= millis(delay)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::operator::status::tests::{apply, formed};
+    use nightjar_base::IncarnationId;
+    use nightjar_control::ControlOp;
+
+    #[test]
+    fn only_downtime_that_this_process_has_seen_counts() {
+        let mut control = formed(2);
+        apply(&mut control, ControlOp::NodeDown { id: NodeId(1), incarnation: IncarnationId(1), now: Wall(5_000) });
+        let is_lost = |id, now, uptime| {
+            let node = control.node(NodeId(id)).expect("it is a member");
+            has_been_down(node, Duration::from_secs(10), Wall(now), Tick(uptime))
+        };
+        assert!(is_lost(1, 15_000, 10_000));
+        assert!(!is_lost(1, 14_999, 99_000) && !is_lost(1, 99_000, 9_999) && !is_lost(1, 0, 99_000));
+        assert!(!is_lost(2, 99_000, 99_000), "it is up");
+    }
+}
