@@ -50,6 +50,8 @@ kill_nodes() { NIGHTJAR_NODES_ROUNDS=60 cargo_test --test cluster long_run -- --
 kill_two_of_five() { NIGHTJAR_NODES_ROUNDS=40 cargo_test --test cluster of_five -- --ignored; }
 keep_leaders() { NIGHTJAR_BUSY_SECONDS=600 cargo_test --test cluster busy -- --ignored; }
 part_networks() { NIGHTJAR_NODES_ROUNDS=30 cargo_test --test cluster in_namespaces -- --ignored; }
+move_the_address() { NIGHTJAR_NODES_ROUNDS=20 cargo_test --test cluster keepalived --; }
+slow_the_witness() { cargo_test --test cluster slow_witness -- --ignored; }
 break_machines() { NIGHTJAR_MACHINE_ROUNDS=30 cargo_test --test cluster machines --; }
 attack() { NIGHTJAR_ATTACK_SECONDS=15 cargo_test --test attack -- --test-threads 1; }
 back_up() { cargo_test --test backup measure -- --ignored --test-threads 1; }
@@ -68,7 +70,7 @@ repeat_seeds() { NIGHTJAR_SIM_TWICE=1 NIGHTJAR_SIM_SEEDS="$NIGHTJAR_SEED..$((NIG
 find_injected_faults() { simulate every_injected; }
 
 parts=(build_clients kill_a_process cut_the_power fail_disks spare_neighbours grow kill_at_start fill_the_disk kill_bridges kill_nodes keep_leaders
-    kill_two_of_five part_networks break_machines attack simulate_nodes simulate_lasting_faults repeat_seeds
+    kill_two_of_five part_networks move_the_address slow_the_witness break_machines attack simulate_nodes simulate_lasting_faults repeat_seeds
     find_injected_faults back_up model_queues find_old_faults upgrade roll_back interrupt_compactions soak)
 [ $# -gt 0 ] || set -- "${parts[@]}"
 for part in "$@"; do

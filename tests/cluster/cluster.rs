@@ -13,7 +13,7 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 /// How long a node may take until it is ready. All nodes start at the same time on a busy machine.
-const START_TIMEOUT: Duration = secs(60);
+pub(crate) const START_TIMEOUT: Duration = secs(60);
 
 /// The setting for tests that wait until a silent node is marked as down.
 pub(crate) const SHORT_GRACE_PERIOD: &str = "cluster.grace_period=5s";
@@ -66,7 +66,20 @@ impl Cluster {
     /// Starts a cluster with a network namespace for each node.
     #[track_caller]
     pub(crate) fn in_namespaces(count: usize) -> Self {
-        Self::of(count, |_| Net::NetworkNamespaces(NetworkNamespaces::new(count)), &[]).all()
+        Self::prepare_in_namespaces(count, &[]).all()
+    }
+
+    /// Prepares a cluster with a network namespace for each node.
+    pub(crate) fn prepare_in_namespaces(count: usize, settings: &[&str]) -> Self {
+        Self::of(count, |_| Net::NetworkNamespaces(NetworkNamespaces::new(count)), settings)
+    }
+
+    /// The namespaces of such a cluster.
+    pub(crate) fn namespaces(&self) -> &NetworkNamespaces {
+        match &self.net {
+            Net::NetworkNamespaces(namespaces) => namespaces,
+            other => panic!("the nodes are not in namespaces: {other:?}"),
+        }
     }
 
     /// Starts a cluster of another program, until [`Self::set_program`] changes it.
@@ -91,9 +104,14 @@ impl Cluster {
             "[bridges.hub]\naddress = \"mqtt://127.0.0.1:{port}\"\ntopics = {topics}\nretry_base = \"100ms\"\n\
              retry_cap = \"500ms\"\n{lines}"
         );
+        self.append_config(node, &hub);
+    }
+
+    /// Appends lines to the config file of a node. Its last table is `[cluster]` until another one is appended.
+    pub(crate) fn append_config(&self, node: usize, lines: &str) {
         let path = self.nodes[node].config_path();
         let config = std::fs::read_to_string(&path).expect("read the config");
-        std::fs::write(&path, config + &hub).expect("write the config");
+        std::fs::write(&path, config + lines).expect("write the config");
     }
 
     /// Starts all nodes, and waits until they serve and vote.
@@ -108,7 +126,7 @@ impl Cluster {
 
     /// Waits until each node has heard from all others. Until then, it reports them as down.
     #[track_caller]
-    fn wait_for_contact(&self) {
+    pub(crate) fn wait_for_contact(&self) {
         for node in 0..self.count() {
             wait_until("the node hears from all others", START_TIMEOUT, || {
                 self.status(node)["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(|other| other["up"] == true))
@@ -120,14 +138,20 @@ impl Cluster {
     /// node.
     #[track_caller]
     pub(crate) fn wait_for_voters(&self) {
-        if self.count() < 3 {
+        self.wait_for_voters_on(self.count());
+    }
+
+    /// The same if the cluster has `count` members.
+    #[track_caller]
+    pub(crate) fn wait_for_voters_on(&self, count: usize) {
+        if count < 3 {
             return;
         }
         wait_until("every shard has its voters", START_TIMEOUT, || {
             let status = self.status(0);
             let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
             let voters: u64 = nodes.iter().filter_map(|node| node["votes"].as_u64()).sum();
-            let wanted = if self.count() < 5 { 3 } else { 5 };
+            let wanted = if count < 5 { 3 } else { 5 };
             status["shards"].as_u64().is_some_and(|shards| voters == shards * wanted)
         });
     }
@@ -150,10 +174,17 @@ impl Cluster {
         serde_json::from_slice(&self.ask(node, arguments).stdout).unwrap_or(Value::Null)
     }
 
-    fn ask(&self, node: usize, arguments: &[&str]) -> Output {
+    /// Runs `nightjar ctl --json` at a node.
+    pub(crate) fn ask(&self, node: usize, arguments: &[&str]) -> Output {
         let mut command = Command::new(env!("CARGO_BIN_EXE_nightjar"));
         command.args(["ctl", "--json", "--data"]).arg(self.nodes[node].data()).args(arguments);
         command.output().expect("run a command")
+    }
+
+    /// Whether `nightjar health` passes at a node.
+    pub(crate) fn is_ready(&self, node: usize) -> bool {
+        let health = Command::new(program()).args(["health", "--data"]).arg(self.nodes[node].data()).output();
+        health.expect("run a command").status.success()
     }
 
     /// Replaces a node that is down by one with an empty disk, using a command at node `asked`.
@@ -214,7 +245,7 @@ impl Cluster {
             Net::NetworkNamespaces(namespaces) => {
                 for (number, node) in nodes.iter_mut().enumerate() {
                     node.set_namespace(namespaces.name(number));
-                    namespaces::forward(number, node.port());
+                    namespaces::forward(namespaces::address(number), node.port());
                 }
                 listen_ports.clone()
             }
@@ -319,10 +350,7 @@ impl Cluster {
 
     /// Loses this percentage of packets between nodes, which must be in namespaces.
     pub(crate) fn lose(&self, percent: u8) {
-        match &self.net {
-            Net::NetworkNamespaces(namespaces) => namespaces.lose(percent),
-            other => panic!("no packets can be lost: {other:?}"),
-        }
+        self.namespaces().lose(percent);
     }
 
     /// Starts a node and does not wait.

@@ -80,6 +80,11 @@ impl NetworkNamespaces {
         self.apply_rules(to, &rules);
     }
 
+    /// Connects or disconnects the network cable of a node.
+    pub(crate) fn set_cable(&self, node: usize, is_connected: bool) {
+        ip(&format!("link set {} {}", self.end(node), if is_connected { "up" } else { "down" }));
+    }
+
     /// Loses this percentage of packets between nodes.
     pub(crate) fn lose(&self, percent: u8) {
         let mut rules = self.rules.lock().expect("no test thread panics with it");
@@ -124,13 +129,14 @@ pub(crate) fn address(node: usize) -> String {
     format!("10.83.7.{}", node + 1)
 }
 
-/// Forwards connections to this port of this machine to the same port of a node, until the test ends.
-pub(crate) fn forward(node: usize, port: u16) {
+/// Forwards connections to this loopback port to the same port at `address`, until the test ends.
+pub(crate) fn forward(address: String, port: u16) {
     let listener = TcpListener::bind(("127.0.0.1", port)).expect("a port");
     std::thread::spawn(move || {
         for client in listener.incoming().flatten() {
+            let address = address.clone();
             std::thread::spawn(move || {
-                if let Ok(broker) = TcpStream::connect((address(node), port)) {
+                if let Ok(broker) = TcpStream::connect((address, port)) {
                     join(&client, &broker);
                 }
             });

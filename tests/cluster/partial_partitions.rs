@@ -1,16 +1,8 @@
 //! Nodes that reach a majority and not each other, or that are not reached: people are served by the others.
 
 use crate::links::LinkMode;
-use crate::support::broker::program;
 use crate::support::{Connect, Publish, ms, secs, wait_until};
 use crate::{Cluster, RetryingPublisher, WAIT_TIMEOUT, payloads, subscriber};
-use std::process::Command;
-
-/// Whether `nightjar health` says that this node serves.
-fn is_ready(cluster: &Cluster, node: usize) -> bool {
-    let health = Command::new(program()).args(["health", "--data"]).arg(cluster[node].data()).output();
-    health.expect("run a command").status.success()
-}
 
 /// Cuts node 2 off in some way, in which others still serve. Its clients are sent to them, and find their sessions there.
 fn clients_are_served_elsewhere(cut: impl Fn(&Cluster)) {
@@ -20,19 +12,19 @@ fn clients_are_served_elsewhere(cut: impl Fn(&Cluster)) {
     let mut client = subscriber(&cluster, 2, &moves, "t");
     cut(&cluster);
     assert_eq!(client.expect_closed(), [], "some clients never reconnect after a DISCONNECT");
-    wait_until("the node says that it does not serve", WAIT_TIMEOUT, || !is_ready(&cluster, 2));
+    wait_until("the node says that it does not serve", WAIT_TIMEOUT, || !cluster.is_ready(2));
     assert_eq!(stays[0].subscribe("t", 1), 1, "nobody waits for that node");
     let mut client = cluster.connect_client(0, &moves);
     assert!(client.session_present);
     assert_eq!(stays[1].publish("t", "served", 1), 0);
     client.expect_payload("served");
     stays[0].expect_payload("served");
-    assert!(is_ready(&cluster, 0));
+    assert!(cluster.is_ready(0));
     cluster.heal();
     let mut client = cluster.connect_client(2, &moves);
     assert_eq!(client.publish("t", "again", 1), 0);
     stays[0].expect_payload("again");
-    wait_until("the node serves again", WAIT_TIMEOUT, || is_ready(&cluster, 2));
+    wait_until("the node serves again", WAIT_TIMEOUT, || cluster.is_ready(2));
 }
 
 #[test]

@@ -49,6 +49,12 @@ const EXCEPTIONS: &[(&str, &str, Tested, &str)] = &[
     ("docs/migrating-from-mosquitto.md", "console $ sudo nightjar import", Elsewhere, PACKAGE),
     ("docs/transports.md", "text listen mqtt", Elsewhere, PACKAGE),
     ("docs/transports.md", "text     option httpchk", Elsewhere, PACKAGE),
+    (
+        "docs/two-servers.md",
+        "sh sudo apt",
+        Not,
+        "installs a service; tests/cluster/keepalived.rs runs its configuration",
+    ),
     ("docs/dev/architecture.md", "text ", Drawing, "of the code"),
     ("docs/failover.md", "text ", Drawing, "of the serving states"),
     ("docs/dev/releasing.md", "console $ sudo ", Not, "installs compilers on the machine"),

@@ -1,0 +1,161 @@
+//! Two servers share one address through keepalived and `deploy/keepalived/nightjar.conf`. Clients know only that address.
+//!
+//! The test needs root, nftables and keepalived. `NIGHTJAR_NODES_ROUNDS` sets the number of kills, and `--nocapture` shows how
+//! long each failover took.
+
+use crate::cluster::START_TIMEOUT;
+use crate::links::LinkMode;
+use crate::load::{Load, finish};
+use crate::support::broker::{free_port, program};
+use crate::support::{ms, need, secs, wait_until};
+use crate::witness::{self, SERVERS, WITNESS};
+use crate::{Cluster, is_accepted, namespaces};
+use rustix::process::{Pid, Signal, kill_process};
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::{Child, Command};
+use std::time::Instant;
+
+const SHARED_ADDRESS: &str = "10.83.7.100";
+
+/// keepalived in the namespace of a server. Stopped when dropped.
+struct Keepalived {
+    child: Child,
+    log: PathBuf,
+}
+
+impl Keepalived {
+    fn start(cluster: &Cluster, node: usize) -> Self {
+        let mut config = fs::read_to_string("deploy/keepalived/nightjar.conf").unwrap();
+        for (shipped, ours) in [
+            ("192.168.1.5", SHARED_ADDRESS),
+            ("/usr/bin/nightjar", &program()),
+            ("/var/lib/nightjar", cluster[node].data().to_str().unwrap()),
+            ("script_user nightjar", "script_user root"),
+            // keepalived would not run a program as root from a directory of another user.
+            ("enable_script_security", ""),
+        ] {
+            assert!(config.contains(shipped), "{shipped}");
+            config = config.replace(shipped, ours);
+        }
+        cluster[node].write("keepalived.conf", &config);
+        let path = |name: &str| cluster[node].scratch().join(name);
+        let mut command = Command::new("ip");
+        command.args(["netns", "exec", &cluster.namespaces().name(node)]);
+        command.args(["keepalived", "--dont-fork", "--log-console", "--no-syslog", "--vrrp"]);
+        command.arg("--use-file").arg(path("keepalived.conf"));
+        command.arg("--pid").arg(path("keepalived.pid")).arg("--vrrp_pid").arg(path("vrrp.pid"));
+        let log = path("keepalived.log");
+        Self { child: command.stderr(File::create(&log).unwrap()).spawn().unwrap(), log }
+    }
+}
+
+impl Drop for Keepalived {
+    fn drop(&mut self) {
+        // After SIGKILL its child process would keep running.
+        let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
+        let _ = self.child.wait();
+        if std::thread::panicking() {
+            println!("--- keepalived ---\n{}", fs::read_to_string(&self.log).unwrap_or_default());
+        }
+    }
+}
+
+/// The servers that have the shared address.
+fn holders(cluster: &Cluster) -> Vec<usize> {
+    let holds = |node: &usize| {
+        let shown = Command::new("ip").args(["-n", &cluster.namespaces().name(*node), "addr"]).output().unwrap();
+        String::from_utf8_lossy(&shown.stdout).contains(SHARED_ADDRESS)
+    };
+    SERVERS.into_iter().filter(holds).collect()
+}
+
+/// Waits until all nodes are in service, and one server has the address. Returns that server.
+#[track_caller]
+fn wait_until_healthy(cluster: &Cluster) -> usize {
+    let mut found = Vec::new();
+    wait_until("both servers are ready, and one has the address", START_TIMEOUT, || {
+        found = holders(cluster);
+        let is_well = |node: usize| cluster.is_ready(node) && cluster.status(node)["advice"][0].is_null();
+        found.len() == 1 && SERVERS.into_iter().all(is_well)
+    });
+    found[0]
+}
+
+/// Waits until a new client gets an acknowledgement from the only server with the address. Returns that server.
+#[track_caller]
+fn wait_for_service(cluster: &Cluster, port: u16, fault: &str, is_expected: impl Fn(usize) -> bool) -> usize {
+    let (begin, mut found) = (Instant::now(), Vec::new());
+    wait_until(&format!("a server acknowledges after: {fault}"), START_TIMEOUT, || {
+        found = holders(cluster);
+        matches!(found[..], [holder] if is_expected(holder)) && is_accepted(port, "probe", ms(500))
+    });
+    println!("{fault}: served after {:?}", begin.elapsed());
+    found[0]
+}
+
+fn works(program: &str, arguments: &[&str]) -> bool {
+    Command::new(program).args(arguments).output().is_ok_and(|output| output.status.success())
+}
+
+#[test]
+fn the_shared_address_follows_a_ready_server_and_nothing_is_lost() {
+    need("keepalived", works("keepalived", &["--version"]));
+    need("nftables, and root for network namespaces", works("unshare", &["--net", "--mount", "nft", "list", "tables"]));
+    let kills = std::env::var("NIGHTJAR_NODES_ROUNDS").map_or(2, |rounds| rounds.parse().unwrap());
+    let (cluster, port) =
+        (Cluster::prepare_in_namespaces(3, &["store.shards=1", "cluster.grace_period=15s"]), free_port());
+    witness::assign_roles(&cluster);
+    for node in SERVERS {
+        cluster.append_config(node, &format!("[listeners.shared]\naddress = \"0.0.0.0:{port}\"\nanonymous = true\n"));
+    }
+    let mut cluster = witness::start(cluster);
+    let _keepalived = SERVERS.map(|node| Keepalived::start(&cluster, node));
+    namespaces::forward(SHARED_ADDRESS.to_owned(), port);
+    wait_for_service(&cluster, port, "the start", |_| true);
+    let load = Load::start(&[port], 1);
+
+    type Action = fn(&mut Cluster, usize);
+    let kill: (&str, Action, Action) = ("a kill", Cluster::kill, Cluster::launch);
+    let unplug: (&str, Action, Action) = (
+        "a pulled cable",
+        |cluster, node| cluster.namespaces().set_cable(node, false),
+        |cluster, node| cluster.namespaces().set_cable(node, true),
+    );
+    let pause: (&str, Action, Action) =
+        ("a pause", |cluster, node| cluster.pause(node), |cluster, node| cluster.resume(node));
+    for (name, inject, repair) in std::iter::repeat_n(kill, kills).chain([unplug, pause]) {
+        let holder = wait_until_healthy(&cluster);
+        load.wait_more();
+        inject(&mut cluster, holder);
+        let other = wait_for_service(&cluster, port, name, |node| node != holder);
+        load.wait_more();
+        repair(&mut cluster, holder);
+        assert_eq!(wait_until_healthy(&cluster), other, "the address does not move back after {name}");
+    }
+
+    let holder = wait_until_healthy(&cluster);
+    cluster.kill(WITNESS);
+    wait_for_service(&cluster, port, "a kill of the witness", |node| node == holder);
+    load.wait_more();
+    cluster.launch(WITNESS);
+
+    wait_until_healthy(&cluster);
+    cluster.set_link(0, 1, LinkMode::Silent);
+    cluster.set_link(1, 0, LinkMode::Silent);
+    wait_for_service(&cluster, port, "a cut between the servers", |node| !cluster.is_ready(1 - node));
+    load.wait_more();
+    cluster.heal();
+
+    let holder = wait_until_healthy(&cluster);
+    cluster.kill(WITNESS);
+    cluster.kill(1 - holder);
+    let begin = Instant::now();
+    wait_until("the last server is not ready", secs(30), || !cluster.is_ready(holder));
+    println!("two kills: not ready after {:?}", begin.elapsed());
+    wait_until("the last server releases the address", secs(30), || holders(&cluster).is_empty());
+    cluster.launch(WITNESS);
+    wait_for_service(&cluster, port, "the return of the witness", |node| node == holder);
+    load.wait_more();
+    finish(load, &[port]);
+}

@@ -1,0 +1,174 @@
+//! Two servers and a witness, which votes and stores data but serves no clients.
+
+use crate::cluster::START_TIMEOUT;
+use crate::support::{Broker, Connect, Packet, ms, wait_until};
+use crate::{Cluster, RetryingPublisher, expect_in_order, leave_session};
+use serde_json::Value;
+use std::sync::mpsc::{self, TryRecvError};
+use std::time::{Duration, Instant};
+
+pub(crate) const SERVERS: [usize; 2] = [0, 1];
+pub(crate) const WITNESS: usize = 2;
+
+/// Gives the nodes their roles, and addresses for redirected clients.
+pub(crate) fn assign_roles(cluster: &Cluster) {
+    for node in 0..3 {
+        cluster.append_config(node, &format!("advertise_clients = \"127.0.0.1:{}\"\n", cluster.port(node)));
+    }
+    cluster.append_config(WITNESS, "role = \"witness\"\n");
+}
+
+/// Starts the witness first, and waits until the servers lead all groups.
+pub(crate) fn start(mut cluster: Cluster) -> Cluster {
+    cluster.launch(WITNESS);
+    wait_until("the witness waits", START_TIMEOUT, || cluster.status(WITNESS)["state"] == "waiting");
+    SERVERS.into_iter().for_each(|node| cluster.launch(node));
+    SERVERS.into_iter().for_each(|node| cluster.wait_serves(node));
+    cluster.wait_for_voters();
+    cluster.wait_for_contact();
+    wait_until_a_server_leads(&cluster, 0);
+    cluster
+}
+
+fn two_servers() -> Cluster {
+    let cluster = Cluster::prepare(3);
+    assign_roles(&cluster);
+    start(cluster)
+}
+
+fn witness_in(status: &Value) -> &Value {
+    status["nodes"].as_array().into_iter().flatten().find(|node| node["name"] == "n3").unwrap_or(&Value::Null)
+}
+
+#[track_caller]
+fn wait_until_a_server_leads(cluster: &Cluster, asked: usize) {
+    wait_until("the witness votes in every group and leads none", START_TIMEOUT, || {
+        let status = cluster.status(asked);
+        let witness = witness_in(&status);
+        let is_led = status["control_leader"].is_string() && status["shards_without_leader"][0].is_null();
+        is_led && witness["leads"] == 0 && witness["control"] == "voter" && witness["votes"] == status["shards"]
+    });
+}
+
+fn text_of(node: &Broker, arguments: &[&str]) -> String {
+    let output = node.ctl_command(arguments).output().expect("run a command");
+    format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
+}
+
+#[test]
+fn a_witness_redirects_clients_and_is_never_ready() {
+    let cluster = two_servers();
+    for node in 0..3 {
+        let status = cluster.status(node);
+        assert_eq!(status["witnesses"].as_array(), Some(&vec![witness_in(&status)["id"].clone()]), "{status}");
+        for command in [&["cluster", "status"][..], &["nodes"]] {
+            let table = text_of(&cluster[node], command);
+            assert_eq!(table.lines().filter(|line| line.ends_with(" witness")).count(), 1, "{table}");
+        }
+    }
+    wait_until("there is no alert", START_TIMEOUT, || {
+        text_of(&cluster[WITNESS], &["status"]).starts_with("All is well")
+    });
+    assert!(!cluster.is_ready(WITNESS) && cluster.is_ready(0));
+
+    for _ in SERVERS {
+        let answer = Connect::v5("lost").send_to_port(cluster.port(WITNESS)).recv();
+        let Packet::Connack { code: 0x9c, props, .. } = answer else { panic!("{answer:?}") };
+        let props = format!("{props:?}");
+        assert!(SERVERS.iter().any(|node| props.contains(&format!(":{}", cluster.port(*node)))), "{props}");
+    }
+    assert_eq!(Connect::v311("lost").send_to_port(cluster.port(WITNESS)).expect_closed(), []);
+}
+
+/// With two active nodes, each group has one voter.
+#[test]
+fn a_drain_leaves_the_votes_and_the_clients_to_the_other_server() {
+    let cluster = two_servers();
+    assert!(cluster.ask(1, &["cluster", "drain", "n1", "--wait"]).status.success());
+    wait_until("the other server is the only voter", START_TIMEOUT, || {
+        let status = cluster.status(1);
+        status["shards_led"] == status["shards"] && witness_in(&status)["votes"] == 0 && cluster.leader(1) == Some(1)
+    });
+    let refused = text_of(&cluster[1], &["cluster", "drain", "n2"]);
+    assert!(refused.contains("n2 is the last active node"), "{refused}");
+}
+
+#[test]
+fn a_witness_runs_no_bridge() {
+    let (hub, cluster) = (Broker::start(), Cluster::prepare(3));
+    assign_roles(&cluster);
+    (0..3).for_each(|node| cluster.add_bridge(node, hub.port(), "['up/# out 1']", ""));
+    let mut cluster = start(cluster);
+    let mut reader = hub.v5("reader");
+    reader.subscribe("up/#", 1);
+    // Without the role, the bridge would move to the witness in every second round.
+    for round in 0..4 {
+        let owner = cluster.wait_bridge(&SERVERS);
+        cluster.kill(owner);
+        assert_eq!(cluster.wait_bridge(&[1 - owner, WITNESS]), 1 - owner);
+        RetryingPublisher::at(cluster.port(1 - owner), "sensor").publish("up/1", &round.to_string(), 1);
+        crate::wait_payload(&mut reader, &round.to_string());
+        cluster.start_again(owner);
+    }
+}
+
+/// The witness has to lead here, because the returning server lacks the messages.
+#[test]
+fn messages_survive_on_the_witness_alone() {
+    let mut cluster = two_servers();
+    let reader = Connect::v5("reader").persistent();
+    leave_session(&cluster, 0, &reader, "t");
+    cluster.kill(0);
+    let sent: Vec<String> = (0..1_000).map(|number| number.to_string()).collect();
+    let mut publisher = RetryingPublisher::at(cluster.port(1), "sensor");
+    for payload in &sent {
+        publisher.publish("t", payload, 1);
+    }
+    wait_until("the status warns", START_TIMEOUT, || {
+        cluster.status(1)["advice"].to_string().contains("only one server is up beside the witness")
+    });
+    cluster.kill(1);
+    cluster.start_again(0);
+    expect_in_order(&mut cluster.connect_client(0, &reader), &sent);
+    wait_until_a_server_leads(&cluster, 0);
+}
+
+/// The median time until a persistent message is acknowledged at each server.
+fn median_latencies(cluster: &Cluster) -> [Duration; 2] {
+    SERVERS.map(|node| {
+        let mut publisher = RetryingPublisher::at(cluster.port(node), &format!("sensor {node}"));
+        let (begin, mut times) = (Instant::now(), Vec::new());
+        while begin.elapsed() < ms(3_000) {
+            times.push(publisher.publish("t", "21.5", 1));
+            std::thread::sleep(ms(5));
+        }
+        times.sort();
+        times[times.len() / 2]
+    })
+}
+
+#[test]
+#[ignore = "a benchmark"]
+fn latency_with_a_slow_witness() {
+    let cluster = two_servers();
+    leave_session(&cluster, 0, &Connect::v5("reader").persistent(), "t");
+    for _ in 0..3 {
+        let normal = median_latencies(&cluster);
+        let (measuring, measured) = mpsc::sync_channel::<()>(0);
+        let slow = std::thread::scope(|scope| {
+            let cluster = &cluster;
+            scope.spawn(move || {
+                while measured.try_recv() == Err(TryRecvError::Empty) {
+                    cluster.pause(WITNESS);
+                    std::thread::sleep(ms(90));
+                    cluster.resume(WITNESS);
+                    std::thread::sleep(ms(10));
+                }
+            });
+            // Dropped by a panic too.
+            let _measuring = measuring;
+            median_latencies(cluster)
+        });
+        println!("median latency at the servers: {normal:?}; while the witness runs a tenth of the time: {slow:?}");
+    }
+}
