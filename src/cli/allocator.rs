@@ -21,7 +21,7 @@ const IS_SET_UP: &str = "MALLOC_SET_BY_NIGHTJAR";
 /// without `unsafe` they can only be given before it begins. Must come before anything is read or opened.
 pub(super) fn set_up() {
     let is_unset = |name: &str| std::env::var_os(name).is_none();
-    if !cfg!(target_env = "gnu") || !is_unset(IS_SET_UP) || memory::available_bytes() > LITTLE_MEMORY {
+    if !memory::has_glibc_allocator() || !is_unset(IS_SET_UP) || memory::available_bytes() > LITTLE_MEMORY {
         return;
     }
     let mut arguments = std::env::args_os();

@@ -3,6 +3,7 @@
 //! A bind mount refers to an inode, not to a name. Editors and `nightjar passwd` write a new file and rename it, so a container
 //! keeps reading the old contents without any error.
 
+use nightjar_platform::mounts::{self, Mount};
 use nightjar_transport::files_at;
 use std::collections::{BTreeSet, HashMap};
 use std::fs;
@@ -12,23 +13,10 @@ use std::path::PathBuf;
 /// The mounts of this process, by mount point.
 pub(super) struct Mounts(HashMap<String, Mount>);
 
-struct Mount {
-    id: String,
-    /// The current path of the mounted file within its own file system.
-    source: String,
-}
-
 impl Mounts {
-    /// Reads the mounts of this process. The result is empty without `/proc`.
+    /// Reads the mounts of this process.
     pub(super) fn read() -> Self {
-        let parse = |line: &str| {
-            let [id, _, _, source, point, ..] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
-            let escapes = [(r"\040", " "), (r"\011", "\t"), (r"\012", "\n"), (r"\134", "\\")];
-            let point = escapes.iter().fold(point.to_owned(), |point, (code, text)| point.replace(code, text));
-            Some((point, Mount { id: id.to_owned(), source: source.to_owned() }))
-        };
-        let table = fs::read("/proc/self/mountinfo").unwrap_or_default();
-        Self(String::from_utf8_lossy(&table).lines().filter_map(parse).collect())
+        Self(mounts::by_mount_point())
     }
 
     /// Returns a warning for each mounted file in `paths` that was deleted on the host, or renamed since `self` was read.

@@ -124,8 +124,12 @@ fn since_boot() -> Duration {
     if crate::simulation::is_running() {
         return crate::simulation::elapsed();
     }
-    let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-    Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or(0))
+    #[cfg(target_os = "linux")]
+    if crate::os::is_linux() {
+        return read_clock(rustix::time::ClockId::Boottime);
+    }
+    // On macOS this clock includes the time asleep: see clock_gettime(3).
+    read_clock(rustix::time::ClockId::Monotonic)
 }
 
 /// The machine's monotonic time, for measuring where no [`Clock`] is at hand.
@@ -137,18 +141,19 @@ pub fn uptime() -> Tick {
 /// The time that this process has had of all cores together.
 #[must_use]
 pub fn processor_time() -> Duration {
-    read_processor_clock(rustix::time::ClockId::ProcessCPUTime)
+    read_clock(rustix::time::ClockId::ProcessCPUTime)
 }
 
 /// The processor time of the current thread, which other threads and processes do not add to.
 #[must_use]
 pub fn thread_processor_time() -> Duration {
-    read_processor_clock(rustix::time::ClockId::ThreadCPUTime)
+    read_clock(rustix::time::ClockId::ThreadCPUTime)
 }
 
-fn read_processor_clock(clock: rustix::time::ClockId) -> Duration {
-    let used = rustix::time::clock_gettime(clock);
-    Duration::new(used.tv_sec.unsigned_abs(), u32::try_from(used.tv_nsec).unwrap_or(0))
+#[inline]
+fn read_clock(clock: rustix::time::ClockId) -> Duration {
+    let time = rustix::time::clock_gettime(clock);
+    Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or(0))
 }
 
 /// The machine's wall-clock time, only for display.

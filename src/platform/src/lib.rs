@@ -1,6 +1,8 @@
 //! The only code that reads clocks and random numbers, opens sockets, and starts threads and tasks.
 //!
 //! Everything above takes time and randomness from here, so tests can replace them, and the pure crates never see them.
+//!
+//! All differences between operating systems are here too: see the `os` module.
 
 #![allow(clippy::disallowed_methods, reason = "the bans point to these functions")]
 
@@ -8,11 +10,15 @@ pub mod access;
 pub mod atomic_file;
 pub mod clock;
 pub mod collections;
+pub mod disk;
 pub mod entropy;
 pub mod memory;
+pub mod mounts;
 pub mod net;
 pub mod open_files;
+mod os;
 pub mod place;
+pub mod process;
 pub mod signal;
 #[cfg(feature = "simulation")]
 pub mod simulation;

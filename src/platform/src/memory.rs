@@ -1,6 +1,13 @@
 //! What this process holds in memory, and what it may.
 
+use crate::os;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// The most memory that a process can count on addressing: 2 GiB on 32-bit systems. The kernel, stacks, code and the
+/// gaps between allocations take the other half of the address space.
+pub const ADDRESSABLE_BYTES: u64 = 1 << (usize::BITS - 1);
 
 /// Resident memory of the process in bytes, now and at its peak; zeros where the system does not report it.
 #[must_use]
@@ -9,8 +16,22 @@ pub fn resident_bytes() -> (u64, u64) {
     if crate::simulation::is_running() {
         return (64 << 20, 64 << 20);
     }
-    let Ok(status) = std::fs::read_to_string("/proc/self/status") else { return (0, 0) };
+    let Some(status) = os::proc_path("self/status") else { return portable_resident_bytes() };
+    let Ok(status) = std::fs::read_to_string(status) else { return (0, 0) };
     (kib(&status, "VmRSS:").unwrap_or(0), kib(&status, "VmHWM:").unwrap_or(0))
+}
+
+/// The peak is the highest value that was measured.
+fn portable_resident_bytes() -> (u64, u64) {
+    static PEAK: AtomicU64 = AtomicU64::new(0);
+    let now = memory_stats::memory_stats().map_or(0, |stats| stats.physical_mem as u64);
+    (now, PEAK.fetch_max(now, Ordering::Relaxed).max(now))
+}
+
+/// Whether the allocator is glibc's. Only that one reports [`freed_bytes`] and reads the variables of mallopt(3).
+#[must_use]
+pub fn has_glibc_allocator() -> bool {
+    cfg!(target_env = "gnu") && os::is_linux()
 }
 
 /// Bytes that were freed, and that the allocator keeps for later: they still count as resident. It walks all of them, while
@@ -22,7 +43,9 @@ pub fn freed_bytes() -> u64 {
         return 0;
     }
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    if let Ok(info) = malloc_info::malloc_info() {
+    if has_glibc_allocator()
+        && let Ok(info) = malloc_info::malloc_info()
+    {
         use malloc_info::info::TotalType::{Fast, Rest};
         let free = info.total.iter().filter(|total| matches!(total.r#type, Fast | Rest));
         return free.map(|total| total.size as u64).sum();
@@ -33,21 +56,28 @@ pub fn freed_bytes() -> u64 {
 /// Whether any thread can use what another one has freed (`M_ARENA_MAX` in mallopt(3)).
 #[must_use]
 pub fn has_one_pool() -> bool {
-    std::env::var_os("MALLOC_ARENA_MAX").is_some_and(|pools| pools == "1")
+    has_glibc_allocator() && std::env::var_os("MALLOC_ARENA_MAX").is_some_and(|pools| pools == "1")
 }
 
 /// The memory in bytes that this process may use: the machine's, or less if the control group of its service or container
-/// has a limit, or one around that.
+/// has a limit, or one around that. At most [`ADDRESSABLE_BYTES`].
 #[must_use]
 pub fn available_bytes() -> u64 {
     #[cfg(feature = "simulation")]
     if crate::simulation::is_running() {
         return 16 << 30;
     }
-    available_below(Path::new("/"))
+    static MACOS_MEMORY: LazyLock<Option<u64>> = LazyLock::new(|| {
+        // The system call needs `unsafe`, and the value never changes.
+        let output = std::process::Command::new("/usr/sbin/sysctl").args(["-n", "hw.memsize"]).output().ok()?;
+        str::from_utf8(&output.stdout).ok()?.trim().parse().ok()
+    });
+    let available =
+        if cfg!(target_os = "macos") { MACOS_MEMORY.unwrap_or(u64::MAX) } else { available_below(Path::new("/")) };
+    available.min(ADDRESSABLE_BYTES)
 }
 
-/// The same where `/proc` and the mounts are below `root`.
+/// The available memory on Linux, where `/proc` and the mounts are below `root`.
 fn available_below(root: &Path) -> u64 {
     let read = |path: &str| std::fs::read_to_string(root.join(path)).unwrap_or_default();
     let machine = kib(&read("proc/meminfo"), "MemTotal:").unwrap_or(u64::MAX);

@@ -1,8 +1,9 @@
 //! Sockets.
 
+use crate::os;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use std::io::{self, BufRead as _, BufReader};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::time::Duration;
@@ -30,8 +31,29 @@ pub fn network(address: IpAddr) -> IpAddr {
     }
 }
 
-/// Opens a listener. With `reuse_port` several listeners may share one address, and the kernel spreads the connections
-/// over the threads that accept.
+/// The name of this host.
+#[must_use]
+pub fn hostname() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+/// Whether this host has an IPv6 address.
+#[must_use]
+pub fn has_ipv6() -> bool {
+    match os::proc_path("net/if_inet6") {
+        Some(addresses) => std::fs::read(addresses).is_ok_and(|list| !list.is_empty()),
+        None => std::net::UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_ok(),
+    }
+}
+
+/// Whether the kernel spreads connections over several listeners on one address. macOS would give all of them to one
+/// listener, so there the threads must accept from the same socket.
+#[must_use]
+pub fn can_reuse_port() -> bool {
+    os::is_linux()
+}
+
+/// Opens a listener. With `reuse_port` several listeners may share one address, if the system [can](can_reuse_port).
 ///
 /// Must be called within a tokio runtime, which the listener then belongs to.
 pub fn bind(address: SocketAddr, reuse_port: bool, backlog: i32) -> io::Result<TcpListener> {
@@ -48,6 +70,24 @@ pub fn listen(socket: &impl AsFd, backlog: i32) -> io::Result<()> {
 /// Fails if another process listens on `address`. With shared ports the system would let it in, and each process would
 /// get a part of the clients. Must be called once, before the first `bind` that shares the address.
 pub fn ensure_free(address: SocketAddr) -> io::Result<()> {
+    try_bind(address)?;
+    if os::is_linux() {
+        return Ok(());
+    }
+    // macOS lets one process listen on the wildcard address while another listens on a specific one.
+    let overlapping: IpAddr = match address.ip() {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ipv4Addr::LOCALHOST.into(),
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ipv6Addr::LOCALHOST.into(),
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    match try_bind(SocketAddr::new(overlapping, address.port())) {
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => Err(error),
+        _ => Ok(()),
+    }
+}
+
+fn try_bind(address: SocketAddr) -> io::Result<()> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
     if address.is_ipv6() {
@@ -59,6 +99,10 @@ pub fn ensure_free(address: SocketAddr) -> io::Result<()> {
 /// Fails if another process listens where a socket at `address` would get clients too. Unlike [`ensure_free`] it may be asked
 /// while this process has the port. Without `/proc` nothing is found.
 pub fn ensure_alone(address: SocketAddr) -> io::Result<()> {
+    if !can_reuse_port() {
+        // The kernel refuses a second listener itself.
+        return Ok(());
+    }
     let mut others = listening_at(address);
     for file in std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten() {
         if others.is_empty() {
@@ -108,8 +152,14 @@ pub fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
 }
 
 /// Limits what the system takes from us before it sends it. So what was written has nearly left, however slow the line is.
+/// On systems other than Linux, only the send buffer limits it.
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
 pub fn limit_unsent(stream: &TcpStream, bytes: u32) -> io::Result<()> {
-    SockRef::from(stream).set_tcp_notsent_lowat(bytes)
+    #[cfg(target_os = "linux")]
+    if os::is_linux() {
+        SockRef::from(stream).set_tcp_notsent_lowat(bytes)?;
+    }
+    Ok(())
 }
 
 /// Resolves a host and port.
@@ -187,6 +237,10 @@ pub fn socket_pair() -> io::Result<(UnixStream, std::os::unix::net::UnixStream)>
     let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
     ours.set_nonblocking(true)?;
     theirs.set_nonblocking(true)?;
+    #[cfg(target_os = "macos")]
+    for socket in [&ours, &theirs] {
+        SockRef::from(socket).set_nosigpipe(true)?;
+    }
     Ok((UnixStream::from_std(ours)?, theirs))
 }
 
@@ -224,7 +278,12 @@ pub fn receive_unannounced(stream: &impl Stream, buffer: &mut [u8]) -> io::Resul
 /// only when a third of the socket's buffer is free.
 pub fn send_unannounced(stream: &impl AsFd, bytes: &[u8]) -> io::Result<usize> {
     use rustix::net::SendFlags;
-    Ok(rustix::net::send(stream, bytes, SendFlags::DONTWAIT | SendFlags::NOSIGNAL)?)
+    #[cfg(not(target_os = "macos"))]
+    let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+    // There, sockets are created with `SO_NOSIGPIPE` instead.
+    #[cfg(target_os = "macos")]
+    let flags = SendFlags::DONTWAIT;
+    Ok(rustix::net::send(stream, bytes, flags)?)
 }
 
 /// Reads the available bytes without waiting; `Ok(0)` is the end of the stream.
@@ -252,21 +311,35 @@ pub fn peek(stream: &impl Stream, buffer: &mut [u8]) -> io::Result<usize> {
     })
 }
 
-/// Whether the peer sends nothing any more. What it has sent may still be unread.
+/// Whether the peer sends nothing any more. What it has sent may still be unread. Systems other than Linux may
+/// report the end only after that was read.
 #[must_use]
 pub fn has_ended(stream: &impl AsFd) -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
-    let mut look = [PollFd::new(stream, PollFlags::RDHUP)];
-    poll(&mut look, Some(&Timespec { tv_sec: 0, tv_nsec: 0 })).is_ok_and(|found| found > 0)
+    use rustix::net::{RecvFlags, recv};
+    let reports = |event| {
+        poll(&mut [PollFd::new(stream, event)], Some(&Timespec { tv_sec: 0, tv_nsec: 0 })).is_ok_and(|found| found > 0)
+    };
+    #[cfg(target_os = "linux")]
+    if os::is_linux() {
+        return reports(PollFlags::RDHUP);
+    }
+    reports(PollFlags::HUP) || matches!(recv(stream, &mut [0; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT), Ok((0, _)))
 }
 
 /// Opens a listener on a Unix socket, whose file gets `mode`. Removes a socket file that no process listens on any
 /// more.
 ///
 /// # Errors
-/// When another process listens there, when `path` is not a socket, or when the system refuses.
+/// When another process listens there, when `path` is too long or not a socket, or when the system refuses.
 pub fn bind_unix(path: &Path, mode: u32) -> io::Result<std::os::unix::net::UnixListener> {
     use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
+    // The size of `sun_path`, less the terminating zero.
+    let (length, limit) = (path.as_os_str().len(), if os::is_linux() { 107 } else { 103 });
+    if length > limit {
+        let text = format!("the path has {length} bytes, but a Unix socket allows {limit}: choose a shorter path");
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
+    }
     match std::fs::symlink_metadata(path) {
         Ok(found) if !found.file_type().is_socket() => {
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, "the path exists and is not a socket"));
@@ -301,7 +374,7 @@ pub fn bind_only(address: SocketAddr, reuse_port: bool) -> io::Result<std::net::
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     // Without this a restart would have to wait until the old connections have left TIME_WAIT.
     socket.set_reuse_address(true)?;
-    if reuse_port {
+    if reuse_port && can_reuse_port() {
         socket.set_reuse_port(true)?;
     }
     if address.is_ipv6() {
@@ -338,7 +411,7 @@ mod tests {
         let first = bind(([127, 0, 0, 1], 0).into(), true, 16).unwrap();
         let address = first.local_addr().unwrap();
         assert!(bind(address, false, 16).is_err());
-        bind(address, true, 16).unwrap();
+        assert_eq!(bind(address, true, 16).is_ok(), can_reuse_port());
     }
 
     #[test]

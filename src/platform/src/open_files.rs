@@ -2,11 +2,19 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Raises this process's limit as far as the system allows without more rights.
+/// `OPEN_MAX` on macOS. Its hard limit is usually unlimited, but a higher soft limit may be refused or not honoured.
+const PORTABLE_LIMIT: u64 = 10_240;
+
+/// Raises this process's limit as far as the system allows without privileges. Never lowers it.
 pub fn raise_limit() {
-    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let raised = if crate::os::is_linux() {
+        maximum
+    } else {
+        current.map(|current| current.max(PORTABLE_LIMIT).min(maximum.unwrap_or(u64::MAX)))
+    };
     // If it is refused, the limit stays what it was.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: raised, maximum });
 }
 
 /// How many files this process may have open.

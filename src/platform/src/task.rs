@@ -55,9 +55,13 @@ pub fn scoped_thread<'scope>(
 }
 
 /// Lets all threads of ordinary priority run before this one, from now on: for work that nobody waits for.
+///
+/// Does nothing on systems other than Linux, where the call would slow down the whole process permanently.
 pub fn lower_priority() {
-    // The system means this thread alone, and always lets it have less.
-    let _ = rustix::process::setpriority_process(None, LOW_PRIORITY);
+    if crate::os::is_linux() {
+        // Lowering a priority needs no privilege, so this cannot fail.
+        let _ = rustix::process::setpriority_process(None, LOW_PRIORITY);
+    }
 }
 
 /// Starts a task on the runtime of this thread.

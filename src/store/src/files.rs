@@ -1,7 +1,7 @@
 //! The file operations of the journal, behind a trait so that tests can simulate power cuts and full disks.
 
-use fiemap::{Fiemap, FiemapExtentFlags};
-use rustix::fs::{Advice, FallocateFlags, FlockOperation, fadvise, fallocate, flock, statfs, statvfs};
+use nightjar_platform::disk;
+use rustix::fs::{FlockOperation, flock, statvfs};
 use std::fs::{DirBuilder, OpenOptions};
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
@@ -136,26 +136,11 @@ pub(crate) fn drop_cached_pages(folder: &Path) -> io::Result<()> {
         // Only written pages can be dropped. An error may be that of an earlier process, and is reported once: what could
         // not be written then is dropped with the rest.
         file.sync_all().or_else(|_| file.sync_all())?;
-        fadvise(&file, 0, None, Advice::DontNeed)?;
-        clear_lost_blocks(&file, &entry.path())?;
-    }
-    Ok(())
-}
-
-/// Makes holes of the blocks of a synced file that never got a place on the disk, as a power cut would.
-///
-/// Where the first write of a block has failed, ext4 may go on saying that it is about to be written, and fail each read of it
-/// until it is unmounted: no start would succeed, although the disk is whole again. A block that has a place is never touched,
-/// whether it can be read or not.
-fn clear_lost_blocks(file: &std::fs::File, path: &Path) -> io::Result<()> {
-    // Not every file system tells.
-    for extent in Fiemap::new(file).map_while(Result::ok) {
-        if extent.fe_flags.contains(FiemapExtentFlags::DELALLOC) && file.read_at(&mut [0], extent.fe_logical).is_err() {
-            let (offset, bytes) = (extent.fe_logical, extent.fe_length);
+        disk::evict_cached_pages(&file)?;
+        let path = entry.path();
+        disk::clear_lost_blocks(&file, &path, &mut |offset, bytes| {
             tracing::warn!(file = %path.display(), offset, bytes, "discarding data that the disk failed to write");
-            let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-            fallocate(OpenOptions::new().write(true).open(path)?, hole, offset, bytes)?;
-        }
+        })?;
     }
     Ok(())
 }
@@ -217,10 +202,7 @@ impl Files for DiskFiles {
     }
 
     fn is_volatile(&self) -> bool {
-        // From statfs(2). The width and sign of the field depend on the platform.
-        const TMPFS_MAGIC: u32 = 0x0102_1994;
-        const RAMFS_MAGIC: u32 = 0x8584_58f6;
-        statfs(&self.folder).is_ok_and(|system| matches!(system.f_type as u32, TMPFS_MAGIC | RAMFS_MAGIC))
+        disk::is_in_memory(&self.folder)
     }
 }
 

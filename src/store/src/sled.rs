@@ -9,7 +9,6 @@
 
 mod compaction;
 mod failed_reads;
-mod read_bytes;
 
 pub(crate) use compaction::is_database_directory;
 
@@ -17,10 +16,10 @@ use super::files::{drop_cached_pages, is_full, sync_folder};
 use crate::table_engine::{CompactionStep, EngineError, TableEngine, file_error};
 use compaction::PartialCopy;
 use failed_reads::{FailedRead, stop_at_failed_read, system_error};
-use nightjar_platform::entropy;
+use nightjar_platform::{disk, entropy};
 use nightjar_shard::{Change, Tables, TablesError};
 use parking_lot::{Mutex, RwLock};
-use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock};
+use rustix::fs::{FlockOperation, flock};
 use std::fs::{DirBuilder, Permissions};
 use std::io::ErrorKind;
 use std::ops::ControlFlow;
@@ -48,7 +47,8 @@ const KEYS_AT_A_TIME: usize = 64;
 pub(crate) const STREAMING_CACHE_BYTES: u64 = 256 << 10;
 /// sled evicts pages only after some 16,000 accesses, whatever the size of its cache, and a scan makes one a page: it would keep
 /// a gigabyte. A row that was read or written is therefore asked for once more for each so many of its bytes, or
-/// of the page that was loaded for it: a small row may have 16 large ones beside it.
+/// of the page that was loaded for it: a small row may have 16 large ones beside it. sled does not report the size of
+/// that page, but it reads the file in the calling thread.
 const BYTES_PER_ACCESS: usize = 1024;
 /// After so many accesses to one page sled has counted it.
 const MOST_ACCESSES: usize = 64;
@@ -157,7 +157,7 @@ impl SledEngine {
         let mut copy = self.copy.lock();
         let applied = self.change(|open| {
             open.database.apply_batch(batch)?;
-            let loaded = read_bytes::since_last_call().unwrap_or(0) / chunk.len().max(1);
+            let loaded = disk::bytes_read_since_last_call().unwrap_or(0) / chunk.len().max(1);
             chunk.iter().try_for_each(|row| open.note_use(&row.key, loaded.max(row.value.as_ref().map_or(0, Vec::len))))
         });
         match (&mut *copy, &applied) {
@@ -190,7 +190,7 @@ impl SledEngine {
     fn new_run(&self, keys: &[&[u8]]) -> Result<usize, TablesError> {
         self.read(|open| {
             let next = open.database.range(keys[0]..).keys().next().transpose()?;
-            open.note_use(keys[0], read_bytes::since_last_call().unwrap_or(0))?;
+            open.note_use(keys[0], disk::bytes_read_since_last_call().unwrap_or(0))?;
             Ok(keys.iter().take_while(|&&key| next.as_deref().is_none_or(|next| key < next)).count())
         })
     }
@@ -324,9 +324,9 @@ fn allocate(file: &std::fs::File, bytes: u64, room: u64) -> std::io::Result<()> 
     let segment = SEGMENT_BYTES as u64;
     let length = file.metadata()?.len();
     let end = length.next_multiple_of(segment) + bytes.next_multiple_of(segment);
-    match fallocate(file, FallocateFlags::KEEP_SIZE, length, (end - length).min(room).max(1)) {
+    match disk::preallocate(file, length, (end - length).min(room).max(1)) {
         // Some file systems cannot do this.
-        Err(error) if is_full(&error.into()) => Err(error.into()),
+        Err(error) if is_full(&error) => Err(error),
         _ => Ok(()),
     }
 }
@@ -350,7 +350,7 @@ impl Tables for SledEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, TablesError> {
         self.read(|open| {
             let Some(value) = open.database.get(key)? else { return Ok(None) };
-            open.note_use(key, read_bytes::since_last_call().unwrap_or(value.len()))?;
+            open.note_use(key, disk::bytes_read_since_last_call().unwrap_or(value.len()))?;
             Ok(Some(value.to_vec()))
         })
     }
@@ -491,10 +491,10 @@ mod tests {
         let engine = SledEngine::open(folder.path(), 1 << 20).unwrap();
         engine.write(&[put(b"a", &[7; 12_000]), put(b"b", b"1"), put(b"c", &[7; 12_000])]).unwrap();
         until("the tables open again", || engine.reopen().is_ok());
-        read_bytes::since_last_call();
+        disk::bytes_read_since_last_call();
         assert!(engine.read(|open| open.database.contains_key(b"b")).unwrap());
-        assert!(read_bytes::since_last_call().unwrap() > 24_000);
-        assert!(read_bytes::since_last_call().unwrap() < BYTES_PER_ACCESS);
+        assert!(disk::bytes_read_since_last_call().unwrap() > 24_000);
+        assert!(disk::bytes_read_since_last_call().unwrap() < BYTES_PER_ACCESS);
     }
 
     #[test]

@@ -103,9 +103,8 @@ pub fn print_failure(text: &str) {
 
 /// Whether the standard error leads to the journal of systemd, which then has named it in the environment (systemd.exec(5)).
 fn is_read_by_journal() -> bool {
-    use std::os::unix::fs::MetadataExt as _;
     let Ok(named) = std::env::var("JOURNAL_STREAM") else { return false };
-    std::fs::metadata("/proc/self/fd/2").is_ok_and(|found| named == format!("{}:{}", found.dev(), found.ino()))
+    nightjar_platform::process::stderr_identity() == Some(named)
 }
 
 /// The level of the process's log, which can be changed while it runs.

@@ -381,7 +381,7 @@ fn parse_topic_line(line: &str) -> Result<TopicRule, String> {
 
 /// The host name, which mosquitto uses in default identifiers.
 fn hostname() -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let name = nightjar_platform::net::hostname();
     let name = name.trim();
     if name.is_empty() { "localhost".to_owned() } else { name.to_owned() }
 }

@@ -4,6 +4,7 @@ use super::{KeptListener, Writer, table_name};
 use crate::conf::{Group, Value};
 use crate::report::OptionOutcome;
 use crate::toml::quote;
+use nightjar_platform::net::has_ipv6;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 
 const PSK: &str =
@@ -439,11 +440,6 @@ impl Writer<'_> {
             self.set_in_tables(Some(at), "max_connections", &value);
         }
     }
-}
-
-/// Whether this machine supports IPv6, which the system shows by listing its addresses.
-fn has_ipv6() -> bool {
-    std::fs::read("/proc/net/if_inet6").is_ok_and(|list| !list.is_empty())
 }
 
 fn resolve(host: &str, domain: Option<&str>) -> Vec<IpAddr> {

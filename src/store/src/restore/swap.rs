@@ -21,8 +21,8 @@ pub(super) const RESTORING: &str = "restore.unfinished";
 pub(super) const IMPORTING: &str = "import.unfinished";
 const WHOLE: &str = "new-state.whole";
 const MOVING: &str = "new-state.moving";
-/// With these a folder is still empty: the file system's own, and what stays when the data is set aside.
-const IN_EMPTY_FOLDER: [&str; 2] = ["lost+found", "backups"];
+/// With these a folder is still empty: the file system's own, the Finder's, and what stays when the data is set aside.
+const IN_EMPTY_FOLDER: [&str; 3] = ["lost+found", ".DS_Store", "backups"];
 
 fn entries(folder: &Path) -> io::Result<Vec<DirEntry>> {
     fs::read_dir(folder)?.collect()
