@@ -7,7 +7,7 @@ use crate::node::Error;
 use nightjar_auth::Identity;
 use nightjar_broker::{AdoptedSocket, Limits, Listener, ListenerSettings};
 use nightjar_config::ListenAddress;
-use nightjar_platform::net::{ensure_alone, ensure_free};
+use nightjar_platform::net::{can_reuse_port, ensure_alone, ensure_free};
 use nightjar_transport::{Bound, Options, Tls};
 use std::fs::{self, Permissions};
 use std::io;
@@ -251,7 +251,8 @@ fn bind(address: &ListenAddress, threads: usize, mode: u32) -> io::Result<Vec<Bo
         ListenAddress::Ip(address) => {
             let mut address = *address;
             for _ in 0..threads {
-                let socket = Bound::tcp(address)?;
+                let shared = sockets.first().filter(|_| !can_reuse_port());
+                let socket = shared.map_or_else(|| Bound::tcp(address), Bound::try_clone)?;
                 // All sockets get the port that the system chose for the first.
                 address = socket.address().unwrap_or(address);
                 sockets.push(socket);
