@@ -9,6 +9,9 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3_600);
 
+/// The upper bound of a buffer in memory: 1 TiB, or 1 GiB on 32-bit systems.
+pub(super) const MAX_BUFFER_BYTES: usize = 1 << if usize::BITS > 32 { 40 } else { 30 };
+
 /// A number a second; 0 is unlimited.
 pub(super) const RATE: OrUnlimited<u64, Count<u64>> = OrUnlimited(0, Count(1..=1_000_000_000));
 /// Bytes a second; 0 is unlimited.
@@ -42,9 +45,9 @@ section! {
         /// Amount of unsent data at which a client becomes a slow consumer. Further QoS 1 and 2 messages stay in the
         /// client's queue. The broker drops QoS 0 messages if the client stays slow for 5 seconds, if its unsent data
         /// reaches three quarters of `outbox_max`, or if memory is low. The largest pending message is not counted.
-        outbox_high: usize = 1 << 20, Size(1 << 10..=1 << 40);
+        outbox_high: usize = 1 << 20, Size(1 << 10..=MAX_BUFFER_BYTES);
         /// Amount of unsent data at which the broker closes a connection. The largest pending message is not counted.
-        outbox_max: usize = 64 << 20, Size(1 << 10..=1 << 40);
+        outbox_max: usize = 64 << 20, Size(1 << 10..=MAX_BUFFER_BYTES);
         /// Maximum number of clients connected to this node. A client that takes over its own connection counts once
         /// against this and the other connection limits. The startup log reports if the file descriptor limit allows
         /// fewer connections.
@@ -94,7 +97,7 @@ section! {
         /// Process memory usage above which the broker rejects new connections. New retained topics and subscriptions
         /// are rejected slightly earlier, with reason code 0x97. Incomplete packets and the backlog of connected
         /// clients may each use a quarter of this value. `"auto"` is 80% of the host's memory, or of the service or
-        /// container limit (MemoryMax, MemoryHigh).
+        /// container limit (MemoryMax, MemoryHigh). A 32-bit broker counts on at most 2 GiB.
         memory_mark: Option<u64> = None, Or("auto", Size(16 << 20..=1 << 50));
         /// Free disk space below which the broker rejects messages that must be stored. MQTT 5 publishers receive
         /// reason code 0x97, and MQTT 3 publishers are disconnected. With `"0B"`, messages instead remain

@@ -3,6 +3,7 @@
 //! The struct that the broker reads, the check of what the operator wrote, `docs/configuration.md` and
 //! `check-config --effective` all come from the lists below.
 
+use super::limits::MAX_BUFFER_BYTES;
 use super::reader::Reader;
 use crate::value::{Count, FilePath, Flag, KeepAlive, Or, OrUnlimited, Size, Span, TopicPrefix, Word};
 use nightjar_platform::task;
@@ -255,7 +256,7 @@ section! {
         /// Maximum number of messages queued in memory for a non-persistent (clean) session.
         transient_queue_messages: usize = 100_000, OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));
         /// Maximum size of the in-memory queue of a non-persistent (clean) session.
-        transient_queue_bytes: usize = 64 << 20, OrUnlimited(usize::MAX, Size(1 << 10..=1 << 40));
+        transient_queue_bytes: usize = 64 << 20, OrUnlimited(usize::MAX, Size(1 << 10..=MAX_BUFFER_BYTES));
         /// Maximum number of unacknowledged QoS 1 and 2 messages sent to a client. The client's Receive Maximum applies
         /// if it is lower.
         max_inflight: u16 = 1_000, Count(1..=65_535);

@@ -120,7 +120,7 @@ pub(crate) fn push_row(piece: &mut Vec<u8>, key: &[u8], value: &[u8]) {
 pub(crate) fn encoded_rows(mut chunk: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     std::iter::from_fn(move || {
         let (key, value) = (u32_at(chunk, 0)? as usize, u32_at(chunk, 4)? as usize);
-        let (row, rest) = chunk.split_at_checked(8 + key + value)?;
+        let (row, rest) = chunk.split_at_checked(key.checked_add(value)?.checked_add(8)?)?;
         chunk = rest;
         Some((&row[8..8 + key], row))
     })
@@ -215,8 +215,8 @@ fn read_file(
 fn parse_rows(bytes: &[u8], out: &mut Vec<Change>) -> usize {
     let mut at = 0;
     while let (Some(key), Some(value)) = (u32_at(bytes, at), u32_at(bytes, at + 4)) {
-        let (key_at, value_at) = (at + 8, at + 8 + key as usize);
-        let end = value_at + value as usize;
+        let (key_at, value_at) = (at + 8, (at + 8).saturating_add(key as usize));
+        let end = value_at.saturating_add(value as usize);
         let Some(value) = bytes.get(value_at..end) else { break };
         out.push(Change { key: bytes[key_at..value_at].to_vec(), value: Some(value.to_vec()) });
         at = end;

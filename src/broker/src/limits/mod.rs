@@ -299,7 +299,9 @@ impl Limits {
             retained_bytes: limits.retained_bytes,
             queued_messages: limits.queued_messages_total,
             queued_bytes: limits.queued_bytes_total,
-            memory_mark: limits.memory_mark.unwrap_or_else(|| memory::available_bytes() / 5 * 4),
+            memory_mark: limits
+                .memory_mark
+                .map_or_else(|| memory::available_bytes() / 5 * 4, |mark| mark.min(memory::ADDRESSABLE_BYTES)),
             disk_mark: limits.disk_mark,
             takeovers_per_minute: limits.takeovers_per_minute,
         }
