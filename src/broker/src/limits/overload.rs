@@ -5,7 +5,7 @@ use crate::Broker;
 use nightjar_base::Tick;
 use nightjar_platform::clock::Clock;
 use nightjar_platform::memory;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 /// The time for which publishers may be held back without a break, in milliseconds. A node that is only busy lets some through
 /// all the time.
@@ -66,6 +66,8 @@ pub(crate) struct Pressure {
     /// Bytes that the allocator keeps for later, and when it may be asked again.
     freed: AtomicU64,
     freed_due: AtomicU64,
+    /// The number of clients when memory was last at or below the mark. See [`has_lost_clients`].
+    clients_below_mark: AtomicUsize,
 }
 
 impl Pressure {
@@ -134,6 +136,18 @@ pub(crate) fn has_memory_for(broker: &Broker, what: Lasting, bytes: usize) -> bo
     !broker.pressure.memory[what as usize].load(Ordering::Relaxed)
 }
 
+/// Whether fewer clients are connected than before memory rose above the mark.
+///
+/// An allocator keeps part of what closed connections have freed. If it does not report how much, the node could stay
+/// above the mark and refuse the same clients indefinitely, although they would fit into the memory that they left.
+fn has_lost_clients(broker: &Broker, is_above_mark: bool) -> bool {
+    let (clients, before) = (broker.registry.connected(), &broker.pressure.clients_below_mark);
+    if !is_above_mark {
+        before.store(clients, Ordering::Relaxed);
+    }
+    clients < before.load(Ordering::Relaxed)
+}
+
 pub(crate) fn check_memory(broker: &Broker) {
     broker.pressure.taken.store(0, Ordering::Relaxed);
     let (mark, (resident, _)) = (broker.limits.load().memory_mark, memory::resident_bytes());
@@ -142,11 +156,15 @@ pub(crate) fn check_memory(broker: &Broker) {
     let is_reused = is_near && memory::has_one_pool();
     let matters = is_reused || (is_near && resident <= mark.saturating_add(mark / FREED_PART));
     let freed = if matters { broker.pressure.freed_bytes(&broker.clock) } else { 0 };
+    let can_replace_clients = !memory::has_glibc_allocator() && has_lost_clients(broker, resident > mark);
     for what in [Lasting::RetainedTopic, Lasting::Subscription, Lasting::Connection] {
-        // A connection fits into any gap. Else nobody would get in after some large messages, though they are long gone.
-        let fits = is_reused && matches!(what, Lasting::Connection);
-        let is_above =
-            resident.saturating_sub(if fits { freed } else { freed.min(mark / FREED_PART) }) > what.mark(mark);
+        let reusable = match what {
+            // A connection fits into any gap. Otherwise large messages would keep clients out long after they are gone.
+            Lasting::Connection if is_reused => freed,
+            Lasting::Connection if can_replace_clients => mark / FREED_PART,
+            _ => freed.min(mark / FREED_PART),
+        };
+        let is_above = resident.saturating_sub(reusable) > what.mark(mark);
         if broker.pressure.memory[what as usize].swap(is_above, Ordering::Relaxed) == is_above {
             continue;
         }
