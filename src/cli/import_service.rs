@@ -9,7 +9,7 @@ mod user;
 use super::{Failure, import, interrupt, print};
 use nightjar_import::{ImportPlan, OptionOutcome, Request, process_of};
 use nightjar_platform::clock::Clock;
-use nightjar_store::{ShardTotals, Store, StoreConfig};
+use nightjar_store::{ShardTotals, Store, StoreConfig, quantity};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -275,7 +275,8 @@ fn stored() -> Result<Option<String>, Failure> {
         }
         let held = opened.totals();
         let ShardTotals { sessions, retained, users, .. } = held;
-        let text = || format!("{sessions} sessions, {retained} retained messages, and {users} users, groups and roles");
+        let (sessions, retained) = (quantity(sessions, "session"), quantity(retained, "retained message"));
+        let text = || format!("{sessions}, {retained}, and {users} users, groups and roles");
         (held != ShardTotals::default()).then(text)
     });
     // Looking into it, root has made files that the service must be able to read.

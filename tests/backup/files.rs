@@ -18,7 +18,7 @@ fn a_backup_is_private_and_whole_or_not_there() {
     let file = folder.join("backup");
     fs::write(&file, "an older one").unwrap();
     let said = back_up(&broker.data(), &file);
-    assert!(said.contains("0 sessions, 0 queued and 1 retained messages"), "{said}");
+    assert!(said.contains("0 sessions, 0 queued and 1 retained message"), "{said}");
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     broker.kill();
     let refused = run(&[&"ctl", &"--data", &broker.data(), &"backup", &folder.join("none")]);

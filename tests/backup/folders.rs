@@ -37,7 +37,7 @@ fn a_folder_that_is_used_is_not_touched() {
     let (mut used, file) = backed_up();
     failed(4, &[&"store", &"restore", &file, &"--data", &used.data()]);
     used.terminate();
-    assert!(failed(1, &[&"store", &"restore", &file, &"--data", &used.data()]).contains("1 retained messages"));
+    assert!(failed(1, &[&"store", &"restore", &file, &"--data", &used.data()]).contains("1 retained message"));
     assert!(failed(1, &[&"store", &"restore", &file, &"--data", &used.data(), &"--dry-run"]).contains("1 retained"));
     done(&[&"store", &"restore", &file, &"--dry-run"]);
     expect_kept(&mut used);

@@ -7,16 +7,16 @@
 //! The checksum covers the number of the part too, so none can be missing or in another place. The first part is JSON in any
 //! format, and names the version that wrote the file. `docs/backup-format.md` is the description for others.
 
-use crate::BackupError;
+use crate::{BackupError, Source};
 use nightjar_base::Wall;
 use nightjar_broker::inspect::Time;
-use nightjar_store::ShardTotals;
+use nightjar_store::{ShardTotals, quantity};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::fs::File;
 use std::io::{self, BufReader, Read as _, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// The format of this version. A new kind of part raises it, and so does a change that an older reader would misunderstand.
 const FORMAT: u32 = 1;
@@ -117,11 +117,8 @@ pub struct Summary {
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { created, version, totals: ShardTotals { sessions, queued, retained, users, .. }, .. } = self;
-        write!(
-            f,
-            "of {} by Nightjar {version}: {sessions} sessions, {queued} queued and {retained} retained messages",
-            Time(*created)
-        )?;
+        let (sessions, retained) = (quantity(*sessions, "session"), quantity(*retained, "retained message"));
+        write!(f, "of {} by Nightjar {version}: {sessions}, {queued} queued and {retained}", Time(*created))?;
         if *users > 0 {
             write!(f, ", {users} users, groups and roles")?;
         }
@@ -194,9 +191,10 @@ pub(crate) struct Reader {
 }
 
 impl Reader {
-    pub(crate) fn open(path: &Path) -> Result<Self, BackupError> {
-        let failed = |source| BackupError::io(path, source);
-        let file = File::open(path).map_err(failed)?;
+    pub(crate) fn open(source: &mut Source) -> Result<Self, BackupError> {
+        let (file, path) = (source.open(), source.name());
+        let failed = |error| BackupError::io(path, error);
+        let file = file.map_err(failed)?;
         let found = file.metadata().map_err(failed)?;
         if !found.is_file() {
             let why = "a backup is read twice, so it must be a regular file: save it to a file first";
@@ -314,7 +312,7 @@ mod tests {
     use crate::inspect;
 
     /// A file with these parts behind the first one, which has this format.
-    fn write(path: &Path, format: u32, parts: &[(Kind, &[u8])]) {
+    fn write(path: &std::path::Path, format: u32, parts: &[(Kind, &[u8])]) {
         let mut writer = Writer { out: File::create(path).unwrap(), parts: 0, bytes: 0 };
         writer.out.write_all(MAGIC).unwrap();
         let begin = Begin { format, version: "7.8.9".to_owned(), created: 5, broker: "ab".to_owned(), shards: 0 };

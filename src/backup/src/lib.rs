@@ -11,6 +11,7 @@
 //! | `service`, `schedule` | makes backups of the running broker, when asked and by itself |
 //! | `new_file` | a file that appears when it is whole |
 //! | `restore` | checks such a file, and puts it into a data folder |
+//! | `source` | the file that a restore or an import reads |
 //! | `lines` | exports and imports |
 
 mod error;
@@ -20,15 +21,17 @@ mod new_file;
 mod restore;
 mod schedule;
 mod service;
+mod source;
 
 pub use error::BackupError;
 pub use format::Summary;
 pub use lines::export::{Exported, export};
-pub use lines::import::{Imported, import, import_with_limits};
-pub use lines::publish::{Published, Server, publish};
+pub use lines::import::{Imported, import, import_from, import_with_limits};
+pub use lines::publish::{Published, Server, publish, publish_from};
 pub use lines::read::LineError;
 pub use lines::{Counts, ImportError, Selection};
 pub use new_file::NewFile;
-pub use restore::{Restored, inspect, restore};
+pub use restore::{Restored, inspect, inspect_from, restore, restore_from};
 pub use schedule::Schedule;
 pub use service::{Backup, BackupStatus, Backups, KeptFile};
+pub use source::Source;

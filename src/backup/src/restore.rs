@@ -1,7 +1,7 @@
 //! Puts a backup into an empty data folder: first the whole file is checked, then it is written.
 
-use crate::BackupError;
 use crate::format::{End, Kind, Reader, ShardEnd, Summary};
+use crate::{BackupError, Source};
 use nightjar_base::{ShardId, Wall};
 use nightjar_broker::{BRIDGE_PREFIX, LASTING};
 use nightjar_platform::entropy;
@@ -66,7 +66,15 @@ fn read_parts(
 /// # Errors
 /// When it is no backup, damaged, not whole, or of a newer version.
 pub fn inspect(path: &Path, progress: Progress<'_>) -> Result<Summary, BackupError> {
-    let mut reader = Reader::open(path)?;
+    inspect_from(&mut Source::from_path(path), progress)
+}
+
+/// Like [`inspect`], for a file that may be open already.
+///
+/// # Errors
+/// The same as those of [`inspect`].
+pub fn inspect_from(source: &mut Source, progress: Progress<'_>) -> Result<Summary, BackupError> {
+    let mut reader = Reader::open(source)?;
     let mut files = Vec::new();
     let End { held } = read_parts(&mut reader, progress, &mut |part, _| {
         if let Part::File(name, _) = part {
@@ -90,7 +98,20 @@ pub fn inspect(path: &Path, progress: Progress<'_>) -> Result<Summary, BackupErr
 /// # Errors
 /// When the folder is used or holds something, or the backup cannot be read. Then the folder is as it was.
 pub fn restore(path: &Path, folder: &Path, now: Option<Wall>, progress: Progress<'_>) -> Result<Restored, BackupError> {
-    let mut reader = Reader::open(path)?;
+    restore_from(&mut Source::from_path(path), folder, now, progress)
+}
+
+/// Like [`restore`], for a file that may be open already.
+///
+/// # Errors
+/// The same as those of [`restore`].
+pub fn restore_from(
+    source: &mut Source,
+    folder: &Path,
+    now: Option<Wall>,
+    progress: Progress<'_>,
+) -> Result<Restored, BackupError> {
+    let mut reader = Reader::open(source)?;
     let before = u64::from_str_radix(&reader.begin.broker, 16).unwrap_or_default();
     // The remotes of its bridges know it by this part, and keep their sessions.
     let node = before & LASTING | entropy::u64() & !LASTING;

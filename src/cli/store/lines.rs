@@ -4,18 +4,16 @@ use super::super::interrupt::on_interrupt;
 use super::super::passwd::warn_of_whitespace;
 use super::super::progress::Progress;
 use super::super::{Failure, STDIN_PATH, input_path, named_path, print};
-use super::input::Input;
-use super::note;
+use super::{input, note};
 use clap::Args;
-use nightjar_backup::{Counts, Exported, Imported, Published, Selection, Server, restore};
+use nightjar_backup::{Counts, Exported, Imported, Published, Selection, Server, restore_from};
 use nightjar_config::{Mqtt, Remote};
 use nightjar_platform::clock::Clock;
 use nightjar_platform::{access, entropy};
-use nightjar_store::Contents;
+use nightjar_store::{Contents, quantity};
 use nightjar_transport::{DialTls, DialTlsSettings};
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder};
 use std::io::{BufWriter, ErrorKind, IsTerminal as _, Write as _};
-use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use tokio::runtime::Builder;
@@ -122,8 +120,8 @@ pub(super) fn export(export: &Export) -> Result<(), Failure> {
         }
         (Some(folder), _) => write_lines(folder, &selection, &mut out),
         (None, Some(backup)) => {
-            let unpacked = Unpacked::new(&Input::open(backup, None)?)?;
-            write_lines(&unpacked.data, &selection, &mut out)
+            let _unpacked = Unpacked::new(backup)?;
+            write_lines(Path::new(UNPACKED_DATA), &selection, &mut out)
         }
         (None, None) => Err(Failure::Input("expected --data or --backup".into())),
     }
@@ -161,31 +159,34 @@ fn note_damage(places: u64) {
     }
 }
 
-/// A backup as a data directory, for as long as it is read.
+/// The data directory of an [`Unpacked`] backup.
+const UNPACKED_DATA: &str = "./unpacked-backup";
+
+/// A temporary directory that holds an unpacked backup. It becomes the working directory of the process.
 struct Unpacked {
-    data: PathBuf,
-    /// The folder around it.
     folder: PathBuf,
-    _open: File,
 }
 
 impl Unpacked {
-    fn new(backup: &Input) -> Result<Self, Failure> {
-        // Others may write to the parent folder: a name that they cannot guess, and a folder that was not there before.
-        let folder = std::env::temp_dir().join(format!("nightjar-export-{:016x}", entropy::u64()));
+    fn new(backup: &Path) -> Result<Self, Failure> {
+        let mut backup = input::open(backup, None)?;
+        // A relative path would be invalid in the new working directory.
+        backup.keep_open()?;
+        let parent = std::path::absolute(Path::new(".").join(std::env::temp_dir())).map_err(other)?;
+        // Others may write to the parent directory, so the name is unpredictable and must not exist yet.
+        let folder = parent.join(format!("nightjar-export-{:016x}", entropy::u64()));
         let failed = |error| other(format!("cannot create {}: {error}", folder.display()));
         DirBuilder::new().mode(0o700).create(&folder).map_err(failed)?;
-        let open = File::open(&folder).map_err(failed)?;
-        // Not by its name: whoever makes missing parent folders would bring it back after an interrupt has removed it.
-        let data = PathBuf::from(format!("/proc/self/fd/{}/data", open.as_raw_fd()));
-        let unpacked = Self { data, folder: folder.clone(), _open: open };
+        let unpacked = Self { folder: folder.clone() };
+        // The store creates missing parent directories. With an absolute path, it could recreate this one after an
+        // interrupt has removed it. Nothing can be created in a removed working directory.
+        std::env::set_current_dir(&folder).map_err(failed)?;
         on_interrupt(move || {
             // Files appear in it meanwhile.
             while fs::remove_dir_all(&folder).is_err_and(|error| error.kind() == ErrorKind::DirectoryNotEmpty) {}
         })?;
         let progress = Progress::bytes("unpack");
-        restore(&backup.path, &unpacked.data, None, &mut |done, all| progress.set(done, all))
-            .map_err(|error| backup.failure(error))?;
+        restore_from(&mut backup, Path::new(UNPACKED_DATA), None, &mut |done, all| progress.set(done, all))?;
         Ok(unpacked)
     }
 }
@@ -203,21 +204,23 @@ pub(super) fn import(import: &Import) -> Result<(), Failure> {
         return publish(import, address, &selection);
     }
     let data = import.data.as_deref().ok_or_else(|| Failure::Input("expected --data or --to".into()))?;
-    let input = Input::open(&import.file, Some(data))?;
+    let mut source = input::open(&import.file, Some(data))?;
     let (progress, now) = (Progress::count("import"), Clock::machine().now());
     let shards = import.shards.unwrap_or(nightjar_config::Store::default().shards);
     let mut step = |done, all| progress.set(done, all);
     let Import { max_topic_levels, max_topic_length, .. } = *import;
     let mqtt = Mqtt { max_topic_levels, max_topic_length, ..Mqtt::default() };
-    let imported = nightjar_backup::import_with_limits(&input.path, &selection, (data, shards), &mqtt, now, &mut step)
-        .map_err(|error| input.failure(error))?;
+    let imported = nightjar_backup::import_from(&mut source, &selection, (data, shards), &mqtt, now, &mut step)?;
     drop(progress);
     let Imported { counts: Counts { retained, sessions, subscriptions, queued, damaged }, shards } = imported;
     note_damage(damaged);
     print(&format!(
-        "imported into {}: {sessions} sessions with {subscriptions} subscriptions, {queued} queued and {retained} retained \
-         messages\nto add cluster nodes, set store.shards = {shards} on them before their first start\n",
-        data.display()
+        "imported into {}: {} with {}, {queued} queued and {}\n\
+         to add cluster nodes, set store.shards = {shards} on them before their first start\n",
+        data.display(),
+        quantity(sessions, "session"),
+        quantity(subscriptions, "subscription"),
+        quantity(retained, "retained message"),
     ))
 }
 
@@ -244,16 +247,15 @@ fn publish(import: &Import, address: &Remote, selection: &Selection) -> Result<(
         None => None,
     };
     let server = Server { address: address.clone(), tls, username: import.user.clone(), password };
-    let input = Input::open(&import.file, None)?;
+    let mut source = input::open(&import.file, None)?;
     let progress = Progress::count("publish");
     let mut step = |done, all| progress.set(done, all);
     let runtime = Builder::new_current_thread().enable_all().build().map_err(other)?;
     let now = Clock::machine().now();
-    let published = runtime.block_on(nightjar_backup::publish(&input.path, selection, &server, now, &mut step));
-    let published = published.map_err(|error| input.failure(error))?;
+    let published = runtime.block_on(nightjar_backup::publish_from(&mut source, selection, &server, now, &mut step))?;
     drop(progress);
     let Published { published, unconfirmed, stripped, expired, reserved, refused, reasons, damaged } = published;
-    let mut text = format!("published to {address}: {published} retained messages\n");
+    let mut text = format!("published to {address}: {}\n", quantity(published, "retained message"));
     for (count, what) in [
         (stripped, "were published without expiry and properties, which the server does not support"),
         (expired, "were skipped because they have expired"),

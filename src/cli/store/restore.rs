@@ -2,11 +2,11 @@
 
 use super::super::progress::Progress;
 use super::super::{Failure, STDIN_PATH, input_path, print};
-use super::input::Input;
+use super::input;
 use clap::Args;
-use nightjar_backup::{Restored, inspect, restore as put_back};
+use nightjar_backup::{Restored, inspect_from, restore_from};
 use nightjar_platform::clock::Clock;
-use nightjar_store::Restoration;
+use nightjar_store::{Restoration, quantity};
 use std::path::{Path, PathBuf};
 
 pub(super) const EXAMPLES: &str = "\
@@ -40,27 +40,27 @@ pub(super) fn restore(restore: &Restore) -> Result<(), Failure> {
         // An unusable data directory is reported before a long transfer, not after it.
         data.as_deref().map(Restoration::check).transpose()?;
     }
-    let input = Input::open(file, data.as_deref())?;
+    let mut source = input::open(file, data.as_deref())?;
     let progress = Progress::bytes("verify");
-    let summary = inspect(&input.path, &mut |done, all| progress.set(done, all));
-    let summary = summary.map_err(|error| input.failure(error))?;
+    let summary = inspect_from(&mut source, &mut |done, all| progress.set(done, all))?;
     drop(progress);
-    print(&format!("{}: a backup {summary}\n", input.name))?;
+    print(&format!("{}: a backup {summary}\n", source.name().display()))?;
     let (Some(data), false) = (data, dry_run) else {
         data.as_deref().map(Restoration::check).transpose()?;
         return print("nothing was restored (--dry-run)\n");
     };
     let progress = Progress::bytes("restore");
-    let restored = put_back(&input.path, data, Some(Clock::machine().now()), &mut |done, all| progress.set(done, all));
-    let restored = restored.map_err(|error| input.failure(error))?;
+    let restored =
+        restore_from(&mut source, data, Some(Clock::machine().now()), &mut |done, all| progress.set(done, all))?;
     drop(progress);
     let Restored { totals, subscriptions } = restored;
     print(&format!(
-        "restored into {}: {} sessions with {subscriptions} subscriptions, {} queued and {} retained messages\n",
+        "restored into {}: {} with {}, {} queued and {}\n",
         data.display(),
-        totals.sessions,
+        quantity(totals.sessions, "session"),
+        quantity(subscriptions, "subscription"),
         totals.queued,
-        totals.retained
+        quantity(totals.retained, "retained message")
     ))?;
     print(&format!("to add cluster nodes, set store.shards = {} on them before their first start\n", summary.shards))
 }

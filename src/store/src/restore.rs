@@ -156,8 +156,10 @@ impl Restoration {
             return Ok(());
         }
         let (ShardTotals { sessions, queued, retained, users, .. }, data) = (held, self.folder.display());
+        let (sessions, retained) =
+            (crate::quantity(sessions, "session"), crate::quantity(retained, "retained message"));
         let what = format!(
-            "it holds {sessions} sessions, {queued} queued and {retained} retained messages, {users} users and roles: \
+            "it holds {sessions}, {queued} queued and {retained}, {users} users and roles: \
              choose another directory, or move the data with `nightjar store set-aside --yes --data {data}`"
         );
         Err(self.error(io::Error::new(io::ErrorKind::AlreadyExists, what)))

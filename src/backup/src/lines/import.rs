@@ -5,7 +5,7 @@
 use crate::lines::Selector;
 use crate::lines::line::{DeliveryState, Line, MessageLine, SessionLine, SubscriptionLine, qos};
 use crate::lines::read::{Lines, check, is_selected};
-use crate::{Counts, ImportError, Selection};
+use crate::{Counts, ImportError, Selection, Source};
 use nightjar_base::{SessionId, ShardId, Wall, fnv1a};
 use nightjar_broker::{BRIDGE_PREFIX, Limits};
 use nightjar_config::{Config, Mqtt};
@@ -55,6 +55,21 @@ pub fn import(
 pub fn import_with_limits(
     path: &Path,
     selection: &Selection,
+    target: (&Path, u16),
+    mqtt: &Mqtt,
+    now: Wall,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<Imported, ImportError> {
+    import_from(&mut Source::from_path(path), selection, target, mqtt, now, progress)
+}
+
+/// Like [`import_with_limits`], for a file that may be open already.
+///
+/// # Errors
+/// The same as those of [`import`].
+pub fn import_from(
+    source: &mut Source,
+    selection: &Selection,
     (folder, shards): (&Path, u16),
     mqtt: &Mqtt,
     now: Wall,
@@ -62,7 +77,7 @@ pub fn import_with_limits(
 ) -> Result<Imported, ImportError> {
     let mut topics = Vec::new();
     let limits = Limits::new(&Config { mqtt: mqtt.clone(), ..Config::default() }, None);
-    let counts = check(path, selection, Some(&limits), &mut |topic| topics.push(fnv1a(topic.as_bytes())))?;
+    let counts = check(source, selection, Some(&limits), &mut |topic| topics.push(fnv1a(topic.as_bytes())))?;
     let repeated_topics = repeated(topics);
     let all = counts.retained + counts.sessions + counts.subscriptions + counts.queued;
     let mut state = Restoration::begin_with_present(folder, shards)?;
@@ -72,7 +87,7 @@ pub fn import_with_limits(
     let limits = limits.queue();
     let mut importer =
         Importer { state, now, limits, queues: HashMap::new(), repeated_topics, retained, unsaved_bytes: 0 };
-    let (mut lines, mut selector, mut done) = (Lines::open(path)?, Selector::new(selection), 0);
+    let (mut lines, mut selector, mut done) = (Lines::open(source)?, Selector::new(selection), 0);
     while let Some(line) = lines.next()? {
         if is_selected(&line, &mut selector) {
             importer.take(&line).map_err(|what| lines.wrong(what))?;

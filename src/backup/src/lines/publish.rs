@@ -3,7 +3,7 @@
 use crate::lines::Selector;
 use crate::lines::line::Line;
 use crate::lines::read::{Lines, check};
-use crate::{ImportError, Selection};
+use crate::{ImportError, Selection, Source};
 use nightjar_base::Wall;
 use nightjar_config::Remote;
 use nightjar_mqtt::{
@@ -106,9 +106,23 @@ pub async fn publish(
     now: Wall,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Published, ImportError> {
+    publish_from(&mut Source::from_path(path), selection, server, now, progress).await
+}
+
+/// Like [`publish`], for a file that may be open already.
+///
+/// # Errors
+/// The same as those of [`publish`].
+pub async fn publish_from(
+    source: &mut Source,
+    selection: &Selection,
+    server: &Server,
+    now: Wall,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<Published, ImportError> {
     // The server applies its own topic limits.
-    let counts = check(path, selection, None, &mut |_| {})?;
-    let (mut lines, mut selector) = (Lines::open(path)?, Selector::new(selection));
+    let counts = check(source, selection, None, &mut |_| {})?;
+    let (mut lines, mut selector) = (Lines::open(source)?, Selector::new(selection));
     let failed = |what: String| ImportError::Server { server: server.address.to_string(), what };
     let connection = Connection::open(server).await.map_err(|error| failed(error.to_string()))?;
     let result = Published { damaged: counts.damaged, ..Published::default() };

@@ -1,5 +1,6 @@
 //! Reads exports. A file is checked to its end before anything of it is used.
 
+use crate::Source;
 use crate::format::MAGIC;
 use crate::lines::Selector;
 use crate::lines::line::{DeliveryState, FORMAT, Line, MessageLine, SessionLine, check_text};
@@ -12,7 +13,7 @@ use serde_json::error::Category;
 use serde_json::{Map, Value, json};
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 /// What some editors put in front of UTF-8.
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
@@ -34,12 +35,13 @@ pub struct LineError {
 /// # Errors
 /// With the first invalid line. Its text lists the errors of later lines.
 pub(crate) fn check(
-    path: &Path,
+    source: &mut Source,
     selection: &Selection,
     limits: Option<&Limits>,
     retained: &mut dyn FnMut(&str),
 ) -> Result<Counts, LineError> {
-    let (mut lines, mut selector) = (Lines::open(path)?, Selector::new(selection));
+    let (mut lines, mut selector) = (Lines::open(source)?, Selector::new(selection));
+    let path = source.name();
     let (mut counts, mut is_open, mut is_empty) = (Counts::default(), false, true);
     let cut_off = |found: &str| format!("expected the line of type \"end\", found {found}: the export is truncated");
     let mut errors = Vec::new();
@@ -198,9 +200,10 @@ pub(crate) struct Lines {
 }
 
 impl Lines {
-    pub(crate) fn open(path: &Path) -> Result<Self, LineError> {
+    pub(crate) fn open(source: &mut Source) -> Result<Self, LineError> {
+        let (file, path) = (source.open(), source.name());
         let failed = |what: &dyn ToString| LineError { path: path.to_owned(), line: None, what: what.to_string() };
-        let file = File::open(path).map_err(|error| failed(&error))?;
+        let file = file.map_err(|error| failed(&error))?;
         if !file.metadata().is_ok_and(|of| of.is_file()) {
             return Err(failed(&"expected a regular file, because the input is read twice"));
         }
