@@ -142,16 +142,16 @@ pub(super) fn summary(plan: &ImportPlan) -> String {
     let Counts { sessions, subscriptions, queued, in_flight, to_release, from_clients, retained, .. } = plan.counts();
     let format = if *version == 0 { "SQLite".to_owned() } else { version.to_string() };
     let mut text = format!("database: {}, format {format}\n", path.display());
-    for (number, what) in [
-        (sessions, "sessions"),
-        (subscriptions, "subscriptions"),
-        (queued, "queued messages"),
-        (in_flight, "messages in flight to clients"),
-        (to_release, "outgoing QoS 2 messages awaiting PUBCOMP"),
-        (from_clients, "incoming QoS 2 messages awaiting PUBREL"),
-        (retained, "retained messages"),
+    for (number, noun, detail) in [
+        (sessions, "session", ""),
+        (subscriptions, "subscription", ""),
+        (queued, "queued message", ""),
+        (in_flight, "message", " in flight to clients"),
+        (to_release, "outgoing QoS 2 message", " awaiting PUBCOMP"),
+        (from_clients, "incoming QoS 2 message", " awaiting PUBREL"),
+        (retained, "retained message", ""),
     ] {
-        let _ = writeln!(text, "  {number:>10} {what}");
+        let _ = writeln!(text, "  {number:>10} {noun}{}{detail}", if number == 1 { "" } else { "s" });
     }
     text
 }

@@ -77,7 +77,7 @@ fn an_import_writes_a_configuration_and_a_store() {
     assert!(report.contains("mosquitto.conf:1: listener: honoured: listeners.mqtt-1883 at 127.0.0.1:1883"), "{report}");
     assert!(report.contains("mosquitto.conf:5: max_inflight_messages: honoured: session.max_inflight"), "{report}");
     assert!(
-        report.contains("database: mosquitto.db, format 6\n") && report.contains(" 1 retained messages"),
+        report.contains("database: mosquitto.db, format 6\n") && report.contains(" 1 retained message"),
         "{report}"
     );
     let config = moving.config();
@@ -95,7 +95,7 @@ fn a_dry_run_writes_nothing() {
     moving.database();
     let report = moving.report(&["--dry-run"]);
     assert!(
-        report.contains(" 1 retained messages") && report.ends_with("nothing was written (--dry-run)\n"),
+        report.contains(" 1 retained message") && report.ends_with("nothing was written (--dry-run)\n"),
         "{report}"
     );
     assert_eq!(names_in(moving.folder.path()), ["mosquitto.conf", "mosquitto.db"]);
@@ -156,7 +156,7 @@ fn a_database_named_by_an_option_must_exist() {
     let moving = Import::of("");
     moving.database();
     let named = moving.path("mosquitto.db");
-    assert!(moving.report(&["--db", named.to_str().unwrap()]).contains(" 1 retained messages"));
+    assert!(moving.report(&["--db", named.to_str().unwrap()]).contains(" 1 retained message"));
     let other = Import::of(CONF);
     assert!(other.refused(2, &["--db", other.path("none").to_str().unwrap()]).starts_with("none: does not exist"));
     // The configured database may not exist yet, which is reported.

@@ -130,8 +130,8 @@ fn clients_continue_their_sessions_after_an_import() {
         "format 6",
         "         3 sessions",
         "         2 subscriptions",
-        "         1 outgoing QoS 2 messages awaiting PUBCOMP",
-        "         1 incoming QoS 2 messages awaiting PUBREL",
+        "         1 outgoing QoS 2 message awaiting PUBCOMP",
+        "         1 incoming QoS 2 message awaiting PUBREL",
         "         2 retained messages",
     ] {
         assert!(report.contains(line), "{line}:\n{report}");
@@ -217,7 +217,7 @@ fn a_database_of_a_running_mosquitto_is_reported_as_old() {
     drop(mosquitto);
     let report = import(&broker, &["--dry-run"]);
     assert!(report.contains("note: mosquitto was running when it wrote the database"), "{report}");
-    assert!(report.contains("1 retained messages"), "{report}");
+    assert!(report.contains("1 retained message"), "{report}");
 }
 
 #[test]
@@ -287,8 +287,7 @@ fn a_sqlite_database_is_imported() {
     broker.write("mosquitto.conf", &conf);
     success("sqlite3", Command::new("sqlite3").arg(folder.join("mosquitto.sqlite3")).arg(SQLITE).output().unwrap());
     let report = import(&broker, &[]);
-    for line in ["format SQLite", " 1 sessions", " 1 queued messages", " 1 messages in flight", " 1 retained messages"]
-    {
+    for line in ["format SQLite", " 1 session", " 1 queued message", " 1 message in flight", " 1 retained message"] {
         assert!(report.contains(line), "{line}:\n{report}");
     }
     assert!(!folder.join("mosquitto.sqlite3-shm").exists(), "nothing is written beside it");

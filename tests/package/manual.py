@@ -182,7 +182,7 @@ def move(start):
     look, take_over = lines(blocks("migrating-from-mosquitto.md", "Migrating from mosquitto")[0])
     assert "has not saved yet" in broker.run(look)
     said = broker.run(take_over)
-    assert "1 sessions" in said
+    assert "1 session" in said
     check_move(broker)
     broker.reboot()
     wait_until("a broker serves", lambda: knocks(broker, *ANN))
@@ -228,7 +228,7 @@ def move_with_obstacles(start):
     wait_until("mosquitto serves again", lambda: knocks(broker, *ANN))
 
     assert "is a copy of /etc/mosquitto/passwords" in broker.run(take_over + " --dry-run")
-    assert "1 sessions" in broker.run("sudo sh -c 'umask 077; %s'" % take_over.removeprefix("sudo "))
+    assert "1 session" in broker.run("sudo sh -c 'umask 077; %s'" % take_over.removeprefix("sudo "))
     check_move(broker)
     assert "/etc/nightjar/own.key nightjar 600" in files() and "/var/lib/nightjar/before-import-1/old" in files()
 
