@@ -84,6 +84,31 @@ fn pure_crates_do_not_reach_the_outside() {
     }
 }
 
+/// Text that shows a dependency on one operating system or C library.
+const SYSTEM_SPECIFIC: &[&str] =
+    &["target_os", "target_env", "target_vendor", "os::linux", "\"/proc/", "\"/proc\"", "\"/sys/"];
+
+#[test]
+fn only_platform_depends_on_the_operating_system() {
+    // The benchmark is a separate program for Linux.
+    let is_exempt = |file: &str| {
+        ["src/platform/", "src/bench/"].iter().any(|crate_path| file.starts_with(crate_path))
+            || matches!(file.split('/').nth(2), Some("tests" | "examples"))
+    };
+    let mut files = sources("src");
+    for name in LAYERS.iter().copied().flatten() {
+        let manifest = format!("{}/Cargo.toml", folder(name));
+        files.push((manifest.clone(), fs::read_to_string(manifest).expect("each crate has a manifest")));
+    }
+    for (file, text) in files.iter().filter(|(file, _)| !is_exempt(file)) {
+        for (number, line) in (1..).zip(text.lines()) {
+            if let Some(found) = SYSTEM_SPECIFIC.iter().find(|marker| line.contains(*marker)) {
+                panic!("{file}:{number}: {found} belongs in src/platform, with a portable fallback");
+            }
+        }
+    }
+}
+
 /// The source files below `folder`, with their text.
 fn sources(folder: &str) -> Vec<(String, String)> {
     let mut found = Vec::new();
