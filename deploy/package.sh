@@ -2,13 +2,16 @@
 # Builds what a release consists of, in target/package: an archive and a Debian package, each with its checksum.
 #
 #   deploy/package.sh [ARCH...]     amd64, arm64; this machine's if none is named
+#                                   amd64-static, arm64-static, armv7-static: an archive with a static musl binary
 #
 # To try the packaging, PROFILE=release packs a build that takes less time, and PROGRAM=FILE one that is there. Another
-# architecture needs its cross compiler and Rust's standard library for it (docs/dev/releasing.md).
+# architecture needs its cross compiler and Rust's standard library for it (docs/dev/releasing.md). Static
+# builds install their own tools.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 profile=${PROFILE:-dist}
+features=post-quantum
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 here=$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')
 out=$PWD/target/package
@@ -32,8 +35,15 @@ build() {
     case $1 in
         amd64) triple=x86_64-linux-gnu target=x86_64-unknown-linux-gnu ;;
         arm64) triple=aarch64-linux-gnu target=aarch64-unknown-linux-gnu ;;
-        *) echo "unknown architecture $1: expected amd64 or arm64" >&2 && return 2 ;;
+        amd64-static) target=x86_64-unknown-linux-musl ;;
+        arm64-static) target=aarch64-unknown-linux-musl ;;
+        armv7-static) target=armv7-unknown-linux-musleabihf ;;
+        *) echo "unknown architecture $1: expected amd64, arm64, amd64-static, arm64-static or armv7-static" >&2 && return 2 ;;
     esac
+    if [[ $1 = *-static ]]; then
+        build_static "$1"
+        return
+    fi
     rust=$(toolchain "$target")
     tools= run= cross=()
     if [ "$1" != "$here" ]; then
@@ -44,10 +54,29 @@ build() {
         linker=CARGO_TARGET_$(echo "$target" | tr a-z- A-Z_)_LINKER
         export "$linker=${tools}gcc"
     fi
+    objcopy=${tools}objcopy
     binary=${PROGRAM:-}
     [ -z "$binary" ] || return 0
-    PATH="$rust:$PATH" "$rust/cargo" build --locked --profile "$profile" --features post-quantum --bin nightjar "${cross[@]}"
+    PATH="$rust:$PATH" "$rust/cargo" build --locked --profile "$profile" --features "$features" --bin nightjar "${cross[@]}"
     binary=${CARGO_TARGET_DIR:-target}/${cross[1]:+$target/}$profile/nightjar
+}
+
+build_static() {
+    # The objcopy that comes with Rust handles every architecture.
+    objcopy=$(rustc --print target-libdir)/../bin/rust-objcopy
+    [ -x "$objcopy" ] || objcopy=$(command -v llvm-objcopy) || {
+        echo "neither rust-objcopy nor llvm-objcopy is installed: install Rust with rustup, or install LLVM" >&2
+        return 1
+    }
+    run=
+    if [ "$1" != "$here-static" ]; then
+        deploy/emulate.sh --install "$target"
+        run="deploy/emulate.sh $target"
+    fi
+    binary=${PROGRAM:-}
+    [ -z "$binary" ] || return 0
+    deploy/cross.sh "$target" build --locked --profile "$profile" --features "$features" --bin nightjar
+    binary=${CARGO_TARGET_DIR:-target}/$target/$profile/nightjar
 }
 
 # Everything that belongs to a release, in the folder $1.
@@ -55,12 +84,13 @@ stage() {
     rm -rf "$1"
     mkdir -p "$1/man" "$1/completions" "$1/docs"
     # The symbols lie beside the packages: a debugger finds them by the link that stays.
-    "${tools}objcopy" --only-keep-debug "$binary" "$out/$name.debug"
-    "${tools}objcopy" --strip-all --add-gnu-debuglink="$out/$name.debug" "$binary" "$1/nightjar"
+    "$objcopy" --only-keep-debug "$binary" "$out/$name.debug"
+    "$objcopy" --strip-all --add-gnu-debuglink="$out/$name.debug" "$binary" "$1/nightjar"
     $run "$1/nightjar" man "$1/man"
     for shell in bash zsh fish; do $run "$1/nightjar" completions "$shell" >"$1/completions/nightjar.$shell"; done
     cp README.md CHANGELOG.md LICENSE-APACHE LICENSE-MIT deploy/nightjar.toml deploy/nightjar.service "$1"
     cp docs/*.md "$1/docs"
+    deploy/sbom.py "$target" "$features" >"$1/nightjar.cdx.json"
 }
 
 archive() {
@@ -81,7 +111,7 @@ debian() {
     install -D -m 644 "$1/completions/nightjar.fish" "$root/usr/share/fish/vendor_completions.d/nightjar.fish"
     mkdir -p "$root/usr/share/man/man1" "$doc/docs"
     for page in "$1"/man/*; do gzip -9n <"$page" >"$root/usr/share/man/man1/$(basename "$page").gz"; done
-    install -m 644 README.md deploy/nightjar.toml "$doc"
+    install -m 644 README.md deploy/nightjar.toml "$1/nightjar.cdx.json" "$doc"
     install -m 644 docs/*.md "$doc/docs"
     cat LICENSE-MIT LICENSE-APACHE >"$doc/copyright"
     gzip -9n <CHANGELOG.md >"$doc/changelog.gz"
@@ -114,6 +144,7 @@ for arch in "${@:-$here}"; do
     name=nightjar-$version-linux-$arch
     stage "$out/$name"
     archive
-    if command -v dpkg-deb >/dev/null; then debian "$out/$name" "$arch"; fi
+    if [[ $arch != *-static ]] && command -v dpkg-deb >/dev/null; then debian "$out/$name" "$arch"; fi
 done
-(cd "$out" && sha256sum ./*.tar.gz ./*.deb 2>/dev/null | sed 's| \./| |' | tee SHA256SUMS)
+shopt -s nullglob
+(cd "$out" && sha256sum ./*.tar.gz ./*.deb | sed 's| \./| |' | tee SHA256SUMS)

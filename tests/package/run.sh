@@ -43,6 +43,7 @@ unpack() {
     for file in nightjar.toml nightjar.service man/nightjar.1 completions/nightjar.bash docs/install.md; do
         test -s "$folder/$file"
     done
+    tests/package/sbom.sh "$folder/nightjar.cdx.json"
 }
 
 try_archive() {
@@ -100,6 +101,7 @@ try_deb() {
     nightjar check-config --config /etc/nightjar/nightjar.toml
     [ "$(stat -c '%U %a' /var/lib/nightjar)" = "nightjar 700" ]
     test -s /usr/share/man/man1/nightjar.1.gz
+    tests/package/sbom.sh /usr/share/doc/nightjar/nightjar.cdx.json
     if command -v systemd-analyze >/dev/null; then
         systemd-analyze verify /lib/systemd/system/nightjar.service 2>&1 | grep -i 'nightjar.service' && return 1
     fi
