@@ -38,19 +38,7 @@ pub(super) struct Membership {
 pub(super) fn settings(config: &Config) -> Result<Option<ClusterSettings>, TlsProblem> {
     let cluster = &config.cluster;
     let (Some(listen), Some(address)) = (cluster.listen, cluster.advertised()) else { return Ok(None) };
-    let security = match (&cluster.ca, &cluster.certificate, &cluster.key) {
-        (Some(ca), Some(certificate), Some(key)) => {
-            let found_by = cluster.dns.as_deref().and_then(|dns| dns.rsplit_once(':')).map(|(host, _)| host.to_owned());
-            let files = TlsFiles {
-                ca: ca.clone(),
-                certificate: certificate.clone(),
-                key: key.clone(),
-                discovery_name: found_by,
-            };
-            Security::Tls(Tls::read(&files)?)
-        }
-        _ => Security::Plain,
-    };
+    let security = security(cluster)?;
     let first = match &cluster.dns {
         Some(name) => {
             InitialMembers::Dns { name: name.clone(), count: usize::try_from(cluster.members).unwrap_or(usize::MAX) }
@@ -85,6 +73,22 @@ pub(super) fn member_options(config: &Config) -> nightjar_cluster::MemberOptions
     options.replace_after = cluster.replace_after;
     options.is_witness = cluster.role == nightjar_config::NodeRole::Witness;
     options
+}
+
+/// Loads the credentials for connections between nodes.
+fn security(cluster: &nightjar_config::Cluster) -> Result<Security, TlsProblem> {
+    let tls = if let Some(path) = &cluster.secret_file {
+        Tls::from_secret_file(path)?
+    } else if let Some(secret) = &cluster.secret {
+        Tls::from_secret(secret.reveal())?
+    } else if let (Some(ca), Some(certificate), Some(key)) = (&cluster.ca, &cluster.certificate, &cluster.key) {
+        let discovery_name =
+            cluster.dns.as_deref().and_then(|dns| dns.rsplit_once(':')).map(|(host, _)| host.to_owned());
+        Tls::read(&TlsFiles { ca: ca.clone(), certificate: certificate.clone(), key: key.clone(), discovery_name })?
+    } else {
+        return Ok(Security::Plain);
+    };
+    Ok(Security::Tls(tls))
 }
 
 /// Opens the store and, if the settings name a cluster, prepares the membership. Nothing runs yet. If the data is

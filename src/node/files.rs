@@ -6,6 +6,7 @@ use nightjar_transport::files_at;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::PathBuf;
+use zeroize::Zeroizing;
 
 /// A group of files that rotate together, and that the watcher loads as a unit.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,6 +53,7 @@ pub(super) fn named_files(config: &Config) -> Vec<NamedFile> {
     watched(Credential::JwtKeys, &[("jwt_jwks", jwks.as_slice()), ("jwt_public_key", auth.jwt_public_key.as_slice())]);
     let (ca, certificate, key) = (cluster.ca.as_slice(), cluster.certificate.as_slice(), cluster.key.as_slice());
     watched(Credential::Cluster, &[("ca", ca), ("certificate", certificate), ("key", key)]);
+    watched(Credential::Cluster, &[("secret_file", cluster.secret_file.as_slice())]);
     for bridge in &config.bridges {
         let (ca, certificate, key) = (bridge.ca.as_slice(), bridge.certificate.as_slice(), bridge.key.as_slice());
         watched(Credential::Bridge(bridge.name.clone()), &[("ca", ca), ("certificate", certificate), ("key", key)]);
@@ -88,7 +90,7 @@ impl FileContents {
         let mut hashers = BTreeMap::<String, DefaultHasher>::new();
         for NamedFile { setting, path, .. } in named_files(config) {
             let hasher = hashers.entry(setting).or_default();
-            files_at(&path).iter().for_each(|path| read_text(path).hash(hasher));
+            files_at(&path).iter().for_each(|path| read_text(path).map(Zeroizing::new).as_deref().hash(hasher));
         }
         Self(hashers.into_iter().map(|(setting, hasher)| (setting, hasher.finish())).collect())
     }

@@ -1,4 +1,4 @@
-//! Watches rotating credentials: certificates, keys, CAs, CRLs and JWT key sets.
+//! Watches rotating credentials: certificates, keys, CAs, CRLs, the cluster secret and JWT key sets.
 //!
 //! The watcher polls file metadata, which also works across symlink swaps and on network file systems. It takes its paths from
 //! the active configuration and never reads the config file. If new files are invalid, the previous credentials stay in use.

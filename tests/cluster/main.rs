@@ -29,6 +29,7 @@ mod restarts;
 mod retained;
 mod retrying_publisher;
 mod routing;
+mod secret;
 mod shared_subscriptions;
 mod shrink;
 mod single_node;

@@ -48,7 +48,7 @@ fn make_files(folder: &Path, page: &str) {
             }
             _ if name == "rules" || name.ends_with("passwords") => Vec::new(),
             "jwks.json" => br#"{"keys": [{"kty": "oct", "k": "YSBzZWNyZXQgb2Ygc29tZSBsZW5ndGg"}]}"#.to_vec(),
-            _ => b"a secret of some length\n".to_vec(),
+            _ => super::cluster_secret::SECRET.into(),
         };
         fs::write(folder.join(name), made).unwrap();
     }

@@ -70,6 +70,18 @@ fn f67_unreadable_config_file() {
 }
 
 #[test]
+fn an_unreadable_cluster_secret_is_reported_with_its_owner() {
+    let setup = Setup::file(super::cluster_secret::SECRET);
+    fs::set_permissions(setup.path(), Permissions::from_mode(0o000)).unwrap();
+    let file = format!("--set=cluster.secret_file={}", setup.path().display());
+    // The data directory cannot be created either, so `serve` stops before it logs anything.
+    let data = format!("--data={}/data", setup.path().display());
+    let output = refused(&setup, &[&data, "--set=cluster.listen=127.0.0.1:7883", &file]);
+    let line = output.lines().find(|line| line.contains("cluster.secret_file")).unwrap_or_else(|| panic!("{output}"));
+    one_line_with(line, &["permission denied", "needs read access", "mode 0000"]);
+}
+
+#[test]
 fn f67_unwritable_data_folder() {
     let setup = Setup::without_file();
     let data = setup.folder.path().join("data");

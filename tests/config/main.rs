@@ -3,6 +3,7 @@
 
 mod cert;
 mod cluster;
+mod cluster_secret;
 mod command;
 mod documents;
 mod examples;

@@ -3,7 +3,7 @@
 use super::reader::Reader;
 use super::sections::{Described, Durability, Section, section};
 use super::{Config, ListenAddress};
-use crate::value::network::{IpAddress, Texts};
+use crate::value::network::{Hidden, IpAddress, Secret, Texts};
 use crate::value::{Count, FilePath, Flag, Or, RawValue, Span, ValueType, Word, quote, show_size};
 use nightjar_base::LARGEST_CLUSTER_PACKET;
 use std::collections::BTreeSet;
@@ -47,8 +47,8 @@ section! {
         /// The `advertise` addresses of the initial nodes, including this node. Use the same list on all initial nodes.
         /// Nodes that join later do not need to be listed.
         nodes: Vec<String> = Vec::new(), HostPorts;
-        /// DNS name and port for discovering the initial nodes, as an alternative to `nodes`. With TLS, every node
-        /// certificate must contain this name or the node's address.
+        /// DNS name and port for discovering the initial nodes, as an alternative to `nodes`. If `ca` is set, every
+        /// node certificate must contain this name or the node's address.
         dns: Option<String> = None, Or("none", HostPort);
         /// Number of initial nodes when `dns` is used.
         members: u64 = 3, Count(1..=MAX_NODES as u64);
@@ -56,8 +56,13 @@ section! {
         /// capped at the number of nodes and rounded down to an odd number. See docs/cluster.md.
         replicas: u8 = 5, Count(1..=7);
         /// File with a random secret of at least 32 characters that all nodes share. It enables mTLS between nodes, as an
-        /// alternative to `ca`, `certificate` and `key`. Any holder of the secret is accepted as a node.
+        /// alternative to `ca`, `certificate` and `key`. Any holder of the secret is accepted as a node. Generate the
+        /// secret with `openssl rand -hex 32`. During a rotation the file has one secret per line: the node uses the
+        /// first and accepts all. See docs/cluster.md.
         secret_file: Option<PathBuf> = None, Or("none", FilePath);
+        /// The shared secret itself, as an alternative to `secret_file` on platforms that cannot mount files. During a
+        /// rotation, separate the secrets with a space.
+        secret: Option<Secret> = None, Or("none", Hidden(32));
         /// Certificate authority (CA) for node certificates, in PEM format. Together with `certificate` and `key`, this
         /// enables mTLS between nodes. Any holder of a certificate from this CA is accepted as a node.
         ca: Option<PathBuf> = None, Or("none", FilePath);
@@ -110,6 +115,11 @@ impl Cluster {
     #[must_use]
     pub fn name(&self) -> String {
         self.name.clone().or_else(|| self.advertised()).unwrap_or_default()
+    }
+
+    /// Whether connections between nodes are encrypted.
+    pub(super) fn uses_tls(&self) -> bool {
+        self.certificate.is_some() || self.secret_file.is_some() || self.secret.is_some()
     }
 
     /// Checks settings that depend on each other.
@@ -188,6 +198,18 @@ impl Cluster {
         // An invalid path counts as set; its mistake is reported already.
         let files = files.map(|(key, is_set)| (key, is_set || reader.is_wrong(key)));
         let has_some = files.iter().any(|(_, is_set)| *is_set);
+        let secrets = [("cluster.secret_file", self.secret_file.is_some()), ("cluster.secret", self.secret.is_some())];
+        let secrets = secrets.map(|(key, is_set)| (key, is_set || reader.is_wrong(key)));
+        if let Some(&(secret, _)) = secrets.iter().find(|(_, is_set)| *is_set) {
+            for (key, _) in secrets.iter().chain(&files).filter(|(key, is_set)| *is_set && *key != secret) {
+                reader.mistake(key, format!("expected either {secret} or {key}, not both"));
+            }
+            if self.insecure {
+                reader
+                    .mistake("cluster.insecure", format!("expected false when {secret} is set: a secret enables TLS"));
+            }
+            return;
+        }
         for (key, _) in files.iter().filter(|(_, is_set)| has_some && !is_set) {
             let problem =
                 "missing: expected a path: cluster.ca, cluster.certificate and cluster.key must be set together";
@@ -199,9 +221,9 @@ impl Cluster {
             reader.mistake("cluster.insecure", problem.to_owned());
         }
         if !has_some && !self.insecure && !reader.is_wrong("cluster.insecure") {
-            let problem = "without TLS any host that reaches cluster.listen can act as a node: set cluster.ca, \
-                cluster.certificate and cluster.key (nightjar cert dev --node creates test certificates), or set this \
-                to true on a trusted network";
+            let problem = "without TLS any host that reaches cluster.listen can act as a node: set \
+                cluster.secret_file or cluster.secret (`openssl rand -hex 32` generates a secret), or set cluster.ca, \
+                cluster.certificate and cluster.key, or set this to true on a trusted network";
             reader.mistake("cluster.insecure", problem.to_owned());
         }
     }

@@ -118,8 +118,9 @@ const RESTART_KEYS: &[&str] = &[
     "limits.backlog",
 ];
 
-/// Those of them that a reload takes up, as long as connections between nodes stay encrypted.
-const NODE_CERTIFICATE_KEYS: &[&str] = &["cluster.ca", "cluster.certificate", "cluster.key"];
+/// The exceptions that a reload applies, as long as connections between nodes stay encrypted.
+const NODE_CREDENTIAL_KEYS: &[&str] =
+    &["cluster.ca", "cluster.certificate", "cluster.key", "cluster.secret", "cluster.secret_file"];
 
 /// Keys with secret values. Each can also be given as a file with `KEY_file`.
 pub(super) const SECRETS: &[&str] =
@@ -129,11 +130,12 @@ pub(super) const SECRETS: &[&str] =
 pub(super) fn is_secret(key: &str) -> bool {
     // A bridge may be called so: `bridges.password` is its table.
     let is_of_bridge = |rest: &str| rest.strip_suffix(".password").is_some_and(|name| !name.is_empty());
-    SECRETS.contains(&key) || key.strip_prefix("bridges.").is_some_and(is_of_bridge)
+    // `cluster.secret` is not in `SECRETS`, because its file is a setting of its own that the broker watches.
+    SECRETS.contains(&key) || key == "cluster.secret" || key.strip_prefix("bridges.").is_some_and(is_of_bridge)
 }
 
 fn needs_restart(key: &str) -> bool {
-    RESTART_KEYS.iter().any(|fixed| key.starts_with(fixed)) && !NODE_CERTIFICATE_KEYS.contains(&key)
+    RESTART_KEYS.iter().any(|fixed| key.starts_with(fixed)) && !NODE_CREDENTIAL_KEYS.contains(&key)
 }
 
 /// When a setting takes effect that a reload cannot change.
@@ -165,7 +167,7 @@ impl Config {
             all.map(|setting| (setting.key, setting.value)).collect()
         };
         let (before, after) = (values(self), values(new));
-        let changes_encryption = self.cluster.certificate.is_some() != new.cluster.certificate.is_some();
+        let changes_encryption = self.cluster.uses_tls() != new.cluster.uses_tls();
         let mut changes = Changes::default();
         let keys: std::collections::BTreeSet<&String> = before.keys().chain(after.keys()).collect();
         for key in keys.into_iter().filter(|key| before.get(*key) != after.get(*key)) {
@@ -181,7 +183,7 @@ impl Config {
             let is_fixed = key == "store.shards" || (key == "cluster.replicas" && self.cluster.listen.is_some());
             let list = if is_fixed {
                 &mut changes.fixed
-            } else if needs_restart(key) || (changes_encryption && NODE_CERTIFICATE_KEYS.contains(&key.as_str())) {
+            } else if needs_restart(key) || (changes_encryption && NODE_CREDENTIAL_KEYS.contains(&key.as_str())) {
                 &mut changes.needs_restart
             } else {
                 &mut changes.applied
@@ -194,6 +196,7 @@ impl Config {
             ("auth.http_token", self.auth.http_token != new.auth.http_token),
             ("admin.token", self.admin.token != new.admin.token),
             ("admin.read_token", self.admin.read_token != new.admin.read_token),
+            ("cluster.secret", self.cluster.secret != new.cluster.secret && !changes_encryption),
         ] {
             if differs && !changes.applied.iter().any(|applied| applied == key) {
                 changes.applied.push(key.to_owned());

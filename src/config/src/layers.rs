@@ -17,6 +17,8 @@ const PREFIX: &str = "NIGHTJAR_";
 const CONFIG_FILE: &str = "NIGHTJAR_CONFIG";
 /// The token with which `nightjar ctl` comes. It may be set for a whole container, the broker included.
 const CTL_TOKEN: &str = "NIGHTJAR_ADMIN_TOKEN";
+/// Variables that look like typos of newer settings. Earlier releases ignored them, so deployments may use them.
+const FORMERLY_IGNORED: [&str; 3] = ["NIGHTJAR_ROLE", "NIGHTJAR_SECRET", "NIGHTJAR_SECRET_FILE"];
 
 /// The sources of a configuration. The default has none, which gives the built-in configuration.
 #[derive(Clone, Debug, Default)]
@@ -105,7 +107,8 @@ fn is_foreign_variable(name: &str) -> bool {
             rest == section || rest == key || rest.strip_prefix(section).is_some_and(|key| key.starts_with('_'))
         })
     };
-    !name.contains("__") && (name == CTL_TOKEN || is_service_link(name) || !is_typo())
+    !name.contains("__")
+        && (name == CTL_TOKEN || FORMERLY_IGNORED.contains(&name) || is_service_link(name) || !is_typo())
 }
 
 /// Kubernetes sets variables for every service in each container. A service `nightjar` causes `NIGHTJAR_PORT=tcp://…`,

@@ -15,6 +15,7 @@
 //! | `tls`, `certificate`, `dev_certificates` | certificates of listeners; what is in one; certificates for tests |
 //! | `client_verifier`, `chain` | certificates of clients, and those that the TLS library refuses for their form |
 //! | `certificate_resolver`, `certificate_names` | selects the server certificate; the subject of a client certificate |
+//! | `cluster_secret` | derives the certificates of cluster nodes from a shared secret |
 //! | `file_versions` | detects changed files |
 //! | `client_hello` | the size of records that a client can take |
 //! | `client_address` | the client's address and transport |
@@ -28,6 +29,7 @@ mod chain;
 mod client_address;
 mod client_hello;
 mod client_verifier;
+pub mod cluster_secret;
 pub mod dev_certificates;
 mod dial;
 mod dial_tls;

@@ -114,6 +114,8 @@ impl RemoteError {
     pub const TOO_LARGE: u32 = Self::WIRE;
     /// The group or kind is out of range, or a probe comes from a node that speaks none of this one's protocol versions.
     pub const NOT_UNDERSTOOD: u32 = Self::WIRE + 1;
+    /// A probe failed because the nodes do not share a cluster secret. The caller detects this; no node sends it.
+    pub const SECRET_MISMATCH: u32 = Self::WIRE + 2;
 
     /// An error with this code and text.
     pub fn new(code: u32, text: impl Into<String>) -> Self {
@@ -161,8 +163,14 @@ pub trait Network: RpcClient {
     /// Must be called within the runtime that the network was started in.
     fn set_peers(&self, nodes: &BTreeMap<NodeId, String>);
 
-    /// Sets the security of new connections. Existing ones stay as they are.
+    /// Sets the security of new connections. An existing connection ends only if a secret authenticated its peer and
+    /// `security` lacks that secret.
     fn secure(&self, security: Security);
+
+    /// The addresses of the nodes that cannot be reached because of the cluster secret, each with the cause and the fix.
+    fn secret_mismatches(&self) -> BTreeMap<String, String> {
+        BTreeMap::new()
+    }
 
     /// Whether the machine of `node` has closed or refused the last connection, as after the exit of its process. A paused or
     /// unreachable machine does neither.

@@ -20,6 +20,7 @@ use crate::rpc::grpc::Shared;
 use crate::rpc::handshake::{Handshake, LogOnce};
 use crate::rpc::pending_calls::{Call, NO_ANSWER, PendingCalls};
 use crate::rpc::proto;
+use crate::rpc::secret_mismatch::SecretMismatch;
 use crate::rpc::send_queue::Writer;
 use crate::rpc::stream::ClosedByPeer;
 use nightjar_base::NodeId;
@@ -59,6 +60,8 @@ pub(crate) struct PeerConnection {
     retry_now: Notify,
     clock: Clock,
     pub(crate) closed_by_peer: ClosedByPeer,
+    /// Set if the last attempt failed because of the cluster secret.
+    pub(crate) secret_mismatch: Mutex<Option<SecretMismatch>>,
 }
 
 #[derive(Debug)]
@@ -81,6 +84,7 @@ impl PeerConnection {
             retry_now: Notify::new(),
             clock: Clock::machine(),
             closed_by_peer: ClosedByPeer::default(),
+            secret_mismatch: Mutex::default(),
         })
     }
 
@@ -234,8 +238,13 @@ impl Attempt<'_> {
 
     async fn connect(&self) -> Result<(Peer, Channel, Streaming<proto::Answers>), DialError> {
         let PeerConnection { to, class, shared, address, .. } = self.connection;
-        let security = shared.security.load_full();
-        let channel = dial(address, *class, self.grace, &security, self.connection.closed_by_peer.clone()).await?;
+        let security = shared.security.subscribe();
+        let channel = dial(address, *class, self.grace, security, self.connection.closed_by_peer.clone()).await;
+        *self.connection.secret_mismatch.lock() = match channel {
+            Err(DialError::Secret(mismatch)) => Some(mismatch),
+            _ => None,
+        };
+        let channel = channel?;
         let cluster = shared.cluster.borrow().clone().unwrap_or_default();
         let handshake = Handshake { me: &shared.me, cluster: &cluster };
         let hello = proto::Requests { hello: Some(handshake.hello(*to, *class)), requests: Vec::new() };

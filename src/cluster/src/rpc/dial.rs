@@ -4,13 +4,15 @@ use crate::rpc::api::ConnectionClass;
 use crate::rpc::grpc::MAX_MESSAGE_BYTES;
 use crate::rpc::handshake::HandshakeError;
 use crate::rpc::proto::cluster_client::ClusterClient;
-use crate::rpc::stream::{ClosedByPeer, Socket};
+use crate::rpc::secret_mismatch::SecretMismatch;
+use crate::rpc::stream::{ClosedByPeer, ConnectError, Socket};
 use crate::rpc::tls::Security;
 use hyper_util::rt::TokioIo;
 use nightjar_platform::net;
 use std::error::Error;
 use std::io;
 use std::time::Duration;
+use tokio::sync::watch;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
@@ -41,6 +43,18 @@ pub(crate) enum DialError {
     /// The other node refuses this one.
     #[error("the peer refuses this node: {0}")]
     Refused(String),
+    /// Not permanent, because nodes load a corrected secret without a restart.
+    #[error("{0}")]
+    Secret(SecretMismatch),
+}
+
+impl From<ConnectError> for DialError {
+    fn from(error: ConnectError) -> Self {
+        match error {
+            ConnectError::Io(error) => Self::Io(error),
+            ConnectError::Secret(mismatch) => Self::Secret(mismatch),
+        }
+    }
 }
 
 impl From<tonic::Status> for DialError {
@@ -91,7 +105,7 @@ pub(crate) async fn dial(
     address: &str,
     class: ConnectionClass,
     grace: Duration,
-    security: &Security,
+    security: watch::Receiver<Security>,
     closed_by_peer: ClosedByPeer,
 ) -> Result<Channel, DialError> {
     let stream = net::connect(address).await.inspect_err(|error| closed_by_peer.record_error(error))?;

@@ -14,7 +14,6 @@ use crate::rpc::proto::probe_answer::Outcome;
 use crate::rpc::server::{InboundConnections, RpcServer};
 use crate::rpc::stream::ClosedByPeer;
 use crate::rpc::tls::Security;
-use arc_swap::ArcSwap;
 use bytes::Bytes;
 use nightjar_base::NodeId;
 use nightjar_platform::net::TcpListener;
@@ -58,7 +57,7 @@ impl RpcSettings {
 pub(crate) struct Shared {
     pub(crate) me: Peer,
     pub(crate) cluster: watch::Sender<Option<Arc<str>>>,
-    pub(crate) security: ArcSwap<Security>,
+    pub(crate) security: watch::Sender<Security>,
     pub(crate) settings: RpcSettings,
     pub(crate) handler: Arc<dyn RpcHandler>,
 }
@@ -116,7 +115,7 @@ impl GrpcNetwork {
         settings: RpcSettings,
         handler: Arc<dyn RpcHandler>,
     ) -> Self {
-        let (cluster, security) = (watch::Sender::new(None), ArcSwap::from_pointee(security));
+        let (cluster, security) = (watch::Sender::new(None), watch::Sender::new(security));
         let shared = Arc::new(Shared { me, cluster, security, settings, handler });
         let (inbound, peers) = (Arc::new(InboundConnections::default()), Arc::new(Peers::default()));
         let server = RpcServer::new(Arc::clone(&shared), Arc::clone(&inbound), Arc::clone(&peers));
@@ -155,7 +154,15 @@ impl Network for GrpcNetwork {
     }
 
     fn secure(&self, security: Security) {
-        self.shared.security.store(Arc::new(security));
+        self.shared.security.send_replace(security);
+    }
+
+    fn secret_mismatches(&self) -> BTreeMap<String, String> {
+        let mismatch = |peer: &PeerConnections| {
+            let mismatch = peer.connections.iter().find_map(|connection| *connection.secret_mismatch.lock())?;
+            Some((peer.address.clone(), mismatch.to_string()))
+        };
+        self.peers.read().values().filter_map(mismatch).collect()
     }
 
     fn has_exited(&self, node: NodeId) -> bool {
@@ -206,18 +213,22 @@ impl RpcClient for GrpcNetwork {
         payload: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
-        let (security, address) = (self.shared.security.load_full(), address.to_owned());
+        let (security, address) = (self.shared.security.subscribe(), address.to_owned());
         let own = self.shared.me.version;
         let (protocol, newest) = (version_for_older(own).into(), own.into());
         let request = proto::ProbeQuestion { protocol, newest, kind: kind.into(), payload };
         Box::pin(async move {
-            let answer = task::timeout(timeout, probe(&address, &security, request));
+            let answer = task::timeout(timeout, probe(&address, security, request));
             answer.await.unwrap_or(Err(CallError::TimedOut))
         })
     }
 }
 
-async fn probe(address: &str, security: &Security, request: proto::ProbeQuestion) -> Result<Bytes, CallError> {
+async fn probe(
+    address: &str,
+    security: watch::Receiver<Security>,
+    request: proto::ProbeQuestion,
+) -> Result<Bytes, CallError> {
     if request.payload.len() > MAX_PAYLOAD_BYTES {
         return Err(CallError::TooLarge);
     }
@@ -227,7 +238,12 @@ async fn probe(address: &str, security: &Security, request: proto::ProbeQuestion
     };
     let channel = dial(address, ConnectionClass::Bulk, Duration::ZERO, security, ClosedByPeer::default())
         .await
-        .map_err(|error| unreachable(&error))?;
+        .map_err(|error| match error {
+            DialError::Secret(why) => {
+                CallError::Refused(RemoteError::new(RemoteError::SECRET_MISMATCH, why.to_string()))
+            }
+            error => unreachable(&error),
+        })?;
     let answer = client(channel).probe(request).await;
     let answer = answer.map_err(|status| unreachable(&DialError::from(status)))?;
     match answer.into_inner().outcome {

@@ -5,12 +5,11 @@ use crate::rpc::grpc::{MAX_MESSAGE_BYTES, Shared};
 use crate::rpc::handshake::LogOnce;
 use crate::rpc::proto::cluster_server::ClusterServer;
 use crate::rpc::server::RpcServer;
-use crate::rpc::stream::Socket;
+use crate::rpc::stream::{ConnectError, Socket};
 use nightjar_platform::net::{TcpListener, TcpStream};
 use nightjar_platform::task::{self, Task};
 use parking_lot::Mutex;
 use std::convert::Infallible;
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -105,8 +104,7 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>, accepted: mpsc::Send
     }
 }
 
-async fn secure(shared: &Shared, stream: TcpStream, permit: OwnedSemaphorePermit) -> io::Result<Socket> {
+async fn secure(shared: &Shared, stream: TcpStream, permit: OwnedSemaphorePermit) -> Result<Socket, ConnectError> {
     stream.set_nodelay(true)?;
-    let security = shared.security.load_full();
-    Socket::accept(stream, &security, permit).await
+    Socket::accept(stream, shared.security.subscribe(), permit).await
 }

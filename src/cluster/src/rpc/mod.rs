@@ -17,6 +17,7 @@
 //! | `listener`, `server`, `dial` | accepting and opening connections |
 //! | `handshake` | protocol version and identity |
 //! | `stream`, `tls` | plain or encrypted byte streams; certificates |
+//! | `secret_mismatch` | explains handshakes that fail because of the cluster secret |
 //! | `sim_network` | [`SimNetwork`]: a network within one process, with faults, for tests |
 
 mod api;
@@ -26,6 +27,7 @@ mod grpc;
 mod handshake;
 mod listener;
 mod pending_calls;
+mod secret_mismatch;
 mod send_queue;
 mod server;
 #[cfg(any(test, feature = "simulation"))]

@@ -1,16 +1,21 @@
 //! A byte stream between two nodes, plain or encrypted.
 
-use crate::rpc::tls::Security;
+use crate::rpc::api::BoxFuture;
+use crate::rpc::secret_mismatch::SecretMismatch;
+use crate::rpc::tls::{Security, Tls};
 use nightjar_platform::net::TcpStream;
+use nightjar_transport::cluster_secret::NODE_NAME;
+use rustls::CommonState;
+use rustls::server::Acceptor;
 use rustls_pki_types::ServerName;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::OwnedSemaphorePermit;
-use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 use tonic::transport::server::Connected;
 
 trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -38,30 +43,53 @@ impl ClosedByPeer {
     }
 }
 
+/// The reason why a connection could not be secured.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConnectError {
+    #[error("{0}")]
+    Io(#[from] io::Error),
+    #[error("{0}")]
+    Secret(#[from] SecretMismatch),
+}
+
+impl ConnectError {
+    fn new(error: io::Error, tls: &Tls) -> Self {
+        SecretMismatch::of(&error, tls.uses_secret()).map_or(Self::Io(error), Self::Secret)
+    }
+}
+
 /// A byte stream to another node.
 pub(crate) struct Socket {
     stream: Box<dyn Stream>,
     closed_by_peer: ClosedByPeer,
+    /// Reading fails once this has completed.
+    secret_removed: Option<BoxFuture<'static, ()>>,
     /// Counts this connection among those that were accepted.
     _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Socket {
-    /// The connecting end. The other node's certificate must be valid for `host`.
+    /// The connecting end. With certificate files, the other node's certificate must be valid for `host`.
     pub(crate) async fn connect(
         stream: TcpStream,
-        security: &Security,
+        security: watch::Receiver<Security>,
         host: &str,
         closed_by_peer: ClosedByPeer,
-    ) -> io::Result<Self> {
-        let stream: Box<dyn Stream> = match security {
-            Security::Plain => Box::new(stream),
-            Security::Tls(tls) => {
-                let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-                Box::new(TlsConnector::from(tls.client.clone()).connect(name, stream).await?)
-            }
+    ) -> Result<Self, ConnectError> {
+        let Security::Tls(tls) = security.borrow().clone() else {
+            return Ok(Self { stream: Box::new(stream), closed_by_peer, secret_removed: None, _permit: None });
         };
-        Ok(Self { stream, closed_by_peer, _permit: None })
+        let explain = |error| ConnectError::new(error, &tls);
+        let name = if tls.uses_secret() { NODE_NAME } else { host };
+        let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
+        let mut stream = TlsConnector::from(Arc::clone(&tls.client)).connect(name, stream).await.map_err(explain)?;
+        if tls.uses_secret() {
+            // In TLS 1.3 the client learns only from its first read that the server has rejected it, and HTTP/2 would
+            // hide the reason. A server that accepts the client sends its HTTP/2 settings without being asked.
+            stream.fill_buf().await.map_err(explain)?;
+        }
+        let secret_removed = secret_removed(&tls, stream.get_ref().1, security);
+        Ok(Self { stream: Box::new(stream), closed_by_peer, secret_removed, _permit: None })
     }
 
     fn observe<T>(&self, result: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
@@ -71,15 +99,38 @@ impl Socket {
     /// The accepting end.
     pub(crate) async fn accept(
         stream: TcpStream,
-        security: &Security,
+        security: watch::Receiver<Security>,
         permit: OwnedSemaphorePermit,
-    ) -> io::Result<Self> {
-        let stream: Box<dyn Stream> = match security {
-            Security::Plain => Box::new(stream),
-            Security::Tls(tls) => Box::new(TlsAcceptor::from(tls.server.clone()).accept(stream).await?),
+    ) -> Result<Self, ConnectError> {
+        let (closed_by_peer, _permit) = (ClosedByPeer::default(), Some(permit));
+        let Security::Tls(tls) = security.borrow().clone() else {
+            return Ok(Self { stream: Box::new(stream), closed_by_peer, secret_removed: None, _permit });
         };
-        Ok(Self { stream, closed_by_peer: ClosedByPeer::default(), _permit: Some(permit) })
+        let explain = |error| ConnectError::new(error, &tls);
+        let handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await.map_err(explain)?;
+        let only_peer_uses_secret = !tls.uses_secret() && handshake.client_hello().server_name() == Some(NODE_NAME);
+        let stream = match handshake.into_stream(Arc::clone(&tls.server)).await {
+            Err(_) if only_peer_uses_secret => return Err(SecretMismatch::PeerUsesSecret.into()),
+            result => result.map_err(explain)?,
+        };
+        let secret_removed = secret_removed(&tls, stream.get_ref().1, security);
+        Ok(Self { stream: Box::new(stream), closed_by_peer, secret_removed, _permit })
     }
+}
+
+/// A future that completes when this node no longer has the secret that authenticated the peer. `None` if no secret did.
+fn secret_removed(
+    tls: &Tls,
+    connection: &CommonState,
+    mut security: watch::Receiver<Security>,
+) -> Option<BoxFuture<'static, ()>> {
+    let certificate = connection.peer_certificates()?.first().filter(|_| tls.uses_secret())?.clone();
+    Some(Box::pin(async move {
+        let is_removed = |now: &Security| !matches!(now, Security::Tls(tls) if tls.has_secret_of(&certificate));
+        // This also checks the current value, which may have changed during the handshake. It fails only after the
+        // network has stopped, and then the connection should end as well.
+        let _ = security.wait_for(is_removed).await;
+    }))
 }
 
 impl Connected for Socket {
@@ -94,6 +145,13 @@ impl AsyncRead for Socket {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if let Some(removed) = &mut self.secret_removed
+            && removed.as_mut().poll(context).is_ready()
+        {
+            // A completed `async` block must not be polled again.
+            *removed = Box::pin(std::future::ready(()));
+            return Poll::Ready(Err(io::Error::other("the secret that authenticated this connection was removed")));
+        }
         let room = buffer.remaining();
         let result = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
         if result.is_ok() && room > 0 && buffer.remaining() == room {

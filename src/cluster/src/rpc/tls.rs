@@ -1,13 +1,20 @@
-//! Mutual TLS: both ends of a connection show a certificate of the cluster's authority.
+//! Mutual TLS: both ends of a connection present a certificate of the cluster's CA. The certificates come from files, or
+//! are derived from a shared secret.
 
+use crate::rpc::secret_mismatch::SecretMismatch;
+use nightjar_transport::cluster_secret::{NodeCredentials, is_derived};
 use nightjar_transport::{TlsProblem, certificates, private_key, problem};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::server::WebPkiClientVerifier;
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme};
-use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, OtherError, RootCertStore, ServerConfig, SignatureScheme,
+};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The name of HTTP/2 in TLS.
 const ALPN: &[u8] = b"h2";
@@ -35,11 +42,13 @@ pub enum Security {
     Tls(Tls),
 }
 
-/// Mutual TLS, loaded from its files.
+/// The credentials for mutual TLS.
 #[derive(Clone, Debug)]
 pub struct Tls {
     pub(crate) client: Arc<ClientConfig>,
     pub(crate) server: Arc<ServerConfig>,
+    /// Verifies certificates against the node's secrets. `None` if the credentials come from certificate files.
+    pub(crate) secrets: Option<Arc<dyn ClientCertVerifier>>,
 }
 
 /// Accepts certificates of the authority for the host that was dialled. If that is an address, the certificate may be
@@ -61,6 +70,9 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let verify = |name| self.verifier.verify_server_cert(end_entity, intermediates, name, ocsp_response, now);
         verify(server_name).or_else(|error| match (server_name, &self.discovery_name) {
+            _ if is_derived(end_entity) => {
+                Err(CertificateError::Other(OtherError(Arc::new(SecretMismatch::PeerUsesSecret))).into())
+            }
             (ServerName::IpAddress(_), Some(name)) => verify(name),
             _ => Err(error),
         })
@@ -95,41 +107,87 @@ impl Tls {
     /// # Errors
     /// The first file that cannot be used.
     pub fn read(files: &TlsFiles) -> Result<Self, TlsProblem> {
-        let provider = nightjar_crypto::tls_provider();
-        let versions = &[&rustls::version::TLS13];
-        let unusable = |error| problem("certificate", Path::new("TLS 1.3"), error);
         let chain = certificates("certificate", &files.certificate)?;
         let key = private_key("key", &files.key)?;
-        let mut roots = RootCertStore::empty();
-        for root in certificates("ca", &files.ca)? {
-            roots.add(root).map_err(|error| problem("ca", &files.ca, error))?;
-        }
-        let roots = Arc::new(roots);
-
-        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
-            .build()
-            .map_err(|error| problem("ca", &files.ca, error))?;
+        let trust = Trust::new(certificates("ca", &files.ca)?).map_err(|error| problem("ca", &files.ca, error))?;
         // A DNS name that cannot stand in a certificate matches none.
         let discovery_name = files.discovery_name.clone().and_then(|name| ServerName::try_from(name).ok());
-        let mut client = ClientConfig::builder_with_provider(Arc::clone(&provider))
-            .with_protocol_versions(versions)
-            .map_err(unusable)?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Verifier { verifier, discovery_name }))
-            .with_client_auth_cert(chain.clone(), key.clone_key())
-            .map_err(|error| problem("key", &files.key, error))?;
-        client.alpn_protocols = vec![ALPN.to_vec()];
+        let verifier = Arc::new(Verifier { verifier: trust.servers, discovery_name });
+        Self::new(verifier, trust.clients, chain, key).map_err(|error| problem("key", &files.key, error))
+    }
 
-        let nodes = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider))
-            .build()
-            .map_err(|error| problem("ca", &files.ca, error))?;
+    /// Derives the credentials from shared secrets, which whitespace separates. The node uses the first and accepts all.
+    ///
+    /// # Errors
+    /// If there is no secret, or one is too short or plainly not random.
+    pub fn from_secret(secrets: &str) -> Result<Self, TlsProblem> {
+        NodeCredentials::derive(secrets).and_then(Self::derived).map_err(|text| TlsProblem { key: "secret", text })
+    }
+
+    /// Like [`Self::from_secret`], with the text of a file.
+    ///
+    /// # Errors
+    /// Also if the file cannot be read.
+    pub fn from_secret_file(path: &Path) -> Result<Self, TlsProblem> {
+        NodeCredentials::read(path).and_then(Self::derived).map_err(|text| TlsProblem { key: "secret_file", text })
+    }
+
+    fn derived(credentials: NodeCredentials) -> Result<Self, String> {
+        let Trust { servers, clients } = Trust::new(credentials.authorities)?;
+        let tls = Self::new(servers, Arc::clone(&clients), vec![credentials.certificate], credentials.key);
+        Ok(Self { secrets: Some(clients), ..tls.map_err(|error| error.to_string())? })
+    }
+
+    fn new(
+        servers: Arc<dyn ServerCertVerifier>,
+        clients: Arc<dyn ClientCertVerifier>,
+        chain: Vec<CertificateDer<'static>>,
+        key: PrivateKeyDer<'static>,
+    ) -> Result<Self, rustls::Error> {
+        let provider = nightjar_crypto::tls_provider();
+        let versions = &[&rustls::version::TLS13];
+        let mut client = ClientConfig::builder_with_provider(Arc::clone(&provider))
+            .with_protocol_versions(versions)?
+            .dangerous()
+            .with_custom_certificate_verifier(servers)
+            .with_client_auth_cert(chain.clone(), key.clone_key())?;
+        client.alpn_protocols = vec![ALPN.to_vec()];
         let mut server = ServerConfig::builder_with_provider(provider)
-            .with_protocol_versions(versions)
-            .map_err(unusable)?
-            .with_client_cert_verifier(nodes)
-            .with_single_cert(chain, key)
-            .map_err(|error| problem("key", &files.key, error))?;
+            .with_protocol_versions(versions)?
+            .with_client_cert_verifier(clients)
+            .with_single_cert(chain, key)?;
         server.alpn_protocols = vec![ALPN.to_vec()];
-        Ok(Self { client: Arc::new(client), server: Arc::new(server) })
+        Ok(Self { client: Arc::new(client), server: Arc::new(server), secrets: None })
+    }
+
+    pub(crate) fn uses_secret(&self) -> bool {
+        self.secrets.is_some()
+    }
+
+    /// Whether `certificate` is derived from one of this node's secrets.
+    pub(crate) fn has_secret_of(&self, certificate: &CertificateDer<'_>) -> bool {
+        // Derived certificates are valid at any time.
+        let time = UnixTime::since_unix_epoch(Duration::ZERO);
+        self.secrets.as_ref().is_some_and(|secrets| secrets.verify_client_cert(certificate, &[], time).is_ok())
+    }
+}
+
+/// The standard verifiers of rustls for a set of CAs.
+struct Trust {
+    servers: Arc<WebPkiServerVerifier>,
+    clients: Arc<dyn ClientCertVerifier>,
+}
+
+impl Trust {
+    fn new(authorities: Vec<CertificateDer<'static>>) -> Result<Self, String> {
+        let mut roots = RootCertStore::empty();
+        authorities.into_iter().try_for_each(|root| roots.add(root)).map_err(|error| error.to_string())?;
+        let (roots, provider) = (Arc::new(roots), nightjar_crypto::tls_provider());
+        let servers = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build();
+        let clients = WebPkiClientVerifier::builder_with_provider(roots, provider).build();
+        Ok(Self {
+            servers: servers.map_err(|error| error.to_string())?,
+            clients: clients.map_err(|error| error.to_string())?,
+        })
     }
 }

@@ -134,9 +134,9 @@ impl ValueType<String> for UserName {
     }
 }
 
-/// A secret text that is never displayed.
+/// A secret text that is never displayed, and is overwritten when it is dropped.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Secret(String);
+pub struct Secret(zeroize::Zeroizing<String>);
 
 impl Secret {
     /// The text.
@@ -157,7 +157,7 @@ pub(crate) struct Hidden(pub(crate) usize);
 
 impl ValueType<Secret> for Hidden {
     fn read(&self, found: &RawValue) -> Option<Secret> {
-        found.text().filter(|text| text.len() >= self.0).map(|text| Secret(text.to_owned()))
+        found.text().filter(|text| text.len() >= self.0).map(|text| Secret(text.to_owned().into()))
     }
 
     fn show(&self, _: &Secret) -> String {

@@ -134,7 +134,7 @@ async fn a_new_connection_of_a_node_replaces_the_old_one() {
             &b.address.to_string(),
             ConnectionClass::Bulk,
             Duration::ZERO,
-            &Security::Plain,
+            tokio::sync::watch::channel(Security::Plain).1,
             Default::default(),
         )
         .await

@@ -55,7 +55,7 @@ async fn send_hello(node: &Node, hello: proto::Hello) -> Result<(), DialError> {
         &node.address.to_string(),
         ConnectionClass::Bulk,
         Duration::ZERO,
-        &Security::Plain,
+        tokio::sync::watch::channel(Security::Plain).1,
         Default::default(),
     )
     .await?;

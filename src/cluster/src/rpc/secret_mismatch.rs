@@ -1,0 +1,43 @@
+//! Explains TLS handshakes that fail because of the cluster secret. TLS errors speak of certificates, which the operator
+//! of such a cluster has never seen.
+
+use rustls::{AlertDescription, CertificateError};
+use std::io;
+
+/// Short, because logs and alerts truncate a cause after 200 characters, and a node's address comes first.
+const FIX: &str = "give every node the same cluster.secret_file or cluster.secret";
+
+/// How the security settings of two nodes differ. At least one of the nodes uses a secret.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SecretMismatch {
+    #[error("the peer uses a cluster secret that this node does not have: {FIX}")]
+    UnknownSecret,
+    #[error("the peer does not have the cluster secret that this node uses: {FIX}")]
+    RejectedSecret,
+    #[error("this node uses a cluster secret, but the peer uses certificates: {FIX}")]
+    PeerUsesCertificates,
+    #[error("the peer uses a cluster secret, but this node uses certificates: {FIX}")]
+    PeerUsesSecret,
+    #[error("this node uses a cluster secret, but the peer does not use TLS: {FIX}")]
+    PeerWithoutTls,
+}
+
+impl SecretMismatch {
+    /// The mismatch that caused a failed handshake, if any. `uses_secret` describes this node.
+    pub(crate) fn of(error: &io::Error, uses_secret: bool) -> Option<Self> {
+        use rustls::Error::{AlertReceived, InvalidCertificate, InvalidMessage};
+        match error.get_ref()?.downcast_ref()? {
+            InvalidCertificate(CertificateError::Other(other)) => other.0.downcast_ref().copied(),
+            _ if !uses_secret => None,
+            // The CAs of all secrets have the same name, so another secret shows as a bad signature.
+            InvalidCertificate(CertificateError::BadSignature) => Some(Self::UnknownSecret),
+            AlertReceived(AlertDescription::DecryptError) => Some(Self::RejectedSecret),
+            InvalidCertificate(CertificateError::UnknownIssuer)
+            | AlertReceived(AlertDescription::UnknownCA | AlertDescription::CertificateUnknown) => {
+                Some(Self::PeerUsesCertificates)
+            }
+            InvalidMessage(rustls::InvalidMessage::InvalidContentType) => Some(Self::PeerWithoutTls),
+            _ => None,
+        }
+    }
+}

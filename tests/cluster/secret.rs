@@ -1,0 +1,240 @@
+//! Clusters whose nodes authenticate each other with a shared secret.
+
+use crate::cluster::Cluster;
+use crate::support::broker::{free_port, program};
+use crate::support::{Connect, secs, wait_until};
+use crate::{subscriber, wait_payload};
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
+
+const OLD: &str = "a9aef4d861b6d7c24efc9eca24d92945a4cee5d6813a958f1fb330fae7938bbe";
+const NEW: &str = "83a7a7bf836321c6335d11d2c63018d0dd6b5aa3bda9ff0c9de3886f4f5542ca";
+
+const SECRET_FILE: &str = "secret_file = \"{folder}/secret\"";
+const CERTIFICATES: &str =
+    "ca = \"{folder}/cluster-ca.pem\"\ncertificate = \"{folder}/localhost.pem\"\nkey = \"{folder}/localhost.key\"";
+const LOADED: &str = "loaded changed credential files";
+const UNKNOWN_SECRET: &str = "the peer uses a cluster secret that this node does not have: give every node the same";
+
+/// Nodes that have the secret `OLD`, and are not started yet.
+fn prepare(count: usize) -> Cluster {
+    let cluster = Cluster::prepare_with(count, &["store.shards=1"]);
+    for node in 0..count {
+        cluster[node].write("secret", OLD);
+        set_security(&cluster, node, SECRET_FILE);
+    }
+    cluster
+}
+
+/// Writes the config file of a node with these lines in place of `insecure`.
+fn set_security(cluster: &Cluster, node: usize, lines: &str) {
+    cluster.configure(node);
+    edit_config(cluster, node, |config| config.replace("insecure = true", lines));
+}
+
+fn edit_config(cluster: &Cluster, node: usize, edit: impl FnOnce(String) -> String) {
+    cluster[node].configure(&edit(fs::read_to_string(cluster[node].config_path()).unwrap()));
+}
+
+/// Configures these nodes with certificates of one CA.
+fn use_certificates(cluster: &Cluster, nodes: &[usize]) {
+    let directory = tempfile::tempdir().unwrap();
+    let mut command = Command::new(program());
+    assert!(
+        command.args(["cert", "dev", "--node", "localhost"]).arg(directory.path()).output().unwrap().status.success()
+    );
+    for &node in nodes {
+        for name in ["cluster-ca.pem", "localhost.pem", "localhost.key"] {
+            cluster[node].write(name, &fs::read_to_string(directory.path().join(name)).unwrap());
+        }
+        set_security(cluster, node, CERTIFICATES);
+    }
+}
+
+/// Changes the secret file of a running node, and waits until the node has loaded it.
+#[track_caller]
+fn set_secrets(cluster: &Cluster, node: usize, secrets: &[&str]) {
+    let loads = || cluster[node].log().matches(LOADED).count();
+    let before = loads();
+    cluster[node].write("secret", &secrets.join("\n"));
+    wait_until("the node loads the file", secs(30), || loads() > before);
+}
+
+/// The output of `nightjar ctl status`, which lists the alerts.
+fn alerts(cluster: &Cluster, node: usize) -> String {
+    cluster.ctl(node, &["status"]).to_string()
+}
+
+#[track_caller]
+fn wait_for_alert(cluster: &Cluster, node: usize, parts: &[&str]) {
+    wait_until(&format!("an alert with {parts:?}"), secs(60), || {
+        let alerts = alerts(cluster, node);
+        parts.iter().all(|part| alerts.contains(part))
+    });
+}
+
+#[track_caller]
+fn assert_no_secret_is_shown(cluster: &Cluster) {
+    for node in 0..cluster.count() {
+        let shown = [cluster[node].log(), alerts(cluster, node), cluster.ctl(node, &["config"]).to_string()].concat();
+        assert!(shown.contains("secret_file") && !shown.contains(&OLD[..12]) && !shown.contains(&NEW[..12]), "{shown}");
+    }
+}
+
+#[test]
+fn the_secret_is_rotated_while_clients_stay_connected() {
+    let mut cluster = prepare(3).all();
+    let mut receiver = subscriber(&cluster, 2, &Connect::v5("receiver").persistent(), "steps");
+    let mut sender = Connect::v5("sender").open(&cluster[0]);
+    for (step, secrets) in [&[OLD, NEW][..], &[NEW, OLD], &[NEW]].into_iter().enumerate() {
+        for node in 0..3 {
+            set_secrets(&cluster, node, secrets);
+            let payload = format!("{step}.{node}");
+            assert_eq!(sender.publish("steps", &payload, 1), 0);
+            wait_payload(&mut receiver, &payload);
+        }
+    }
+    for node in 0..3 {
+        let (log, alerts) = (cluster[node].log(), alerts(&cluster, node));
+        assert!(!log.contains("the peer does not have") && !log.contains(UNKNOWN_SECRET), "{log}");
+        assert!(!log.contains("certificate") && !alerts.contains("certificate_expir"), "{log}\n{alerts}");
+    }
+    cluster.terminate(1);
+    cluster.start_again(1);
+    assert_no_secret_is_shown(&cluster);
+}
+
+#[test]
+fn a_node_that_keeps_a_removed_secret_is_disconnected_until_it_has_the_new_one() {
+    let cluster = prepare(3).all();
+    set_secrets(&cluster, 2, &[OLD, NEW]);
+    for secrets in [&[OLD, NEW][..], &[NEW, OLD], &[NEW]] {
+        (0..2).for_each(|node| set_secrets(&cluster, node, secrets));
+    }
+    cluster[0].wait_log(&["cannot connect to another node", UNKNOWN_SECRET]);
+    cluster[0].wait_log(&["rejected a connection on the cluster port", UNKNOWN_SECRET]);
+    wait_for_alert(&cluster, 0, &["node_refused", UNKNOWN_SECRET, "n3 does not answer"]);
+    wait_for_alert(&cluster, 2, &["node_refused", "the peer does not have the cluster secret that this node uses"]);
+    assert_no_secret_is_shown(&cluster);
+
+    set_secrets(&cluster, 2, &[NEW]);
+    assert_eq!(cluster.connect_client(2, &Connect::v5("back")).retain("kept", "hello", 1), 0);
+    wait_until("the alerts end", secs(60), || (0..3).all(|node| !alerts(&cluster, node).contains("node_refused")));
+}
+
+#[test]
+fn an_invalid_file_leaves_the_previous_secret_in_use() {
+    let mut cluster = prepare(2).all();
+    cluster[0].write("secret", &NEW[..20]);
+    wait_for_alert(&cluster, 0, &["credentials_stale", "the secret in line 1 has 20 characters"]);
+    assert!(cluster[0].reload().contains("not reloaded"));
+    cluster.terminate(1);
+    cluster.start_again(1);
+    assert_no_secret_is_shown(&cluster);
+}
+
+#[test]
+fn new_nodes_with_different_secrets_report_it_and_form_after_the_fix() {
+    let mut cluster = prepare(2);
+    cluster[1].write("secret", NEW);
+    cluster.launch_all();
+    for node in 0..2 {
+        wait_for_alert(&cluster, node, &[UNKNOWN_SECRET, "cluster.secret_file or cluster.secret"]);
+        cluster[node].wait_log(&[UNKNOWN_SECRET]);
+    }
+    set_secrets(&cluster, 1, &[OLD]);
+    cluster.wait_all();
+}
+
+#[test]
+fn a_node_with_a_secret_and_a_node_without_one_report_it() {
+    let mut cluster = prepare(2);
+    use_certificates(&cluster, &[1]);
+    cluster.launch_all();
+    for (node, cause) in [
+        (0, "this node uses a cluster secret, but the peer uses certificates"),
+        (1, "the peer uses a cluster secret, but this node uses certificates"),
+    ] {
+        wait_for_alert(&cluster, node, &[cause]);
+        cluster[node].wait_log(&["rejected a connection on the cluster port", cause]);
+    }
+    cluster.kill(1);
+    cluster.configure(1);
+    cluster.launch(1);
+    wait_for_alert(&cluster, 0, &["this node uses a cluster secret, but the peer does not use TLS"]);
+}
+
+#[test]
+fn a_cluster_moves_from_certificates_to_a_secret_with_a_reload() {
+    let cluster = prepare(3);
+    use_certificates(&cluster, &[0, 1, 2]);
+    let mut cluster = cluster.all();
+    let mut receiver = subscriber(&cluster, 2, &Connect::v5("receiver").persistent(), "steps");
+    let mut sender = Connect::v5("sender").open(&cluster[0]);
+    for node in 0..3 {
+        set_security(&cluster, node, SECRET_FILE);
+        let result = cluster[node].reload();
+        assert!(result.contains("cluster.secret_file") && !result.contains("restart"), "{result}");
+        assert_eq!(sender.publish("steps", node.to_string(), 1), 0);
+        wait_payload(&mut receiver, &node.to_string());
+    }
+    for node in 0..3 {
+        cluster.terminate(node);
+        cluster.start_again(node);
+    }
+}
+
+#[test]
+fn a_node_finds_its_cluster_through_dns() {
+    let mut cluster = prepare(2);
+    for node in 0..2 {
+        let dns = format!("dns = \"localhost:{}\"\nmembers = {}\n# nodes =", cluster.advertised(0), node + 1);
+        edit_config(&cluster, node, |config| config.replace("nodes =", &dns));
+        cluster.start_again(node);
+    }
+    assert_eq!(cluster.status(1)["nodes"].as_array().unwrap().len(), 2);
+}
+
+#[test]
+fn three_nodes_need_only_environment_variables() {
+    const TOKEN: &str = "5be1f07c93ad4e62";
+    let mut cluster = Cluster::prepare(3);
+    let addresses = [0, 1, 2].map(|node| format!("127.0.0.1:{}", cluster.advertised(node)));
+    let admin = [0, 1, 2].map(|_| format!("127.0.0.1:{}", free_port()));
+    for node in 0..3 {
+        let variables = [
+            format!("NODE__DATA={}", cluster[node].data().display()),
+            format!("LISTENERS__MQTT__ADDRESS=127.0.0.1:{}", cluster.port(node)),
+            format!("CLUSTER__LISTEN={}", addresses[node]),
+            format!("CLUSTER__NODES={}", addresses.join(",")),
+            format!("CLUSTER__SECRET={OLD} {NEW}"),
+            format!("ADMIN__ADDRESS={}", admin[node]),
+            format!("ADMIN__TOKEN={TOKEN}"),
+            "AUTH__ADMIN_PASSWORD=first password".to_owned(),
+            "STORE__SHARDS=1".to_owned(),
+            "STORE__SEGMENT_SIZE=1MiB".to_owned(),
+            "STORE__RESERVE=1MiB".to_owned(),
+        ];
+        // The script drops the flags and the config file that the test harness passes.
+        let variables = variables.map(|variable| format!("'NIGHTJAR_{variable}'")).join(" ");
+        cluster[node].write("start", &format!("#!/bin/sh\nexec env -i {variables} {} serve\n", program()));
+        let script = cluster[node].scratch().join("start");
+        fs::set_permissions(&script, fs::Permissions::from_mode(0o700)).unwrap();
+        cluster.set_program(script.to_str());
+        cluster.launch(node);
+    }
+    let login = |id| Connect::v5(id).user("admin", Some(b"first password"));
+    let mut receiver = cluster.connect_client(2, &login("receiver"));
+    assert_eq!(receiver.subscribe("news", 1), 1);
+    assert_eq!(cluster.connect_client(0, &login("sender")).publish("news", "hello", 1), 0);
+    receiver.expect_payload("hello");
+    assert_eq!(Connect::v5("stranger").open_any(&cluster[0]).1, 0x87);
+
+    cluster.connect_client(1, &login("third"));
+    let mut ctl = Command::new(program());
+    ctl.args(["ctl", "--url", &format!("http://{}", admin[1]), "config"]).env("NIGHTJAR_ADMIN_TOKEN", TOKEN);
+    let config = String::from_utf8(ctl.output().unwrap().stdout).unwrap();
+    assert!(config.contains("secret = \"***\" # environment NIGHTJAR_CLUSTER__SECRET"), "{config}");
+    assert!((0..3).all(|node| !cluster[node].log().contains(&OLD[..12])));
+}
