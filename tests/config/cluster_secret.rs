@@ -132,7 +132,11 @@ fn the_secret_is_never_shown() {
     assert!(!format!("{:?}", valid.load().unwrap()).contains(&SECRET[..12]));
     for (setup, code, expected) in [
         (valid, 0, "secret = \"***\" # environment NIGHTJAR_CLUSTER__SECRET"),
-        (with("").variable("NIGHTJAR_CLUSTER__SECRET", &SECRET[..20]), 2, "a secret of at least 32 characters"),
+        (
+            with("").variable("NIGHTJAR_CLUSTER__SECRET", &SECRET[..20]),
+            2,
+            "32 characters, such as the output of `openssl rand",
+        ),
         (with("").variable("NIGHTJAR_CLUSTER__SECRET", &SECRET.repeat(2)), 2, "cluster.secret: the secret in line 1"),
         (with("").variable("NIGHTJAR_CLUSTER__SECRET_FILE", SECRET), 2, "looks like a secret: use cluster.secret"),
         (with("").variable("NIGHTJAR_CLUSTER_SECRET", SECRET), 2, "no such setting"),

@@ -62,7 +62,7 @@ section! {
         secret_file: Option<PathBuf> = None, Or("none", FilePath);
         /// The shared secret itself, as an alternative to `secret_file` on platforms that cannot mount files. During a
         /// rotation, separate the secrets with a space.
-        secret: Option<Secret> = None, Or("none", Hidden(32));
+        secret: Option<Secret> = None, Or("none", SharedSecret);
         /// Certificate authority (CA) for node certificates, in PEM format. Together with `certificate` and `key`, this
         /// enables mTLS between nodes. Any holder of a certificate from this CA is accepted as a node.
         ca: Option<PathBuf> = None, Or("none", FilePath);
@@ -321,6 +321,27 @@ impl ValueType<Vec<String>> for HostPorts {
 
     fn expected(&self) -> String {
         "a list of hosts and ports, such as [\"node1.example.org:7883\", \"10.0.0.2:7883\"]".to_owned()
+    }
+}
+
+/// The value of `cluster.secret`. The node checks each secret in it when it derives its certificate.
+struct SharedSecret;
+
+impl SharedSecret {
+    const TEXT: Hidden = Hidden(32);
+}
+
+impl ValueType<Secret> for SharedSecret {
+    fn read(&self, found: &RawValue) -> Option<Secret> {
+        Self::TEXT.read(found)
+    }
+
+    fn show(&self, value: &Secret) -> String {
+        Self::TEXT.show(value)
+    }
+
+    fn expected(&self) -> String {
+        format!("{}, such as the output of `openssl rand -hex 32`", Self::TEXT.expected())
     }
 }
 

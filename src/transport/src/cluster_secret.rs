@@ -72,12 +72,13 @@ impl NodeCredentials {
     /// # Errors
     /// If the file cannot be read or its text is not acceptable. The message names the file.
     pub fn read(path: &Path) -> Result<Self, String> {
+        let is_missing = matches!(path.try_exists(), Ok(false));
         // The usual message would print the secret as a file name.
-        if !path.exists() && path.to_str().is_some_and(looks_generated) {
+        if is_missing && path.to_str().is_some_and(looks_generated) {
             return Err("expected the path of a file, found what looks like a secret: use cluster.secret".to_owned());
         }
         let text = access::read_text_limited(path, MAX_FILE_BYTES).map(Zeroizing::new);
-        let text = text.map_err(|why| if path.exists() { why } else { format!("{why}; {HOW_TO_GENERATE}") });
+        let text = text.map_err(|why| if is_missing { format!("{why}; {HOW_TO_GENERATE}") } else { why });
         text.and_then(|text| Self::derive(&text)).map_err(|why| format!("{}: {why}", path.display()))
     }
 
