@@ -2,7 +2,7 @@
 
 use crate::cluster::Cluster;
 use crate::support::broker::{free_port, program};
-use crate::support::{Connect, secs, wait_until};
+use crate::support::{Connect, ms, secs, wait_until};
 use crate::{subscriber, wait_payload};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -61,14 +61,14 @@ fn set_secrets(cluster: &Cluster, node: usize, secrets: &[&str]) {
     wait_until("the node loads the file", secs(30), || loads() > before);
 }
 
-/// The output of `nightjar ctl status`, which lists the alerts.
 fn alerts(cluster: &Cluster, node: usize) -> String {
-    cluster.ctl(node, &["status"]).to_string()
+    cluster.ctl(node, &["alerts"]).to_string()
 }
 
 #[track_caller]
 fn wait_for_alert(cluster: &Cluster, node: usize, parts: &[&str]) {
     wait_until(&format!("an alert with {parts:?}"), secs(60), || {
+        std::thread::sleep(ms(100));
         let alerts = alerts(cluster, node);
         parts.iter().all(|part| alerts.contains(part))
     });
@@ -224,17 +224,23 @@ fn three_nodes_need_only_environment_variables() {
         cluster.set_program(script.to_str());
         cluster.launch(node);
     }
+    let ctl = |arguments: &str| {
+        let mut command = Command::new(program());
+        command.args(["ctl", "--url", &format!("http://{}", admin[1])]).args(arguments.split(' '));
+        let output = command.env("NIGHTJAR_ADMIN_TOKEN", TOKEN).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
     let login = |id| Connect::v5(id).user("admin", Some(b"first password"));
+    cluster.connect_client(1, &login("first"));
+    assert!(ctl("config").contains("secret = \"***\" # environment NIGHTJAR_CLUSTER__SECRET"));
+    ctl("role allow admin publish news");
+
     let mut receiver = cluster.connect_client(2, &login("receiver"));
     assert_eq!(receiver.subscribe("news", 1), 1);
-    assert_eq!(cluster.connect_client(0, &login("sender")).publish("news", "hello", 1), 0);
+    let mut sender = cluster.connect_client(0, &login("sender"));
+    wait_until("the permission reaches the first node", secs(30), || sender.publish("news", "hello", 1) == 0);
     receiver.expect_payload("hello");
     assert_eq!(Connect::v5("stranger").open_any(&cluster[0]).1, 0x87);
-
-    cluster.connect_client(1, &login("third"));
-    let mut ctl = Command::new(program());
-    ctl.args(["ctl", "--url", &format!("http://{}", admin[1]), "config"]).env("NIGHTJAR_ADMIN_TOKEN", TOKEN);
-    let config = String::from_utf8(ctl.output().unwrap().stdout).unwrap();
-    assert!(config.contains("secret = \"***\" # environment NIGHTJAR_CLUSTER__SECRET"), "{config}");
     assert!((0..3).all(|node| !cluster[node].log().contains(&OLD[..12])));
 }
