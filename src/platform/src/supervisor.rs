@@ -4,18 +4,74 @@
 //! are therefore supervised unless they are started as *isolated*, which is meant for work on behalf of one client or request.
 
 use std::any::Any;
-use std::fmt::Display;
+use std::cell::RefCell;
+use std::fmt::{self, Display};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 /// Receives the name of the thread or task, and the panic message.
 pub type PanicHandler = fn(name: &str, message: &str);
 
 static HANDLER: OnceLock<PanicHandler> = OnceLock::new();
 
-/// Sets the handler for the whole process. Only the first call has an effect. If the handler returns, the panic continues.
+thread_local! {
+    static SCOPE: RefCell<Option<Scope>> = const { RefCell::new(None) };
+}
+
+/// Sets the handler for threads outside any [`Scope`]. Only the first call has an effect. If the handler returns, the panic
+/// continues.
 pub fn set_handler(handler: PanicHandler) {
     let _ = HANDLER.set(handler);
+}
+
+type ScopeHandler = dyn Fn(&str, &str) + Send + Sync;
+
+/// The threads of one node, which may share its process with other nodes and with a host program.
+///
+/// A thread inherits the scope of the thread that starts it. A task has the scope of the thread that polls it.
+#[derive(Clone)]
+pub struct Scope(Arc<ScopeHandler>);
+
+impl Scope {
+    /// Creates a scope whose panics go to `handler`, with the arguments of a [`PanicHandler`].
+    pub fn new(handler: impl Fn(&str, &str) + Send + Sync + 'static) -> Self {
+        Self(Arc::new(handler))
+    }
+
+    /// The scope of this thread.
+    #[must_use]
+    pub fn current() -> Option<Self> {
+        SCOPE.try_with(|scope| scope.borrow().clone()).ok().flatten()
+    }
+
+    /// Runs `work` on this thread within the scope. Returns `None` after a panic, which is reported under `name`.
+    pub fn run<T>(&self, name: &str, work: impl FnOnce() -> T) -> Option<T> {
+        let outer = SCOPE.replace(Some(self.clone()));
+        let result = catch_unwind(AssertUnwindSafe(|| supervise(&name, work)));
+        SCOPE.set(outer);
+        result.ok()
+    }
+}
+
+impl PartialEq for Scope {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl fmt::Debug for Scope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Scope").finish_non_exhaustive()
+    }
+}
+
+/// Wraps the body of a new thread, so that it inherits the scope of this thread.
+pub(crate) fn inherit_scope<T>(body: impl FnOnce() -> T) -> impl FnOnce() -> T {
+    let scope = Scope::current();
+    move || {
+        SCOPE.set(scope);
+        body()
+    }
 }
 
 /// Runs `work`, and reports a panic under `name`.
@@ -26,10 +82,12 @@ pub(crate) fn supervise<T>(name: &dyn Display, work: impl FnOnce() -> T) -> T {
 
 #[cold]
 fn report(name: &dyn Display, panic: Box<dyn Any + Send>) -> ! {
-    if let Some(handler) = HANDLER.get() {
-        let formatted = panic.downcast_ref::<String>().map(String::as_str);
-        let message = formatted.or_else(|| panic.downcast_ref::<&str>().copied());
-        handler(&name.to_string(), message.unwrap_or("no message"));
+    let formatted = panic.downcast_ref::<String>().map(String::as_str);
+    let message = formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
+    match (Scope::current(), HANDLER.get()) {
+        (Some(Scope(handler)), _) => handler(&name.to_string(), message),
+        (None, Some(handler)) => handler(&name.to_string(), message),
+        (None, None) => {}
     }
     resume_unwind(panic)
 }

@@ -3,7 +3,7 @@
 #[cfg(feature = "simulation")]
 pub mod process;
 
-use crate::supervisor::supervise;
+use crate::supervisor::{inherit_scope, supervise};
 use crate::thread::Thread;
 use nightjar_base::Tick;
 use std::future::{Future, poll_fn};
@@ -41,7 +41,7 @@ where
     T: Send + 'static,
     F: FnOnce() -> T + Send + 'static,
 {
-    std::thread::Builder::new().name(name.to_owned()).spawn(work)
+    std::thread::Builder::new().name(name.to_owned()).spawn(inherit_scope(work))
 }
 
 /// As [`thread`], for a thread that borrows from its caller, and ends with `scope`.
@@ -51,7 +51,8 @@ pub fn scoped_thread<'scope>(
     work: impl FnOnce() + Send + 'scope,
 ) -> io::Result<()> {
     let label = format!("thread {name}");
-    std::thread::Builder::new().name(name.to_owned()).spawn_scoped(scope, move || supervise(&label, work)).map(drop)
+    let body = inherit_scope(move || supervise(&label, work));
+    std::thread::Builder::new().name(name.to_owned()).spawn_scoped(scope, body).map(drop)
 }
 
 /// Lets all threads of ordinary priority run before this one, from now on: for work that nobody waits for.
