@@ -16,7 +16,7 @@ pub enum Durability {
     Memory,
 }
 
-/// Called once with the reason when the store has failed for good. It should not return.
+/// Called with the reason when the store has failed permanently. It must end the process, or have the store stopped.
 pub type Fatal = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// The settings of a store. `StoreConfig::new(folder)` gives the defaults.

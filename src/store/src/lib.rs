@@ -61,6 +61,7 @@ mod writer;
 
 pub use crate::group_log::{Content, EntryId, LogEntry, LogState};
 pub use crate::replicated::{Applier, BatchOutcome, GroupLog, SnapshotWriter, SubmissionQueue};
+pub use crate::sled::install_recovery_guard;
 pub use crate::snapshot_copy::{SnapshotCopy, SnapshotReader};
 pub use account::Full;
 pub use backup::ShardTotals;
@@ -470,8 +471,22 @@ impl Store {
 
     /// The same, but checkpoints are given up after about `patience`. That loses nothing: the next start reads more of the journal.
     pub fn stop_within(self, patience: Duration) {
+        self.stop_threads(patience);
+        *self.core.lock.lock() = None;
+    }
+
+    /// Like [`Self::stop_within`], and also closes the database. The data directory can then be opened again in this process,
+    /// even if other handles of the store remain. Reads through those handles fail.
+    pub fn close_within(self, timeout: Duration) {
+        self.stop_threads(timeout);
+        self.core.engine.close();
+        *self.core.lock.lock() = None;
+    }
+
+    fn stop_threads(&self, timeout: Duration) {
         let core = &self.core;
-        loop {
+        // A store that was never started applies nothing.
+        while !core.threads.lock().is_empty() {
             let queue = core.queue.lock();
             if queue.closed
                 || core.replicated.get().is_some()
@@ -487,14 +502,14 @@ impl Store {
         }
         {
             let mut signal = core.checkpoint_signal.lock();
-            (signal.stop, signal.abandon) = (true, patience.is_zero());
+            (signal.stop, signal.abandon) = (true, timeout.is_zero());
         }
         core.checkpoint_wakeup.notify_all();
         let mut threads = std::mem::take(&mut *core.threads.lock());
         let clock = nightjar_platform::clock::Clock::machine();
         let begun = clock.tick();
         while threads.last().is_some_and(|checkpoint| !checkpoint.is_finished()) {
-            if Duration::from_millis(clock.tick().since(begun)) >= patience {
+            if Duration::from_millis(clock.tick().since(begun)) >= timeout {
                 core.checkpoint_signal.lock().abandon = true;
                 break;
             }
@@ -509,7 +524,6 @@ impl Store {
         join(threads.pop());
         core.segment_pool.stop();
         join(threads.pop());
-        *core.lock.lock() = None;
     }
 }
 

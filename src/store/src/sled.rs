@@ -11,6 +11,7 @@ mod compaction;
 mod failed_reads;
 
 pub(crate) use compaction::is_database_directory;
+pub use failed_reads::install_recovery_guard;
 
 use super::files::{drop_cached_pages, is_full, sync_folder};
 use crate::table_engine::{CompactionStep, EngineError, TableEngine, file_error};
@@ -435,6 +436,14 @@ impl TableEngine for SledEngine {
         }
         *current = Some(open(&self.folder, self.cache_bytes).map_err(TablesError::from)?);
         Ok(())
+    }
+
+    fn close(&self) {
+        drop(self.copy.lock().take());
+        drop(self.open.write().take());
+        if let Err(error) = wait_until_closed(&self.folder) {
+            tracing::warn!(%error, "the database is still locked");
+        }
     }
 
     fn compact(&self) -> Result<CompactionStep, EngineError> {

@@ -38,6 +38,8 @@ pub(crate) trait TableEngine: Tables + Send + Sync {
     }
     /// Closes and opens the tables again after an error.
     fn reopen(&self) -> Result<(), EngineError>;
+    /// Releases the files and their lock. Later reads fail.
+    fn close(&self) {}
     /// Does the next step of a compaction, or the first. After an error, [`Self::cancel_compaction`] must follow.
     fn compact(&self) -> Result<CompactionStep, EngineError> {
         Ok(CompactionStep::Finished)
