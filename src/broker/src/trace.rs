@@ -4,6 +4,7 @@ use crate::listener::Ingress;
 use nightjar_auth::{Identity, shown_user};
 use nightjar_base::Wall;
 use nightjar_mqtt::{Frame, PacketType, PublishRef, ReasonCode, topic};
+use nightjar_platform::supervisor::Scope;
 use nightjar_transport::ClientAddress;
 use parking_lot::RwLock;
 use serde::Serialize;
@@ -82,6 +83,8 @@ fn is_zero(count: &u64) -> bool {
 }
 
 struct TraceSubscriber {
+    /// The node whose events the subscriber receives; `None` for all nodes of the process.
+    scope: Option<Scope>,
     lens: TraceFilter,
     events: Sender<Event>,
     missed: AtomicU64,
@@ -93,11 +96,11 @@ pub struct TraceStream {
     subscriber: Arc<TraceSubscriber>,
 }
 
-/// Looks through `lens` from now on.
+/// Subscribes to the events that match `lens`. On a thread of a node, these are the events of that node only.
 #[must_use]
 pub fn subscribe(lens: TraceFilter) -> TraceStream {
     let (events, receiver) = channel(MAX_WAITING_EVENTS);
-    let subscriber = Arc::new(TraceSubscriber { lens, events, missed: AtomicU64::new(0) });
+    let subscriber = Arc::new(TraceSubscriber { scope: Scope::current(), lens, events, missed: AtomicU64::new(0) });
     HUB.write().push(Arc::clone(&subscriber));
     SUBSCRIBERS.fetch_add(1, Ordering::Relaxed);
     TraceStream { events: receiver, subscriber }
@@ -120,7 +123,8 @@ impl Drop for TraceStream {
 impl TraceSubscriber {
     fn sees(&self, client: Option<&str>, remote: Option<&ClientAddress>, topic: Option<&str>) -> bool {
         let lens = &self.lens;
-        lens.client.as_deref().is_none_or(|wanted| client == Some(wanted))
+        (self.scope.is_none() || self.scope == Scope::current())
+            && lens.client.as_deref().is_none_or(|wanted| client == Some(wanted))
             && lens.address.is_none_or(|wanted| remote.and_then(ClientAddress::ip) == Some(wanted))
             && lens.topic.as_deref().is_none_or(|filter| topic.is_some_and(|topic| topic::matches(filter, topic)))
     }

@@ -9,6 +9,7 @@ use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::send_state::SendStats;
 use nightjar_auth::shown_user;
 use nightjar_base::{IncarnationId, SessionId, ShardId};
+use nightjar_transport::TransportKind;
 use serde::Serialize;
 use std::sync::Arc;
 
@@ -343,7 +344,10 @@ impl Handle {
     /// Disconnects the consoles of operators, since the token that they used was removed.
     pub fn close_consoles(&self) {
         let clients = self.broker.registry.clients();
-        let consoles = clients.iter().filter(|client| client.info.identity.is_operator());
+        // Bridges and an embedding program have the same rights, but use no token and connect through a socket pair.
+        let consoles = clients.iter().filter(|client| {
+            client.info.identity.is_operator() && client.info.ingress.transport != TransportKind::Unix
+        });
         consoles.for_each(|client| client.close(CloseReason::Revoked));
     }
 
