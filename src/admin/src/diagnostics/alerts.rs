@@ -48,7 +48,7 @@ kinds! {
     Warning "limit_reached" "a broker limit has been reached";
     Warning "disk_filling" "a disk is nearly full";
     Warning "certificate_expiring" "a certificate expires soon";
-    Warning "credentials_stale" "certificates or token keys cannot be refreshed";
+    Warning "credentials_stale" "certificates, token keys or watched configuration files cannot be loaded";
     Warning "revocation_list" "a certificate revocation list has expired or is from an unknown CA";
     Warning "backup_failed" "a scheduled backup failed";
     Warning "shard_without_replica" "a shard is under-replicated";

@@ -223,10 +223,16 @@ fn certificates(facts: &Facts, found: &mut Vec<Alert>) {
 
 fn credentials(facts: &Facts, found: &mut Vec<Alert>) {
     found.extend(facts.credential_errors.iter().map(|(section, error)| {
-        let text = format!("The credentials of [{section}] cannot be refreshed: {}.", plain(error));
-        let next = match section.as_str() {
-            "auth" => "Fix the files or the connection to the identity provider. The broker retries automatically.",
-            _ => "Fix the files. The broker retries automatically.",
+        let stale = || format!("The credentials of [{section}] cannot be refreshed: {}.", plain(error));
+        let (text, next) = match section.as_str() {
+            "node.watch_config" => (
+                format!("The changed configuration was not applied: {}.", plain(error)),
+                "Fix the files. The previous configuration remains in effect until then.",
+            ),
+            "auth" => {
+                (stale(), "Fix the files or the connection to the identity provider. The broker retries automatically.")
+            }
+            _ => (stale(), "Fix the files. The broker retries automatically."),
         };
         alert("credentials_stale", text, next).subject(section).command("nightjar ctl config").link("#/config")
     }));
