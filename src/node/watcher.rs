@@ -45,7 +45,7 @@ struct Watched {
 
 /// Delays a load until the files have stopped changing. A partly written CA bundle can be valid, and would disconnect clients.
 #[derive(Default)]
-struct ChangeDetector {
+pub(super) struct ChangeDetector {
     seen: Option<FileVersions>,
     /// Polls since the first change that has not been loaded.
     unsettled_polls: u32,
@@ -55,7 +55,7 @@ struct ChangeDetector {
 
 impl ChangeDetector {
     /// Whether the files should be loaded now.
-    fn poll(&mut self, versions: FileVersions, has_failed: bool) -> bool {
+    pub(super) fn poll(&mut self, versions: FileVersions, has_failed: bool) -> bool {
         let is_stable = self.seen.as_ref() == Some(&versions);
         self.seen = Some(versions);
         let is_due = if is_stable {
