@@ -1,11 +1,18 @@
 //! Nightjar: an MQTT broker that acknowledges a message when it is durable.
 //!
+//! [`Builder`] starts a broker inside your program. The manual has a guide in `docs/embedding.md`.
+//!
 //! Each layer is a crate, re-exported here. In the order in which a message meets them: [`transport`] turns a socket into MQTT
 //! bytes, [`auth`] identifies the client, [`broker`] routes and queues, [`store`] makes it durable, [`cluster`] replicates it, and
 //! [`bridge`] carries it to other brokers. [`node`] builds them from a [`config`] and runs them; [`cli`] is the program.
 
 pub mod cli;
+mod embed;
 pub mod node;
+
+pub use crate::embed::{Broker, Builder, Error, Message, Subscription};
+pub use nightjar_mqtt::{QoS, ReasonCode};
+pub use nightjar_store::install_recovery_guard;
 
 pub use nightjar_admin as admin;
 pub use nightjar_auth as auth;

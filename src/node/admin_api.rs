@@ -1,6 +1,7 @@
 //! What the admin API asks of the node.
 
 use crate::node::NodeShared;
+use crate::node::config_watch::ConfigWatch;
 use crate::node::files::Credential;
 use crate::node::reload::{ReloadError, ReloadOutcome};
 use futures_util::future;
@@ -133,7 +134,9 @@ impl NodeApi for NodeShared {
     fn credential_errors(&self) -> BTreeMap<String, String> {
         let download = self.broker.access().auth.key_download_error();
         let download = download.map(|cause| (Credential::JwtKeys.section(), format!("key set download: {cause}")));
-        self.state.lock().watcher.errors().chain(download).collect()
+        let state = self.state.lock();
+        let config = state.config_watch.as_ref().and_then(ConfigWatch::error);
+        state.watcher.errors().chain(download).chain(config).collect()
     }
 
     fn concerns(&self) -> Vec<Concern> {

@@ -7,9 +7,7 @@ use crate::node::{NodeShared, State, build};
 use nightjar_admin::{BridgeChange, BridgeChangeError};
 use nightjar_bridge::BridgeConfig;
 use nightjar_cluster::Member;
-use nightjar_config::{
-    BridgeOverrides, Config, ConfigError, ConfigErrors, Durability, Loaded, Origin, OverridesFile, Sources,
-};
+use nightjar_config::{BridgeOverrides, Config, ConfigError, ConfigErrors, Durability, Loaded, Origin, OverridesFile};
 use std::path::PathBuf;
 
 /// Stores the overrides of bridge settings. The place is chosen at the start, since the data folder cannot change
@@ -216,7 +214,7 @@ impl NodeShared {
     }
 
     fn load(&self, overrides: OverridesFile) -> Result<Loaded, ConfigErrors> {
-        Config::load(&Sources { overrides: Some(overrides), ..self.sources.clone() })
+        self.source.load(overrides, Config::load)
     }
 
     /// Whether there is a bridge of this name without its overrides. Returns `true` if the configuration cannot be

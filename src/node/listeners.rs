@@ -6,15 +6,17 @@
 use crate::node::Error;
 use nightjar_auth::Identity;
 use nightjar_broker::{AdoptedSocket, Limits, Listener, ListenerSettings};
-use nightjar_config::ListenAddress;
-use nightjar_platform::net::{can_reuse_port, ensure_alone, ensure_free};
+use nightjar_config::{Config, ListenAddress, TemporaryRefusal};
+use nightjar_platform::net::{self, can_reuse_port, ensure_alone, ensure_free};
 use nightjar_transport::{Bound, Options, Tls};
+use parking_lot::Mutex;
 use std::fs::{self, Permissions};
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 use tokio::sync::mpsc::Sender;
 use tokio::sync::watch;
 
@@ -23,6 +25,9 @@ const MAX_CONSOLES: usize = 16;
 
 /// Maximum number of commands that wait for a loop thread.
 pub(super) const MAX_PENDING_COMMANDS: usize = 64;
+
+/// Stands for no write timeout, which the settings cannot express.
+const NO_WRITE_TIMEOUT: Duration = Duration::from_secs(365 * 86_400);
 
 /// A command to a loop thread.
 pub(super) enum LoopCommand {
@@ -36,6 +41,7 @@ pub(super) enum LoopCommand {
 struct OpenListener {
     listener: Arc<Listener>,
     sockets: Vec<Bound>,
+    claim: Option<Claim>,
     /// The threads accept for it on these sockets as long as this is there.
     _in_use: watch::Receiver<()>,
 }
@@ -66,9 +72,73 @@ struct WantedListener {
 struct NewSockets {
     kept: Vec<Bound>,
     for_threads: Vec<Bound>,
+    claim: Option<Claim>,
+}
+
+/// Reserves an address within this process until the last clone is dropped. Two nodes of one process that start together would
+/// otherwise share a port (`SO_REUSEPORT`), because `ensure_alone` detects only other processes.
+#[derive(Clone)]
+struct Claim {
+    _address: Arc<SocketAddr>,
+}
+
+impl Claim {
+    fn take(address: SocketAddr) -> io::Result<Self> {
+        static CLAIMS: Mutex<Vec<Weak<SocketAddr>>> = Mutex::new(Vec::new());
+        let mut claims = CLAIMS.lock();
+        claims.retain(|claim| claim.strong_count() > 0);
+        if address.port() != 0 && claims.iter().filter_map(Weak::upgrade).any(|claimed| *claimed == address) {
+            return Err(io::Error::new(io::ErrorKind::AddrInUse, "another broker in this process uses the address"));
+        }
+        let address = Arc::new(address);
+        claims.push(Arc::downgrade(&address));
+        Ok(Self { _address: address })
+    }
+}
+
+/// The listener for the program that embeds the node. Its clients have all rights, and may read as slowly as they like.
+#[derive(Clone)]
+pub(crate) struct LocalListener {
+    thread: Sender<LoopCommand>,
+    listener: Arc<Listener>,
+}
+
+impl LocalListener {
+    pub(super) fn new(thread: Sender<LoopCommand>, config: &Config) -> Self {
+        Self { thread, listener: Listener::new("embedded".into(), Self::settings(config)) }
+    }
+
+    pub(super) fn reload(&self, config: &Config) {
+        self.listener.replace(Self::settings(config));
+    }
+
+    fn settings(config: &Config) -> ListenerSettings {
+        let mut config = config.clone();
+        (config.limits.write_timeout, config.limits.min_transfer_rate) = (NO_WRITE_TIMEOUT, 1);
+        (config.mqtt.server_keep_alive, config.mqtt.max_keep_alive) = (None, None);
+        (config.mqtt.allow_empty_client_id, config.mqtt.temporary_refusal) = (true, TemporaryRefusal::ReasonCode);
+        operator_settings(ListenAddress::Unix("embedded".into()), usize::MAX, Arc::new(Limits::new(&config, None)))
+    }
+
+    pub(crate) fn limits(&self) -> Arc<Limits> {
+        Arc::clone(&self.listener.settings().limits)
+    }
+
+    /// Opens a connection to the node. Must be called within a runtime.
+    pub(crate) async fn connect(&self) -> io::Result<net::UnixStream> {
+        let (ours, theirs) = net::socket_pair()?;
+        let command = LoopCommand::Adopt(AdoptedSocket::Pair(theirs), Arc::clone(&self.listener));
+        self.thread.send(command).await.map_err(|_| io::ErrorKind::BrokenPipe)?;
+        Ok(ours)
+    }
 }
 
 impl ListenerChange {
+    /// The bound address of the first new TCP listener.
+    pub(super) fn first_address(&self) -> Option<SocketAddr> {
+        self.0.iter().find_map(|listener| listener.sockets.as_ref()?.kept.first()?.address())
+    }
+
     /// Lets connections arrive at the new sockets.
     pub(super) fn listen(&self, backlog: u16) -> Result<(), Error> {
         for WantedListener { name, settings, sockets, .. } in &self.0 {
@@ -126,6 +196,11 @@ impl OpenListeners {
         let handles = |sockets: &[Bound]| sockets.iter().map(Bound::try_clone).collect::<io::Result<Vec<_>>>();
         let is_any_port = matches!(address, ListenAddress::Ip(address) if address.port() == 0);
         let former = self.listeners.iter().find(|open| open.listener.settings().address == *address && !is_any_port);
+        let claim = match (former, address) {
+            (Some(former), _) => former.claim.clone(),
+            (None, ListenAddress::Ip(ip)) => Some(Claim::take(*ip)?),
+            (None, ListenAddress::Unix(_)) => None,
+        };
         let kept = match (former, address) {
             (Some(former), _) => handles(&former.sockets)?,
             (None, ListenAddress::Ip(ip)) if !self.has_port(*ip) => {
@@ -133,7 +208,7 @@ impl OpenListeners {
             }
             (None, _) => bind(address, self.threads.len(), unix_mode)?,
         };
-        Ok(NewSockets { for_threads: handles(&kept)?, kept })
+        Ok(NewSockets { for_threads: handles(&kept)?, kept, claim })
     }
 
     /// Whether this node listens on the port of `address` already, perhaps at another address.
@@ -178,7 +253,7 @@ impl OpenListeners {
     }
 
     /// Has the loop threads accept for `listener`.
-    fn open(&self, listener: Arc<Listener>, NewSockets { kept, for_threads }: NewSockets) -> OpenListener {
+    fn open(&self, listener: Arc<Listener>, NewSockets { kept, for_threads, claim }: NewSockets) -> OpenListener {
         let (told, in_use) = watch::channel(());
         for (socket, thread) in for_threads.into_iter().zip(&self.threads) {
             // This fails only if the thread has ended or its queue is full; then the node is stopping.
@@ -188,7 +263,7 @@ impl OpenListeners {
             Some(address) => tracing::info!(name = %listener.name, %address, "listening"),
             None => tracing::info!(name = %listener.name, address = %listener.settings().address, "listening"),
         }
-        OpenListener { listener, sockets: kept, _in_use: in_use }
+        OpenListener { listener, sockets: kept, claim, _in_use: in_use }
     }
 
     /// Serves a console of the dashboard.
@@ -210,19 +285,7 @@ impl OpenListeners {
 
     /// Sets the limits of consoles.
     pub(super) fn set_console_limits(&mut self, limits: Arc<Limits>) {
-        let settings = ListenerSettings {
-            address: ListenAddress::Ip(([127, 0, 0, 1], 0).into()),
-            anonymous: true,
-            anonymous_is_local: false,
-            known: Some(Arc::new(Identity::operator())),
-            bridge: false,
-            max_connections: MAX_CONSOLES,
-            connection_rate: 0,
-            strict: false,
-            transport: Options { max_first_frame: limits.first_packet(), ..Options::default() },
-            methods: None,
-            limits,
-        };
+        let settings = operator_settings(ListenAddress::Ip(([127, 0, 0, 1], 0).into()), MAX_CONSOLES, limits);
         match &self.console {
             Some(console) => console.replace(settings),
             None => self.console = Some(Listener::new("admin".into(), settings)),
@@ -234,6 +297,23 @@ impl OpenListeners {
         for open in std::mem::take(&mut self.listeners) {
             remove_socket_file(&open.listener.settings().address);
         }
+    }
+}
+
+/// The settings of a listener that has no socket, and whose clients have all rights.
+fn operator_settings(address: ListenAddress, max_connections: usize, limits: Arc<Limits>) -> ListenerSettings {
+    ListenerSettings {
+        address,
+        anonymous: true,
+        anonymous_is_local: false,
+        known: Some(Arc::new(Identity::operator())),
+        bridge: false,
+        max_connections,
+        connection_rate: 0,
+        strict: false,
+        transport: Options { mqtt: true, max_first_frame: limits.first_packet(), ..Options::default() },
+        methods: None,
+        limits,
     }
 }
 

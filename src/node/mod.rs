@@ -6,10 +6,13 @@
 //!
 //! | file | what it does |
 //! | --- | --- |
-//! | `build` | builds the parts from a configuration |
+//! | `running` | runs a node on its own thread: the only way to start and stop one |
+//! | `process` | adds what the program needs: signals, systemd, limits and exit codes |
+//! | `source`, `build` | where the configuration comes from; builds the parts from it |
 //! | `listeners`, `bridges`, `cluster` | listeners; bridges; the node as part of a cluster |
 //! | `reload`, `bridge_changes` | applies a new configuration; bridge settings that change at run time |
 //! | `files`, `watcher`, `mounts` | the files that settings name; loads rotated credentials; detects stale bind mounts |
+//! | `config_watch` | reloads when the configuration files change |
 //! | `backups` | backups of the running broker, and when they are due |
 //! | `allocator` | tunes the allocator for large messages |
 //! | `private_files` | keeps others from the files of the data folder |
@@ -22,11 +25,15 @@ mod bridge_changes;
 mod bridges;
 mod build;
 mod cluster;
+mod config_watch;
 mod files;
 mod listeners;
 mod mounts;
 mod private_files;
+mod process;
 mod reload;
+mod running;
+mod source;
 mod systemd;
 mod watcher;
 
@@ -34,44 +41,40 @@ use crate::node::bridge_changes::OverridesStore;
 #[doc(hidden)]
 pub use crate::node::build::build_parts as parts;
 pub use crate::node::build::{build_parts, load};
+pub(crate) use crate::node::listeners::LocalListener;
 use crate::node::listeners::{ListenerChange, LoopCommand, MAX_PENDING_COMMANDS, OpenListeners};
+pub use crate::node::process::run;
+pub(crate) use crate::node::running::{Lifecycle, Phase, Running, StopError};
+pub(crate) use crate::node::source::ConfigSource;
 use nightjar_backup::Backups;
 use nightjar_bridge::{BridgeConfig, Bridges};
 use nightjar_broker::{Broker, Handle, Limits};
 use nightjar_cluster::Member;
-use nightjar_config::{Config, ConfigErrors, Loaded, Sources};
+use nightjar_config::{Config, ConfigErrors, Loaded};
 use nightjar_platform::clock::Clock;
-use nightjar_platform::signal::Signal;
-use nightjar_platform::{memory, open_files, signal, supervisor, task};
-use nightjar_store::{Durability, Store, StoreConfig, StoreError};
+use nightjar_platform::{memory, open_files, task};
+use nightjar_store::{Durability, Fatal, Store, StoreConfig, StoreError};
 use parking_lot::Mutex;
 pub use reload::ReloadError;
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
+use systemd::LoopHeartbeats;
 pub use systemd::notify_failed;
-use systemd::{LoopHeartbeats, Watchdog};
 use thiserror::Error;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc::{Receiver, channel};
 use tokio::sync::watch;
 
-/// How often a cluster node reports its status to systemd.
-const STATUS_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a stop waits for the last checkpoint.
 const LAST_CHECKPOINT_TIME: Duration = Duration::from_secs(3);
-/// How long a stop takes at most beyond the time of the clients, which counts as its default if it is shorter. With that a
-/// stop ends within Docker's 10 s, even if the system then completes a slow write.
-const STOP_MARGIN: Duration = Duration::from_secs(3);
 /// What clients have of their time even if bridges took all of it.
 const LEAST_CLIENT_TIME: Duration = Duration::from_secs(1);
 /// How long clients wait for the first administrator.
 const ADMINISTRATOR_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The exit code after a panic, as after a failure of the store (`EX_SOFTWARE`).
-const PANIC_EXIT_CODE: i32 = 70;
 
 /// Why a node did not start or stopped by itself.
 #[derive(Debug, Error)]
@@ -97,67 +100,37 @@ pub enum Error {
     System(#[from] std::io::Error),
 }
 
-/// Runs a node until SIGTERM or SIGINT, then stops it cleanly. SIGHUP reloads the configuration from `sources`.
-///
-/// A failure of the store, or a panic in a thread or task that the node depends on, ends the process with exit code 70.
-///
-/// # Errors
-/// When the node cannot start, or when its membership in the cluster ends.
-pub fn run(sources: &Sources, loaded: Loaded) -> Result<(), Error> {
-    supervisor::set_handler(exit_after_panic);
-    let shutdown_timeout = loaded.config.node.shutdown_timeout;
-    let runtime = Builder::new_current_thread().enable_all().build()?;
-    // Signal handlers come first: an early SIGHUP, sent by a log rotation, must not end the process.
-    let signals = runtime.block_on(async { signal::Signals::new() })?;
-    let starting = systemd::Starting::begin(|| "recovering the data".to_owned())?;
-    let mut node = Node::start(sources, loaded)?;
-    drop(starting);
-    allocator::raise_thresholds();
-    let outcome = runtime.block_on(node.run_until_stopped(signals));
-    let deadline = shutdown_timeout.max(Config::default().node.shutdown_timeout) + STOP_MARGIN;
-    let (done, stopped) = sync_channel(1);
-    task::thread("stop", move || {
-        node.stop(shutdown_timeout);
-        let _ = done.send(());
-    })?;
-    match stopped.recv_timeout(deadline) {
-        Ok(()) => tracing::info!("stopped"),
-        // Like a crash, which loses nothing that was acknowledged.
-        Err(RecvTimeoutError::Timeout) => {
-            tracing::warn!(deadline = %format_args!("{}s", deadline.as_secs_f64()), "shutdown timed out: the next start will recover the data")
-        }
-        Err(RecvTimeoutError::Disconnected) => return Err(std::io::Error::other("the shutdown failed").into()),
-    }
-    outcome
-}
-
-/// An orderly stop could wait for the part that has panicked. Like any crash, this loses nothing that was acknowledged.
-fn exit_after_panic(source: &str, panic: &str) {
-    tracing::error!(source, panic, "a background task panicked: stopping the node; this is a bug, please report it");
-    nightjar_telemetry::flush();
-    std::process::exit(PANIC_EXIT_CODE);
-}
-
-/// A running node.
+/// A node that has started.
 struct Node {
-    broker: Arc<Broker>,
-    store: Store,
     shared: Arc<NodeShared>,
-    heartbeats: LoopHeartbeats,
-    stop: watch::Sender<bool>,
-    threads: Vec<JoinHandle<()>>,
-    feeder: JoinHandle<()>,
-    presence: JoinHandle<()>,
-    membership: Option<cluster::Membership>,
+    /// The bound address of the first TCP listener.
+    address: Option<SocketAddr>,
     /// The bridges and listeners that start when the node is ready for clients.
     not_opened: Option<(Vec<BridgeConfig>, ListenerChange)>,
 }
 
+/// Everything that a stop must end. A start that fails leaves it partly filled.
+#[derive(Default)]
+struct Resources {
+    store: Option<Store>,
+    broker: Option<Arc<Broker>>,
+    shared: Option<Arc<NodeShared>>,
+    stop_loops: watch::Sender<bool>,
+    loops: Vec<JoinHandle<()>>,
+    feeder: Option<JoinHandle<()>>,
+    presence: Option<JoinHandle<()>>,
+    membership: Option<cluster::Membership>,
+}
+
 /// The parts of a node that a reload, the admin API and the bridges use.
-struct NodeShared {
-    broker: Arc<Broker>,
+pub(crate) struct NodeShared {
+    pub(crate) broker: Arc<Broker>,
+    pub(crate) store: Store,
+    /// The runtime of one of the loop threads.
+    event_loop: tokio::runtime::Handle,
+    pub(crate) local_listener: LocalListener,
     clock: Clock,
-    sources: Sources,
+    source: ConfigSource,
     /// The mounts at startup.
     mounts: mounts::Mounts,
     state: Mutex<State>,
@@ -204,113 +177,123 @@ struct State {
     needs_restart: Vec<String>,
     files: files::FileContents,
     watcher: watcher::Watcher,
+    /// `None` unless `node.watch_config` is set.
+    config_watch: Option<config_watch::ConfigWatch>,
     overrides: OverridesStore,
     listeners: OpenListeners,
 }
 
 impl Node {
-    fn start(sources: &Sources, loaded: Loaded) -> Result<Self, Error> {
+    /// Starts the parts, and adds each to `resources`. The store calls `fatal` if it fails.
+    fn start(source: ConfigSource, loaded: Loaded, fatal: Fatal, resources: &mut Resources) -> Result<Self, Error> {
         let clock = Clock::machine();
         let config = &loaded.config;
-        open_files::raise_limit();
         let mounts = mounts::Mounts::read();
+        // Both come before the parts are built, so that they do not hide a later change.
+        let files = files::FileContents::read(config);
+        let config_watch = config.node.watch_config.then(|| config_watch::ConfigWatch::new(&source, config));
         let (watcher, parts) = watcher::Watcher::start(config, || build_parts(&loaded, &clock, None))?;
         reload::log_warnings(&parts.warnings);
         tracing::info!(limit = open_files::limit(), connections = parts.limits.max_sockets(), "file descriptor limit");
         parts.access.warn_of_unproved_names();
-        let (opened, member) = cluster::open_store(store_config(config), parts.cluster, &clock)?;
+        let (opened, member) =
+            cluster::open_store(StoreConfig { fatal, ..store_config(config) }, parts.cluster, &clock)?;
         if let Some(member) = &member {
             member.set_options(cluster::member_options(config));
         }
         private_files::protect(&config.node.data);
         let (store, cluster) = (opened.store().clone(), cluster::cluster_handle(member.as_ref()));
+        resources.store = Some(store.clone());
         let broker = Broker::new(store.clone(), clock.clone(), parts.limits, parts.access, cluster);
+        resources.broker = Some(Arc::clone(&broker));
         let is_closed =
             |listener: &&nightjar_config::Listener| listener.anonymous && broker.access().auth.closes(&listener.name);
         for listener in config.listeners.iter().filter(is_closed) {
             tracing::info!(name = %listener.name, "dynamic security is enabled: this listener accepts only authenticated clients");
         }
-        let workers = config.node.worker_count();
+        let workers = config.node.worker_count().max(1);
         let (commands, inboxes): (Vec<_>, Vec<_>) = (0..workers).map(|_| channel(MAX_PENDING_COMMANDS)).unzip();
+        let local_listener = LocalListener::new(commands[0].clone(), config);
         let mut listeners = OpenListeners::new(commands);
         // The sockets are bound before any thread starts, so an address in use is reported early.
         let listener_change = listeners.prepare(parts.listeners, |name| unix_mode(config, name))?;
-        let membership = match member {
-            Some(member) => Some(cluster::Membership::start(member, opened, &broker)?),
+        let stopped = resources.stop_loops.subscribe();
+        match &member {
+            Some(member) => {
+                resources.membership = Some(cluster::Membership::start(Arc::clone(member), opened, &broker)?)
+            }
             None => {
                 opened.start(broker.effect_handler())?;
-                detach_all(&broker, &store)?;
-                None
+                detach_all(&broker, &store, stopped.clone())?;
             }
-        };
+        }
         broker.publish_presence(config.sys.presence);
-        let presence = {
+        resources.presence = {
             let broker = Arc::clone(&broker);
-            task::thread("presence", move || broker.run_presence())?
+            Some(task::thread("presence", move || broker.run_presence())?)
         };
-        let feeder = {
+        resources.feeder = {
             let broker = Arc::clone(&broker);
-            task::thread("feeder", move || broker.run_backlog_reader())?
+            Some(task::thread("feeder", move || broker.run_backlog_reader())?)
         };
         let heartbeats = LoopHeartbeats::new(clock.clone(), workers);
-        let (stop, stopped) = watch::channel(false);
         let (prepared, started) = sync_channel(workers);
-        let mut threads = Vec::new();
         for (number, inbox) in inboxes.into_iter().enumerate() {
             let (broker, prepared, stopped) = (Arc::clone(&broker), prepared.clone(), stopped.clone());
             let (sys_interval, heartbeats) = (config.sys.interval, heartbeats.clone());
-            let body = move || run_loop(&broker, number, heartbeats, sys_interval, inbox, &prepared, stopped);
-            threads.push(task::thread(&format!("loop-{number}"), body)?);
+            let body = move || run_loop(&broker, number, heartbeats, sys_interval, inbox, prepared, stopped);
+            resources.loops.push(task::thread(&format!("loop-{number}"), body)?);
         }
-        for _ in 0..workers {
-            started.recv().map_err(|_| std::io::Error::other("a worker thread exited during startup"))??;
+        drop(prepared);
+        let next_loop =
+            || started.recv().map_err(|_| std::io::Error::other("a worker thread exited during startup"))?;
+        let event_loop = next_loop()?;
+        for _ in 1..workers {
+            next_loop()?;
         }
         listeners.set_console_limits(Arc::new(Limits::new(config, None)));
         let overrides = OverridesStore::new(&loaded.config);
-        let files = files::FileContents::read(&loaded.config);
         let (started, needs_restart) = (loaded.config.clone(), Vec::new());
-        let state = Mutex::new(State { started, needs_restart, loaded, files, watcher, overrides, listeners });
-        let member = membership.as_ref().map(|membership| Arc::clone(&membership.member));
+        let state =
+            Mutex::new(State { started, needs_restart, loaded, files, watcher, config_watch, overrides, listeners });
         let shared = Arc::new_cyclic(|shared| NodeShared {
             broker: Arc::clone(&broker),
             backups: backups::make(shared, &store, &broker, member.as_ref(), &clock),
             bridges: Bridges::new(bridges::bridge_host(shared), Handle::new(Arc::clone(&broker)), clock.clone()),
+            store,
+            event_loop,
+            local_listener,
             clock,
-            sources: sources.clone(),
+            source,
             mounts,
             state,
             member,
             admin: Mutex::new(None),
-            heartbeats: heartbeats.clone(),
+            heartbeats,
         });
         if let Some(member) = &shared.member {
             let shared = Arc::downgrade(&shared);
             member.on_reload_with_warnings(move || reload::for_other_node(shared.clone()));
         }
+        resources.shared = Some(Arc::clone(&shared));
+        let is_standalone = shared.member.is_none();
         let mut node = Self {
-            broker,
-            store,
             shared,
-            heartbeats,
-            stop,
-            threads,
-            feeder,
-            presence,
-            membership,
+            address: listener_change.first_address(),
             not_opened: Some((parts.bridges, listener_change)),
         };
-        if node.membership.is_some() {
+        if !is_standalone {
             // In a cluster no bridge runs here until the cluster assigns it to this node.
             drop(node.shared.bridges.set_assignment(BTreeSet::new(), BTreeSet::new())?);
         }
-        if let (None, Some((bridges, _))) = (&node.membership, &mut node.not_opened) {
+        if let (true, Some((bridges, _))) = (is_standalone, &mut node.not_opened) {
             // Before clients can publish: earlier messages would be acknowledged but not forwarded. And before the API can
             // change bridges, which their start would undo.
             node.shared.bridges.start(std::mem::take(bridges))?;
         }
         // Whoever is let in may ask the API as well.
         crate::node::admin_api::start_admin_api(&node.shared)?;
-        if node.membership.is_none() && node.shared.state.lock().loaded.config.auth.admin_password.is_none() {
+        if is_standalone && node.shared.state.lock().loaded.config.auth.admin_password.is_none() {
             node.start_serving()?;
         }
         Ok(node)
@@ -324,122 +307,112 @@ impl Node {
         Ok(())
     }
 
-    /// Handles signals, certificates and changes from the cluster until the node stops.
-    async fn run_until_stopped(&mut self, mut signals: signal::Signals) -> Result<(), Error> {
+    /// Opens the listeners, then follows changes of files and of the cluster. Returns only if the node cannot continue.
+    async fn serve(
+        &mut self,
+        mut membership: Option<&mut cluster::Membership>,
+        lifecycle: &Lifecycle,
+    ) -> Result<(), Error> {
         self.shared.poll_credentials();
-        let (mut credentials, mut status) = (task::interval(watcher::POLL_INTERVAL), task::interval(STATUS_INTERVAL));
-        let member = self.membership.as_ref().map(|of| Arc::clone(&of.member));
-        let watchdog = Watchdog::new(self.store.clone(), self.heartbeats.clone(), member.clone());
-        let mut watchdog_run = std::pin::pin!(watchdog.run());
-        if self.membership.is_none() && self.not_opened.is_some() {
+        let mut polls = task::interval(watcher::POLL_INTERVAL);
+        let member = self.shared.member.clone();
+        if member.is_none() && self.not_opened.is_some() {
             self.shared.make_first_administrator().await;
             self.start_serving()?;
         }
         let (bridges, mut change) = self.not_opened.take().unzip();
-        let prepared = cluster::prepare_bridges(member, Arc::clone(&self.shared), bridges.unwrap_or_default());
+        let prepared = cluster::prepare_bridges(member.clone(), Arc::clone(&self.shared), bridges.unwrap_or_default());
         let mut prepared = std::pin::pin!(prepared);
-        let mut assignment = self.membership.as_ref().map(|of| of.member.bridge_assignment());
-        let mut override_changes = self.membership.as_ref().map(|of| of.member.bridge_override_changes());
+        let mut assignment = member.as_ref().map(|member| member.bridge_assignment());
+        let mut override_changes = member.as_ref().map(|member| member.bridge_override_changes());
         // Overrides that were agreed on before the listeners opened are applied afterwards.
         override_changes.iter_mut().for_each(watch::Receiver::mark_changed);
         let mut membership_end =
-            std::pin::pin!(cluster::wait_for_end(self.membership.as_mut().map(|of| of.take_error())));
-        // In a cluster clients are served when the node has a quorum.
-        let mut waiting = match self.shared.member.clone().filter(|_| change.is_some()) {
-            Some(member) => Some(systemd::Starting::begin(move || cluster::waiting_for(&member.status()))?),
-            None => None,
-        };
-        if waiting.is_none() {
-            systemd::notify_ready();
+            std::pin::pin!(cluster::wait_for_end(membership.as_mut().map(|membership| membership.take_error())));
+        // A cluster node serves clients when it has a quorum.
+        if change.is_none() {
+            lifecycle.advance(Phase::Serving);
         }
         let shared = Arc::clone(&self.shared);
         let backups = Arc::clone(&shared.backups).run(move || backups::schedule(&shared));
         let mut backups = std::pin::pin!(backups);
         loop {
             tokio::select! {
-                signal = signals.next() => match signal {
-                    Signal::Stop(name) => {
-                        tracing::info!(signal = name, "stopping");
-                        return Ok(());
-                    }
-                    Signal::Reload => {
-                        if waiting.is_none() {
-                            systemd::notify_reloading();
-                        }
-                        // The result is logged.
-                        let _ = self.shared.reload();
-                        if waiting.is_none() {
-                            systemd::notify_ready();
-                        }
-                    }
-                },
-                () = &mut watchdog_run => {}
                 () = &mut backups, if change.is_none() => {}
                 outcome = &mut prepared, if change.is_some() => {
                     outcome?;
                     if let Some(change) = change.take() {
                         self.shared.open_listeners(change)?;
-                        waiting = None;
-                        systemd::notify_ready();
+                        lifecycle.advance(Phase::Serving);
                     }
                 }
-                new_assignment = cluster::next_bridge_assignment(&mut assignment) => cluster::apply_bridge_assignment(&self.shared, self.membership.as_ref(), new_assignment)?,
+                new_assignment = cluster::next_bridge_assignment(&mut assignment) => cluster::apply_bridge_assignment(&self.shared, membership.as_deref(), new_assignment)?,
                 () = cluster::wait_for_override_change(&mut override_changes), if change.is_none() => {
                     // The result is logged.
                     let _ = self.shared.apply_agreed_overrides();
                 }
                 error = &mut membership_end => return Err(error.into()),
-                _ = credentials.tick() => self.shared.poll_credentials(),
-                _ = status.tick() => {
-                    if let (Some(member), None) = (&self.shared.member, &waiting) {
-                        systemd::notify_serving(member.status().unready().as_deref());
-                    }
+                _ = polls.tick() => {
+                    self.shared.poll_config();
+                    self.shared.poll_credentials();
                 }
             }
         }
     }
+}
 
-    fn stop(self, timeout: Duration) {
-        systemd::notify_stopping();
+impl Resources {
+    /// Stops the node. Clients have `client_time` to disconnect, and the last checkpoint has `checkpoint_time`.
+    fn stop(self, client_time: Duration, checkpoint_time: Duration) {
         let clock = Clock::machine();
         let begun = clock.tick();
         let elapsed = || Duration::from_millis(clock.tick().since(begun));
-        let admin = self.shared.admin.lock().take();
-        if let Some(admin) = admin {
-            admin.stop();
+        if let Some(shared) = &self.shared {
+            let admin = shared.admin.lock().take();
+            if let Some(admin) = admin {
+                admin.stop();
+            }
+            // Bridges stop first, while the broker can still process their disconnects.
+            shared.bridges.stop();
+            shared.broker.begin_stop();
+            shared.state.lock().listeners.close_sockets();
+            let until = client_time.max(elapsed() + client_time.min(LEAST_CLIENT_TIME));
+            while shared.broker.connected() > 0 && elapsed() < until {
+                std::thread::sleep(Duration::from_millis(10));
+            }
         }
-        // Bridges stop first, while the broker can still process their disconnects.
-        self.shared.bridges.stop();
-        self.broker.begin_stop();
-        self.shared.state.lock().listeners.close_sockets();
-        let until = timeout.max(elapsed() + timeout.min(LEAST_CLIENT_TIME));
-        while self.broker.connected() > 0 && elapsed() < until {
-            std::thread::sleep(Duration::from_millis(10));
+        // The supervisor has already reported any panic.
+        let join = |thread: JoinHandle<()>| drop(thread.join());
+        self.stop_loops.send_replace(true);
+        self.loops.into_iter().for_each(join);
+        if let Some(broker) = &self.broker {
+            broker.stop_backlog_reader();
+            self.feeder.into_iter().for_each(join);
+            broker.stop_presence();
+            self.presence.into_iter().for_each(join);
         }
-        // This fails only if all loop threads have ended already.
-        let _ = self.stop.send(true);
-        for thread in self.threads {
-            let _ = thread.join();
-        }
-        self.broker.stop_backlog_reader();
-        let _ = self.feeder.join();
-        self.broker.stop_presence();
-        let _ = self.presence.join();
         if let Some(membership) = self.membership {
             membership.member.stop();
-            // A panic of the thread was already logged.
-            let _ = membership.thread.join();
+            join(membership.thread);
         }
-        self.store.stop_within(LAST_CHECKPOINT_TIME);
+        if let Some(store) = self.store {
+            store.close_within(checkpoint_time);
+        }
     }
 }
 
-/// Detaches what a crash has left attached. On a full disk that waits until there is space, and the node serves meanwhile what
-/// needs none.
-fn detach_all(broker: &Arc<Broker>, store: &Store) -> Result<(), Error> {
+/// Detaches the sessions that a crash left attached. On a full disk this waits for space, and the node meanwhile serves the
+/// requests that need none.
+fn detach_all(broker: &Arc<Broker>, store: &Store, mut stopped: watch::Receiver<bool>) -> Result<(), Error> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let broker = Arc::clone(broker);
-    let detaching = task::thread("detach", move || runtime.block_on(broker.recover_after_restart()))?;
+    let detach = async move {
+        tokio::select! {
+            () = broker.recover_after_restart() => {}
+            _ = stopped.wait_for(|stopped| *stopped) => {}
+        }
+    };
+    let detaching = task::thread("detach", move || runtime.block_on(detach))?;
     while !detaching.is_finished() && store.is_writable() {
         std::thread::sleep(Duration::from_millis(1));
     }
@@ -453,14 +426,16 @@ fn run_loop(
     heartbeats: LoopHeartbeats,
     sys_interval: Option<Duration>,
     mut inbox: Receiver<LoopCommand>,
-    prepared: &SyncSender<Result<(), Error>>,
+    prepared: SyncSender<std::io::Result<tokio::runtime::Handle>>,
     mut stopped: watch::Receiver<bool>,
 ) {
-    let mut serve = |runtime: Runtime| {
+    let mut serve = |runtime: Runtime, prepared: SyncSender<_>| {
         runtime.block_on(async {
             let thread = broker.start_thread(number == 0, sys_interval);
             task::spawn(heartbeats.clone().run(number));
-            let _ = prepared.send(Ok(()));
+            let _ = prepared.send(Ok(runtime.handle().clone()));
+            // The start notices a failed thread only when all senders are gone.
+            drop(prepared);
             let open = async {
                 while let Some(command) = inbox.recv().await {
                     match command {
@@ -484,8 +459,8 @@ fn run_loop(
         runtime.shutdown_background();
     };
     match Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => serve(runtime),
-        Err(error) => drop(prepared.send(Err(error.into()))),
+        Ok(runtime) => serve(runtime, prepared),
+        Err(error) => drop(prepared.send(Err(error))),
     }
 }
 

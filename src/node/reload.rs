@@ -3,10 +3,11 @@
 use super::{Error, NodeShared, State, unix_mode};
 use crate::node::admin_api::reloadable_settings;
 use crate::node::build::{Previous, build_parts, load};
+use crate::node::config_watch::FileTexts;
 use crate::node::files::{FileContents, named_files};
 use crate::node::watcher::Watcher;
 use nightjar_broker::{BoxFuture, Limits};
-use nightjar_config::{Changes, Config, ConfigErrors, Loaded, Sources};
+use nightjar_config::{Changes, Config, ConfigErrors, Loaded, OverridesFile};
 use nightjar_platform::task;
 use nightjar_policy::Policy;
 use std::path::PathBuf;
@@ -62,13 +63,19 @@ impl NodeShared {
     /// Reads the configuration again and applies it. Returns the settings that changed, and which of them did not take effect.
     pub(super) fn reload(&self) -> Result<ReloadOutcome, ReloadError> {
         let result = self.try_reload();
-        if let Ok(ReloadOutcome { changes, .. }) = &result
+        self.report_reload(result.as_ref());
+        result
+    }
+
+    /// Logs the result of a reload, and marks it in the dashboard's charts.
+    pub(super) fn report_reload(&self, result: Result<&ReloadOutcome, &ReloadError>) {
+        if let Ok(ReloadOutcome { changes, .. }) = result
             && !changes.applied.is_empty()
             && let Some(admin) = &*self.admin.lock()
         {
             admin.mark(format!("changed {}", changes.applied.join(" ")));
         }
-        match result.as_ref().map(|outcome| &outcome.changes) {
+        match result.map(|outcome| &outcome.changes) {
             Ok(changes) if changes.needs_restart.is_empty() && changes.fixed.is_empty() => {
                 tracing::info!(changed = changes.applied.join(" "), "reloaded");
             }
@@ -83,15 +90,18 @@ impl NodeShared {
             }
             Err(error) => tracing::error!(%error, "not reloaded: the previous configuration remains in effect"),
         }
-        result
     }
 
     fn try_reload(&self) -> Result<ReloadOutcome, ReloadError> {
         let mut state = self.state.lock();
-        let overrides = self.current_overrides(&state)?;
-        let sources = Sources { overrides: Some(overrides.clone()), ..self.sources.clone() };
-        let loaded = load(&sources, &self.clock)?;
+        let (loaded, overrides) = self.read_config(&state)?;
         self.apply_config(&mut state, loaded, |state| state.overrides.write(overrides))
+    }
+
+    /// Reads the configuration, and returns it with the bridge overrides that it includes.
+    pub(super) fn read_config(&self, state: &State) -> Result<(Loaded, OverridesFile), ConfigErrors> {
+        let overrides = self.current_overrides(state)?;
+        Ok((self.source.load(overrides.clone(), |sources| load(sources, &self.clock))?, overrides))
     }
 
     /// Applies a configuration. `save_overrides` is called after everything else that can fail.
@@ -109,6 +119,7 @@ impl NodeShared {
         let applied = state.loaded.config.changes(&loaded.config).applied;
         let mut changes = Changes { applied, ..state.started.changes(&loaded.config) };
         let files = FileContents::read(&loaded.config);
+        let texts = state.config_watch.is_some().then(|| FileTexts::read(&self.source, &loaded.config));
         let known = [&changes.applied[..], &changes.needs_restart].concat();
         changes.applied.extend(files.changed_since(&state.files, &known));
         let access = self.broker.access();
@@ -131,6 +142,7 @@ impl NodeShared {
         state.listeners.apply(change);
         state.listeners.listeners().for_each(|listener| self.broker.note_listener(listener));
         state.listeners.set_console_limits(Arc::new(Limits::new(&loaded.config, None)));
+        self.local_listener.reload(&loaded.config);
         new.apply(&self.broker);
         self.broker.drop_revoked();
         if let Err(error) = self.bridges.replace(bridges) {
@@ -148,13 +160,16 @@ impl NodeShared {
         }
         (state.loaded, state.files, state.needs_restart) = (loaded, files, changes.needs_restart.clone());
         state.watcher = watcher;
+        if let (Some(watch), Some(texts)) = (&mut state.config_watch, texts) {
+            watch.set_applied(texts);
+        }
         log_warnings(&warnings);
         Ok(ReloadOutcome { changes, warnings })
     }
 
     /// Returns a warning for each file of the configuration that is a stale single-file mount.
     fn mount_warnings(&self, config: &Config) -> Vec<String> {
-        let mut paths = self.sources.files();
+        let mut paths = self.source.files();
         paths.extend(named_files(config).into_iter().map(|file| file.path));
         self.mounts.warnings(&paths)
     }

@@ -1,10 +1,13 @@
-//! A program that embeds the broker, written against the crates `nightjar` and `nightjar-mqtt` of the release 5e8adba.
+//! Programs that embed the broker. `builder`, `host` and `manual` test `nightjar::Builder`.
 //!
-//! It stands for the programs of others: if it does not compile, mend the crates, not the test. It is a test program of
-//! its own since a node stops by a signal to its process.
+//! This file, `enums`, `signatures` and `traits` were written against the release 5e8adba, and stand for the programs of users.
+//! If they do not compile, fix the crates, not the test.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
+mod builder;
 mod enums;
+mod host;
+mod manual;
 mod panics;
 mod signatures;
 mod traits;

@@ -19,7 +19,7 @@ use tracing::{Event, Level, Metadata, Subscriber, span};
 const CHILD_VARIABLE: &str = "EMBEDDED_NODE";
 
 /// Prints each event. Panics at those that a task logs and that contain the text.
-struct PanicAt(&'static str);
+pub(crate) struct PanicAt(pub(crate) &'static str);
 
 impl Subscriber for PanicAt {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {

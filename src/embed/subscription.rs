@@ -1,0 +1,168 @@
+//! A subscription of the host program: an MQTT 5 client with a transient session, connected through a socket pair.
+//!
+//! The broker treats it like any other client, so retained messages, queue limits and clusters need no code here.
+
+use super::{Error, Message, block_on};
+use crate::node::{Lifecycle, LocalListener, Phase};
+use nightjar_mqtt::{
+    Ack, Connect, MAX_PACKET_SIZE, Packet, Publish, QoS, ReasonCode, Subscribe, SubscriptionOptions, Version, decode,
+    encode, frame, topic,
+};
+use nightjar_platform::net::UnixStream;
+use nightjar_platform::task;
+use std::convert::Infallible;
+use std::io;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::mpsc::{Receiver, Sender, channel};
+
+/// Messages that are read ahead for the host. Further messages stay in the broker, within the limits of the session.
+const READ_AHEAD: usize = 16;
+/// The Receive Maximum. This many acknowledgements fit into the socket's buffer, so writing one never waits for the broker.
+const WINDOW: u16 = 64;
+const READ_BYTES: usize = 16 << 10;
+
+/// The messages that match a topic filter, from [`Broker::subscribe`](super::Broker::subscribe). Dropping it unsubscribes.
+///
+/// A reader that falls behind does not slow publishers down. The broker queues its QoS 1 and 2 messages in memory, up to
+/// `session.transient_queue_messages` and `transient_queue_bytes`, and then applies `session.queue_overflow`. It drops QoS 0
+/// messages as `limits.outbox_high` describes.
+#[derive(Debug)]
+#[must_use = "dropping the subscription unsubscribes"]
+pub struct Subscription {
+    messages: Receiver<Result<Message, Error>>,
+    lifecycle: Lifecycle,
+}
+
+impl Subscription {
+    /// Waits for the next message. Cancelling the call loses no message.
+    ///
+    /// # Errors
+    /// When the broker has stopped, or has ended the subscription. No message follows an error.
+    pub async fn recv(&mut self) -> Result<Message, Error> {
+        match self.messages.recv().await {
+            Some(Ok(message)) => Ok(message),
+            _ if self.lifecycle.phase() >= Phase::Stopping => Err(Error::ended(&self.lifecycle)),
+            Some(Err(error)) => Err(error),
+            None => Err(Error::Disconnected(io::ErrorKind::NotConnected.into())),
+        }
+    }
+
+    /// Like [`recv`](Self::recv), but blocks this thread.
+    ///
+    /// # Errors
+    /// Those of [`recv`](Self::recv).
+    pub fn blocking_recv(&mut self) -> Result<Message, Error> {
+        block_on(self.recv())
+    }
+
+    /// Subscribes, and starts the task that forwards messages. Runs on a loop thread.
+    pub(super) async fn open(listener: LocalListener, filter: String, lifecycle: Lifecycle) -> Result<Self, Error> {
+        let invalid = |problem: String| Error::Invalid(format!("cannot subscribe to {filter:?}: {problem}"));
+        let parsed = topic::validate_filter(&filter).and_then(|()| topic::parse_filter(&filter));
+        parsed.map_err(|error| invalid(error.to_string()))?;
+        listener.limits().check_filter(&filter).map_err(invalid)?;
+        let socket = listener.connect().await.map_err(Error::Disconnected)?;
+        let mut connection = Connection { socket, input: Vec::new(), handled: 0 };
+        let early = connection.subscribe(filter).await?;
+        let (sender, messages) = channel(READ_AHEAD);
+        let subscription = Self { messages, lifecycle: lifecycle.clone() };
+        task::spawn(async move {
+            let error = tokio::select! {
+                Err(error) = connection.forward(early, &sender) => error,
+                () = sender.closed() => return,
+                // Otherwise the shutdown would wait for a host that does not read.
+                () = lifecycle.reached(Phase::Stopping) => return,
+            };
+            drop(connection);
+            // This fails if the subscription was dropped.
+            let _ = sender.send(Err(error)).await;
+        });
+        Ok(subscription)
+    }
+}
+
+/// Dropping the connection ends its session.
+struct Connection {
+    socket: UnixStream,
+    input: Vec<u8>,
+    /// The length of the packets at the start of `input` that were already returned.
+    handled: usize,
+}
+
+impl Connection {
+    /// Connects and subscribes. Returns the messages that arrive before SUBACK, which MQTT 5 allows (section 3.8.4).
+    async fn subscribe(&mut self, filter: String) -> Result<Vec<Publish>, Error> {
+        let mut connect = Connect::new(Version::V5, "");
+        (connect.clean_start, connect.keep_alive, connect.properties.receive_maximum) = (true, 0, WINDOW);
+        self.send(&Packet::Connect(Box::new(connect))).await?;
+        let mut early = Vec::new();
+        loop {
+            match self.receive().await? {
+                Packet::ConnAck(connack) if connack.reason.is_error() => return Err(Error::Rejected(connack.reason)),
+                Packet::ConnAck(_) => {
+                    let options = SubscriptionOptions { qos: QoS::AtLeastOnce, ..SubscriptionOptions::default() };
+                    let filters = vec![(filter.clone(), options)];
+                    self.send(&Packet::Subscribe(Subscribe { packet_id: 1, properties: Default::default(), filters }))
+                        .await?;
+                }
+                Packet::SubAck(suback) => {
+                    let rejection = suback.codes.into_iter().find(|code| code.is_error());
+                    return rejection.map_or(Ok(early), |code| Err(Error::Rejected(code)));
+                }
+                Packet::Publish(publish) => early.push(publish),
+                _ => {}
+            }
+        }
+    }
+
+    /// Passes messages to the host, and reads only as fast as the host does.
+    async fn forward(
+        &mut self,
+        early: Vec<Publish>,
+        host: &Sender<Result<Message, Error>>,
+    ) -> Result<Infallible, Error> {
+        let mut early = early.into_iter().map(Packet::Publish);
+        loop {
+            let packet = match early.next() {
+                Some(packet) => packet,
+                None => self.receive().await?,
+            };
+            let Packet::Publish(Publish { topic, payload, qos, retain, packet_id, .. }) = packet else { continue };
+            host.send(Ok(Message { topic, payload, qos, retain })).await.map_err(|_| Error::Stopped)?;
+            if qos > QoS::AtMostOnce {
+                // If the broker has closed the connection, the packets that remain to be read give the reason.
+                let _ = self.send(&Packet::PubAck(Ack::new(packet_id, ReasonCode::Success))).await;
+            }
+        }
+    }
+
+    async fn send(&mut self, packet: &Packet) -> Result<(), Error> {
+        let mut bytes = Vec::new();
+        encode(packet, Version::V5, &mut bytes);
+        self.socket.write_all(&bytes).await.map_err(Error::Disconnected)
+    }
+
+    async fn receive(&mut self) -> Result<Packet, Error> {
+        let malformed = |error| Error::Disconnected(io::Error::new(io::ErrorKind::InvalidData, error));
+        loop {
+            if let Some(frame) =
+                frame::peek(&self.input[self.handled..], MAX_PACKET_SIZE, Version::V5).map_err(malformed)?
+            {
+                self.handled += frame.size;
+                return match decode(&frame, Version::V5).map_err(malformed)? {
+                    Packet::Disconnect(disconnect) => Err(Error::Rejected(disconnect.reason)),
+                    packet => Ok(packet),
+                };
+            }
+            if self.handled > 0 {
+                self.input.drain(..std::mem::take(&mut self.handled));
+                // A large message must not keep its buffer.
+                self.input.shrink_to(4 * READ_BYTES);
+            }
+            self.input.reserve(READ_BYTES);
+            if self.socket.read_buf(&mut self.input).await.map_err(Error::Disconnected)? == 0 {
+                return Err(Error::Disconnected(io::ErrorKind::UnexpectedEof.into()));
+            }
+        }
+    }
+}

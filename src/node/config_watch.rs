@@ -1,0 +1,202 @@
+//! Reloads the configuration when its files have changed (`node.watch_config`).
+//!
+//! Nobody has confirmed that the files are complete, and a truncated file is often valid. An automatic reload is therefore
+//! stricter than a requested one: it refuses files that look incomplete, and changes that turn a protection off.
+
+use super::files::{FileContents, named_files};
+use super::reload::{ReloadError, ReloadOutcome};
+use super::watcher::ChangeDetector;
+use super::{ConfigSource, NodeShared, State};
+use nightjar_config::{Config, ConfigError, ConfigErrors, Listener, Loaded, Origin};
+use nightjar_platform::access::read_text;
+use nightjar_transport::FileVersions;
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use zeroize::Zeroizing;
+
+/// The subject of the alert.
+const SETTING: &str = "node.watch_config";
+const CONFIRM: &str = "if this is intended, run `nightjar ctl reload`";
+
+/// The state of the watch over a node's configuration.
+pub(super) struct ConfigWatch {
+    /// The files as they were when they were last applied.
+    applied: FileTexts,
+    /// The files that the refused configuration names. Fixing one of them may make it valid.
+    candidates: Vec<PathBuf>,
+    changes: ChangeDetector,
+    /// The versions at the previous poll.
+    previous: Option<FileVersions>,
+    /// Why the files were refused, until they are applied or restored.
+    error: Option<String>,
+}
+
+/// The contents of the watched files. `None` stands for a file that cannot be read.
+pub(super) struct FileTexts(BTreeMap<PathBuf, Option<FileText>>);
+
+struct FileText {
+    inode: u64,
+    text: Zeroizing<String>,
+}
+
+impl FileTexts {
+    /// Reads the files of `config`, except the credentials, which the credential watcher loads without a reload.
+    pub(super) fn read(source: &ConfigSource, config: &Config) -> Self {
+        let named = named_files(config).into_iter().filter(|file| file.credential.is_none()).map(|file| file.path);
+        let read = |path: PathBuf| {
+            let inode = path.metadata().ok().filter(|file| file.is_file()).map(|file| file.ino());
+            let text = inode.and_then(|inode| Some(FileText { inode, text: read_text(&path).ok()?.into() }));
+            (path, text)
+        };
+        Self(source.files().into_iter().chain(named).map(read).collect())
+    }
+
+    /// An error for each file that looks like an incomplete write over its version in `before`.
+    fn incomplete_since(&self, before: &Self) -> Vec<ConfigError> {
+        let check = |(path, now): (&PathBuf, &Option<FileText>)| {
+            let symptom = now.as_ref()?.symptom_of_truncation(before.0.get(path)?.as_ref()?)?;
+            let origin = Some(Origin::File { path: path.clone(), line: None });
+            Some(ConfigError { origin, key: String::new(), problem: format!("the file {symptom}; {CONFIRM}") })
+        };
+        self.0.iter().filter_map(check).collect()
+    }
+}
+
+impl FileText {
+    fn symptom_of_truncation(&self, before: &Self) -> Option<&'static str> {
+        let (now, then) = (self.text.as_str(), before.text.as_str());
+        if now.trim().is_empty() {
+            return (!then.trim().is_empty()).then_some("is empty");
+        }
+        // A file with a new inode was put in place by a rename or a symlink swap, which happens after it is written.
+        let has_shrunk_in_place = self.inode == before.inode && now.trim_end().len() < then.trim_end().len();
+        let is_cut = then.starts_with(now) || then.ends_with('\n') && !now.ends_with('\n');
+        (has_shrunk_in_place && is_cut).then_some("has lost its end")
+    }
+}
+
+/// An error for each protection that `old` has and `new` lacks. Each is what a missing line or include would cause.
+fn removed_protections(old: &Config, new: &Loaded) -> Vec<ConfigError> {
+    let mut errors = Vec::new();
+    let mut check = |key: String, had: bool, has: bool, what: &str| {
+        if had && !has {
+            errors.push(ConfigError { origin: None, key, problem: format!("this change turns off {what}; {CONFIRM}") });
+        }
+    };
+    let has_rules = |config: &Config| config.access.rules.is_some() || config.access.mosquitto_acl.is_some();
+    let has_passwords = |config: &Config| config.auth.password_file.is_some();
+    check("access".to_owned(), has_rules(old), has_rules(&new.config), "the access rules");
+    check("auth.password_file".to_owned(), has_passwords(old), has_passwords(&new.config), "the password file");
+    check("auth".to_owned(), old.has_authentication(), new.config.has_authentication(), "authentication");
+    for before in &old.listeners {
+        let Some(after) = new.config.listeners.iter().find(|listener| listener.name == before.name) else { continue };
+        let key = |field: &str| format!("listeners.{}.{field}", before.name);
+        let checks_clients = |listener: &Listener| !listener.client_ca.is_empty();
+        let is_closed_or_explicit = !after.anonymous || new.origins.contains_key(&key("anonymous"));
+        check(key("certificate"), before.is_tls(), after.is_tls(), "TLS");
+        check(key("client_ca"), checks_clients(before), checks_clients(after), "client certificates");
+        check(key("crl"), !before.crl.is_empty(), !after.crl.is_empty(), "revocation lists");
+        check(key("anonymous"), !before.anonymous, is_closed_or_explicit, "the rejection of anonymous clients");
+    }
+    errors
+}
+
+impl ConfigWatch {
+    /// The first polls compare the files with the active configuration, which finds changes that were made during the start.
+    pub(super) fn new(source: &ConfigSource, config: &Config) -> Self {
+        let applied = FileTexts::read(source, config);
+        Self { applied, candidates: Vec::new(), changes: ChangeDetector::default(), previous: None, error: None }
+    }
+
+    /// Records the files of a successful reload, whoever requested it.
+    pub(super) fn set_applied(&mut self, texts: FileTexts) {
+        (self.applied, self.candidates, self.error) = (texts, Vec::new(), None);
+    }
+
+    /// The subject and the cause of the alert, while changed files are refused.
+    pub(super) fn error(&self) -> Option<(String, String)> {
+        self.error.clone().map(|error| (SETTING.to_owned(), error))
+    }
+
+    fn versions(&self, source: &ConfigSource) -> FileVersions {
+        // Listed at every poll, because a new file may match an include pattern.
+        let current = source.files();
+        FileVersions::of(self.applied.0.keys().chain(&self.candidates).chain(&current).collect::<BTreeSet<_>>())
+    }
+
+    /// Returns the versions of the files if they should be loaded now.
+    fn poll(&mut self, versions: FileVersions) -> Option<FileVersions> {
+        let is_stable = self.previous.replace(versions.clone()).as_ref() == Some(&versions);
+        let is_due = self.changes.poll(versions.clone(), self.error.is_some());
+        if is_due && !is_stable {
+            // The detector has stopped waiting for files that keep changing. A new one keeps the change pending.
+            self.changes = ChangeDetector::default();
+        }
+        (is_due && is_stable).then_some(versions)
+    }
+}
+
+impl NodeShared {
+    /// Reloads if the configuration files have changed and then stayed the same for one poll.
+    pub(super) fn poll_config(&self) {
+        let mut state = self.state.lock();
+        // A cluster node cannot reload before it has a quorum. Changes stay pending until then.
+        if !state.listeners.are_open() {
+            return;
+        }
+        let Some(watch) = &mut state.config_watch else { return };
+        let Some(versions) = watch.poll(watch.versions(&self.source)) else { return };
+        let Some(result) = self.reload_changed(&mut state, &versions).transpose() else { return };
+        if let (Err(error), Some(watch)) = (&result, &mut state.config_watch) {
+            if watch.versions(&self.source) != versions {
+                // The files changed while they were read. The next polls load them again.
+                return;
+            }
+            watch.candidates = self.candidate_files();
+            let error = error.to_string();
+            if watch.error.replace(error.clone()) == Some(error) {
+                return;
+            }
+        }
+        drop(state);
+        self.report_reload(result.as_ref());
+    }
+
+    /// Reloads from files that have these `versions`. Returns `None` if they describe the active configuration.
+    fn reload_changed(&self, state: &mut State, versions: &FileVersions) -> Result<Option<ReloadOutcome>, ReloadError> {
+        let (loaded, overrides) = self.read_config(state)?;
+        let texts = FileTexts::read(&self.source, &loaded.config);
+        let is_unchanged = loaded.config == state.loaded.config
+            && loaded.origins.keys().eq(state.loaded.origins.keys())
+            && FileContents::read(&loaded.config).changed_since(&state.files, &[]).is_empty();
+        let Some(watch) = &mut state.config_watch else { return Ok(None) };
+        if is_unchanged {
+            watch.set_applied(texts);
+            return Ok(None);
+        }
+        let mut errors = texts.incomplete_since(&watch.applied);
+        if errors.is_empty() {
+            errors = removed_protections(&state.loaded.config, &loaded);
+        }
+        if !errors.is_empty() {
+            return Err(ConfigErrors(errors).into());
+        }
+        let commit = |state: &mut State| {
+            // All files have been read by now. The checks above hold only if none was written meanwhile.
+            if state.config_watch.as_ref().is_some_and(|watch| watch.versions(&self.source) != *versions) {
+                let problem = "the files changed while they were read".to_owned();
+                return Err(ConfigErrors(vec![ConfigError { origin: None, key: SETTING.to_owned(), problem }]).into());
+            }
+            state.overrides.write(overrides)
+        };
+        self.apply_config(state, loaded, commit).map(Some)
+    }
+
+    /// The files that the configuration on disk names, as far as it can be read.
+    fn candidate_files(&self) -> Vec<PathBuf> {
+        let ConfigSource::Layers(sources) = &self.source else { return Vec::new() };
+        let Ok((loaded, _)) = Config::load_partly(sources) else { return Vec::new() };
+        named_files(&loaded.config).into_iter().map(|file| file.path).collect()
+    }
+}

@@ -1,0 +1,116 @@
+//! A node that has the process to itself: signals, systemd, resource limits, the allocator and the exit code.
+
+use super::running::log_panic;
+use super::systemd::{self, Starting, Watchdog};
+use super::{ConfigSource, Error, Phase, Running, StopError, allocator, cluster};
+use nightjar_config::{Loaded, Sources};
+use nightjar_platform::signal::{Signal, Signals};
+use nightjar_platform::{open_files, supervisor, task};
+use std::time::Duration;
+use tokio::runtime::Builder;
+
+/// How often a cluster node reports its status to systemd.
+const STATUS_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a stop may take beyond the time that clients have. A stop then ends within Docker's 10 s, even if the system still
+/// completes a slow write.
+const STOP_MARGIN: Duration = Duration::from_secs(3);
+/// The exit code after a panic or a failure of the store (`EX_SOFTWARE`).
+const FAULT_EXIT_CODE: i32 = 70;
+
+/// Runs a node until SIGTERM or SIGINT, then stops it cleanly. SIGHUP reloads the configuration from `sources`.
+///
+/// A failure of the store, or a panic in a thread or task that the node depends on, ends the process with exit code 70. To run a
+/// broker beside other work, use [`Builder`](crate::Builder).
+///
+/// # Errors
+/// When the node cannot start, or when its membership in the cluster ends.
+pub fn run(sources: &Sources, loaded: Loaded) -> Result<(), Error> {
+    // For threads that are not the node's, such as the log writer.
+    supervisor::set_handler(|source, panic| {
+        log_panic(source, panic);
+        exit_after_fault();
+    });
+    // The store logs a warning if another logger is in the way.
+    let _ = nightjar_store::install_recovery_guard(None);
+    open_files::raise_limit();
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    // Signal handlers come first: an early SIGHUP, sent by a log rotation, must not end the process.
+    let signals = runtime.block_on(async { Signals::new() })?;
+    let starting = Starting::begin(|| "recovering the data".to_owned())?;
+    let node = Running::start(ConfigSource::Layers(sources.clone()), loaded, exit_after_fault)?;
+    drop(starting);
+    allocator::raise_thresholds();
+    let outcome = runtime.block_on(wait_for_stop(&node, signals));
+    systemd::notify_stopping();
+    match node.stop(STOP_MARGIN) {
+        // Like a crash, which loses nothing that was acknowledged.
+        Err(StopError::TimedOut(deadline)) => {
+            tracing::warn!(deadline = %format_args!("{}s", deadline.as_secs_f64()), "shutdown timed out: the next start will recover the data");
+            node.lifecycle.failure().map_or(outcome, |failure| Err(std::io::Error::other(failure).into()))
+        }
+        Err(StopError::Node(error)) => {
+            tracing::info!("stopped");
+            Err(error)
+        }
+        Ok(()) => {
+            tracing::info!("stopped");
+            outcome
+        }
+    }
+}
+
+/// Exiting is faster than any stop. Like a crash, it loses nothing that was acknowledged.
+fn exit_after_fault() {
+    nightjar_telemetry::flush();
+    std::process::exit(FAULT_EXIT_CODE);
+}
+
+/// Handles signals and keeps systemd informed, until a signal requests the stop or the node stops by itself.
+async fn wait_for_stop(node: &Running, mut signals: Signals) -> Result<(), Error> {
+    let Some(shared) = node.shared.upgrade() else { return Ok(()) };
+    let watchdog = Watchdog::new(shared.store.clone(), shared.heartbeats.clone(), shared.member.clone());
+    let mut watchdog = std::pin::pin!(watchdog.run());
+    let mut status = task::interval(STATUS_INTERVAL);
+    // A cluster node serves clients when it has a quorum.
+    let mut waiting = match shared.member.clone() {
+        Some(member) => Some(Starting::begin(move || cluster::waiting_for(&member.status()))?),
+        None => None,
+    };
+    if waiting.is_none() {
+        systemd::notify_ready();
+    }
+    loop {
+        tokio::select! {
+            biased;
+            () = node.lifecycle.reached(Phase::Stopping) => return Ok(()),
+            () = node.lifecycle.reached(Phase::Serving), if waiting.is_some() => {
+                waiting = None;
+                if node.lifecycle.phase() == Phase::Serving {
+                    systemd::notify_ready();
+                }
+            }
+            () = &mut watchdog => {}
+            signal = signals.next() => match signal {
+                Signal::Stop(name) => {
+                    tracing::info!(signal = name, "stopping");
+                    return Ok(());
+                }
+                Signal::Reload => {
+                    if waiting.is_none() {
+                        systemd::notify_reloading();
+                    }
+                    // The result is logged. The threads that a reload starts must belong to the node.
+                    node.scope.run("reload", || shared.reload());
+                    if waiting.is_none() {
+                        systemd::notify_ready();
+                    }
+                }
+            },
+            _ = status.tick() => {
+                if let (Some(member), None) = (&shared.member, &waiting) {
+                    systemd::notify_serving(member.status().unready().as_deref());
+                }
+            }
+        }
+    }
+}

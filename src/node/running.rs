@@ -1,0 +1,223 @@
+//! Runs a node on its own thread, which starts it, serves and stops it. The program and the embedding API both use this.
+//!
+//! Nothing here changes the state of the process. The caller's thread only waits, so it may belong to any async runtime.
+
+use super::{ConfigSource, Error, LAST_CHECKPOINT_TIME, Node, NodeShared, Resources};
+use nightjar_config::{Config, Loaded};
+use nightjar_platform::supervisor::Scope;
+use nightjar_platform::task;
+use nightjar_store::Fatal;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::sync::{Arc, Weak};
+use std::thread::JoinHandle;
+use std::time::Duration;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::watch;
+
+/// How long a start that has failed waits for the parts that had started, beyond the time that clients have.
+const FAILED_START_MARGIN: Duration = Duration::from_secs(30);
+
+/// The phases of a node, in order. A node may skip `Serving`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Phase {
+    #[default]
+    Starting,
+    Serving,
+    Stopping,
+    Stopped,
+}
+
+#[derive(Debug, Default)]
+struct Status {
+    phase: Phase,
+    /// The first reason why the node could not continue.
+    failure: Option<String>,
+}
+
+/// The phase of a node. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Lifecycle(watch::Sender<Status>);
+
+impl Lifecycle {
+    /// Moves to `phase`, unless the node is past it. Moving to `Stopping` makes the node stop.
+    pub(super) fn advance(&self, phase: Phase) {
+        self.0.send_modify(|status| status.phase = status.phase.max(phase));
+    }
+
+    /// Records a failure, and makes the node stop.
+    fn fail(&self, reason: String) {
+        self.0.send_modify(|status| {
+            status.failure.get_or_insert(reason);
+            status.phase = status.phase.max(Phase::Stopping);
+        });
+    }
+
+    pub(crate) fn phase(&self) -> Phase {
+        self.0.borrow().phase
+    }
+
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.0.borrow().failure.clone()
+    }
+
+    /// Waits until the node is in `phase` or past it.
+    pub(crate) async fn reached(&self, phase: Phase) {
+        // This cannot fail, because `self` is a sender.
+        let _ = self.0.subscribe().wait_for(|status| status.phase >= phase).await;
+    }
+}
+
+/// Why a node did not stop cleanly.
+#[derive(Debug)]
+pub(crate) enum StopError {
+    /// The node could not continue.
+    Node(Error),
+    /// The node is still stopping after this time.
+    TimedOut(Duration),
+}
+
+/// A node that runs until [`Self::stop`], or until it fails.
+pub(crate) struct Running {
+    pub(crate) lifecycle: Lifecycle,
+    /// The bound address of the first TCP listener.
+    pub(crate) address: Option<SocketAddr>,
+    /// Weak, so that a node that has failed frees its resources while this value still exists.
+    pub(crate) shared: Weak<NodeShared>,
+    /// The runtime of one of the loop threads.
+    pub(crate) event_loop: Handle,
+    pub(super) scope: Scope,
+    /// `None` after the stop.
+    thread: parking_lot::Mutex<Option<NodeThread>>,
+    shutdown_timeout: Duration,
+}
+
+struct NodeThread {
+    handle: JoinHandle<()>,
+    outcome: Receiver<Result<(), Error>>,
+}
+
+type Started = (Arc<NodeShared>, Option<SocketAddr>);
+
+impl Running {
+    /// Starts a node. Returns when a standalone node accepts clients, or when a cluster node begins to wait for a quorum.
+    ///
+    /// If the store fails, or a thread or task that the node depends on panics, that thread calls `on_fault`. The node stops if
+    /// `on_fault` returns.
+    pub(crate) fn start(source: ConfigSource, loaded: Loaded, on_fault: fn()) -> Result<Self, Error> {
+        let (lifecycle, shutdown_timeout) = (Lifecycle::default(), loaded.config.node.shutdown_timeout);
+        let scope = Scope::new({
+            let lifecycle = lifecycle.clone();
+            move |source, panic| {
+                log_panic(source, panic);
+                on_fault();
+                lifecycle.fail(format!("{source} panicked: {panic}"));
+            }
+        });
+        let fatal: Fatal = Arc::new({
+            let lifecycle = lifecycle.clone();
+            move |reason| {
+                tracing::error!(
+                    reason,
+                    "the store has failed: the broker is stopping and acknowledges no more messages"
+                );
+                on_fault();
+                lifecycle.fail(format!("the store has failed: {reason}"));
+            }
+        });
+        let ((started_sender, started), (outcome_sender, outcome)) = (sync_channel(1), sync_channel(1));
+        let handle = task::isolated_thread("node", {
+            let (scope, lifecycle) = (scope.clone(), lifecycle.clone());
+            move || {
+                let mut resources = Resources::default();
+                let run = || start_and_serve(source, loaded, fatal, &mut resources, &lifecycle, started_sender);
+                let result = scope.run("thread node", run).unwrap_or(Ok(()));
+                // After a fault, an orderly stop could wait for the part that has failed. Like a crash, an abrupt stop loses
+                // nothing that was acknowledged.
+                let (client_time, checkpoint_time) = match lifecycle.failure() {
+                    Some(_) => (Duration::ZERO, Duration::ZERO),
+                    None => (shutdown_timeout, LAST_CHECKPOINT_TIME),
+                };
+                if let Err(error) = &result {
+                    lifecycle.fail(error.to_string());
+                }
+                scope.run("thread node", || resources.stop(client_time, checkpoint_time));
+                lifecycle.advance(Phase::Stopped);
+                // The caller may have stopped waiting.
+                let _ = outcome_sender.send(result);
+            }
+        })?;
+        let thread = NodeThread { handle, outcome };
+        let Ok((shared, address)) = started.recv() else {
+            let failure = || io::Error::other(lifecycle.failure().unwrap_or_default()).into();
+            return Err(match thread.join(stop_timeout(shutdown_timeout) + FAILED_START_MARGIN) {
+                Err(StopError::Node(error)) => error,
+                _ => failure(),
+            });
+        };
+        let (event_loop, shared) = (shared.event_loop.clone(), Arc::downgrade(&shared));
+        Ok(Self { lifecycle, address, shared, event_loop, scope, thread: Some(thread).into(), shutdown_timeout })
+    }
+
+    /// Stops the node, and waits for at most `margin` beyond the time that clients have. Later calls return `Ok`.
+    pub(crate) fn stop(&self, margin: Duration) -> Result<(), StopError> {
+        self.lifecycle.advance(Phase::Stopping);
+        // The lock makes a concurrent call wait too.
+        let mut thread = self.thread.lock();
+        thread.take().map_or(Ok(()), |thread| thread.join(stop_timeout(self.shutdown_timeout) + margin))
+    }
+}
+
+/// The time that clients have at a stop. A setting below the default does not shorten the time for the rest of the stop.
+fn stop_timeout(shutdown_timeout: Duration) -> Duration {
+    shutdown_timeout.max(Config::default().node.shutdown_timeout)
+}
+
+impl NodeThread {
+    fn join(self, timeout: Duration) -> Result<(), StopError> {
+        let result = match self.outcome.recv_timeout(timeout) {
+            Ok(result) => result,
+            Err(RecvTimeoutError::Timeout) => return Err(StopError::TimedOut(timeout)),
+            Err(RecvTimeoutError::Disconnected) => Err(io::Error::other("the shutdown failed").into()),
+        };
+        // The thread has nothing left to do.
+        let _ = self.handle.join();
+        result.map_err(StopError::Node)
+    }
+}
+
+pub(super) fn log_panic(source: &str, panic: &str) {
+    tracing::error!(source, panic, "a background task panicked: stopping the node; this is a bug, please report it");
+}
+
+/// Runs the node until it has to stop. `started` receives nothing if the start fails.
+fn start_and_serve(
+    source: ConfigSource,
+    loaded: Loaded,
+    fatal: Fatal,
+    resources: &mut Resources,
+    lifecycle: &Lifecycle,
+    started: SyncSender<Started>,
+) -> Result<(), Error> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let mut node = Node::start(source, loaded, fatal, resources)?;
+    let (shared, address) = (Arc::clone(&node.shared), node.address);
+    let report_start = async {
+        if shared.member.is_none() {
+            lifecycle.reached(Phase::Serving).await;
+        }
+        if lifecycle.phase() < Phase::Stopping {
+            // The caller waits for this.
+            let _ = started.send((shared, address));
+        }
+        lifecycle.reached(Phase::Stopping).await;
+    };
+    runtime.block_on(async {
+        tokio::select! {
+            biased;
+            () = report_start => Ok(()),
+            result = node.serve(resources.membership.as_mut(), lifecycle) => result,
+        }
+    })
+}
