@@ -9,6 +9,11 @@ have() { command -v "$1" >/dev/null; }
 as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
 sees_paho() { python3 -c 'import paho.mqtt.client' 2>/dev/null; }
 
+# Debian does not package these. If they cannot be installed, the tests that need them report it.
+for tool in helm actionlint; do
+    tests/install-tool.sh "$tool" || true
+done
+
 missing=()
 need() { missing+=("$1"); }
 have cc || need gcc

@@ -1,3 +1,4 @@
+# Generated from the Helm chart by deploy/helm/render.sh.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -5,24 +6,30 @@ metadata:
   labels:
     app.kubernetes.io/name: nightjar
 data:
-  # See docs/configuration.md for all settings.
+  # Your settings, which override those in nightjar.toml. See docs/configuration.md.
+  config.toml: ""
+  # One address per replica. A pod reads this list only when it starts, so scaling does not affect running pods.
+  nodes: nightjar-0.nightjar-nodes:7883,nightjar-1.nightjar-nodes:7883,nightjar-2.nightjar-nodes:7883
   nightjar.toml: |
+    include = ["config.toml"]
+
     [node]
     data = "/var/lib/nightjar"
+    watch_config = true
 
     # MQTT and WebSocket on one port.
     [listeners.main]
     address = "0.0.0.0:1883"
 
-    # POD_NAME is nightjar-0, nightjar-1 or nightjar-2. advertise_clients is unset, because the Service routes the
-    # clients of a drained node.
+    # advertise_clients is unset, because the Service routes the clients of a drained node.
     [cluster]
     listen = "0.0.0.0:7883"
     advertise = "${POD_NAME}.nightjar-nodes:7883"
     name = "${POD_NAME}"
-    nodes = ["nightjar-0.nightjar-nodes:7883", "nightjar-1.nightjar-nodes:7883", "nightjar-2.nightjar-nodes:7883"]
-    # The readiness probe takes up to 10 s to remove a pod from the service.
+    nodes = "${CLUSTER_NODES}"
+    # The readiness probe takes up to 10 s to remove a pod from the Service.
     drain_delay = "12s"
+    replace_after = "10m"
     ca = "/run/secrets/nightjar-cluster/cluster-ca.pem"
     certificate = "/run/secrets/nightjar-cluster/${POD_NAME}.nightjar-nodes.pem"
     key = "/run/secrets/nightjar-cluster/${POD_NAME}.nightjar-nodes.key"

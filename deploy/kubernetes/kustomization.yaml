@@ -1,5 +1,5 @@
 # kubectl apply -k deploy/kubernetes
-# Create the Secrets separately: see secret.example.yaml and secret-cluster.example.yaml.
+# Create the Secrets first: see docs/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

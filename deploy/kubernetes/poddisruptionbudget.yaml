@@ -1,4 +1,5 @@
-# Allows one voluntary eviction at a time, so that the other two nodes keep a quorum.
+# Generated from the Helm chart by deploy/helm/render.sh.
+# Allows one voluntary eviction at a time, so that the other nodes keep a quorum.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -1,4 +1,5 @@
-# Gives each pod a stable DNS name for cluster traffic, such as nightjar-0.nightjar-nodes.
+# Generated from the Helm chart by deploy/helm/render.sh.
+# Gives each pod a stable DNS name, such as nightjar-0.nightjar-nodes.
 apiVersion: v1
 kind: Service
 metadata:

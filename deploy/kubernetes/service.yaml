@@ -1,5 +1,5 @@
-# Routes clients to any ready node. For external clients, set `type: LoadBalancer`. To preserve their addresses, add
-# `externalTrafficPolicy: Local`.
+# Generated from the Helm chart by deploy/helm/render.sh.
+# Routes clients to any ready node.
 apiVersion: v1
 kind: Service
 metadata:

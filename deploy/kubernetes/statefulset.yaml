@@ -1,3 +1,4 @@
+# Generated from the Helm chart by deploy/helm/render.sh.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -6,14 +7,16 @@ metadata:
     app.kubernetes.io/name: nightjar
 spec:
   serviceName: nightjar-nodes
-  # Three nodes tolerate one failure. Scaling also requires configuration changes: see docs/deployment.md.
+  # Changing only this number does not scale the cluster: see docs/kubernetes.md.
   replicas: 3
-  # Start all pods together, because no pod is ready until all three have formed the cluster.
+  # Start all pods together, because no pod is ready until the nodes have found each other.
   podManagementPolicy: Parallel
   # Update one pod at a time and wait until it is ready. A StatefulSet stops the old pod before it starts the new one,
   # so two processes never share a volume.
   updateStrategy:
     type: RollingUpdate
+  # Gives clients time to reconnect before the next pod restarts.
+  minReadySeconds: 30
   selector:
     matchLabels:
       app.kubernetes.io/name: nightjar
@@ -22,15 +25,23 @@ spec:
       labels:
         app.kubernetes.io/name: nightjar
       annotations:
-        prometheus.io/scrape: "true"
-        prometheus.io/port: "9883"
         prometheus.io/path: /metrics
+        prometheus.io/port: "9883"
+        prometheus.io/scrape: "true"
     spec:
-      # The broker uses neither the Kubernetes API nor the Service environment variables.
+      # Nightjar uses neither the Kubernetes API nor the Service environment variables.
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # Spread pods across hosts and zones where possible, because losing two pods loses the quorum. Use DoNotSchedule
-      # to enforce the spread.
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 1883
+        runAsGroup: 1883
+        # This group can read the volume and the Secrets.
+        fsGroup: 1883
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile:
+          type: RuntimeDefault
+      # Spread pods across hosts and zones where possible, because losing a majority of the pods loses the quorum.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -46,18 +57,14 @@ spec:
               app.kubernetes.io/name: nightjar
       # Time to disconnect clients and write a final checkpoint. Acknowledged messages also survive a kill.
       terminationGracePeriodSeconds: 90
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 1883
-        runAsGroup: 1883
-        # This group can read the volume and the Secrets.
-        fsGroup: 1883
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile:
-          type: RuntimeDefault
       containers:
         - name: nightjar
-          image: nightjar
+          image: "nightjar:0.2.0"
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: ["ALL"]
           args: ["serve"]
           env:
             # The shared configuration uses this variable to identify the node.
@@ -65,6 +72,13 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
+            - name: CLUSTER_NODES
+              valueFrom:
+                configMapKeyRef:
+                  name: nightjar
+                  key: nodes
+                  # A customised ConfigMap may list the nodes in nightjar.toml instead.
+                  optional: true
           ports:
             - name: mqtt
               containerPort: 1883
@@ -96,19 +110,14 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 2
+          # limits.memory_high_watermark defaults to 80% of the memory limit. Above the watermark, the broker rejects
+          # new work to avoid an OOM kill.
           resources:
+            limits:
+              memory: 2Gi
             requests:
               cpu: 250m
               memory: 256Mi
-            # limits.memory_high_watermark defaults to 80% of this limit. Above the watermark, the broker rejects new
-            # work to avoid an OOM kill.
-            limits:
-              memory: 2Gi
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: ["ALL"]
           volumeMounts:
             - name: data
               mountPath: /var/lib/nightjar
@@ -127,13 +136,13 @@ spec:
             name: nightjar
         - name: secrets
           secret:
-            secretName: nightjar
+            secretName: "nightjar"
             defaultMode: 0440
         - name: cluster
           secret:
-            secretName: nightjar-cluster
+            secretName: "nightjar-cluster"
             defaultMode: 0440
-  # By default, Kubernetes keeps these volumes when the StatefulSet is deleted.
+  # Kubernetes keeps these volumes when the StatefulSet is scaled down or deleted.
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -2,7 +2,7 @@
 //! manifests. The files alone do not show that the pods form a cluster.
 
 use crate::engine::run;
-use crate::files::PASSWORD;
+use crate::support::secrets::password_line;
 use crate::support::{secs, wait_until};
 use crate::up::{NIGHTJAR, Up};
 use crate::yaml;
@@ -29,8 +29,13 @@ impl Pods<'_> {
         let mut docker = self.up.engine.docker();
         docker.args(["run", "-d", "--read-only", "--cap-drop", "ALL", "--network", &self.name]);
         docker.args(["--name", &self.pod(number), "--network-alias", &self.host.replace('#', &number.to_string())]);
-        let variable = container["env"][0]["name"].as_str().unwrap();
-        docker.args(["-e", &format!("{variable}=nightjar-{number}")]);
+        let config = yaml("deploy/kubernetes/configmap.yaml");
+        let pod_name = format!("nightjar-{number}");
+        for variable in container["env"].as_vec().unwrap() {
+            let key = variable["valueFrom"]["configMapKeyRef"]["key"].as_str();
+            let value = key.map_or(&*pod_name, |key| config["data"][key].as_str().unwrap());
+            docker.args(["-e", &format!("{}={value}", variable["name"].as_str().unwrap())]);
+        }
         for mount in container["volumeMounts"].as_vec().unwrap() {
             let (name, path) = (mount["name"].as_str().unwrap(), mount["mountPath"].as_str().unwrap());
             if name != "data" {
@@ -73,9 +78,11 @@ pub(crate) fn pods_form_a_cluster(up: &Up) {
     let pods = Pods { up, folder: tempfile::tempdir().unwrap(), name, host };
     let folder = pods.folder.path();
     let config = yaml("deploy/kubernetes/configmap.yaml");
-    write(&folder.join("config/nightjar.toml"), config["data"]["nightjar.toml"].as_str().unwrap());
+    for (name, text) in config["data"].as_hash().unwrap() {
+        write(&folder.join("config").join(name.as_str().unwrap()), text.as_str().unwrap());
+    }
     write(&folder.join("secrets/admin-token"), "not a secret, but long enough");
-    write(&folder.join("secrets/passwords"), &format!("{PASSWORD}\n"));
+    write(&folder.join("secrets/passwords"), &password_line("client", "secret"));
     let mut certificates = Command::new(env!("CARGO_BIN_EXE_nightjar"));
     certificates.args(["cert", "dev"]).arg(folder.join("cluster"));
     (0..3).for_each(|number| {
