@@ -1,0 +1,208 @@
+//! What the chart renders for different values, and which values it rejects.
+
+use crate::objects::{CHART, Objects, containers, helm, list, name, text};
+use crate::pages;
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::fs;
+
+/// Together, these use every value.
+pub(crate) const VALUES: [&str; 11] = [
+    "",
+    "replicas: 1",
+    "{replicas: 5, existingSecret: other, networkPolicy: false, resources: null}",
+    "{replicas: 1, tls: {secretName: broker-tls}, nodeCertificates: {secretName: nightjar-cluster}}",
+    "{tls: {secretName: broker-tls}, service: {type: LoadBalancer, annotations: {example.org/pool: mqtt}}}",
+    "{nodeCertificates: {secretName: nightjar-cluster}, service: {type: NodePort, externalTrafficPolicy: Cluster}}",
+    "nodeCertificates: {secretName: from-cert-manager, layout: cert-manager}",
+    // Tables that the chart also has, in a file from a Windows editor.
+    r#"config: "\uFEFF  [node]\r\nworkers = 2\r\n[cluster]\r\nreplace_after = 'never'\r\n[log]\r\nformat = 'text'""#,
+    "{metrics: {serviceMonitor: true, rules: true, labels: {release: monitoring}}, storage: {size: 1Ti, className: ssd}}",
+    "image: {repository: registry.example.org/nightjar, tag: '1.0', pullPolicy: Always, pullSecrets: [registry]}
+nodeSelector: {disk: ssd}
+tolerations: [{key: dedicated, operator: Exists}]
+affinity: {podAntiAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [{topologyKey: kubernetes.io/hostname}]}}
+priorityClassName: important
+podAnnotations: {prometheus.io/scrape: 'false'}
+resources: {limits: {memory: 512Mi}}",
+    "config: |
+  [access]
+  rules = '${RULES}'
+extraEnv: [{name: RULES, value: /srv/rules/access.rules}]
+extraVolumes: [{name: rules, mountPath: /srv/rules, readOnly: true, configMap: {name: rules}}]
+extraObjects: [{apiVersion: v1, kind: ConfigMap, metadata: {name: rules}, data: {access.rules: '# {{ no template }}'}}]",
+];
+
+#[test]
+fn all_values_pass_the_linter_and_render_identically_twice() {
+    for values in VALUES {
+        helm(&["lint", "--strict", CHART], values).unwrap();
+        let render = || helm(&["template", "nightjar", CHART], values).unwrap();
+        assert_eq!(render(), render(), "{values}");
+    }
+}
+
+#[test]
+fn invalid_values_are_rejected_with_a_reason() {
+    for (values, reason) in [
+        ("replicas: 2", "Use 1, or at least 3"),
+        ("replicas: 0", "replicas"),
+        ("replicas: 65", "replicas"),
+        ("replicas: three", "replicas"),
+        ("replcas: 3", "replcas"),
+        ("service: {typ: NodePort}", "typ"),
+        ("service: {type: Ingress}", "LoadBalancer"),
+        ("config: {session: {queue_messages: 1}}", "string"),
+        ("existingSecret: ''", "existingSecret"),
+        ("storage: {size: 10 GB}", "size"),
+        ("image: {tag: 1.10}", "string"),
+        ("extraVolumes: [{name: rules, emptyDir: {}}]", "mountPath"),
+    ] {
+        let error = helm(&["template", "nightjar", CHART], values).unwrap_err();
+        assert!(error.contains(reason), "{values}: {error}");
+    }
+    for release in ["1st", "my.broker", &"a".repeat(44)] {
+        assert!(helm(&["template", release, CHART], "").unwrap_err().contains("Choose a release name"), "{release}");
+    }
+}
+
+#[test]
+fn the_schema_lists_exactly_the_values() {
+    let keys = |object: &Value| object.as_object().unwrap().keys().cloned().collect::<BTreeSet<_>>();
+    let schema = fs::read_to_string(format!("{CHART}/values.schema.json")).unwrap();
+    let mut values = keys(&Objects::read(&format!("{CHART}/values.yaml")).0[0]);
+    values.insert("global".to_owned());
+    assert_eq!(keys(&serde_json::from_str::<Value>(&schema).unwrap()["properties"]), values);
+}
+
+/// Kubernetes restarts the pods only if their template changes.
+#[test]
+fn settings_and_scaling_leave_the_pod_template_unchanged() {
+    let default = Objects::render("");
+    for values in ["config: '[session]'", "replicas: 5"] {
+        let changed = Objects::render(values);
+        assert_ne!(changed.get("ConfigMap"), default.get("ConfigMap"));
+        assert_eq!(changed.template("StatefulSet"), default.template("StatefulSet"));
+        assert_eq!(
+            changed.get("ConfigMap")["data"]["nightjar.toml"],
+            default.get("ConfigMap")["data"]["nightjar.toml"]
+        );
+    }
+}
+
+#[test]
+fn a_tag_overrides_the_pinned_digest() {
+    let digest = format!("sha256:{}", "0".repeat(64));
+    let image = |tag: &str| {
+        let objects = Objects::render(&json!({"image": {"digest": digest, "tag": tag}}).to_string());
+        objects.template("StatefulSet")["spec"]["containers"][0]["image"].clone()
+    };
+    assert_eq!(image(""), format!("nightjar:{}@{digest}", env!("CARGO_PKG_VERSION")));
+    assert_eq!(image("next"), "nightjar:next");
+}
+
+#[test]
+fn objects_refer_to_existing_pods_ports_and_volumes() {
+    for values in VALUES {
+        // Another release name shows whether any name is fixed.
+        let objects = Objects::parse(&helm(&["template", "home", CHART], values).unwrap());
+        assert_selectors(&objects);
+        assert_ports(&objects);
+        let (set, pod) = (&objects.get("StatefulSet")["spec"], &objects.template("StatefulSet")["spec"]);
+        let claims = list(&set["volumeClaimTemplates"]).map(name);
+        let volumes: BTreeSet<_> = list(&pod["volumes"]).map(|volume| text(&volume["name"])).chain(claims).collect();
+        assert_eq!(volumes, list(&pod["containers"][0]["volumeMounts"]).map(|mount| text(&mount["name"])).collect());
+        // No pod is ready until it has found the others, so pods must start together and resolve before they are ready.
+        let headless = objects.all("Service").find(|service| set["serviceName"] == name(service)).unwrap();
+        assert_eq!(headless["spec"]["clusterIP"], "None");
+        assert_eq!(headless["spec"]["publishNotReadyAddresses"], true);
+        assert_eq!(set["podManagementPolicy"], "Parallel");
+        assert!(!json!(objects.0).to_string().replace("home-nightjar", "").contains("nightjar-nodes"), "{values}");
+    }
+}
+
+fn assert_selectors(objects: &Objects) {
+    let (pod, labels) = (objects.template("StatefulSet"), json!({"app.kubernetes.io/name": "home-nightjar"}));
+    assert_eq!(pod["metadata"]["labels"], labels);
+    objects.all("Service").for_each(|service| assert_eq!(service["spec"]["selector"], labels));
+    for kind in ["StatefulSet", "PodDisruptionBudget", "ServiceMonitor"] {
+        objects.all(kind).for_each(|object| assert_eq!(object["spec"]["selector"]["matchLabels"], labels));
+    }
+    objects.all("PodDisruptionBudget").for_each(|budget| assert_eq!(budget["spec"]["maxUnavailable"], 1));
+    for spread in list(&pod["spec"]["topologySpreadConstraints"]) {
+        assert_eq!(spread["labelSelector"]["matchLabels"], labels);
+    }
+    for policy in objects.all("NetworkPolicy").map(|policy| &policy["spec"]) {
+        assert_eq!(policy["podSelector"]["matchLabels"], labels);
+        let nodes_only = json!({"from": [{"podSelector": {"matchLabels": labels}}], "ports": [{"port": 7883}]});
+        assert_eq!(policy["ingress"][1], nodes_only);
+    }
+    for hook in objects.all("Job") {
+        assert_eq!(hook["spec"]["template"]["metadata"]["labels"]["app.kubernetes.io/name"], "home-nightjar-shrink");
+    }
+}
+
+fn assert_ports(objects: &Objects) {
+    let ports = &objects.template("StatefulSet")["spec"]["containers"][0]["ports"];
+    for port in objects.all("Service").flat_map(|service| list(&service["spec"]["ports"])) {
+        let target = list(ports).find(|target| target["name"] == port["targetPort"]).unwrap();
+        assert_eq!(target["containerPort"], port["port"]);
+    }
+    let config = text(&objects.get("ConfigMap")["data"]["nightjar.toml"]);
+    for port in list(ports).map(|port| &port["containerPort"]) {
+        assert!(config.contains(&format!("\"0.0.0.0:{port}\"")), "nothing listens on {port}");
+        for open in objects.all("NetworkPolicy").map(|policy| &policy["spec"]["ingress"][0]) {
+            assert!(open["from"].is_null());
+            assert_eq!(list(&open["ports"]).any(|open| open["port"] == *port), *port != 7883, "{port}");
+        }
+    }
+}
+
+/// The "restricted" Pod Security Standard, and a read-only root file system.
+#[test]
+fn pods_have_minimal_privileges() {
+    let objects = Objects::render("");
+    for pod in ["StatefulSet", "Job"].map(|kind| &objects.template(kind)["spec"]) {
+        assert_eq!(pod["securityContext"]["runAsNonRoot"], true);
+        assert_eq!(pod["securityContext"]["runAsUser"], 1883);
+        assert_eq!(pod["securityContext"]["seccompProfile"]["type"], "RuntimeDefault");
+        assert_eq!(pod["automountServiceAccountToken"], false);
+        for context in containers(pod).map(|container| &container["securityContext"]) {
+            assert_eq!(context["allowPrivilegeEscalation"], false);
+            assert_eq!(context["readOnlyRootFilesystem"], true);
+            assert_eq!(context["capabilities"]["drop"], json!(["ALL"]));
+        }
+    }
+}
+
+#[test]
+fn the_alerting_rules_use_the_job_of_the_service_monitor() {
+    let rendered = helm(&["template", "home", CHART], "metrics: {serviceMonitor: true, rules: true}").unwrap();
+    let objects = Objects::parse(&rendered);
+    let monitor = &objects.get("ServiceMonitor")["spec"];
+    let has_port =
+        |service: &&Value| list(&service["spec"]["ports"]).any(|port| port["name"] == monitor["endpoints"][0]["port"]);
+    let [service] = objects.all("Service").filter(has_port).collect::<Vec<_>>()[..] else {
+        panic!("expected each pod to be scraped through one Service")
+    };
+    let job = &service["metadata"]["labels"][text(&monitor["jobLabel"])];
+    let rules = fs::read_to_string("deploy/prometheus/nightjar.rules.yml").unwrap();
+    let expected = Objects::parse(&rules.replace("job=\"nightjar\"", &format!("job={job}")));
+    assert_eq!(objects.get("PrometheusRule")["spec"], expected.0[0]);
+}
+
+#[test]
+fn the_cert_manager_example_covers_all_nodes() {
+    let blocks = pages::blocks("docs/kubernetes.md");
+    let example =
+        Objects::parse(&blocks.iter().find(|block| block.begins("yaml apiVersion: cert-manager")).unwrap().text);
+    let [self_signed, ca, issuer, certificate] = &example.0[..] else {
+        panic!("expected two issuers and two certificates")
+    };
+    assert_eq!(ca["spec"]["issuerRef"]["name"], name(self_signed));
+    assert_eq!(ca["spec"]["privateKey"]["rotationPolicy"], "Never");
+    assert_eq!(issuer["spec"]["ca"]["secretName"], ca["spec"]["secretName"]);
+    assert_eq!(certificate["spec"]["issuerRef"]["name"], name(issuer));
+    let nodes: Vec<_> = list(&certificate["spec"]["dnsNames"]).map(|host| format!("{}:7883", text(host))).collect();
+    assert_eq!(Objects::plain().get("ConfigMap")["data"]["nodes"], nodes.join(","));
+}

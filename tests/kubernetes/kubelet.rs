@@ -1,0 +1,203 @@
+//! A stand-in for the kubelet. Each pod is a process with its own address and mounts, in a private network.
+
+use crate::objects::{containers, list, name, text};
+use crate::sandbox::{Job, Sandbox};
+use crate::support::{ms, secs};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::time::Instant;
+use std::{fs, thread};
+
+/// The highest number of replicas in any test.
+const MAX_REPLICAS: usize = 5;
+
+/// The addresses are not in 127.0.0.0/8, where the admin API rejects host names.
+fn address(pod: &str) -> String {
+    let ordinal: usize = pod.rsplit('-').next().unwrap().parse().unwrap_or(MAX_REPLICAS);
+    format!("10.42.0.{}", 10 + ordinal.min(MAX_REPLICAS))
+}
+
+/// A shell script that runs in the background.
+pub(crate) struct Process(Job);
+
+impl Process {
+    pub(crate) fn start(shell: &Sandbox, script: &str) -> Self {
+        Self(shell.start(&format!("set +e\n(set -e\n{script}\n)\necho \"[exit $?]\"")))
+    }
+
+    /// The output after the script has ended, as an error if it has failed.
+    pub(crate) fn result(&self) -> Option<Result<String, String>> {
+        let output = self.0.output();
+        let (printed, code) = output.strip_suffix("]\n")?.rsplit_once("[exit ")?;
+        Some(if code == "0" { Ok(printed.to_owned()) } else { Err(printed.to_owned()) })
+    }
+
+    pub(crate) fn output(&self) -> String {
+        self.0.output()
+    }
+}
+
+/// Like `wait_until`, but for conditions that start processes and so must be polled slowly.
+#[track_caller]
+pub(crate) fn poll<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
+    let start = Instant::now();
+    loop {
+        if let Some(result) = attempt() {
+            return result;
+        }
+        assert!(start.elapsed() < secs(240), "gave up waiting: {what}");
+        thread::sleep(ms(200));
+    }
+}
+
+pub(crate) struct Kubelet {
+    pub(crate) shell: Sandbox,
+    pub(crate) pods: BTreeMap<String, Process>,
+    /// The data of each projected ConfigMap and Secret, by directory.
+    projected: BTreeMap<String, Value>,
+    generation: usize,
+}
+
+impl Kubelet {
+    pub(crate) fn new() -> Self {
+        let shell = Sandbox::new();
+        let pods = (0..MAX_REPLICAS).map(|ordinal| format!("nightjar-{ordinal}"));
+        let hosts: String =
+            pods.map(|pod| format!("{} {pod}.nightjar-nodes nightjar-nodes\n", address(&pod))).collect();
+        shell.write(".jobs/hosts", &format!("127.0.0.1 localhost\n{hosts}"));
+        let image_config = fs::read_to_string("deploy/docker/nightjar.toml").unwrap();
+        shell.write("/etc/nightjar/nightjar.toml", &image_config.replace("0.0.0.0", "${POD_IP}"));
+        shell.run("ip address add 10.42.0.1/24 dev lo");
+        Self { shell, pods: BTreeMap::new(), projected: BTreeMap::new(), generation: 0 }
+    }
+
+    /// Writes the files of a ConfigMap or Secret, and switches to them with one symlink, as the kubelet does.
+    pub(crate) fn project(&mut self, object: &Value) {
+        let (directory, data) = (format!("{}/{}", text(&object["kind"]), name(object)), &object["data"]);
+        if self.projected.insert(directory.clone(), data.clone()).as_ref() == Some(data) {
+            return;
+        }
+        self.generation += 1;
+        let version = format!("..{}", self.generation);
+        self.shell.run(&format!("mkdir -p {directory}/{version}"));
+        let mut script = vec![format!("cd {directory}")];
+        for (key, value) in data.as_object().into_iter().flatten() {
+            if object["kind"] == "Secret" {
+                script.push(format!("base64 -d <<<'{}' >{version}/{key}; chmod 440 {version}/{key}", text(value)));
+            } else {
+                self.shell.write(&format!("{directory}/{version}/{key}"), &text(value).replace("0.0.0.0", "${POD_IP}"));
+            }
+            script.push(format!("ln -sf ..data/{key} {key}"));
+        }
+        script.push(format!("ln -s {version} ..next; mv -T ..next ..data"));
+        self.shell.run(&script.join("\n"));
+    }
+
+    /// Runs the containers of a pod in order. `claim` names the directory of its data volume.
+    pub(crate) fn start(&mut self, pod: &str, spec: &Value, claim: &str) {
+        let mut script = vec![format!("mkdir -p claims/{claim} pods/{pod}; rm -f pods/{pod}/pid")];
+        script.push(format!("ln -sfn ../../claims/{claim} pods/{pod}/nightjar-data"));
+        for container in containers(spec) {
+            let commands = [mounts(spec, container, claim), self.environment(pod, container)].join("\n");
+            let arguments: Vec<_> = list(&container["args"]).map(text).collect();
+            let run = format!("echo $$ >pods/{pod}/pid; exec nightjar {}", arguments.join(" "));
+            script.push(format!("unshare --mount bash -e <<'END'\n{commands}\n{run}\nEND"));
+        }
+        self.pods.insert(pod.to_owned(), Process::start(&self.shell, &script.join("\n")));
+    }
+
+    fn environment(&self, pod: &str, container: &Value) -> String {
+        let mut lines = vec![format!("export NIGHTJAR_CONFIG=/etc/nightjar/nightjar.toml POD_IP={}", address(pod))];
+        for variable in list(&container["env"]) {
+            let (source, reference) = (&variable["valueFrom"], &variable["valueFrom"]["configMapKeyRef"]);
+            let value = if source["fieldRef"]["fieldPath"] == "metadata.name" {
+                pod
+            } else if let Some(map) = reference["name"].as_str() {
+                text(&self.projected[&format!("ConfigMap/{map}")][text(&reference["key"])])
+            } else {
+                text(&variable["value"])
+            };
+            let value = value.replace("$(POD_NAME)", pod).replace("0.0.0.0", &address(pod));
+            lines.push(format!("export {}='{value}'", text(&variable["name"])));
+        }
+        lines.join("\n")
+    }
+
+    /// Sends a signal to a pod, if it still runs, and waits until it has exited.
+    pub(crate) fn stop(&mut self, pod: &str, signal: &str) {
+        let Some(process) = self.pods.remove(pod) else { return };
+        let kill = format!("kill -{signal} $(cat pods/{pod}/pid)");
+        poll("the signal is sent", || (process.result().is_some() || self.succeeds(&kill)).then_some(()));
+        let _ = poll("the pod exits", || process.result());
+    }
+
+    /// Waits until a pod has exited by itself.
+    pub(crate) fn wait_for_exit(&mut self, pod: &str) -> Result<String, String> {
+        let result = poll("the pod exits", || self.pods[pod].result());
+        self.pods.remove(pod);
+        result
+    }
+
+    /// Whether a probe of the pod's first container succeeds.
+    pub(crate) fn probe(&self, pod: &str, spec: &Value, probe: &str) -> bool {
+        let container = &spec["containers"][0];
+        let request = &container[probe]["httpGet"];
+        let port = &list(&container["ports"]).find(|port| port["name"] == request["port"]).unwrap()["containerPort"];
+        self.succeeds(&format!("curl -fsm 5 http://{}:{port}{}", address(pod), text(&request["path"])))
+    }
+
+    /// Runs a `nightjar ctl` command as `kubectl exec` would.
+    pub(crate) fn exec(&self, pod: &str, command: &str) -> Result<String, String> {
+        let process = Process::start(&self.shell, &format!("cd pods/{pod}; {command}"));
+        poll(command, || process.result())
+    }
+
+    /// The names of the cluster's members, and their IDs.
+    pub(crate) fn members(&self) -> BTreeMap<String, Value> {
+        let status = self.exec("nightjar-0", "nightjar ctl --json cluster status").unwrap();
+        let status: Value = serde_json::from_str(&status).unwrap();
+        let members = list(&status["nodes"]).filter(|node| node["stage"] != "gone");
+        members.map(|node| (text(&node["name"]).to_owned(), text(&node["id"]).into())).collect()
+    }
+
+    /// Waits until a node uses this value of `session.queue_messages`.
+    pub(crate) fn wait_for_queue_limit(&self, pod: &str, limit: u32) {
+        let command = format!("nightjar ctl config | grep 'queue_messages.*[^0-9]{limit}\\b'");
+        poll("the setting is in force", || self.exec(pod, &command).ok());
+    }
+
+    /// The process ID of each pod, which changes when the pod restarts.
+    pub(crate) fn process_ids(&self, replicas: usize) -> String {
+        self.shell.run(&format!("cat pods/nightjar-[0-{}]/pid", replicas - 1))
+    }
+
+    fn succeeds(&self, command: &str) -> bool {
+        self.shell.start(command).wait() == 0
+    }
+}
+
+/// The commands that give a container its volumes, and no others.
+fn mounts(spec: &Value, container: &Value, claim: &str) -> String {
+    let mut lines = vec!["mount -t tmpfs none /run/secrets".to_owned()];
+    for mount in list(&container["volumeMounts"]) {
+        let volume = list(&spec["volumes"]).find(|volume| volume["name"] == mount["name"]).unwrap_or(&Value::Null);
+        let source = match (volume["configMap"]["name"].as_str(), volume["secret"]["secretName"].as_str()) {
+            (Some(map), _) => format!("ConfigMap/{map}"),
+            (_, Some(secret)) => format!("Secret/{secret}"),
+            _ => format!("claims/{claim}"),
+        };
+        let path = text(&mount["mountPath"]);
+        lines.push(format!("mkdir -p {path}; mount --bind {source} {path}"));
+    }
+    lines.join("\n")
+}
+
+impl Drop for Kubelet {
+    fn drop(&mut self) {
+        for (pod, process) in self.pods.iter().filter(|_| thread::panicking()) {
+            let log = process.output();
+            let lines: Vec<_> = log.lines().collect();
+            eprintln!("--- {pod}\n{}", lines[lines.len().saturating_sub(20)..].join("\n"));
+        }
+    }
+}

@@ -1,0 +1,302 @@
+//! Runs the rendered pods as processes. These tests take the place of Helm and the StatefulSet controller, so that
+//! `make test` needs no control plane.
+
+use crate::chart::VALUES;
+use crate::clients::Load;
+use crate::kubelet::{Kubelet, poll};
+use crate::objects::{Objects, RELEASED, list, name};
+use crate::pages;
+use crate::support::secrets::password_line;
+use crate::support::secs;
+use serde_json::{Value, json};
+use std::thread;
+
+struct Installation {
+    kubelet: Kubelet,
+    objects: Objects,
+}
+
+fn pod(ordinal: usize) -> String {
+    format!("nightjar-{ordinal}")
+}
+
+/// Renders the chart with short delays, and with further lines in `config`.
+fn render(replicas: usize, config: &str) -> Objects {
+    let cluster = if replicas > 1 { "[cluster]\ndrain_delay = '1s'\nreplace_after = '5s'\n" } else { "" };
+    Objects::render(&json!({"replicas": replicas, "config": format!("{cluster}{config}")}).to_string())
+}
+
+impl Installation {
+    /// Creates the Secrets of all tests, and no pods.
+    fn empty() -> Self {
+        let kubelet = Kubelet::new();
+        kubelet.shell.run(&format!(
+            "mkdir -p Secret/{{nightjar,broker-tls,from-cert-manager}}; cd Secret
+            printf %s '{}' >nightjar/passwords
+            echo 'an admin token for the tests' >nightjar/admin-token
+            echo 'a cluster secret that is long enough for the tests' >nightjar/cluster-secret
+            nightjar cert dev nightjar-cluster --node=nightjar-{{0..2}}.nightjar-nodes
+            rm nightjar-cluster/cluster-ca.key
+            for secret in broker-tls from-cert-manager; do
+                cp nightjar-cluster/cluster-ca.pem $secret/ca.crt
+                cp nightjar-cluster/nightjar-0.nightjar-nodes.pem $secret/tls.crt
+                cp nightjar-cluster/nightjar-0.nightjar-nodes.key $secret/tls.key
+            done
+            chmod 440 */*; cp -R nightjar other",
+            password_line("ann", "secret")
+        ));
+        Self { kubelet, objects: Objects::default() }
+    }
+
+    fn of(objects: Objects) -> Self {
+        let mut installation = Self::empty();
+        installation.apply(objects);
+        installation.wait_until_ready();
+        installation
+    }
+
+    fn replicas(&self) -> usize {
+        let set = self.objects.all("StatefulSet").next();
+        set.map_or(0, |set| serde_json::from_value(set["spec"]["replicas"].clone()).unwrap())
+    }
+
+    fn spec(&self) -> &Value {
+        &self.objects.template("StatefulSet")["spec"]
+    }
+
+    /// Runs the hook, updates the ConfigMap, and adds or deletes pods. Restarts no pod.
+    fn apply(&mut self, objects: Objects) {
+        if let Some(hook) = objects.all("Job").next().filter(|_| !self.kubelet.pods.is_empty()) {
+            self.run_hook(hook);
+        }
+        let before = self.replicas();
+        self.objects = objects;
+        self.kubelet.project(self.objects.get("ConfigMap"));
+        (before..self.replicas()).for_each(|ordinal| self.start(ordinal));
+        (self.replicas()..before).for_each(|ordinal| self.kubelet.stop(&pod(ordinal), "TERM"));
+    }
+
+    fn run_hook(&mut self, hook: &Value) {
+        self.kubelet.start(name(hook), &hook["spec"]["template"]["spec"], "none");
+        self.kubelet.wait_for_exit(name(hook)).unwrap();
+    }
+
+    fn start(&mut self, ordinal: usize) {
+        let spec = self.spec().clone();
+        self.kubelet.start(&pod(ordinal), &spec, &pod(ordinal));
+    }
+
+    fn restart(&mut self, ordinal: usize) {
+        self.kubelet.stop(&pod(ordinal), "TERM");
+        self.start(ordinal);
+    }
+
+    fn delete_volume(&mut self, ordinal: usize) {
+        self.kubelet.stop(&pod(ordinal), "KILL");
+        self.kubelet.shell.run(&format!("rm -r claims/{}", pod(ordinal)));
+    }
+
+    fn is_ready(&self, ordinal: usize) -> bool {
+        self.kubelet.probe(&pod(ordinal), self.spec(), "readinessProbe")
+    }
+
+    fn wait_for(&self, ordinal: usize, probe: &str) {
+        let pod = pod(ordinal);
+        poll(&format!("{probe} of {pod}"), || {
+            assert_eq!(self.kubelet.pods[&pod].result(), None, "{pod} has exited");
+            self.kubelet.probe(&pod, self.spec(), probe).then_some(())
+        });
+    }
+
+    fn wait_until_ready(&self) {
+        (0..self.replicas()).for_each(|ordinal| self.wait_for(ordinal, "readinessProbe"));
+    }
+
+    fn load(&self) -> Load {
+        Load::start(&self.kubelet.shell, self.replicas())
+    }
+
+    #[track_caller]
+    fn assert_members(&self, count: usize) {
+        assert_eq!(self.kubelet.members().into_keys().collect::<Vec<_>>(), (0..count).map(pod).collect::<Vec<_>>());
+    }
+}
+
+#[test]
+fn check_config_accepts_every_rendered_configuration() {
+    let mut kubelet = Installation::empty().kubelet;
+    for values in VALUES {
+        let objects = Objects::render(values);
+        objects.all("ConfigMap").for_each(|map| kubelet.project(map));
+        let mut spec = objects.template("StatefulSet")["spec"].clone();
+        spec["containers"][0]["args"] = json!(["check-config"]);
+        kubelet.start("nightjar-0", &spec, "empty");
+        kubelet.wait_for_exit("nightjar-0").unwrap_or_else(|errors| panic!("{values}\n{errors}"));
+    }
+}
+
+/// Each pod gets exactly the keys that the example Secrets list.
+#[test]
+fn the_example_secrets_are_sufficient_for_the_plain_manifests() {
+    let (mut kubelet, objects) = (Installation::empty().kubelet, Objects::plain());
+    kubelet.shell.run("mv Secret all");
+    for file in ["secret", "secret-cluster"] {
+        let secret = Objects::read(&format!("deploy/kubernetes/{file}.example.yaml")).0.remove(0);
+        let (name, keys) = (name(&secret), secret["stringData"].as_object().unwrap().keys());
+        let files: Vec<_> = keys.map(|key| format!("all/{name}/{key}")).collect();
+        kubelet.shell.run(&format!("mkdir -p Secret/{name}; cp {} Secret/{name}", files.join(" ")));
+    }
+    kubelet.project(objects.get("ConfigMap"));
+    let mut spec = objects.template("StatefulSet")["spec"].clone();
+    spec["containers"][0]["args"] = json!(["check-config"]);
+    for pod in (0..3).map(pod) {
+        kubelet.start(&pod, &spec, "empty");
+        kubelet.wait_for_exit(&pod).unwrap();
+    }
+}
+
+#[test]
+fn a_pod_without_the_cluster_secret_exits_and_names_the_key() {
+    let mut installation = Installation::empty();
+    installation.kubelet.shell.run("rm Secret/nightjar/cluster-secret");
+    installation.apply(render(3, ""));
+    let error = installation.kubelet.wait_for_exit("nightjar-0").unwrap_err();
+    assert!(error.contains("/run/secrets/nightjar/cluster-secret"), "{error}");
+}
+
+#[test]
+fn the_cluster_returns_with_its_data_after_all_pods_are_killed() {
+    let mut installation = Installation::of(render(3, ""));
+    let load = installation.load();
+    (0..3).for_each(|ordinal| installation.kubelet.stop(&pod(ordinal), "KILL"));
+    // A single node must pass the startup probe, or Kubernetes would restart it while it waits for the others.
+    installation.start(2);
+    installation.wait_for(2, "startupProbe");
+    assert!(!installation.is_ready(2));
+    (0..2).for_each(|ordinal| installation.start(ordinal));
+    installation.wait_until_ready();
+    load.finish(&installation.kubelet.shell);
+}
+
+#[test]
+fn a_rolling_update_from_the_released_manifests_loses_no_message() {
+    let mut installation = Installation::empty();
+    installation.kubelet.shell.run("rm Secret/nightjar/cluster-secret");
+    installation.apply(Objects::read(RELEASED));
+    installation.wait_until_ready();
+    let (load, members) = (installation.load(), installation.kubelet.members());
+    installation.apply(Objects::plain());
+    for ordinal in (0..3).rev() {
+        installation.restart(ordinal);
+        installation.wait_until_ready();
+    }
+    assert_eq!(installation.kubelet.members(), members);
+    load.finish(&installation.kubelet.shell);
+}
+
+#[test]
+fn certificates_can_be_replaced_by_the_shared_secret() {
+    let mut installation = Installation::of(Objects::plain());
+    let load = installation.load();
+    installation.apply(render(3, ""));
+    (0..3).for_each(|ordinal| installation.restart(ordinal));
+    installation.wait_until_ready();
+    load.finish(&installation.kubelet.shell);
+}
+
+#[test]
+fn a_changed_setting_takes_effect_without_a_restart() {
+    let mut installation = Installation::of(render(3, ""));
+    installation.apply(render(3, "[session]\nqueue_messages = 777"));
+    (0..3).for_each(|ordinal| installation.kubelet.wait_for_queue_limit(&pod(ordinal), 777));
+}
+
+#[test]
+fn a_lost_volume_is_replaced_automatically() {
+    let mut installation = Installation::of(render(3, ""));
+    let (load, before) = (installation.load(), installation.kubelet.members());
+    installation.delete_volume(1);
+    installation.start(1);
+    installation.wait_until_ready();
+    poll("the old node is removed", || (installation.kubelet.members()[&pod(1)] != before[&pod(1)]).then_some(()));
+    installation.assert_members(3);
+    load.finish(&installation.kubelet.shell);
+}
+
+#[test]
+fn two_lost_volumes_are_not_replaced_and_do_not_block_upgrades() {
+    let mut installation = Installation::of(render(3, ""));
+    let before = installation.kubelet.members();
+    (1..3).for_each(|ordinal| installation.delete_volume(ordinal));
+    (1..3).for_each(|ordinal| installation.start(ordinal));
+    (1..3).for_each(|ordinal| installation.wait_for(ordinal, "startupProbe"));
+    // Twice the value of `replace_after`.
+    thread::sleep(secs(10));
+    assert!(!installation.is_ready(1) && !installation.is_ready(2));
+    assert_eq!(installation.kubelet.members(), before);
+    let advice = || installation.kubelet.exec("nightjar-0", "nightjar ctl cluster status | grep 'store recover'").ok();
+    poll("the status recommends a recovery", advice);
+    installation.apply(render(3, ""));
+}
+
+#[test]
+fn a_standalone_broker_becomes_a_cluster_with_its_data() {
+    let mut installation = Installation::of(render(1, ""));
+    let load = installation.load();
+    installation.apply(render(3, ""));
+    installation.restart(0);
+    installation.wait_until_ready();
+    installation.assert_members(3);
+    load.finish(&installation.kubelet.shell);
+}
+
+#[test]
+fn the_cluster_scales_up_and_down_under_load() {
+    let mut installation = Installation::of(render(3, ""));
+    let load = Load::start(&installation.kubelet.shell, 5);
+    installation.apply(render(5, ""));
+    installation.wait_until_ready();
+    installation.assert_members(5);
+
+    installation.apply(render(3, ""));
+    installation.assert_members(3);
+
+    installation.apply(render(5, ""));
+    for ordinal in 3..5 {
+        let error = installation.kubelet.wait_for_exit(&pod(ordinal)).unwrap_err();
+        assert!(error.contains("empty data directory"), "{error}");
+        installation.delete_volume(ordinal);
+        installation.start(ordinal);
+    }
+    installation.wait_until_ready();
+    installation.assert_members(5);
+    load.finish(&installation.kubelet.shell);
+}
+
+#[test]
+fn the_hook_removes_nodes_while_the_first_node_is_down() {
+    let mut installation = Installation::of(render(4, ""));
+    installation.kubelet.stop("nightjar-0", "TERM");
+    installation.apply(render(3, ""));
+    installation.start(0);
+    installation.wait_until_ready();
+    installation.assert_members(3);
+}
+
+/// Argo CD runs the hook before the first installation too.
+#[test]
+fn the_hook_succeeds_without_a_cluster() {
+    Installation::empty().run_hook(render(3, "").get("Job"));
+}
+
+#[test]
+fn environment_variables_alone_form_a_cluster() {
+    let example = pages::blocks("docs/kubernetes.md").into_iter().find(|block| block.begins("yaml env:")).unwrap();
+    let mut objects = render(3, "");
+    let set = objects.0.iter_mut().find(|object| object["kind"] == "StatefulSet").unwrap();
+    let container = &mut set["spec"]["template"]["spec"]["containers"][0];
+    container["env"] = Objects::parse(&example.text).0[0]["env"].take();
+    container["volumeMounts"] =
+        list(&container["volumeMounts"]).filter(|mount| mount["name"] != "config").cloned().collect();
+    Installation::of(objects).assert_members(3);
+}

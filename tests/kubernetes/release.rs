@@ -1,0 +1,111 @@
+//! The release workflow and its script. Stand-ins record the commands that would publish something.
+
+use crate::objects::{Objects, helm};
+use crate::support::copy_folder;
+use crate::tools::{find, run};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::{env, fs};
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+const SETTINGS: [(&str, &str); 5] = [
+    ("IMAGE_REPOSITORY", "registry.example.org/team/nightjar"),
+    ("CHART_REPOSITORY", "registry.example.org/team/charts"),
+    ("REGISTRY_USERNAME", "team"),
+    ("REGISTRY_PASSWORD", "a password"),
+    ("GITHUB_REF_NAME", concat!("v", env!("CARGO_PKG_VERSION"))),
+];
+
+fn step(root: &Path, name: &str) -> Command {
+    let mut command = Command::new("bash");
+    command.arg(root.join(".github/release.sh")).arg(name).envs(SETTINGS);
+    command
+}
+
+#[test]
+fn actionlint_accepts_the_workflow() {
+    run(Command::new(find("actionlint")).arg(".github/workflows/release.yml")).unwrap();
+}
+
+#[test]
+fn the_first_job_names_each_missing_or_invalid_setting() {
+    let check = || step(Path::new("."), "check");
+    run(&mut check()).unwrap();
+    let workflow = fs::read_to_string(".github/workflows/release.yml").unwrap();
+    for (name, _) in &SETTINGS[..4] {
+        assert!(workflow.contains(&format!(".{name} }}}}")), "the workflow does not pass {name}");
+        assert!(run(check().env(name, "")).unwrap_err().contains(&format!("{name} is missing")));
+    }
+    for (name, value, reason) in [
+        ("CHART_REPOSITORY", "oci://registry.example.org/charts", "without a scheme"),
+        ("IMAGE_REPOSITORY", "registry.example.org/Team/nightjar", "lower case"),
+        ("CHART_REPOSITORY", "registry.example.org/team", "would overwrite the image"),
+        ("CHART_REPOSITORY", "other.example.org/charts", "same host"),
+        ("GITHUB_REF_NAME", "v0.0.1", "Cargo.toml has version"),
+    ] {
+        let error = run(check().env(name, value)).unwrap_err();
+        assert!(error.contains(reason), "{error}");
+    }
+}
+
+/// A copy of the files that the script reads, with archives and with stand-ins in `bin`.
+fn checkout(digest: &str) -> tempfile::TempDir {
+    let root = tempfile::tempdir().unwrap();
+    for directory in [".github", "deploy/helm"] {
+        copy_folder(Path::new(directory), &root.path().join(directory));
+    }
+    for file in ["Cargo.toml", "CHANGELOG.md", "LICENSE-APACHE", "LICENSE-MIT"] {
+        fs::copy(file, root.path().join(file)).unwrap();
+    }
+    let archives = format!(
+        "mkdir -p bin target/package
+        for arch in amd64 arm64; do
+            name=nightjar-{VERSION}-linux-$arch; mkdir $name; echo $arch >$name/nightjar
+            tar -czf target/package/$name.tar.gz $name
+        done"
+    );
+    run(Command::new("sh").args(["-ec", &archives]).current_dir(&root)).unwrap();
+    for (program, script) in [
+        (
+            "docker",
+            format!(
+                "case $* in build\\ *) cat target/release/nightjar >>log ;; *inspect*) echo '\"{digest}\"' ;; esac"
+            ),
+        ),
+        ("helm", format!("[ $1 = push ] || exec '{}' \"$@\"", find("helm").display())),
+        ("gh", String::new()),
+    ] {
+        let path = root.path().join("bin").join(program);
+        fs::write(&path, format!("#!/bin/sh\necho {program} \"$@\" >>log\n{script}\n")).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+    }
+    root
+}
+
+#[test]
+fn the_published_chart_pins_the_published_image() {
+    let digest = format!("sha256:{}", "ab".repeat(32));
+    let root = checkout(&digest);
+    let path = format!("{}/bin:{}", root.path().display(), env::var("PATH").unwrap());
+    for name in ["image", "chart", "draft"] {
+        run(step(root.path(), name).env("PATH", &path)).unwrap();
+    }
+    let read = |file: &str| fs::read_to_string(root.path().join(file)).unwrap();
+    let (log, image, chart) = (read("log"), format!("{}:{VERSION}", SETTINGS[0].1), format!("nightjar-{VERSION}.tgz"));
+    for expected in [
+        format!(
+            "--tag {image}-arm64 --build-arg BINARY=target/release/nightjar --build-arg VERSION={VERSION} .\narm64\n"
+        ),
+        format!(" {image}-amd64 {image}-arm64\n"),
+        format!("helm push target/package/{chart} oci://{}\n", SETTINGS[1].1),
+        format!("gh release create v{VERSION} --draft"),
+    ] {
+        assert!(log.contains(&expected), "{expected}\nis not in\n{log}");
+    }
+    assert_eq!(read("target/package/SHA256SUMS").lines().count(), 3);
+    assert!(read("target/notes.md").contains("### ") && !read("target/notes.md").contains("\n## "));
+    let package = root.path().join("target/package").join(chart);
+    let objects = Objects::parse(&helm(&["template", "nightjar", package.to_str().unwrap()], "").unwrap());
+    assert_eq!(objects.template("StatefulSet")["spec"]["containers"][0]["image"], format!("{image}@{digest}"));
+}
