@@ -43,7 +43,7 @@ image() {
     mkdir -p target/release
     for arch in amd64 arm64; do
         name=nightjar-$version-linux-$arch
-        # .dockerignore admits a binary only at this path.
+        # .dockerignore admits this path.
         tar -xzf "$out/$name.tar.gz" -C target/release --strip-components=1 "$name/nightjar"
         images+=("$IMAGE_REPOSITORY:$version-$arch")
         docker build -f deploy/docker/Dockerfile --target prebuilt --platform "linux/$arch" --pull --tag "${images[-1]}" \

@@ -45,7 +45,7 @@ jobs:
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update
-          apt-get install -y --no-install-recommends gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user
+          apt-get install -y --no-install-recommends gcc-aarch64-linux-gnu libc6-dev-arm64-cross python3 qemu-user
           rustup target add aarch64-unknown-linux-gnu
       - run: deploy/package.sh amd64 arm64
       - uses: actions/upload-artifact@v4
@@ -65,10 +65,7 @@ jobs:
         with:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
-      - name: Install the emulator
-        run: |
-          sudo apt-get update
-          sudo apt-get install -y --no-install-recommends qemu-user-static
+      - run: rustup default 1.95
       - run: deploy/package.sh amd64-static arm64-static armv7-static
       - uses: actions/upload-artifact@v4
         with:

@@ -6,8 +6,8 @@ metadata:
   labels:
     app.kubernetes.io/name: nightjar
 data:
-  # Your settings, which override those in nightjar.toml. See docs/configuration.md.
-  config.toml: ""
+  config.toml: |
+    # Settings in this file override those in nightjar.toml. See docs/configuration.md.
   # One address per replica. A pod reads this list only when it starts, so scaling does not affect running pods.
   nodes: nightjar-0.nightjar-nodes:7883,nightjar-1.nightjar-nodes:7883,nightjar-2.nightjar-nodes:7883
   nightjar.toml: |

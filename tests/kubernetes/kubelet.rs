@@ -196,7 +196,7 @@ impl Drop for Kubelet {
     fn drop(&mut self) {
         for (pod, process) in self.pods.iter().filter(|_| thread::panicking()) {
             let log = process.output();
-            let lines: Vec<_> = log.lines().collect();
+            let lines: Vec<_> = log.lines().filter(|line| !line.contains(r#""client":"#)).collect();
             eprintln!("--- {pod}\n{}", lines[lines.len().saturating_sub(20)..].join("\n"));
         }
     }

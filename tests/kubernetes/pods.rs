@@ -66,8 +66,8 @@ impl Installation {
 
     /// Runs the hook, updates the ConfigMap, and adds or deletes pods. Restarts no pod.
     fn apply(&mut self, objects: Objects) {
-        if let Some(hook) = objects.all("Job").next().filter(|_| !self.kubelet.pods.is_empty()) {
-            self.run_hook(hook);
+        if self.replicas() > 0 && objects.all("Job").next().is_some() {
+            self.run_hook(&objects).unwrap();
         }
         let before = self.replicas();
         self.objects = objects;
@@ -76,9 +76,9 @@ impl Installation {
         (self.replicas()..before).for_each(|ordinal| self.kubelet.stop(&pod(ordinal), "TERM"));
     }
 
-    fn run_hook(&mut self, hook: &Value) {
-        self.kubelet.start(name(hook), &hook["spec"]["template"]["spec"], "none");
-        self.kubelet.wait_for_exit(name(hook)).unwrap();
+    fn run_hook(&mut self, objects: &Objects) -> Result<String, String> {
+        self.kubelet.start("hook", &objects.template("Job")["spec"], "none");
+        self.kubelet.wait_for_exit("hook")
     }
 
     fn start(&mut self, ordinal: usize) {
@@ -212,6 +212,13 @@ fn a_changed_setting_takes_effect_without_a_restart() {
 }
 
 #[test]
+fn removing_all_settings_restores_the_defaults() {
+    let mut installation = Installation::of(render(1, "[session]\nqueue_messages = 777"));
+    installation.apply(render(1, ""));
+    installation.kubelet.wait_for_queue_limit("nightjar-0", 1_000_000);
+}
+
+#[test]
 fn a_lost_volume_is_replaced_automatically() {
     let mut installation = Installation::of(render(3, ""));
     let (load, before) = (installation.load(), installation.kubelet.members());
@@ -274,19 +281,22 @@ fn the_cluster_scales_up_and_down_under_load() {
 }
 
 #[test]
-fn the_hook_removes_nodes_while_the_first_node_is_down() {
+fn a_stopped_first_node_blocks_scaling_down_but_not_other_upgrades() {
     let mut installation = Installation::of(render(4, ""));
     installation.kubelet.stop("nightjar-0", "TERM");
-    installation.apply(render(3, ""));
-    installation.start(0);
-    installation.wait_until_ready();
-    installation.assert_members(3);
+    let is_down = "nightjar ctl --json cluster status | grep -E '\"up\": ?false'";
+    poll("the node is marked down", || {
+        (1..3).try_for_each(|ordinal| installation.kubelet.exec(&pod(ordinal), is_down).map(drop)).ok()
+    });
+    installation.run_hook(&render(4, "")).unwrap();
+    let error = installation.run_hook(&render(3, "")).unwrap_err();
+    assert!(error.contains("nightjar-0 would stay in the cluster"), "{error}");
 }
 
 /// Argo CD runs the hook before the first installation too.
 #[test]
 fn the_hook_succeeds_without_a_cluster() {
-    Installation::empty().run_hook(render(3, "").get("Job"));
+    Installation::empty().run_hook(&render(3, "")).unwrap();
 }
 
 #[test]

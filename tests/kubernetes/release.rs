@@ -29,6 +29,13 @@ fn actionlint_accepts_the_workflow() {
 }
 
 #[test]
+fn the_workflow_uses_the_rust_version_of_the_workspace() {
+    let (workflow, rust) =
+        (fs::read_to_string(".github/workflows/release.yml").unwrap(), env!("CARGO_PKG_RUST_VERSION"));
+    assert!(workflow.contains(&format!("rust:{rust}-")) && workflow.contains(&format!("rustup default {rust}\n")));
+}
+
+#[test]
 fn the_first_job_names_each_missing_or_invalid_setting() {
     let check = || step(Path::new("."), "check");
     run(&mut check()).unwrap();

@@ -6,8 +6,9 @@ metadata:
   labels:
     {{- include "nightjar.label" . | nindent 4 }}
 data:
-  # Your settings, which override those in nightjar.toml. See docs/configuration.md.
-  {{- toYaml (dict "config.toml" (.Values.config | default "")) | nindent 2 }}
+  {{- /* An automatic reload rejects a file that has become empty. */}}
+  {{- $placeholder := "# Settings in this file override those in nightjar.toml. See docs/configuration.md.\n" }}
+  {{- toYaml (dict "config.toml" (.Values.config | default $placeholder)) | nindent 2 }}
   {{- if include "nightjar.clustered" . }}
   # One address per replica. A pod reads this list only when it starts, so scaling does not affect running pods.
   nodes: {{ include "nightjar.nodes" . }}

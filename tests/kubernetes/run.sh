@@ -1,0 +1,10 @@
+#!/usr/bin/env bash
+# Installs Helm and a Kubernetes control plane, and runs the tests that need them. Arguments go to tests/run.sh.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+
+tests/install-tool.sh helm
+tests/install-tool.sh kubernetes
+# Each test starts its own control plane and up to five brokers.
+export NEXTEST_TEST_THREADS="${NEXTEST_TEST_THREADS:-2}" RUST_TEST_THREADS="${RUST_TEST_THREADS:-2}"
+tests/run.sh --test kubernetes "$@" -- --ignored
