@@ -91,6 +91,13 @@ impl Installation {
         self.start(ordinal);
     }
 
+    fn restart_one_at_a_time(&mut self) {
+        for ordinal in (0..self.replicas()).rev() {
+            self.restart(ordinal);
+            self.wait_until_ready();
+        }
+    }
+
     fn delete_volume(&mut self, ordinal: usize) {
         self.kubelet.stop(&pod(ordinal), "KILL");
         self.kubelet.shell.run(&format!("rm -r claims/{}", pod(ordinal)));
@@ -186,10 +193,7 @@ fn a_rolling_update_from_the_released_manifests_loses_no_message() {
     installation.wait_until_ready();
     let (load, members) = (installation.load(), installation.kubelet.members());
     installation.apply(Objects::plain());
-    for ordinal in (0..3).rev() {
-        installation.restart(ordinal);
-        installation.wait_until_ready();
-    }
+    installation.restart_one_at_a_time();
     assert_eq!(installation.kubelet.members(), members);
     load.finish(&installation.kubelet.shell);
 }
@@ -199,8 +203,7 @@ fn certificates_can_be_replaced_by_the_shared_secret() {
     let mut installation = Installation::of(Objects::plain());
     let load = installation.load();
     installation.apply(render(3, ""));
-    (0..3).for_each(|ordinal| installation.restart(ordinal));
-    installation.wait_until_ready();
+    installation.restart_one_at_a_time();
     load.finish(&installation.kubelet.shell);
 }
 
