@@ -34,7 +34,7 @@ impl Installation {
             "mkdir -p Secret/{{nightjar,broker-tls,from-cert-manager}}; cd Secret
             printf %s '{}' >nightjar/passwords
             echo 'an admin token for the tests' >nightjar/admin-token
-            echo 'a cluster secret that is long enough for the tests' >nightjar/cluster-secret
+            head -c 33 /dev/urandom | base64 >nightjar/cluster-secret
             nightjar cert dev nightjar-cluster --node=nightjar-{{0..2}}.nightjar-nodes
             rm nightjar-cluster/cluster-ca.key
             for secret in broker-tls from-cert-manager; do
