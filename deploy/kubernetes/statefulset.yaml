@@ -15,6 +15,9 @@ spec:
   # so two processes never share a volume.
   updateStrategy:
     type: RollingUpdate
+    # Without this, a pod that is deleted during an update returns with the old template but reads the new ConfigMap.
+    rollingUpdate:
+      partition: 0
   # Gives clients time to reconnect before the next pod restarts.
   minReadySeconds: 30
   selector:

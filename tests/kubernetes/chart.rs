@@ -21,7 +21,10 @@ pub(crate) const VALUES: [&str; 11] = [
     "image: {repository: registry.example.org/nightjar, tag: '1.0', pullPolicy: Always, pullSecrets: [registry]}
 nodeSelector: {disk: ssd}
 tolerations: [{key: dedicated, operator: Exists}]
-affinity: {podAntiAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [{topologyKey: kubernetes.io/hostname}]}}
+affinity:
+  podAntiAffinity:
+    requiredDuringSchedulingIgnoredDuringExecution:
+      - {topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app.kubernetes.io/name: nightjar}}}
 priorityClassName: important
 podAnnotations: {prometheus.io/scrape: 'false'}
 resources: {limits: {memory: 512Mi}}",

@@ -152,6 +152,9 @@ fn a_missing_image_does_not_block_the_next_rolling_upgrade() {
     plane.run(&format!("{upgrade} --set image.tag=next"));
     plane.wait_for_rollout(3);
     assert_eq!(plane.most_unready, 1);
+    let created = "kubectl get pod nightjar-{2,1,0} -o jsonpath={..creationTimestamp} | xargs -n 1 date +%s -d";
+    let created: Vec<u64> = plane.run(created).lines().map(|time| time.parse().unwrap()).collect();
+    assert!(created[1] >= created[0] + 30 && created[2] >= created[1] + 30, "minReadySeconds is ignored: {created:?}");
     load.finish(&plane.kubelet.shell);
 }
 
