@@ -1,7 +1,7 @@
 # A three-node Nightjar cluster behind HAProxy, with a bidirectional bridge to mosquitto. See docs/deployment.md.
 #
-#   sh deploy/compose/secrets.sh
 #   docker compose up -d
+#   docker compose run --rm credentials
 #
 # To add Prometheus and Grafana, put `--profile watch` before `up`.
 
@@ -14,27 +14,76 @@ x-hardened: &hardened
     driver: json-file
     options: {max-size: 10m, max-file: "5"}
 
+# Only the `secrets` service builds this image, because concurrent builds of one tag conflict.
+x-image: &image
+  image: ${NIGHTJAR_IMAGE:-nightjar:latest}
+  pull_policy: ${NIGHTJAR_PULL_POLICY:-never}
+
+x-after-secrets: &after-secrets
+  secrets: {condition: service_completed_successfully}
+
+# A script that runs once in the Nightjar image, without a network.
+x-script: &script
+  <<: *image
+  restart: "no"
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+  user: "0:0"
+  network_mode: none
+  working_dir: /tmp
+  # The second path would otherwise become an anonymous volume.
+  tmpfs: [/tmp, /var/lib/nightjar]
+  healthcheck: {disable: true}
+
 # Settings shared by all nodes. The image defines the health check.
 x-node: &node
-  <<: *hardened
-  image: ${NIGHTJAR_IMAGE:-nightjar:latest}
-  build:
-    context: .
-    dockerfile: deploy/docker/Dockerfile
+  <<: [*hardened, *image]
+  depends_on: *after-secrets
   networks: [front, outside, watch]
-  # Hides the secrets of other services, which are inside the mounted configuration directory.
+  # Hides deploy/compose/secrets, which may contain the secrets of other services.
   tmpfs: [/etc/nightjar/secrets]
   # Time to disconnect clients and write a final checkpoint. Acknowledged messages also survive a kill.
   stop_grace_period: 90s
 
 x-node-environment: &node-environment
   FRONT_SUBNET: ${FRONT_SUBNET:-172.31.83.0/24}
-  # secrets.sh fills the mounted directories and points these variables to them in .env. Without the variables, nodes read
-  # the single-file mounts listed under `secrets`, which do not show a replaced file until the container restarts.
+  # An existing .env may set these to /run/secrets/shared and /run/secrets/node, which lead to the same files.
   SHARED_SECRETS: ${SHARED_SECRETS:-/run/secrets}
   NODE_SECRETS: ${NODE_SECRETS:-/run/secrets}
 
 services:
+  # Generates the missing secrets, and gives each service a volume with only the secrets that it needs.
+  secrets:
+    <<: *script
+    build:
+      context: .
+      dockerfile: deploy/docker/Dockerfile
+      args:
+        NIGHTJAR_PROFILE: ${NIGHTJAR_PROFILE:-release}
+        CARGO_BUILD_JOBS: ${NIGHTJAR_BUILD_JOBS:-default}
+    entrypoint: [sh, /etc/nightjar/setup.sh]
+    # To read the private deploy/compose/secrets, and to hand each file to the user of its service.
+    cap_add: [CHOWN, DAC_OVERRIDE, FOWNER]
+    volumes:
+      - ./deploy/compose:/etc/nightjar
+      - secrets:/secrets/store
+      - node1-secrets:/secrets/node1
+      - node2-secrets:/secrets/node2
+      - node3-secrets:/secrets/node3
+      - mosquitto-secrets:/secrets/mosquitto
+      - grafana-secrets:/secrets/grafana
+
+  # Prints the credentials. Its profile keeps `up` from starting it, and its output is not logged.
+  credentials:
+    <<: *script
+    profiles: [credentials]
+    entrypoint: [sh, /etc/nightjar/credentials.sh]
+    logging: {driver: none}
+    volumes:
+      - ./deploy/compose/credentials.sh:/etc/nightjar/credentials.sh:ro
+      - secrets:/secrets/store:ro
+
   node1:
     <<: *node
     environment:
@@ -42,10 +91,8 @@ services:
       NODE: node1
     volumes:
       - node1-data:/var/lib/nightjar
+      - node1-secrets:/run/secrets:ro
       - ./deploy/compose:/etc/nightjar:ro
-      - ./deploy/compose/secrets/mount-shared:/run/secrets/shared:ro
-      - ./deploy/compose/secrets/mount-node1:/run/secrets/node:ro
-    secrets: [nightjar_passwords, nightjar_admin_token, mosquitto_bridge_password, cluster_ca, node1_certificate, node1_key]
     # Direct access to this node's MQTT listener, admin API and dashboard, from this host only.
     ports:
       - "127.0.0.1:${NODE1_PORT:-18831}:1883"
@@ -58,10 +105,8 @@ services:
       NODE: node2
     volumes:
       - node2-data:/var/lib/nightjar
+      - node2-secrets:/run/secrets:ro
       - ./deploy/compose:/etc/nightjar:ro
-      - ./deploy/compose/secrets/mount-shared:/run/secrets/shared:ro
-      - ./deploy/compose/secrets/mount-node2:/run/secrets/node:ro
-    secrets: [nightjar_passwords, nightjar_admin_token, mosquitto_bridge_password, cluster_ca, node2_certificate, node2_key]
     ports:
       - "127.0.0.1:${NODE2_PORT:-18832}:1883"
       - "127.0.0.1:${NODE2_ADMIN_PORT:-9882}:9883"
@@ -73,10 +118,8 @@ services:
       NODE: node3
     volumes:
       - node3-data:/var/lib/nightjar
+      - node3-secrets:/run/secrets:ro
       - ./deploy/compose:/etc/nightjar:ro
-      - ./deploy/compose/secrets/mount-shared:/run/secrets/shared:ro
-      - ./deploy/compose/secrets/mount-node3:/run/secrets/node:ro
-    secrets: [nightjar_passwords, nightjar_admin_token, mosquitto_bridge_password, cluster_ca, node3_certificate, node3_key]
     ports:
       - "127.0.0.1:${NODE3_PORT:-18833}:1883"
       - "127.0.0.1:${NODE3_ADMIN_PORT:-9883}:9883"
@@ -110,10 +153,11 @@ services:
     image: ${MOSQUITTO_IMAGE:-eclipse-mosquitto:2.0}
     user: "1883:1883"
     command: ["mosquitto", "-c", "/mosquitto/config/mosquitto.conf"]
+    depends_on: *after-secrets
     volumes:
       - mosquitto-data:/mosquitto/data
+      - mosquitto-secrets:/run/secrets:ro
       - ./deploy/compose/mosquitto.conf:/mosquitto/config/mosquitto.conf:ro
-    secrets: [mosquitto_passwords, mosquitto_bridge_password]
     networks: [outside]
     ports:
       - "127.0.0.1:${MOSQUITTO_PORT:-1884}:1883"
@@ -156,12 +200,14 @@ services:
       GF_ANALYTICS_REPORTING_ENABLED: "false"
       GF_ANALYTICS_CHECK_FOR_UPDATES: "false"
     tmpfs: [/tmp]
-    depends_on: [prometheus]
+    depends_on:
+      <<: *after-secrets
+      prometheus: {condition: service_started}
     volumes:
       - grafana-data:/var/lib/grafana
+      - grafana-secrets:/run/secrets:ro
       - ./deploy/grafana/provisioning:/etc/grafana/provisioning:ro
       - ./deploy/grafana/nightjar.json:/etc/grafana/dashboards/nightjar.json:ro
-    secrets: [grafana_password]
     networks: [watch]
     ports:
       - "127.0.0.1:${GRAFANA_PORT:-3000}:3000"
@@ -189,29 +235,9 @@ volumes:
   mosquitto-data: {}
   prometheus-data: {}
   grafana-data: {}
-
-secrets:
-  nightjar_passwords:
-    file: ./deploy/compose/secrets/nightjar_passwords
-  nightjar_admin_token:
-    file: ./deploy/compose/secrets/nightjar_admin_token
-  cluster_ca:
-    file: ./deploy/compose/secrets/cluster_ca
-  node1_certificate:
-    file: ./deploy/compose/secrets/node1_certificate
-  node1_key:
-    file: ./deploy/compose/secrets/node1_key
-  node2_certificate:
-    file: ./deploy/compose/secrets/node2_certificate
-  node2_key:
-    file: ./deploy/compose/secrets/node2_key
-  node3_certificate:
-    file: ./deploy/compose/secrets/node3_certificate
-  node3_key:
-    file: ./deploy/compose/secrets/node3_key
-  mosquitto_passwords:
-    file: ./deploy/compose/secrets/mosquitto_passwords
-  mosquitto_bridge_password:
-    file: ./deploy/compose/secrets/mosquitto_bridge_password
-  grafana_password:
-    file: ./deploy/compose/secrets/grafana_password
+  secrets: {}
+  node1-secrets: {}
+  node2-secrets: {}
+  node3-secrets: {}
+  mosquitto-secrets: {}
+  grafana-secrets: {}

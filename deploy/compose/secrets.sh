@@ -6,6 +6,9 @@
 #
 # The folder lets in its owner alone. The files in it can be read by all, for each is mounted into containers whose users
 # have other numbers than yours.
+#
+# This script is optional: `docker compose up` generates the secrets in a volume. Files in the default folder take
+# precedence over that volume.
 set -eu
 top=$(cd "$(dirname "$0")/../.." && pwd)
 folder=${1:-$top/deploy/compose/secrets}
@@ -58,6 +61,24 @@ certificates() {
 }
 certify='nightjar cert dev /tmp/tls --node node1 --node node2 --node node3 >&2 && tar -C /tmp/tls -cf - .'
 
+compose() {
+    (cd "$top" && if docker compose version >/dev/null 2>&1; then docker compose "$@"; else docker-compose "$@"; fi)
+}
+
+# The deployment may already use secrets from its volume. Copy those, because different files would replace them.
+if [ "$folder" -ef "$top/deploy/compose/secrets" ]; then
+    compose run --rm -T secrets </dev/null >&2
+    exported=$folder/.exported
+    rm -rf "$exported"
+    mkdir "$exported"
+    compose run --rm -T credentials --export </dev/null >"$exported/.tar"
+    tar -C "$exported" -xf "$exported/.tar"
+    for file in "$exported"/*; do
+        [ ! -f "$file" ] || [ -e "$folder/${file##*/}" ] || make "${file##*/}" <"$file"
+    done
+    rm -rf "$exported"
+fi
+
 for name in nightjar_admin_token nightjar_client_password mosquitto_bridge_password mosquitto_client_password \
     grafana_password; do
     [ -e "$folder/$name" ] || random | make "$name"
@@ -67,18 +88,18 @@ done
 [ -e "$folder/mosquitto_passwords" ] ||
     hashed client=mosquitto_client_password nightjar=mosquitto_bridge_password | make mosquitto_passwords
 # The last one that is made says that all are there.
-[ -e "$folder/cluster_ca" ] || certificates
+[ -e "$folder/cluster_secret" ] || [ -e "$folder/cluster_ca" ] || certificates
 
-# share DIRECTORY NAME …: moves files into a directory that containers mount, so that they see replaced files. A symlink
-# remains in place of each file.
+# share DIRECTORY NAME …: moves files into a directory whose contents the nodes receive. A symlink remains in place of
+# each file.
 share() {
     directory=$1
     shift
     for name in "$@"; do
+        [ -e "$folder/$name" ] || continue
         if [ -L "$folder/$name" ]; then
             [ "$(readlink "$folder/$name")" != "$directory/$name" ] || continue
             echo "secrets.sh: containers cannot follow the symlink $folder/$name; replace it with a file" >&2
-            shared=no
             continue
         fi
         # Docker creates a missing mount source as an empty directory that belongs to root.
@@ -89,12 +110,7 @@ share() {
     done
 }
 
-shared=yes
 share mount-shared nightjar_passwords nightjar_admin_token mosquitto_bridge_password cluster_ca
 for node in node1 node2 node3; do
     share "mount-$node" "${node}_certificate" "${node}_key"
 done
-# Compose reads .env from the directory of docker-compose.yml.
-if [ "$shared" = yes ] && [ "$folder" -ef "$top/deploy/compose/secrets" ] && ! grep -qs '^SHARED_SECRETS=' "$top/.env"; then
-    printf '\nSHARED_SECRETS=/run/secrets/shared\nNODE_SECRETS=/run/secrets/node\n' >>"$top/.env"
-fi

@@ -7,12 +7,15 @@ top=$(cd "$(dirname "$0")/../.." && pwd)
 cd "$top"
 
 secret() {
-    cat "deploy/compose/secrets/$1"
+    compose run --rm -T credentials "$1" </dev/null
 }
 
 compose() {
     if docker compose version >/dev/null 2>&1; then docker compose "$@"; else docker-compose "$@"; fi
 }
+
+nightjar_password=$(secret nightjar_client_password)
+mosquitto_password=$(secret mosquitto_client_password)
 
 # Mosquitto's container has clients, and reaches both brokers.
 client() {
@@ -21,12 +24,12 @@ client() {
 at_node2() {
     program=$1
     shift
-    client "$program" -h node2 -u client -P "$(secret nightjar_client_password)" "$@"
+    client "$program" -h node2 -u client -P "$nightjar_password" "$@"
 }
 at_mosquitto() {
     program=$1
     shift
-    client "$program" -u client -P "$(secret mosquitto_client_password)" "$@"
+    client "$program" -u client -P "$mosquitto_password" "$@"
 }
 
 # wait_for AT: until it lets clients in. It may only have been started.

@@ -43,23 +43,61 @@ HEALTHCHECK --interval=10s --timeout=5s --start-period=2m --retries=3 CMD ["nigh
 ENTRYPOINT ["nightjar"]
 CMD ["serve"]
 
+# The classic builder runs every stage above the requested one. `prebuilt` therefore comes before the compilation, and
+# this stage must succeed in a default build, where there is no binary. COPY accepts a pattern without a match if
+# another source exists.
+FROM ${RUN_IMAGE} AS binary
+ARG BINARY
+# Only BuildKit sets this argument, and BuildKit runs this stage only for `--target prebuilt`.
+ARG TARGETPLATFORM
+COPY LICENSE-MIT ${BINARY:-target/release/nightjar}* /found/
+RUN set -eu; \
+    path=${BINARY:-target/release/nightjar}; \
+    problem="error: $path is not in the build context; build it, or set BINARY to a path that .dockerignore allows"; \
+    if [ -f "/found/${path##*/}" ]; then \
+        mv "/found/${path##*/}" /nightjar; \
+    elif [ -n "${BINARY:-}${TARGETPLATFORM:-}" ]; then \
+        echo "$problem" >&2; exit 1; \
+    else \
+        printf '#!/bin/sh\necho "%s" >&2\nexit 1\n' "$problem" >/nightjar; \
+    fi; \
+    chmod 755 /nightjar
+
 FROM base AS prebuilt
-ARG BINARY=target/release/nightjar
 ARG VERSION=unknown
 LABEL org.opencontainers.image.version="${VERSION}"
-COPY ${BINARY} /usr/bin/nightjar
+COPY --from=binary /nightjar /usr/bin/nightjar
+
+# .cargo/config.toml is left out, because only the cluster simulation needs it.
+FROM ${BUILD_IMAGE} AS source
+WORKDIR /source
+COPY Cargo.toml Cargo.lock ./
+COPY src src
+# Not built, but cargo reads every member and target of the workspace.
+COPY tests/support tests/support
+COPY examples examples
+COPY deploy/docker/skeleton.sh /
+RUN sh /skeleton.sh /source /skeleton
 
 FROM ${BUILD_IMAGE} AS build
 WORKDIR /build
-COPY Cargo.toml Cargo.lock ./
-COPY src src
-# Not built, but cargo reads every member of the workspace.
-COPY tests/support tests/support
+# `release` builds faster and needs less memory than `dist`. `quick` is not optimised.
+ARG NIGHTJAR_PROFILE=dist
+ARG CARGO_BUILD_JOBS=default
+# The dependencies. The skeleton, and so this layer, is the same after an edit to the source code.
+COPY --from=source /skeleton .
+RUN touch -d 2000-01-01 /tmp/old && find src/stubs -exec touch -r /tmp/old {} + && \
+    cargo build --profile "$NIGHTJAR_PROFILE" --features post-quantum --locked --bin nightjar
+COPY --from=source /source .
 # The build context has no .git directory, so this argument supplies the commit for `nightjar --version`.
 ARG NIGHTJAR_COMMIT=unknown
-RUN cargo build --profile dist --features post-quantum --locked --bin nightjar
+# Cargo compares modification times, and COPY preserves those of the host. The real sources must be newer than the
+# skeleton's build. The [patch] crates must be older, or the dependencies that use them would be rebuilt.
+RUN find src -exec touch {} + && find src/stubs -exec touch -r /tmp/old {} + && \
+    cargo build --profile "$NIGHTJAR_PROFILE" --features post-quantum --locked --bin nightjar && \
+    mv "target/$NIGHTJAR_PROFILE/nightjar" /nightjar
 
 FROM base AS nightjar
 ARG VERSION=unknown
 LABEL org.opencontainers.image.version="${VERSION}"
-COPY --from=build /build/target/dist/nightjar /usr/bin/nightjar
+COPY --from=build /nightjar /usr/bin/nightjar

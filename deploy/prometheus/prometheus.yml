@@ -12,6 +12,9 @@ scrape_configs:
   - job_name: nightjar
     static_configs:
       - targets: ["node1:9883", "node2:9883", "node3:9883"]
+    # deploy/compose/five-nodes.yml mounts a file with more nodes.
+    file_sd_configs:
+      - files: ["*.targets.yml"]
   - job_name: haproxy
     static_configs:
       - targets: ["haproxy:8404"]

@@ -1,27 +1,19 @@
-//! `docker-compose.yml` for real: an engine, images that are made here, clients before HAProxy, at a node and at
-//! mosquitto.
+//! `docker-compose.yml` in a container engine, with the image built from source.
 //!
-//! It needs root, Docker, debootstrap, mosquitto's clients and some minutes, so it has to be asked for:
+//! The test needs root, Docker, debootstrap, mosquitto's clients and many minutes, so it runs only with
 //! `NIGHTJAR_DOCKER=1`.
 
 use crate::engine::{Engine, run, success};
-use crate::manual;
 use crate::pods::pods_form_a_cluster;
 use crate::prometheus::{prometheus_reports_a_missing_node, prometheus_scrapes_all_targets};
 use crate::support::{secs, wait_until};
+use crate::traffic::{Brokers as _, create_session, no_message_is_lost};
 use crate::up::{NIGHTJAR, NODES, Running, Up};
+use crate::{image, manual};
 use std::collections::BTreeMap;
-use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Command, Stdio};
 
 const ENABLE_VARIABLE: &str = "NIGHTJAR_DOCKER";
-
-/// Creates a persistent session and disconnects, so that messages are queued from now on.
-#[track_caller]
-fn leave(mut client: Command, id: &str, filter: &str) {
-    run(client.args(["-i", id, "-c", "-q", "2", "-t", filter, "-E"]));
-}
 
 /// Reconnects, reads `count` messages and ends the session. They are sorted, since messages of two publishers can
 /// arrive in any order.
@@ -61,13 +53,9 @@ fn the_deployment_works() {
         return;
     }
     let up = Up::prepare();
-    manual::build_the_image(&up);
-    the_image_alone(&up.engine);
-    manual::one_container(&up);
-    pods_form_a_cluster(&up);
-
     manual::start_compose(&up);
-    secrets_are_kept(&up);
+    secrets_are_private_and_kept(&up);
+    image::an_edit_rebuilds_no_dependency(&up);
     haproxy_spreads_clients_and_passes_their_addresses(&up);
     the_admin_apis_are_reachable(&up);
     prometheus_scrapes_all_targets(&up);
@@ -76,7 +64,13 @@ fn the_deployment_works() {
     data_survives_a_restart(&up);
     manual::operate_compose(&up);
 
-    run(up.compose().args(["down", "-v", "-t", "10"]));
+    manual::build_the_image(&up);
+    image::prebuilt_works_with_both_builders(&up);
+    the_image_alone(&up.engine);
+    manual::one_container(&up);
+    pods_form_a_cluster(&up);
+
+    manual::grow_and_remove_compose(&up);
     let filter = format!("label=com.docker.compose.project={}", up.project);
     assert_eq!(run(up.engine.docker().args(["ps", "-aq", "--filter", &filter])), "", "containers are left");
     assert_eq!(run(up.engine.docker().args(["volume", "ls", "-q", "--filter", &filter])), "", "volumes are left");
@@ -99,23 +93,23 @@ fn the_image_alone(engine: &Engine) {
     assert_eq!(changed, "");
 }
 
-fn secrets_are_kept(up: &Up) {
-    let all = || -> BTreeMap<_, _> {
-        let files = fs::read_dir(up.secrets()).unwrap().map(|file| file.unwrap().path());
-        files.filter(|path| path.is_file()).map(|path| (path.clone(), fs::read(path).unwrap())).collect()
-    };
-    assert_eq!(fs::metadata(up.secrets()).unwrap().permissions().mode() & 0o777, 0o700);
-    let first = all();
-    run(&mut up.shell("sh deploy/compose/secrets.sh"));
-    assert!(first == all(), "another run has changed them");
+fn secrets_are_private_and_kept(up: &Up) {
+    assert_eq!(run(&mut up.shell("find . -user root")), "", "root owns files in the clone");
+    let logs = run(up.compose().arg("logs"));
+    for name in ["nightjar_admin_token", "nightjar_client_password", "mosquitto_bridge_password", "cluster_secret"] {
+        assert!(!logs.contains(&up.secret(name)), "{name} was logged");
+    }
+    run(&mut up.shell("sh deploy/compose/secrets.sh && docker compose up -d"));
+    let exported = run(&mut up.shell("cat deploy/compose/secrets/nightjar_client_password"));
+    assert_eq!(exported, up.secret("nightjar_client_password"));
 }
 
 fn through_a_node_to_mosquitto_and_back(up: &Up, node: usize, round: &str) {
     let (out, back) = (format!("site/{round}/temperature"), format!("orders/{round}/pump"));
-    leave(up.there("mosquitto_sub"), round, &format!("plant7/{out}"));
+    create_session(up.there("mosquitto_sub"), round, &format!("plant7/{out}"));
     publish(up.node(node, "mosquitto_pub"), &out, "21.5", &["-q", "2"]);
     assert_eq!(fetch(up.there("mosquitto_sub"), round, &format!("plant7/{out}"), 1), [format!("plant7/{out} 21.5")]);
-    leave(up.node(node, "mosquitto_sub"), round, &back);
+    create_session(up.node(node, "mosquitto_sub"), round, &back);
     publish(up.there("mosquitto_pub"), &format!("plant7/{back}"), "on", &["-q", "2"]);
     assert_eq!(fetch(up.node(node, "mosquitto_sub"), round, &back, 1), [format!("{back} on")]);
 }
@@ -147,13 +141,13 @@ fn haproxy_spreads_clients_and_passes_their_addresses(up: &Up) {
 
 fn the_admin_apis_are_reachable(up: &Up) {
     let token = format!("Authorization: Bearer {}", up.secret("nightjar_admin_token"));
-    for (_, admin) in up.ports.nodes {
-        let door = format!("http://127.0.0.1:{admin}");
-        let ready = run(up.engine.program("curl").args(["-sf", &format!("{door}/readyz")]));
+    for (_, admin) in &up.ports.nodes[..NODES.len()] {
+        let api = format!("http://127.0.0.1:{admin}");
+        let ready = run(up.engine.program("curl").args(["-sf", &format!("{api}/readyz")]));
         assert!(ready.contains("\"ok\":true") && ready.contains("\"cluster\""), "{ready}");
-        let metrics = run(up.engine.program("curl").args(["-sf", &format!("{door}/metrics")]));
+        let metrics = run(up.engine.program("curl").args(["-sf", &format!("{api}/metrics")]));
         assert!(metrics.lines().any(|line| line == "nightjar_cluster_nodes_up 3.0"), "{metrics}");
-        run(up.engine.program("curl").args(["-sf", "-H", &token, &format!("{door}/api/v1/clients")]));
+        run(up.engine.program("curl").args(["-sf", "-H", &token, &format!("{api}/api/v1/clients")]));
     }
 }
 
@@ -168,11 +162,11 @@ fn a_killed_node_is_restarted(up: &Up) {
 /// Kills the node that runs the bridge. Queued messages are still delivered, clients continue through HAProxy, and
 /// another node runs the bridge.
 fn clients_continue_without_one_node(up: &Up) {
-    leave(up.here("mosquitto_sub"), "survivor", "site/before/#");
+    create_session(up.here("mosquitto_sub"), "survivor", "site/before/#");
     publish(up.here("mosquitto_pub"), "site/before/1", "once", &["-q", "1"]);
     publish(up.here("mosquitto_pub"), "site/before/2", "exactly once", &["-q", "2"]);
     let lost = NODES.into_iter().find(|node| up.runs_the_bridge(node)).unwrap();
-    run(up.engine.docker().args(["kill", &up.container(lost)]));
+    no_message_is_lost(up, "kill", || drop(run(up.engine.docker().args(["kill", &up.container(lost)]))));
     wait_until("a message is acknowledged without it", secs(30), || {
         publishes(up.here("mosquitto_pub"), "site/without", lost)
     });
@@ -184,12 +178,12 @@ fn clients_continue_without_one_node(up: &Up) {
     prometheus_reports_a_missing_node(up);
     let other = NODES.iter().position(|node| *node == left[1]).unwrap();
     through_a_node_to_mosquitto_and_back(up, other, "without");
-    assert_eq!(up.inspect(lost, "{{.State.Running}}"), "false", "it was to stay away");
+    assert_eq!(up.inspect(lost, "{{.State.Running}}"), "false", "the node was restarted");
     up.up();
 }
 
 fn data_survives_a_restart(up: &Up) {
-    leave(up.here("mosquitto_sub"), "offline", "site/queued/#");
+    create_session(up.here("mosquitto_sub"), "offline", "site/queued/#");
     publish(up.here("mosquitto_pub"), "site/state", "kept", &["-q", "1", "-r"]);
     publish(up.here("mosquitto_pub"), "site/queued/1", "once", &["-q", "1"]);
     publish(up.here("mosquitto_pub"), "site/queued/2", "exactly once", &["-q", "2"]);

@@ -36,7 +36,7 @@ pub(crate) fn success(what: &str, output: &Output) -> String {
     out.trim_end().to_owned()
 }
 
-fn works(command: &mut Command) -> bool {
+pub(crate) fn works(command: &mut Command) -> bool {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|s| s.success())
 }
 
@@ -167,12 +167,12 @@ pub(crate) struct Ports {
     pub(crate) mosquitto: u16,
     pub(crate) prometheus: u16,
     /// The port for clients and that of the admin API, for each node.
-    pub(crate) nodes: [(u16, u16); 3],
+    pub(crate) nodes: [(u16, u16); 5],
 }
 
 impl Ports {
     pub(crate) fn free() -> Self {
-        let nodes = [(); 3].map(|()| (free_port(), free_port()));
+        let nodes = [(); 5].map(|()| (free_port(), free_port()));
         Self { mqtt: free_port(), mosquitto: free_port(), prometheus: free_port(), nodes }
     }
 

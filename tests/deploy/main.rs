@@ -1,17 +1,21 @@
-//! What people deploy: that the files in `deploy/` say what is so, and, with `NIGHTJAR_DOCKER=1`, that they work.
+//! Checks the files in `deploy/` and runs them as processes. With `NIGHTJAR_DOCKER=1`, it also runs them in containers.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod compose;
 mod engine;
 mod files;
+mod image;
 mod manual;
 mod metrics;
 #[path = "../manual/pages.rs"]
 #[expect(dead_code, reason = "only one page is read here")]
 mod pages;
 mod pods;
+mod processes;
+mod project;
 mod prometheus;
+mod traffic;
 mod up;
 
 use nightjar_test_support as support;

@@ -3,21 +3,23 @@
 //! The engine may be that of this machine, so names and ports are replaced by the test's own.
 
 use crate::engine::run;
+use crate::image::build_options;
 use crate::pages::{self, Block};
+use crate::prometheus::start_prometheus;
 use crate::support::broker::free_port;
 use crate::support::{secs, wait_until};
-use crate::up::{NIGHTJAR, NODES, RUN, Running, Up};
+use crate::up::{NIGHTJAR, NODES, Running, Up};
 use std::fs;
 use std::process::{Command, Stdio};
 
 /// The block that [begins](Block::begins) so.
 #[track_caller]
-fn block(beginning: &str) -> Block {
+pub(crate) fn block(beginning: &str) -> Block {
     pages::blocks("docs/deployment.md").into_iter().find(|block| block.begins(beginning)).expect(beginning)
 }
 
 #[track_caller]
-fn commands(beginning: &str) -> Vec<String> {
+pub(crate) fn commands(beginning: &str) -> Vec<String> {
     block(beginning).steps().into_iter().map(|step| step.command).collect()
 }
 
@@ -68,10 +70,10 @@ impl Drop for Container<'_> {
     }
 }
 
-/// Builds the image from the tested program, which takes the place of a build from the sources.
+/// Builds the default target. Compose has built it before, so the layers are cached.
 pub(crate) fn build_the_image(up: &Up) {
     let build = commands("sh docker build").remove(0).replace("-t nightjar ", &format!("-t {NIGHTJAR} "));
-    run(&mut up.shell(&format!("{build} --target prebuilt --build-arg RUN_IMAGE={RUN}")));
+    run(&mut up.shell(&format!("{build} {}", build_options())));
 }
 
 pub(crate) fn one_container(up: &Up) {
@@ -92,42 +94,43 @@ pub(crate) fn one_container(up: &Up) {
     run(&mut up.shell(&format!("curl -f http://127.0.0.1:{}/readyz", container.ports[2])));
     container.remove();
 
-    run(&mut up.shell("target/release/nightjar cert dev tls && install -o 1883 -m 400 tls/server.* secrets"));
+    let program = env!("CARGO_BIN_EXE_nightjar");
+    run(&mut up.shell(&format!("{program} cert dev tls && install -o 1883 -m 400 tls/server.* secrets")));
     run(&mut container.shell(&commands("sh docker run -d")[0]));
     wait_until("a user is let in over TLS", secs(60), || container.accepts(1, &format!("{ANN} --cafile tls/ca.crt")));
     assert!(container.accepts(0, ANN), "the image's own listener stays");
 }
 
-/// The first start, and a message in each direction.
+/// The first start, which builds the image, and a message in each direction.
 pub(crate) fn start_compose(up: &Up) {
-    let shown: Vec<String> =
-        commands("sh sh deploy/compose/secrets.sh &&").iter().map(|command| run(&mut up.shell(command))).collect();
-    assert_eq!(shown.last().unwrap(), block("text published at").text.trim_end());
+    let printed: Vec<_> = commands("sh docker compose up -d").iter().map(|line| run(&mut up.shell(line))).collect();
+    assert!(printed.last().unwrap().contains(&up.secret("nightjar_client_password")));
+    let shown = run(&mut up.shell(&commands("sh sh deploy/compose/show.sh")[0]));
+    assert_eq!(shown, block("text published at").text.trim_end());
     up.wait();
 
-    let [folder, subscribe, publish] = &commands("sh cd deploy/compose")[..] else { panic!("other commands") };
+    let [password, subscribe, publish] = &commands("sh password=")[..] else { panic!("other commands") };
     let subscribe = subscribe.replace("-p 18833 ", &format!("-p {} ", up.ports.nodes[2].0));
     let publish = publish.replace("-p 1883 ", &format!("-p {} ", up.ports.mqtt));
-    let mut subscriber = up.shell(&format!("{folder}; exec {} -C 1", subscribe.trim_end_matches(" &")));
+    let mut subscriber = up.shell(&format!("{password}; exec {} -C 1", subscribe.trim_end_matches(" &")));
     let received = up.engine.folder().join("received");
     let mut subscriber = Running(subscriber.stdout(fs::File::create(&received).unwrap()).spawn().unwrap());
     wait_until("the subscriber has the message", secs(30), || {
-        run(&mut up.shell(&format!("{folder}; {publish}")));
+        run(&mut up.shell(&format!("{password}; {publish}")));
         subscriber.0.try_wait().unwrap().is_some()
     });
     assert_eq!(fs::read_to_string(received).unwrap(), "site/temperature 22.0\n");
 }
 
-/// New certificates, and the commands of daily work, of which the last one stops everything.
+/// Adds a user, upgrades, and runs the common operations, of which the last one stops everything.
 pub(crate) fn operate_compose(up: &Up) {
-    let old = up.secret("node1_certificate");
-    run(&mut up.shell("cd deploy/compose/secrets && rm cluster_* node*"));
-    for command in commands("sh sh deploy/compose/secrets.sh\n") {
+    let [add, reload] = &commands("sh docker compose run --rm secrets passwd")[..] else { panic!("other commands") };
+    run(&mut up.shell(&format!("echo secret | {} --stdin && {reload}", add.replace("--rm", "--rm -T"))));
+    run(&mut up.shell(&format!("mosquitto_pub -p {} -u ann -P secret -q 1 -t login -n", up.ports.mqtt)));
+    for command in commands("sh docker compose build") {
         run(&mut up.shell(&command));
     }
     up.wait();
-    let in_use = run(&mut up.shell("docker compose exec node1 cat /run/secrets/node/node1_certificate"));
-    assert!(in_use != old && in_use == up.secret("node1_certificate"));
 
     for command in commands("sh docker compose exec") {
         // Debian has no Grafana to make an image of.
@@ -139,4 +142,15 @@ pub(crate) fn operate_compose(up: &Up) {
         }
     }
     assert_eq!(run(up.compose().args(["ps", "-q"])), "");
+}
+
+pub(crate) fn grow_and_remove_compose(up: &Up) {
+    let [select, start, replicas] = &commands("sh echo COMPOSE_FILE")[..] else { panic!("other commands") };
+    run(&mut up.shell(&format!("{select} && {start}")));
+    up.wait_for_nodes(&["node1", "node2", "node3", "node4", "node5"]);
+    run(&mut up.shell(replicas));
+    start_prometheus(up, 5);
+    for command in commands("sh docker compose --profile watch down -v") {
+        run(&mut up.shell(&command.replace("rm nightjar", &format!("rm {NIGHTJAR}"))));
+    }
 }

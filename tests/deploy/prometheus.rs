@@ -8,16 +8,21 @@ use crate::up::{NODES, Up};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
-/// Starts Prometheus and checks its targets and alerts while everything works.
-pub(crate) fn prometheus_scrapes_all_targets(up: &Up) {
+/// Starts Prometheus, and waits until it has scraped HAProxy and this many nodes.
+pub(crate) fn start_prometheus(up: &Up, nodes: usize) {
     run(up.compose().args(["up", "-d", "prometheus"]));
     wait_until("Prometheus is healthy", secs(60), || up.inspect("prometheus", "{{.State.Health.Status}}") == "healthy");
     let reached = || {
         let targets = up.prometheus("targets", &[]);
         let targets = targets["activeTargets"].as_array().unwrap().clone();
-        targets.len() == NODES.len() + 1 && targets.iter().all(|target| target["health"] == "up")
+        targets.len() == nodes + 1 && targets.iter().all(|target| target["health"] == "up")
     };
     wait_until("Prometheus reaches the nodes and HAProxy", secs(60), reached);
+}
+
+/// Starts Prometheus and checks its targets and alerts while everything works.
+pub(crate) fn prometheus_scrapes_all_targets(up: &Up) {
+    start_prometheus(up, NODES.len());
     let rules = || -> Vec<Value> {
         let rules = up.prometheus("rules", &[]);
         rules["groups"].as_array().unwrap().iter().flat_map(|of| of["rules"].as_array().unwrap().clone()).collect()

@@ -1,9 +1,13 @@
 //! What `docker-compose.yml` has brought up, and what can be asked of it.
 
-use crate::at;
 use crate::engine::{Engine, Ports, run};
+use crate::image::{self, BUILD, PREBUILT};
+use crate::project::check_out;
 use crate::support::{secs, wait_until};
+use crate::traffic::Brokers;
 use serde_json::Value;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
@@ -12,7 +16,7 @@ use std::process::{Child, Command};
 /// The image for the binary has only `debian:bookworm-slim` and certificates. HAProxy and mosquitto use another image,
 /// so missing libraries of the binary would be noticed.
 pub(crate) const RUN: &str = "nightjar-test/run:1";
-const TOOLS: &str = "nightjar-test/tools:1";
+pub(crate) const TOOLS: &str = "nightjar-test/tools:1";
 const PROMETHEUS: &str = "nightjar-test/prometheus:1";
 pub(crate) const NIGHTJAR: &str = "nightjar-test/nightjar:1";
 
@@ -24,6 +28,8 @@ pub(crate) struct Up {
     pub(crate) ports: Ports,
     pub(crate) project: String,
     tree: PathBuf,
+    /// Each lookup starts a container.
+    secrets: RefCell<BTreeMap<String, String>>,
 }
 
 impl Up {
@@ -32,20 +38,18 @@ impl Up {
         let engine = Engine::find();
         let tree = tree(engine.folder());
         images(&engine);
-        Self { engine, ports: Ports::free(), project: format!("nightjar-test-{}", std::process::id()), tree }
-    }
-
-    pub(crate) fn secrets(&self) -> PathBuf {
-        self.tree.join("deploy/compose/secrets")
+        let project = format!("nightjar-test-{}", std::process::id());
+        Self { engine, ports: Ports::free(), project, tree, secrets: RefCell::default() }
     }
 
     pub(crate) fn secret(&self, name: &str) -> String {
-        fs::read_to_string(self.secrets().join(name)).unwrap().trim().to_owned()
+        let print = || run(&mut self.shell(&format!("docker compose run --rm -T credentials {name}")));
+        self.secrets.borrow_mut().entry(name.to_owned()).or_insert_with(print).clone()
     }
 
     fn with_images(command: &mut Command) {
         command.env("NIGHTJAR_IMAGE", NIGHTJAR).env("HAPROXY_IMAGE", TOOLS).env("MOSQUITTO_IMAGE", TOOLS);
-        command.env("PROMETHEUS_IMAGE", PROMETHEUS);
+        command.env("PROMETHEUS_IMAGE", PROMETHEUS).env("NIGHTJAR_PROFILE", "quick");
     }
 
     /// A line for the shell, at the top of the tree, with the test's project, images and ports.
@@ -69,7 +73,7 @@ impl Up {
 
     fn compose_with(&self, arguments: &[&str]) -> Command {
         let mut command = self.engine.compose();
-        command.args(arguments).arg("-p").arg(&self.project).arg("-f").arg(self.tree.join("docker-compose.yml"));
+        command.args(arguments).arg("-p").arg(&self.project).current_dir(&self.tree);
         Self::with_images(&mut command);
         self.ports.tell(&mut command);
         command
@@ -104,13 +108,7 @@ impl Up {
     /// Waits until exactly these nodes form a ready cluster, HAProxy uses them and one of them runs the bridge.
     #[track_caller]
     pub(crate) fn wait_for_nodes(&self, nodes: &[&str]) {
-        let serves = |node: &&str| {
-            let Some(status) = self.try_ctl(node, &["cluster", "status"]) else { return false };
-            let up = status["nodes"].as_array().unwrap().iter().filter(|node| node["up"] == true);
-            let up: Vec<_> = up.map(|node| node["name"].as_str().unwrap()).collect();
-            let all = up.len() == nodes.len() && nodes.iter().all(|node| up.contains(node));
-            all && status["in_touch"] == true && status["shards_without_leader"].as_array().unwrap().is_empty()
-        };
+        let serves = |node: &&str| self.try_ctl(node, &["cluster", "status"]).is_some_and(|of| is_serving(&of, nodes));
         wait_until(&format!("{nodes:?} serve"), secs(60), || nodes.iter().all(serves));
         wait_until(&format!("HAProxy sends to {nodes:?}"), secs(60), || self.in_balance() == nodes);
         wait_until(&format!("one of {nodes:?} runs the bridge"), secs(60), || {
@@ -119,15 +117,9 @@ impl Up {
     }
 
     /// The nodes that HAProxy uses.
-    fn in_balance(&self) -> Vec<&'static str> {
+    fn in_balance(&self) -> Vec<String> {
         let ask = "exec 3<>/dev/tcp/127.0.0.1/8404; printf 'GET /metrics HTTP/1.0\\r\\n\\r\\n' >&3; cat <&3";
-        let metrics = run(self.engine.docker().args(["exec", &self.container("haproxy"), "bash", "-c", ask]));
-        let is_up = |node: &&str| {
-            let of_node =
-                |line: &&str| line.starts_with("haproxy_server_status{") && line.contains(&format!("\"{node}\""));
-            metrics.lines().filter(of_node).any(|line| line.contains("state=\"UP\"") && line.ends_with(" 1"))
-        };
-        NODES.into_iter().filter(is_up).collect()
+        balanced_nodes(&run(self.engine.docker().args(["exec", &self.container("haproxy"), "bash", "-c", ask])))
     }
 
     pub(crate) fn runs_the_bridge(&self, node: &str) -> bool {
@@ -162,20 +154,35 @@ impl Up {
         command
     }
 
-    /// A client that connects to Nightjar through HAProxy.
-    pub(crate) fn here(&self, program: &str) -> Command {
-        self.client(program, self.ports.mqtt, &self.secret("nightjar_client_password"))
-    }
-
     /// A client that connects to this node.
     pub(crate) fn node(&self, node: usize, program: &str) -> Command {
         self.client(program, self.ports.nodes[node].0, &self.secret("nightjar_client_password"))
     }
+}
 
-    /// A client that connects to mosquitto.
-    pub(crate) fn there(&self, program: &str) -> Command {
+impl Brokers for Up {
+    fn here(&self, program: &str) -> Command {
+        self.client(program, self.ports.mqtt, &self.secret("nightjar_client_password"))
+    }
+
+    fn there(&self, program: &str) -> Command {
         self.client(program, self.ports.mosquitto, &self.secret("mosquitto_client_password"))
     }
+}
+
+/// Whether the output of `cluster status` shows a working cluster in which exactly these nodes are up.
+pub(crate) fn is_serving(status: &Value, nodes: &[&str]) -> bool {
+    let up = status["nodes"].as_array().unwrap().iter().filter(|node| node["up"] == true);
+    let up: Vec<_> = up.map(|node| node["name"].as_str().unwrap()).collect();
+    let all = up.len() == nodes.len() && nodes.iter().all(|node| up.contains(node));
+    all && status["in_touch"] == true && status["shards_without_leader"].as_array().unwrap().is_empty()
+}
+
+/// The nodes that are up according to HAProxy's metrics.
+pub(crate) fn balanced_nodes(metrics: &str) -> Vec<String> {
+    let is_up = |line: &&str| line.starts_with("haproxy_server_status{") && line.ends_with("state=\"UP\"} 1");
+    let name = |line: &str| Some(line.split_once("server=\"")?.1.split_once('"')?.0.to_owned());
+    metrics.lines().filter(is_up).filter_map(name).collect()
 }
 
 impl Drop for Up {
@@ -187,7 +194,7 @@ impl Drop for Up {
             }
         }
         let _ = self.compose().args(["down", "-v", "-t", "5"]).output();
-        let images = [NIGHTJAR, TOOLS, PROMETHEUS, RUN];
+        let images = [NIGHTJAR, PREBUILT, BUILD, TOOLS, PROMETHEUS, RUN];
         let _ = self.engine.docker().arg("rmi").args(images).output();
     }
 }
@@ -202,27 +209,30 @@ impl Drop for Running {
     }
 }
 
-/// The build context of the images: the deployment's files, with the tested binary in place of a release.
+/// A fresh clone, with an override file that selects the test's base images.
 fn tree(folder: &Path) -> PathBuf {
     let tree = folder.join("tree");
-    fs::create_dir_all(tree.join("target/release")).unwrap();
-    let files = ["docker-compose.yml", "deploy", "Cargo.toml", "Cargo.lock", "LICENSE-APACHE", "LICENSE-MIT"];
-    for name in files.iter().chain(&[".dockerignore"]) {
-        run(Command::new("cp").arg("-R").arg(at(name)).arg(&tree));
-    }
-    let _ = fs::remove_dir_all(tree.join("deploy/compose/secrets"));
-    fs::copy(env!("CARGO_BIN_EXE_nightjar"), tree.join("target/release/nightjar")).unwrap();
+    check_out(&tree);
+    image::copy_inputs(&tree);
+    let images = format!("services: {{secrets: {{build: {{args: {{BUILD_IMAGE: '{BUILD}', RUN_IMAGE: '{RUN}'}}}}}}}}");
+    fs::write(tree.join("docker-compose.override.yml"), images).unwrap();
+    // The clone belongs to an ordinary user, so that a file created by root is noticed.
+    run(Command::new("chown").args(["-R", "1000:1000"]).arg(&tree));
     tree
 }
 
 fn images(engine: &Engine) {
     engine.debian(RUN, "ca-certificates", None, |_| ());
-    engine.debian(PROMETHEUS, "prometheus,wget", Some("prometheus"), |_| ());
-    engine.debian(TOOLS, "ca-certificates,haproxy,mosquitto,mosquitto-clients", None, |root| {
-        // As in mosquitto's own image.
-        let data = root.join("mosquitto/data");
-        fs::create_dir_all(&data).unwrap();
-        fs::create_dir_all(root.join("mosquitto/config")).unwrap();
-        chown(&data, Some(1883), Some(1883)).unwrap();
-    });
+    // The other images share one root file system, because each takes minutes to install.
+    let packages = "ca-certificates,gcc,haproxy,libc6-dev,mosquitto,mosquitto-clients,prometheus,wget";
+    for (image, entry) in [(TOOLS, None), (PROMETHEUS, Some("prometheus"))] {
+        engine.debian(image, packages, entry, |root| {
+            // As in mosquitto's own image.
+            let data = root.join("mosquitto/data");
+            fs::create_dir_all(&data).unwrap();
+            fs::create_dir_all(root.join("mosquitto/config")).unwrap();
+            chown(&data, Some(1883), Some(1883)).unwrap();
+        });
+    }
+    image::make_the_build_image(engine);
 }

@@ -1,0 +1,158 @@
+//! The Compose deployment without a container engine: its scripts and configuration files, run as processes.
+
+mod secrets;
+mod stack;
+
+use crate::engine::run;
+use crate::manual::{block, commands};
+use crate::support::{secs, wait_until};
+use crate::traffic::{Brokers as _, create_session, expect_numbers, no_message_is_lost, publish_numbers};
+use crate::up::{NODES, Running};
+use serde_json::Value;
+use stack::Stack;
+use std::fs;
+
+const SERVICES: [&str; 5] = ["node1", "node2", "node3", "mosquitto", "haproxy"];
+const ALL_FIVE: [&str; 5] = ["node1", "node2", "node3", "node4", "node5"];
+
+fn started() -> Stack {
+    let stack = Stack::new();
+    stack.up(&SERVICES);
+    stack.wait_for_nodes(&NODES);
+    stack
+}
+
+#[test]
+fn a_fresh_clone_survives_the_loss_of_a_node() {
+    let stack = started();
+    let config = stack.run("docker compose exec node1 nightjar check-config --effective");
+    assert!(config.contains("\"/run/secrets/cluster_secret\""), "{config}");
+    assert!(!stack.accepts("haproxy", "client", "wrong") && !stack.accepts("mosquitto", "client", "wrong"));
+    assert_eq!(stack.run("sh deploy/compose/show.sh"), block("text published at").text.trim_end());
+
+    let lost = NODES.into_iter().find(|node| stack.runs_the_bridge(node)).unwrap();
+    no_message_is_lost(&stack, "kill", || stack.kill(lost));
+    stack.up(&[lost]);
+    stack.wait_for_nodes(&NODES);
+
+    let logs = stack.logs();
+    for name in secrets::RANDOM {
+        assert!(!logs.contains(&stack.credential(name)), "{name} was logged");
+    }
+    assert!(!logs.contains("world-readable") && !logs.contains("world readable"), "{logs}");
+}
+
+/// Runs the manual's commands, with the password on standard input instead of a terminal.
+fn add_a_user(stack: &Stack) {
+    let [add, reload] = &commands("sh docker compose run --rm secrets passwd")[..] else { panic!("other commands") };
+    stack.run(&format!("echo secret | {add} --stdin && {reload}"));
+    assert!(NODES.iter().all(|node| stack.accepts(node, "ann", "secret")));
+}
+
+#[test]
+fn users_and_bridges_can_be_added_while_the_cluster_runs() {
+    let stack = started();
+    add_a_user(&stack);
+    stack.run("docker compose run secrets passwd remove ann && docker compose exec node1 nightjar ctl reload --all");
+    assert!(!NODES.iter().any(|node| stack.accepts(node, "ann", "secret")));
+
+    // The operator's own mosquitto runs on the host.
+    let hub = "listener 1883\nuser root\npassword_file hub.passwords\n";
+    fs::write(stack.path("hub.conf"), hub).unwrap();
+    stack.run("mosquitto_passwd -c -b hub.passwords plant7 PASSWORD");
+    let _hub = Running(stack.program("mosquitto").args(["-c", "hub.conf"]).spawn().unwrap());
+    wait_until("the hub listens", secs(30), || stack.accepts("localhost", "plant7", "PASSWORD"));
+    let at_hub = || stack.client("mosquitto_sub", "localhost", "plant7", "PASSWORD");
+    create_session(at_hub(), "reader", "sensors/#");
+
+    let config = block("toml [bridges.hub]").text.replace("hub.example", "172.31.83.1");
+    fs::write(stack.path("deploy/compose/hub.local.toml"), config).unwrap();
+    commands("sh mkdir -p deploy/compose").iter().for_each(|command| drop(stack.run(command)));
+    wait_until("the bridge connects", secs(60), || {
+        NODES.iter().any(|node| stack.ctl(node, "bridge show hub").is_some_and(|hub| hub["state"] == "connected"))
+    });
+    publish_numbers(|| stack.here("mosquitto_pub"), "sensors/1", &[0, 1, 2], || ());
+    expect_numbers(at_hub(), "reader", "sensors/#", 3);
+}
+
+fn select_five_nodes(stack: &Stack) {
+    stack.run(&commands("sh echo COMPOSE_FILE")[0]);
+}
+
+fn grow_to_five_nodes(stack: &Stack) {
+    select_five_nodes(stack);
+    stack.up(&["node4", "node5", "haproxy"]);
+    stack.wait_for_nodes(&ALL_FIVE);
+}
+
+#[test]
+fn five_nodes_survive_the_loss_of_two() {
+    let stack = started();
+    grow_to_five_nodes(&stack);
+    stack.run(commands("sh echo COMPOSE_FILE").last().unwrap());
+    wait_until("every group has five voters", secs(120), || {
+        let status = stack.ctl("node1", "cluster status").unwrap();
+        let votes = |node: &Value| node["votes"] == status["shards"] && node["control"] != "follower";
+        status["nodes"].as_array().unwrap().iter().all(votes)
+    });
+    no_message_is_lost(&stack, "five", || ["node1", "node2"].iter().for_each(|node| stack.kill(node)));
+}
+
+#[test]
+fn a_fresh_clone_can_start_with_five_nodes() {
+    let stack = Stack::new();
+    select_five_nodes(&stack);
+    stack.up(&[&SERVICES[..], &ALL_FIVE[3..]].concat());
+    stack.wait_for_nodes(&ALL_FIVE);
+}
+
+/// Starts the deployment of an earlier commit, and upgrades it one node at a time between two halves of the messages.
+fn upgrade_from(commit: &str) -> Stack {
+    let stack = Stack::of_commit(commit);
+    stack.run("sh deploy/compose/secrets.sh");
+    stack.run("echo old | nightjar passwd add --stdin deploy/compose/secrets/nightjar_passwords bob");
+    let on_host = |name: &str| stack.run(&format!("cat deploy/compose/secrets/{name}"));
+    stack.use_passwords(on_host);
+    let token = on_host("nightjar_admin_token");
+    stack.create(&SERVICES);
+    SERVICES.iter().for_each(|service| stack.start(service));
+    stack.wait_for_nodes(&NODES);
+
+    no_message_is_lost(&stack, "upgrade", || {
+        stack.pull();
+        // A container of the old definition may restart before its turn, and then reads the new nightjar.toml.
+        stack.start("node3");
+        stack.wait_for_nodes(&NODES);
+        for node in NODES {
+            stack.up(&[node]);
+            stack.wait_for_nodes(&NODES);
+        }
+    });
+    stack.up(&["mosquitto", "haproxy"]);
+    stack.wait_for_nodes(&NODES);
+    run(stack.there("mosquitto_pub").args(["-q", "1", "-t", "login", "-n"]));
+    assert!(NODES.iter().all(|node| stack.accepts(node, "bob", "old")));
+    stack.run(&format!("curl -f -H 'Authorization: Bearer {token}' http://node1:9883/api/v1/clients"));
+    assert_eq!(stack.credential("grafana_password"), on_host("grafana_password"));
+    assert_eq!(stack.run("docker compose exec node1 ls -A /etc/nightjar/secrets"), "");
+    add_a_user(&stack);
+    assert!(on_host("nightjar_passwords").contains("ann:"));
+    stack
+}
+
+/// 05fe04b, 5e8adba and 99f6467 have the same Compose files.
+#[test]
+fn a_deployment_with_single_file_mounts_upgrades_and_grows() {
+    grow_to_five_nodes(&upgrade_from("05fe04b"));
+}
+
+#[test]
+fn a_deployment_with_directory_mounts_upgrades_and_switches_to_a_shared_secret() {
+    let stack = upgrade_from("ae1fd67");
+    commands("sh openssl rand").iter().for_each(|command| drop(stack.run(command)));
+    for node in NODES {
+        stack.start(node);
+        stack.wait_for_nodes(&NODES);
+    }
+    assert!(!stack.volume("node1-secrets/node1_key").exists());
+}

@@ -1,0 +1,294 @@
+//! Runs the services of a Compose file as processes in private namespaces.
+
+use crate::engine::{run, success, works};
+use crate::project::{Project, check_out};
+use crate::support::broker::program;
+use crate::support::{ms, need, secs, wait_until};
+use crate::traffic::Brokers;
+use crate::up::{Running, balanced_nodes, is_serving};
+use crate::{at, keys, texts};
+use serde_json::Value;
+use std::cell::{OnceCell, RefCell};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader};
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use tempfile::TempDir;
+
+const NAMESPACES: [&str; 3] = ["--map-root-user", "--net", "--mount"];
+const HOSTS: [&str; 7] = ["node1", "node2", "node3", "node4", "node5", "haproxy", "mosquitto"];
+
+pub(super) struct Stack {
+    running: RefCell<BTreeMap<String, Running>>,
+    /// Owns the network and the user namespace.
+    network: Running,
+    directory: TempDir,
+    /// The passwords of `client` at Nightjar and at mosquitto, as they were when they were first needed.
+    passwords: OnceCell<[String; 2]>,
+}
+
+fn search_path() -> String {
+    format!("{}:/usr/sbin", std::env::var("PATH").unwrap())
+}
+
+impl Stack {
+    /// A fresh clone, with no volumes.
+    pub(super) fn new() -> Self {
+        let stack = Self::without_files();
+        stack.pull();
+        stack
+    }
+
+    /// A clone of an earlier commit.
+    pub(super) fn of_commit(commit: &str) -> Self {
+        let stack = Self::without_files();
+        let archive = at(&format!("tests/deploy/layouts/{commit}.tar.gz"));
+        run(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(stack.path("")));
+        stack.adapt_haproxy();
+        stack.describe("plain", "0:0", &["/tmp\ttmpfs\trw".to_owned()], &[]);
+        stack
+    }
+
+    fn without_files() -> Self {
+        let shell = |line: &str| works(Command::new("sh").args(["-c", line]).env("PATH", search_path()));
+        for tool in ["ip", "nsenter", "curl", "haproxy", "mosquitto", "mosquitto_passwd", "mosquitto_sub"] {
+            need(tool, shell(&format!("command -v {tool}")));
+        }
+        let probe = format!("unshare {} --pid --fork --mount-proc ip link add probe type bridge", NAMESPACES.join(" "));
+        need("namespaces with a bridge, by unshare", shell(&probe));
+
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        for name in ["bin", "clone", "image", "logs", "root", "volumes"] {
+            fs::create_dir(path(name)).unwrap();
+        }
+        symlink(fs::canonicalize(program()).unwrap(), path("bin/nightjar")).unwrap();
+        symlink(fs::canonicalize(at("tests/deploy/processes/docker")).unwrap(), path("bin/docker")).unwrap();
+        let mut command = Command::new("unshare");
+        command.args(NAMESPACES).arg("sh").arg(at("tests/deploy/processes/network.sh")).args(HOSTS);
+        command.env("PATH", search_path()).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut network = Running(command.spawn().unwrap());
+        let mut line = String::new();
+        BufReader::new(network.0.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+        assert_eq!(line, "ready\n", "network.sh failed");
+        let stack = Self { running: RefCell::default(), network, directory, passwords: OnceCell::new() };
+        // The namespace has only one user, so ownership cannot change.
+        stack.replace_program("chown", "");
+        stack
+    }
+
+    /// Replaces a program of the image with a shell script.
+    pub(super) fn replace_program(&self, name: &str, script: &str) {
+        let path = self.directory.path().join("image").join(name);
+        fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
+        fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+    }
+
+    /// A path in the clone.
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join("clone").join(name)
+    }
+
+    pub(super) fn volume(&self, name: &str) -> PathBuf {
+        self.directory.path().join("volumes").join(name)
+    }
+
+    /// Updates the clone to the current files. Containers of long-running services keep their definitions.
+    pub(super) fn pull(&self) {
+        check_out(&self.directory.path().join("clone"));
+        self.adapt_haproxy();
+        self.create(&["secrets", "credentials"]);
+    }
+
+    /// Docker's name server does not exist here, so HAProxy uses the hosts file. No other file is changed.
+    fn adapt_haproxy(&self) {
+        let path = self.path("deploy/compose/haproxy.cfg");
+        let shipped = fs::read_to_string(&path).unwrap();
+        let sections: Vec<_> = shipped.split("\n\n").filter(|section| !section.contains("nameserver")).collect();
+        fs::write(path, sections.join("\n\n").replace(" resolvers docker", "")).unwrap();
+    }
+
+    /// Defines the containers of these services from the current Compose files.
+    pub(super) fn create(&self, services: &[&str]) {
+        let project = Project::resolve(&self.path(""));
+        for name in services {
+            let service = project.service(name);
+            let mut mounts: Vec<_> = texts(&service["tmpfs"]).iter().map(|path| format!("{path}\ttmpfs\trw")).collect();
+            for mount in project.mounts(name) {
+                let is_volume = !Path::new(&mount.source).is_absolute();
+                let source = self.volume(&mount.source);
+                if is_volume {
+                    fs::create_dir_all(&source).unwrap();
+                }
+                // Docker would create the missing path, with root as its owner.
+                assert!(source.exists(), "{name} mounts {}, which does not exist", mount.source);
+                let mode = if mount.is_read_only { "ro" } else { "rw" };
+                mounts.push(format!("{}\t{}\t{mode}", mount.target, source.display()));
+            }
+            let variable = |key: &str| format!("{key}={}", service["environment"][key].as_str().unwrap());
+            let mut environment: Vec<_> = keys(&service["environment"]).into_iter().map(variable).collect();
+            let (mut entrypoint, mut command) = (texts(&service["entrypoint"]), texts(&service["command"]));
+            // The defaults of the Dockerfile.
+            if name.starts_with("node") {
+                environment.push("NIGHTJAR_CONFIG=/etc/nightjar/nightjar.toml".to_owned());
+                (entrypoint, command) = (vec!["nightjar"], vec!["serve"]);
+            }
+            let directory = self.describe(name, service["user"].as_str().unwrap_or("1883:1883"), &mounts, &environment);
+            write_lines(&directory.join("entrypoint"), &entrypoint);
+            write_lines(&directory.join("command"), &command);
+        }
+    }
+
+    /// Writes the files that `docker` in this directory reads.
+    fn describe(&self, name: &str, user: &str, mounts: &[String], environment: &[String]) -> PathBuf {
+        let directory = self.directory.path().join("services").join(name);
+        fs::create_dir_all(&directory).unwrap();
+        write_lines(&directory.join("user"), &[user]);
+        write_lines(&directory.join("mounts"), mounts);
+        write_lines(&directory.join("environment"), environment);
+        directory
+    }
+
+    /// A program on the host of the deployment, in the clone.
+    pub(super) fn program(&self, name: &str) -> Command {
+        let mut command = Command::new("nsenter");
+        command.args(["--user", "--preserve-credentials", "--net", "--mount", "--target"]);
+        command.arg(self.network.0.id().to_string()).args(["env", "-C"]).arg(self.path("")).arg(name);
+        let path = format!("{}:{}", self.directory.path().join("bin").display(), search_path());
+        command.env_clear().env("PATH", path).env("STACK", self.directory.path());
+        command
+    }
+
+    pub(super) fn shell(&self, line: &str) -> Command {
+        let mut command = self.program("bash");
+        command.args(["-ec", line]);
+        command
+    }
+
+    #[track_caller]
+    pub(super) fn run(&self, line: &str) -> String {
+        run(&mut self.shell(line))
+    }
+
+    /// Runs a command that must fail, and returns its error output.
+    #[track_caller]
+    pub(super) fn fails(&self, line: &str) -> String {
+        let output = self.shell(line).output().unwrap();
+        assert!(!output.status.success(), "{line} succeeded");
+        String::from_utf8(output.stderr).unwrap()
+    }
+
+    fn log(&self, service: &str) -> File {
+        File::options().create(true).append(true).open(self.directory.path().join("logs").join(service)).unwrap()
+    }
+
+    /// The output of all services.
+    pub(super) fn logs(&self) -> String {
+        let files = fs::read_dir(self.directory.path().join("logs")).unwrap().map(|entry| entry.unwrap().path());
+        files.map(|path| format!("--- {}\n{}", path.display(), fs::read_to_string(&path).unwrap())).collect()
+    }
+
+    fn container(&self, service: &str) -> Command {
+        let mut command = self.program("docker");
+        command.args(["compose", "run", service]).stdin(Stdio::null());
+        command.stdout(self.log(service)).stderr(self.log(service));
+        command
+    }
+
+    /// Starts or restarts a container with its existing definition.
+    pub(super) fn start(&self, service: &str) {
+        self.kill(service);
+        self.running.borrow_mut().insert(service.to_owned(), Running(self.container(service).spawn().unwrap()));
+    }
+
+    /// Sends SIGKILL, and waits until the service's ports are closed.
+    pub(super) fn kill(&self, service: &str) {
+        if self.running.borrow_mut().remove(service).is_some() {
+            let listens = || !self.run(&format!("nsenter --net=/run/netns/{service} ss -Hltn")).is_empty();
+            wait_until(&format!("{service} exits"), secs(30), || !listens());
+        }
+    }
+
+    /// `docker compose up -d SERVICE...`, which recreates the containers after the `secrets` service has finished.
+    pub(super) fn up(&self, services: &[&str]) {
+        self.create(&[&["secrets"], services].concat());
+        success("the secrets service", &self.container("secrets").output().unwrap());
+        services.iter().for_each(|service| self.start(service));
+    }
+
+    pub(super) fn ctl(&self, node: &str, arguments: &str) -> Option<Value> {
+        let output =
+            self.shell(&format!("docker compose exec {node} nightjar ctl --json {arguments}")).output().unwrap();
+        output.status.success().then(|| serde_json::from_slice(&output.stdout).unwrap())
+    }
+
+    pub(super) fn runs_the_bridge(&self, node: &str) -> bool {
+        self.ctl(node, "bridge show mosquitto").is_some_and(|bridge| bridge["state"] == "connected")
+    }
+
+    /// Waits until exactly these nodes form a ready cluster, HAProxy uses them and one of them runs the bridge.
+    #[track_caller]
+    pub(super) fn wait_for_nodes(&self, nodes: &[&str]) {
+        let get = |url: &str| self.program("curl").args(["-sf", "-m", "5", url]).output().unwrap();
+        for node in nodes {
+            wait_until(&format!("{node} is ready"), secs(120), || {
+                // Each attempt starts several processes, which compete with the nodes for the CPU.
+                std::thread::sleep(ms(100));
+                get(&format!("http://{node}:9883/readyz")).status.success()
+                    && self.ctl(node, "cluster status").is_some_and(|status| is_serving(&status, nodes))
+            });
+        }
+        wait_until(&format!("HAProxy uses {nodes:?}"), secs(60), || {
+            balanced_nodes(&String::from_utf8_lossy(&get("http://haproxy:8404/metrics").stdout)) == nodes
+        });
+        wait_until("a node runs the bridge", secs(90), || nodes.iter().any(|node| self.runs_the_bridge(node)));
+    }
+
+    pub(super) fn credential(&self, name: &str) -> String {
+        self.run(&format!("docker compose run --rm -T credentials {name}"))
+    }
+
+    /// Makes the clients use these passwords from now on.
+    pub(super) fn use_passwords(&self, read: impl Fn(&str) -> String) -> &[String; 2] {
+        self.passwords.get_or_init(|| ["nightjar_client_password", "mosquitto_client_password"].map(read))
+    }
+
+    pub(super) fn client(&self, program: &str, host: &str, user: &str, password: &str) -> Command {
+        let mut command = self.program(program);
+        command.args(["-h", host, "-u", user, "-P", password]);
+        command
+    }
+
+    pub(super) fn accepts(&self, host: &str, user: &str, password: &str) -> bool {
+        works(self.client("mosquitto_pub", host, user, password).args(["-q", "1", "-t", "login", "-n"]))
+    }
+}
+
+impl Brokers for Stack {
+    fn here(&self, program: &str) -> Command {
+        self.client(program, "haproxy", "client", &self.use_passwords(|name| self.credential(name))[0])
+    }
+
+    fn there(&self, program: &str) -> Command {
+        self.client(program, "mosquitto", "client", &self.use_passwords(|name| self.credential(name))[1])
+    }
+}
+
+impl Drop for Stack {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let logs = self.logs();
+            for log in logs.split("--- /") {
+                let lines: Vec<_> = log.lines().collect();
+                let last = &lines[lines.len().saturating_sub(30)..];
+                eprintln!("--- {}\n{}", lines.first().unwrap_or(&""), last.join("\n"));
+            }
+        }
+    }
+}
+
+fn write_lines(path: &Path, lines: &[impl AsRef<str>]) {
+    fs::write(path, lines.iter().flat_map(|line| [line.as_ref(), "\n"]).collect::<String>()).unwrap();
+}
