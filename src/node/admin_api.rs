@@ -139,6 +139,10 @@ impl NodeApi for NodeShared {
         state.watcher.errors().chain(download).chain(config).collect()
     }
 
+    fn secret_mismatches(&self) -> BTreeMap<String, String> {
+        self.member.as_ref().map(|member| member.secret_mismatches()).unwrap_or_default()
+    }
+
     fn concerns(&self) -> Vec<Concern> {
         let refused = self.member.as_ref().and_then(|member| member.refused_for_shards());
         let mut found: Vec<_> =

@@ -50,6 +50,8 @@ pub(crate) struct Facts {
     pub(crate) concerns: Vec<Concern>,
     /// Why certificates or keys cannot be refreshed, by configuration section.
     pub(crate) credential_errors: BTreeMap<String, String>,
+    /// Why the cluster secret prevents a connection, by the other node's address.
+    pub(crate) secret_mismatches: BTreeMap<String, String>,
     /// When and why the most recent scheduled backup failed.
     pub(crate) failed_backup: Option<(Time, String)>,
 }
@@ -222,6 +224,11 @@ fn certificates(facts: &Facts, found: &mut Vec<Alert>) {
 }
 
 fn credentials(facts: &Facts, found: &mut Vec<Alert>) {
+    found.extend(facts.secret_mismatches.iter().map(|(address, cause)| {
+        let text = format!("This node cannot connect to {}: {cause}.", named(address));
+        let next = "Compare the secrets of both nodes. A node loads a changed cluster.secret_file automatically.";
+        alert("node_refused", text, next).subject(address).command("nightjar ctl cluster status").link("#/nodes")
+    }));
     found.extend(facts.credential_errors.iter().map(|(section, error)| {
         let stale = || format!("The credentials of [{section}] cannot be refreshed: {}.", plain(error));
         let (text, next) = match section.as_str() {
@@ -399,6 +406,7 @@ mod tests {
             trends: Trends::default(),
             concerns: Vec::new(),
             credential_errors: BTreeMap::new(),
+            secret_mismatches: BTreeMap::new(),
             failed_backup: None,
         }
     }

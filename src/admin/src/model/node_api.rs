@@ -113,6 +113,11 @@ pub trait NodeApi: Send + Sync {
         BTreeMap::new()
     }
 
+    /// The addresses of the nodes that cannot be reached because of the cluster secret, each with the cause and the fix.
+    fn secret_mismatches(&self) -> BTreeMap<String, String> {
+        BTreeMap::new()
+    }
+
     /// Problems that no other method reports.
     fn concerns(&self) -> Vec<Concern> {
         Vec::new()

@@ -97,6 +97,7 @@ impl AdminState {
             validities: self.node.certificate_validities(),
             concerns: self.node.concerns(),
             credential_errors: self.node.credential_errors(),
+            secret_mismatches: self.node.secret_mismatches(),
             trends: self.alerts.lock().trends.clone(),
             failed_backup: backup.failed_at.map(|at| (at, backup.error.unwrap_or_default())),
         }

@@ -10,8 +10,8 @@ use crate::{
 use bytes::Bytes;
 use nightjar_broker::BoxFuture;
 use nightjar_control::BridgeOverrides;
-use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
 use tokio::sync::watch;
 
 impl Member {
@@ -19,6 +19,13 @@ impl Member {
     /// a node runs.
     pub fn secure(&self, security: Security) {
         bootstrap::secure(self, security);
+    }
+
+    /// The addresses of the members that cannot be reached because of the cluster secret, each with the cause and the fix.
+    #[must_use]
+    pub fn secret_mismatches(&self) -> BTreeMap<String, String> {
+        let network = self.security.lock().1.as_ref().and_then(Weak::upgrade);
+        network.map(|network| network.secret_mismatches()).unwrap_or_default()
     }
 
     /// The address and the number of shards of a node that keeps asking to join, and is refused for that number.
