@@ -2,7 +2,7 @@
 
 CARGO ?= cargo
 
-.PHONY: run test test-quick simulate test-long growth bench test-packages test-remotes test-clients test-containers verify lint api-check audit fix docs config-docs openapi proto packages deb image
+.PHONY: run test test-quick simulate test-long growth bench test-packages test-armv7 check-macos test-remotes test-clients test-containers test-kubernetes verify lint api-check audit fix docs config-docs openapi proto packages deb image
 
 # Runs the broker on 127.0.0.1:1883 with the data in ./nightjar-data.
 run:
@@ -45,6 +45,15 @@ bench:
 test-packages:
 	tests/package/run.sh
 
+# Builds the static ARMv7 archive and tests crash recovery under QEMU. PROFILE=quick shortens the build.
+test-armv7:
+	tests/setup.sh
+	CARGO="$(CARGO)" tests/package/static.sh armv7
+
+# Type-checks the program for macOS. Installs the toolchain if it is missing.
+check-macos:
+	deploy/cross.sh aarch64-apple-darwin check --locked --features post-quantum --bin nightjar
+
 # Installs third-party brokers and tests bridges to them.
 test-remotes:
 	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/bridge/servers.sh
@@ -53,9 +62,14 @@ test-remotes:
 test-clients:
 	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/interop/clients.sh
 
-# Tests docker-compose.yml and the image, using the host's Docker daemon or a private one.
+# Builds the image from source and tests it with docker-compose.yml, using the host's Docker daemon or a private one.
 test-containers:
-	NIGHTJAR_DOCKER=1 $(CARGO) test $(CARGOFLAGS) --test deploy -- --nocapture
+	NIGHTJAR_DOCKER=1 $(CARGO) test $(CARGOFLAGS) --test deploy compose::the_deployment_works -- --nocapture
+
+# Tests the Helm chart and the manifests against a real Kubernetes control plane, which it installs from conda-forge.
+test-kubernetes:
+	tests/setup.sh
+	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/kubernetes/run.sh
 
 # Read-only checks: format, lints, and the licences and sources of dependencies. Installs cargo-deny if it is missing.
 verify:
@@ -102,7 +116,7 @@ openapi:
 proto:
 	$(CARGO) run --manifest-path proto/generate/Cargo.toml
 
-# Builds an archive and a Debian package in target/package. ARCH="amd64 arm64" builds both architectures.
+# Builds an archive and a Debian package in target/package. ARCH lists architectures: see deploy/package.sh.
 packages deb:
 	deploy/package.sh $(ARCH)
 

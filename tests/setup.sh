@@ -22,11 +22,14 @@ have curl || need curl
 have openssl || need openssl
 have sqlite3 || need sqlite3
 have ip || need iproute2
+have nft || [ -x /usr/sbin/nft ] || need nftables
+have keepalived || [ -x /usr/sbin/keepalived ] || need keepalived
 have mosquitto || [ -x /usr/sbin/mosquitto ] || need mosquitto
 have mosquitto_pub || need mosquitto-clients
 have haproxy || [ -x /usr/sbin/haproxy ] || need haproxy
 [ -e /usr/include/MQTTClient.h ] || need libpaho-mqtt-dev
 [ -e "/usr/lib/$(uname -m)-linux-gnu/faketime" ] || need libfaketime
+docker compose version >/dev/null 2>&1 || have docker-compose || need docker-compose
 have node || need nodejs
 have npm || need npm
 have shellcheck || need shellcheck

@@ -2,7 +2,7 @@
 
 use crate::reader::Reader;
 use crate::sandbox::Job;
-use crate::support::{ms, secs, wait_until};
+use crate::support::{ms, need, secs, wait_until};
 use serde_json::Value;
 
 /// Starts a node at the address of its host `nodeN`, with its data in `dataN`.
@@ -46,7 +46,9 @@ pub(crate) fn cluster(reader: &Reader) {
         first.replace(listed, "NODES").replace("node1", &format!("node{number}")).replace("NODES", nodes)
     };
     reader.follow("sh nightjar cert dev");
-    reader.enter("nightjar cert dev tls --node node4 && cp tls/* /etc/nightjar");
+    need("openssl", reader.shell.start("command -v openssl").wait() == 0);
+    reader.follow("sh (umask");
+    reader.enter("cp cluster-secret /etc/nightjar");
 
     let [one, two, three] = [1, 2, 3].map(|number| start(reader, number, &config(number, listed)));
     go_to(reader, 1);
@@ -75,6 +77,7 @@ pub(crate) fn cluster(reader: &Reader) {
     reader.shell.stop(&one);
 
     reader.enter("rm -r data?");
+    from_the_environment(reader);
     let _nodes = [1, 2, 3].map(|number| start(reader, number, &config(number, "")));
     let by_command = reader.take("sh nightjar ctl cluster form").steps();
     for (number, step) in [(1, &by_command[0]), (2, &by_command[1]), (3, &by_command[1])] {
@@ -84,6 +87,27 @@ pub(crate) fn cluster(reader: &Reader) {
     go_to(reader, 1);
     wait_for_voters(reader, ["node1", "node2", "node3"]);
     reader.follow("sh nightjar ctl cluster drain");
+}
+
+fn from_the_environment(reader: &Reader) {
+    let example = reader.take("sh export NIGHTJAR_").text.replace("nightjar serve", "exec nightjar serve");
+    reader.enter(
+        "for name in CLUSTER_SECRET ADMIN_TOKEN MQTT_PASSWORD; do echo $name=$(openssl rand -hex 32); done > values",
+    );
+    let nodes = [1, 2, 3].map(|number| {
+        let own = example.replace("ADVERTISE=node1", &format!("ADVERTISE=node{number}"));
+        let own = own
+            .replace("0.0.0.0", &format!("127.0.0.1{number}"))
+            .replace("/var/lib/nightjar", &format!("data{number}"));
+        reader.shell.start(&format!(". ./values\n{own}"))
+    });
+    let ctl = "NIGHTJAR_ADMIN_TOKEN=$ADMIN_TOKEN nightjar ctl --url http://127.0.0.12:9883";
+    reader.shell.until("nightjar health --data data2");
+    reader.shell.until(&format!(". ./values; {ctl} role allow admin publish kept"));
+    reader.shell.until(". ./values; mosquitto_pub -h node1 -u admin -P $MQTT_PASSWORD -q 1 -r -t kept -m hello");
+    reader.shell.until(". ./values; mosquitto_sub -h node3 -u admin -P $MQTT_PASSWORD -t kept -C 1 -W 5 | grep hello");
+    nodes.iter().for_each(|node| reader.shell.stop(node));
+    reader.enter("rm -r data?");
 }
 
 /// The data of the first node was moved to `damaged`. It is put back, and becomes a cluster of its own.

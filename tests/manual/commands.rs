@@ -64,8 +64,9 @@ fn the_files_of_the_repository_exist() {
     let mut seen = 0;
     for (command, page) in all() {
         let is_ours = |word: &&str| ["deploy/", "tests/", "docs/"].iter().any(|folder| word.starts_with(folder));
-        // `secrets.sh` makes the secrets.
-        for word in command.split(' ').filter(is_ours).filter(|word| *word != "deploy/compose/secrets") {
+        // These files belong to the operator of a Compose deployment.
+        let is_local = |word: &&str| word.ends_with(".local.toml") || word.split('/').any(|part| part == "secrets");
+        for word in command.split(' ').filter(is_ours).filter(|word| !is_local(word)) {
             assert!(Path::new(word.split("::").next().unwrap()).exists(), "{page}: {command}");
             seen += 1;
         }

@@ -14,7 +14,7 @@ pub(crate) fn readme(reader: &Reader) {
     assert!(output.contains("still here"), "{output}");
 
     // `make test-containers` runs this command from the deployment guide.
-    let compose = reader.take("sh sh deploy/compose").text;
+    let compose = reader.take("sh docker compose").text;
     assert!(pages::blocks("docs/deployment.md").iter().any(|block| block.text.starts_with(&compose)));
 }
 

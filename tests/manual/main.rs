@@ -10,7 +10,6 @@ mod commands;
 mod exceptions;
 mod first_steps;
 mod grammar;
-mod kubernetes;
 mod operation;
 mod pages;
 mod reader;
@@ -51,7 +50,6 @@ walks! {
     "docs/configuration.md" => operation::configuration,
     "docs/ctl.md" => operation::ctl,
     "docs/dashboard.md" => operation::dashboard,
-    "docs/deployment.md" => kubernetes::pods,
     "docs/dev/testing.md" => operation::stand_in_for_the_dashboard,
     "docs/dynamic-security.md" => security::dynamic_security,
     "docs/getting-started.md" => first_steps::tutorial,

@@ -17,9 +17,7 @@ const NAMESPACES: [&str; 7] =
 
 /// The hosts of the examples. Each node has an address, so all can use the same ports.
 const HOSTS: &str = "127.0.0.1 localhost broker broker.example.org hub.example
-127.0.0.11 node1\n127.0.0.12 node2\n127.0.0.13 node3\n127.0.0.14 node4
-127.0.0.20 nightjar-0.nightjar-nodes\n127.0.0.21 nightjar-1.nightjar-nodes\n127.0.0.22 nightjar-2.nightjar-nodes
-127.0.0.23 nightjar-3.nightjar-nodes\n127.0.0.24 nightjar-4.nightjar-nodes\n";
+127.0.0.11 node1\n127.0.0.12 node2\n127.0.0.13 node3\n127.0.0.14 node4\n";
 
 /// The mounts are the sandbox's own. The second one hides the socket of an installed broker, which `ctl` would find.
 const PREPARE: &str = "set -e; ip link set lo up; mount --bind .jobs/hosts /etc/hosts

@@ -280,14 +280,14 @@ def balancer(start):
 
 def cluster(start):
     nodes = [start("node%d" % number) for number in (1, 2, 3)]
-    config, certificates, commands, *_ = blocks("cluster.md", "Set up three nodes")
+    config, secret, commands, *_ = blocks("cluster.md", "Set up three nodes")
     own = lambda text, node: re.sub(r"(?m)^(?!nodes =).*", lambda line: line[0].replace("node1", node.name), text)
     for node in nodes:
         install(node)
-    nodes[0].run(certificates)
+    nodes[0].run(secret)
     for node in nodes:
-        for name in ("cluster-ca.pem", node.name + ".pem", node.name + ".key"):
-            shutil.copy(nodes[0].root / "home/owner/tls" / name, node.root / "home/owner")
+        if node is not nodes[0]:
+            shutil.copy(nodes[0].root / "home/owner/cluster-secret", node.root / "home/owner")
         node.write(CONFIG, own(config, node))
         for line in lines(own(commands, node)):
             node.run(line)

@@ -144,7 +144,7 @@ try_container() {
         apt-get install -y -qq debootstrap systemd-container iproute2 >/dev/null
     root=${DEBIAN:-$work/debian}
     if [ ! -e "$root/usr/sbin/haproxy" ]; then
-        debootstrap --variant=minbase --include=adduser,systemd,systemd-sysv,dbus,sudo,iproute2,procps bookworm "$root" >/dev/null
+        debootstrap --variant=minbase --include=adduser,systemd,systemd-sysv,dbus,sudo,iproute2,procps,openssl bookworm "$root" >/dev/null
         printf '#!/bin/sh\nexit 101\n' >"$root/usr/sbin/policy-rc.d"
         chmod 755 "$root/usr/sbin/policy-rc.d"
         chroot "$root" apt-get install -y -qq --no-install-recommends mosquitto haproxy >/dev/null 2>&1

@@ -10,8 +10,7 @@ const FILTER_BYTES: usize = 30_000;
 /// Starts a broker whose watermark is 64 MiB above its initial memory use, and subscribes until it refuses. Also
 /// returns the watermark in KiB.
 fn nearly_full() -> (Broker, Client, u64) {
-    let broker =
-        start(Broker::prepare_with_config(CONFIG, &["mqtt.max_packet_size=64MiB"]));
+    let broker = start(Broker::prepare_with_config(CONFIG, &["mqtt.max_packet_size=64MiB"]));
     let watermark = broker.resident_kib() + (64 << 10);
     set_watermark(&broker, watermark);
     let mut subscriber = Connect::v5("subscriber").keep_alive(0).open(&broker);
