@@ -203,6 +203,7 @@ fn the_released_manifests_are_upgraded_and_then_adopted_by_helm() {
     follow(&mut plane, ADOPT);
     plane.wait_for_rollout(3);
     assert_eq!((plane.most_unready, plane.kubelet.members()), (1, members));
+    plane.kubelet.wait_for_queue_limit("nightjar-0", 50_000);
 
     follow(&mut plane, ADD_CERTIFICATES);
     write_values(&plane, 5, "nodeCertificates: {secretName: nightjar-cluster}");
