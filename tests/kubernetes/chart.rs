@@ -17,7 +17,7 @@ pub(crate) const VALUES: [&str; 11] = [
     "nodeCertificates: {secretName: from-cert-manager, layout: cert-manager}",
     // Tables that the chart also has, in a file from a Windows editor.
     r#"config: "\uFEFF  [node]\r\nworkers = 2\r\n[cluster]\r\nreplace_after = 'never'\r\n[log]\r\nformat = 'text'""#,
-    "{metrics: {serviceMonitor: true, rules: true, labels: {release: monitoring}}, storage: {size: 1Ti, className: ssd}}",
+    "{metrics: {serviceMonitor: true, rules: true, labels: {release: watch}}, storage: {size: 1Ti, className: ssd}}",
     "image: {repository: registry.example.org/nightjar, tag: '1.0', pullPolicy: Always, pullSecrets: [registry]}
 nodeSelector: {disk: ssd}
 tolerations: [{key: dedicated, operator: Exists}]
@@ -33,7 +33,7 @@ resources: {limits: {memory: 512Mi}}",
   rules = '${RULES}'
 extraEnv: [{name: RULES, value: /srv/rules/access.rules}]
 extraVolumes: [{name: rules, mountPath: /srv/rules, readOnly: true, configMap: {name: rules}}]
-extraObjects: [{apiVersion: v1, kind: ConfigMap, metadata: {name: rules}, data: {access.rules: '# {{ no template }}'}}]",
+extraObjects: [{apiVersion: v1, kind: ConfigMap, metadata: {name: rules}, data: {access.rules: '# {{ literal }}'}}]",
 ];
 
 #[test]

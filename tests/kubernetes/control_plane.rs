@@ -1,4 +1,4 @@
-//! A real etcd, API server and controller manager in the private network of the kubelet stand-in, which runs their pods.
+//! A real etcd, API server and controller manager. The kubelet stand-in runs their pods in its private network.
 
 use crate::kubelet::{Kubelet, Process, poll};
 use crate::objects::{Objects, list, name, text};
