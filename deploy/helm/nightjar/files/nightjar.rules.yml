@@ -84,8 +84,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} cannot refresh its certificates or token keys"
-          description: "The previous certificates or keys remain in use. `nightjar ctl status` shows the cause."
+          summary: "{{ $labels.instance }} cannot load its certificates, token keys or watched configuration files"
+          description: "The previous files remain in use. `nightjar ctl status` shows the cause."
           runbook: docs/alerts.md#credentials_stale
       - alert: NightjarRevocationList
         expr: nightjar_alerts{alert="revocation_list"} > 0
