@@ -54,7 +54,7 @@ build() {
         linker=CARGO_TARGET_$(echo "$target" | tr a-z- A-Z_)_LINKER
         export "$linker=${tools}gcc"
     fi
-    objcopy=${tools}objcopy
+    objcopy=("${tools}objcopy")
     binary=${PROGRAM:-}
     [ -z "$binary" ] || return 0
     PATH="$rust:$PATH" "$rust/cargo" build --locked --profile "$profile" --features "$features" --bin nightjar "${cross[@]}"
@@ -63,11 +63,12 @@ build() {
 
 build_static() {
     # The objcopy that comes with Rust handles every architecture.
-    objcopy=$(rustc --print target-libdir)/../bin/rust-objcopy
-    [ -x "$objcopy" ] || objcopy=$(command -v llvm-objcopy) || {
+    objcopy=(env "LD_LIBRARY_PATH=$(rustc --print sysroot)/lib" "$(rustc --print target-libdir)/../bin/rust-objcopy")
+    "${objcopy[@]}" --version >/dev/null 2>&1 || objcopy=(llvm-objcopy)
+    if ! "${objcopy[@]}" --version >/dev/null 2>&1; then
         echo "neither rust-objcopy nor llvm-objcopy is installed: install Rust with rustup, or install LLVM" >&2
         return 1
-    }
+    fi
     run=
     if [ "$1" != "$here-static" ]; then
         deploy/emulate.sh --install "$target"
@@ -84,8 +85,8 @@ stage() {
     rm -rf "$1"
     mkdir -p "$1/man" "$1/completions" "$1/docs"
     # The symbols lie beside the packages: a debugger finds them by the link that stays.
-    "$objcopy" --only-keep-debug "$binary" "$out/$name.debug"
-    "$objcopy" --strip-all --add-gnu-debuglink="$out/$name.debug" "$binary" "$1/nightjar"
+    "${objcopy[@]}" --only-keep-debug "$binary" "$out/$name.debug"
+    "${objcopy[@]}" --strip-all --add-gnu-debuglink="$out/$name.debug" "$binary" "$1/nightjar"
     $run "$1/nightjar" man "$1/man"
     for shell in bash zsh fish; do $run "$1/nightjar" completions "$shell" >"$1/completions/nightjar.$shell"; done
     cp README.md CHANGELOG.md LICENSE-APACHE LICENSE-MIT deploy/nightjar.toml deploy/nightjar.service "$1"
