@@ -122,6 +122,7 @@ pub(crate) fn prebuilt_works_with_both_builders(up: &Up) {
     assert!(version(NIGHTJAR).contains(env!("CARGO_PKG_VERSION")));
     for buildkit in [0, 1] {
         for (profile, options) in [("release", ""), ("dist", "--build-arg BINARY=target/dist/nightjar")] {
+            run(&mut up.shell(&format!("mkdir -p target/{profile}")));
             let missing = build(buildkit, options);
             // The classic builder cannot tell this case from a default build, so the image reports the error.
             let missing = if (buildkit, profile) == (0, "release") {
