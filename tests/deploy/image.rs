@@ -108,7 +108,8 @@ pub(crate) fn an_edit_rebuilds_no_dependency(up: &Up) {
     run(&mut up.shell("find src/stubs -exec touch {} +"));
     let output = up.shell("docker compose build 2>&1").output().unwrap();
     run(&mut up.shell(&format!("sed -i '$d' {file}")));
-    let log = String::from_utf8_lossy(&output.stdout);
+    // The classic builder colours each write to standard error, which can split a line anywhere.
+    let log = String::from_utf8_lossy(&output.stdout).replace("\x1b[91m", "").replace("\x1b[0m", "");
     assert!(!output.status.success() && log.contains("error: edited"), "{log}");
     assert!(log.lines().all(|line| !line.contains("Compiling ") || line.contains("Compiling nightjar")), "{log}");
 }
