@@ -50,6 +50,15 @@ fn shrinking_resumes_a_drain_and_removes_a_node_that_is_down() {
 }
 
 #[test]
+fn the_queried_node_is_removed_last() {
+    let cluster = Cluster::with(5, &["cluster.drain_delay=0s"]);
+    assert_eq!(cluster.ask(0, &["--node", "n9", "cluster", "shrink", "3"]).status.code(), Some(5));
+    let output = cluster.ask(4, &["cluster", "shrink", "3"]);
+    assert!(output.status.success(), "{output:?}");
+    wait_until("three nodes remain", START_TIMEOUT, || names(&cluster.status(0)) == ["n1", "n2", "n3"]);
+}
+
+#[test]
 fn shrinking_succeeds_where_there_is_no_cluster() {
     let standalone = Broker::start();
     assert!(standalone.ctl_command(&["cluster", "shrink", "1"]).status().unwrap().success());

@@ -15,7 +15,7 @@ pub(super) const EXAMPLES: &str = "\
 Examples:
   nightjar ctl cluster shrink 3      remove node5 and then node4 from a cluster of five
 
-The node names may differ only in their numbers. Query a node that stays in the cluster.
+The node names may differ only in their numbers.
 The command succeeds without a change if the cluster is small enough, or if the node is not in a cluster.";
 
 const STATUS_PATH: &str = "/api/v1/cluster";
@@ -41,8 +41,11 @@ pub(super) struct Shrink {
 impl AdminSession {
     pub(super) fn shrink(&self, options: &Shrink) -> Result<(), Failure> {
         let keep = usize::from(options.count);
+        // With `--node`, "not found" may refer to that node.
+        let has_no_cluster =
+            |code| code == NOT_FOUND && self.client.node.is_none() || code == UNREACHABLE && options.if_running;
         let mut status = match self.client.call(Method::GET, STATUS_PATH, None) {
-            Err(Failure::Answered { code, text }) if code == NOT_FOUND || code == UNREACHABLE && options.if_running => {
+            Err(Failure::Answered { code, text }) if has_no_cluster(code) => {
                 return self.print(&json!({"nodes": []}), |_| format!("nothing to do: {text}\n"));
             }
             status => status?,
@@ -105,7 +108,8 @@ fn nodes(status: &Value) -> &[Value] {
     status["nodes"].as_array().map_or(&[], Vec::as_slice)
 }
 
-/// The nodes beyond the first `keep`, the highest number first. The error says why they cannot be removed.
+/// The nodes beyond the first `keep`, the highest number first. The queried node comes last, because it exits when it is
+/// removed. The error says why the nodes cannot be removed.
 fn surplus_nodes(status: &Value, keep: usize) -> Result<Vec<Value>, String> {
     let mut all = nodes(status).to_vec();
     if all.len() <= keep {
@@ -133,6 +137,7 @@ fn surplus_nodes(status: &Value, keep: usize) -> Result<Vec<Value>, String> {
         ));
     }
     surplus.reverse();
+    surplus.sort_by_key(|node| node["this"] == true);
     Ok(surplus)
 }
 
