@@ -141,8 +141,8 @@ fn an_empty_or_truncated_password_file_drops_no_user() {
     broker.write("passwords", &whole);
     wait_for_alert(&broker, false);
 
-    broker.write("passwords", first_line);
-    broker.wait_log(&["not reloaded", "passwords", "lost its end"]);
+    broker.write("passwords", &format!("{first_line}# the rest is cut o"));
+    broker.wait_log(&["not reloaded", "passwords", "in the middle of a line"]);
     client.ping();
     assert!(accepts(&broker, "bob"));
     // A requested reload confirms the change.
@@ -152,13 +152,26 @@ fn an_empty_or_truncated_password_file_drops_no_user() {
 }
 
 #[test]
+fn deleting_the_last_line_in_place_removes_that_user() {
+    let broker = Broker::configured(&[BASE, AUTH].concat(), &[("passwords", &passwords(&["ann", "bob", "cyd"]))]);
+    let whole = fs::read_to_string(broker.scratch().join("passwords")).unwrap();
+    let lines: Vec<&str> = whole.split_inclusive('\n').collect();
+    // Some editors also remove the final line break.
+    for (text, removed) in [(&*lines[..2].concat(), "cyd"), (lines[0].trim_end(), "bob")] {
+        broker.write("passwords", text);
+        wait_until("the user is removed", 2 * WAIT_TIMEOUT, || !accepts(&broker, removed));
+    }
+    assert!(accepts(&broker, "ann"));
+}
+
+#[test]
 fn an_incomplete_configuration_opens_no_access() {
     let broker = start(&[BASE, AUTH, ACCESS].concat());
     let shorter = fs::read_to_string(broker.config_path()).unwrap().split("[auth]").next().unwrap().to_owned();
     broker.configure("");
     broker.wait_log(&["not reloaded", "is empty"]);
     broker.configure(&[BASE, AUTH].concat());
-    broker.wait_log(&["not reloaded", "lost its end"]);
+    broker.wait_log(&["not reloaded", "turns off the access rules"]);
     replace(&broker, "nightjar.toml", &shorter);
     broker.wait_log(&["turns off authentication"]);
     assert!(!may_publish(&broker, "other"));

@@ -71,8 +71,13 @@ impl FileText {
         }
         // A file with a new inode was put in place by a rename or a symlink swap, which happens after it is written.
         let has_shrunk_in_place = self.inode == before.inode && now.trim_end().len() < then.trim_end().len();
-        let is_cut = then.starts_with(now) || then.ends_with('\n') && !now.ends_with('\n');
-        (has_shrunk_in_place && is_cut).then_some("has lost its end")
+        // Whole lines may be missing: deleting the last user or rule must revoke the access.
+        let ends_within_line = match then.strip_prefix(now) {
+            _ if now.ends_with('\n') => false,
+            Some(rest) => !rest.starts_with('\n'),
+            None => then.ends_with('\n'),
+        };
+        (has_shrunk_in_place && ends_within_line).then_some("ends in the middle of a line")
     }
 }
 
