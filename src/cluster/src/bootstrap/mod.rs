@@ -255,7 +255,8 @@ async fn serve(member: &Arc<Member>) -> io::Result<()> {
         let in_time = member.time.is_known();
         let in_touch = active && in_time && if was_ready { member.has_quorum() } else { member.may_acknowledge() };
         if in_touch && !was_ready {
-            tracing::info!("gained quorum: serving clients");
+            let activity = if member.is_witness() { "acting as a witness" } else { "serving clients" };
+            tracing::info!("gained quorum: {activity}");
             if let Some(broker) = member.broker() {
                 // A standalone node may have left sessions attached.
                 broker.recover_after_restart().await;

@@ -95,8 +95,7 @@ pub(crate) fn former_slots(
             return Ok(id);
         }
         let fix = if is_automatic {
-            "it is replaced when it has been down for cluster.replace_after, if most nodes are up with their data \
-             (see `nightjar ctl cluster status` on another node)"
+            "waiting for cluster.replace_after, and for a majority of the nodes"
         } else {
             "if that node is permanently lost, replace it (nightjar ctl cluster replace)"
         };
