@@ -58,6 +58,7 @@ fn invalid_values_are_rejected_with_a_reason() {
         ("config: {session: {queue_messages: 1}}", "string"),
         ("existingSecret: ''", "existingSecret"),
         ("storage: {size: 10 GB}", "size"),
+        ("image: {repository: 'example.org:5000/nightjar:0.2.0'}", "Use image.tag"),
         ("image: {tag: 1.10}", "string"),
         ("extraVolumes: [{name: rules, emptyDir: {}}]", "mountPath"),
     ] {

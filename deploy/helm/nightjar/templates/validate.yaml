@@ -6,6 +6,10 @@
 {{- fail "replicas: 2 is not supported, because a cluster of two nodes stops when either node fails. Use 1, or at least 3." -}}
 {{- end -}}
 
+{{- if regexMatch "[:@][^/]*$" .Values.image.repository -}}
+{{- fail "image.repository must not contain a tag or digest. Use image.tag or image.digest." -}}
+{{- end -}}
+
 {{- /* Kubernetes appends 11 characters to the name for a label of at most 63. */ -}}
 {{- if not (regexMatch "^[a-z][-a-z0-9]{0,51}$" $name) -}}
 {{- fail (printf "%s is not a valid name for the Services and pods. Choose a release name that starts with a letter, has no dots and keeps this name within 52 characters." $name) -}}
