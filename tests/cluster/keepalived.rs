@@ -7,7 +7,7 @@ use crate::cluster::START_TIMEOUT;
 use crate::links::LinkMode;
 use crate::load::{Load, finish};
 use crate::support::broker::{free_port, program};
-use crate::support::{ms, need, secs, wait_until};
+use crate::support::{Connect, ms, need, secs, wait_until};
 use crate::witness::{self, SERVERS, WITNESS};
 use crate::{Cluster, is_accepted, namespaces};
 use rustix::process::{Pid, Signal, kill_process};
@@ -144,6 +144,9 @@ fn the_shared_address_follows_a_ready_server_and_nothing_is_lost() {
     cluster.set_link(0, 1, LinkMode::Silent);
     cluster.set_link(1, 0, LinkMode::Silent);
     wait_for_service(&cluster, port, "a cut between the servers", |node| !cluster.is_ready(1 - node));
+    let (mut client, begin) = (Connect::v5("subscriber").try_open(port, secs(10)).unwrap(), Instant::now());
+    assert_eq!(client.subscribe("t", 1), 1);
+    println!("a cut between the servers: SUBACK after {:?}", begin.elapsed());
     load.wait_more();
     cluster.heal();
 
