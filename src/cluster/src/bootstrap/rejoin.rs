@@ -95,7 +95,7 @@ pub(crate) fn former_slots(
             return Ok(id);
         }
         let fix = if is_automatic {
-            "waiting for cluster.replace_after, and for a majority of the nodes"
+            "wait for cluster.replace_after, or run nightjar ctl cluster replace (both need a majority)"
         } else {
             "if that node is permanently lost, replace it (nightjar ctl cluster replace)"
         };
