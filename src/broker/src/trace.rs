@@ -9,6 +9,7 @@ use nightjar_transport::ClientAddress;
 use parking_lot::RwLock;
 use serde::Serialize;
 use std::net::IpAddr;
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
@@ -83,8 +84,9 @@ fn is_zero(count: &u64) -> bool {
 }
 
 struct TraceSubscriber {
-    /// The node whose events the subscriber receives; `None` for all nodes of the process.
-    scope: Option<Scope>,
+    /// The node whose events the subscriber receives; `None` for all nodes of the process. It is only compared, so
+    /// [`TraceStream`] stays unwind safe.
+    scope: AssertUnwindSafe<Option<Scope>>,
     lens: TraceFilter,
     events: Sender<Event>,
     missed: AtomicU64,
@@ -100,7 +102,12 @@ pub struct TraceStream {
 #[must_use]
 pub fn subscribe(lens: TraceFilter) -> TraceStream {
     let (events, receiver) = channel(MAX_WAITING_EVENTS);
-    let subscriber = Arc::new(TraceSubscriber { scope: Scope::current(), lens, events, missed: AtomicU64::new(0) });
+    let subscriber = Arc::new(TraceSubscriber {
+        scope: AssertUnwindSafe(Scope::current()),
+        lens,
+        events,
+        missed: AtomicU64::new(0),
+    });
     HUB.write().push(Arc::clone(&subscriber));
     SUBSCRIBERS.fetch_add(1, Ordering::Relaxed);
     TraceStream { events: receiver, subscriber }
@@ -123,7 +130,7 @@ impl Drop for TraceStream {
 impl TraceSubscriber {
     fn sees(&self, client: Option<&str>, remote: Option<&ClientAddress>, topic: Option<&str>) -> bool {
         let lens = &self.lens;
-        (self.scope.is_none() || self.scope == Scope::current())
+        (self.scope.is_none() || *self.scope == Scope::current())
             && lens.client.as_deref().is_none_or(|wanted| client == Some(wanted))
             && lens.address.is_none_or(|wanted| remote.and_then(ClientAddress::ip) == Some(wanted))
             && lens.topic.as_deref().is_none_or(|filter| topic.is_some_and(|topic| topic::matches(filter, topic)))
