@@ -101,16 +101,24 @@ fn interrupted_generation_is_completed_by_the_next_run() {
     assert_complete(&stack);
 }
 
+/// The files in it are readable by all users, so only the directory protects them.
+#[track_caller]
+fn assert_directory_is_private(stack: &Stack) {
+    assert_eq!(stack.run("stat -c %a deploy/compose/secrets"), "700");
+}
+
 #[test]
 fn secrets_sh_copies_the_secrets_in_use() {
     for has_started in [false, true] {
         let stack = Stack::new();
         let before = has_started.then(|| {
             stack.run(&format!("echo secret | {SETUP} passwd add --stdin ann"));
+            assert_directory_is_private(&stack);
             everything(&stack)
         });
         stack.run(&format!("sh deploy/compose/secrets.sh && sh deploy/compose/secrets.sh && {SETUP}"));
         assert_complete(&stack);
+        assert_directory_is_private(&stack);
         assert!(before.is_none_or(|before| before == everything(&stack)));
         for name in RANDOM {
             assert_eq!(stack.run(&format!("cat deploy/compose/secrets/{name}")), stack.credential(name));
