@@ -26,7 +26,7 @@ mod source;
 pub use error::BackupError;
 pub use format::Summary;
 pub use lines::export::{Exported, export};
-pub use lines::import::{Imported, import, import_from, import_with_limits};
+pub use lines::import::{Imported, import, import_from};
 pub use lines::publish::{Published, Server, publish, publish_from};
 pub use lines::read::LineError;
 pub use lines::{Counts, ImportError, Selection};

@@ -45,25 +45,10 @@ pub fn import(
     now: Wall,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Imported, ImportError> {
-    import_with_limits(path, selection, target, &Mqtt::default(), now, progress)
+    import_from(&mut Source::from_path(path), selection, target, &Mqtt::default(), now, progress)
 }
 
-/// Like [`import`], with the topic limits of `mqtt`.
-///
-/// # Errors
-/// The same as those of [`import`].
-pub fn import_with_limits(
-    path: &Path,
-    selection: &Selection,
-    target: (&Path, u16),
-    mqtt: &Mqtt,
-    now: Wall,
-    progress: &mut dyn FnMut(u64, u64),
-) -> Result<Imported, ImportError> {
-    import_from(&mut Source::from_path(path), selection, target, mqtt, now, progress)
-}
-
-/// Like [`import_with_limits`], for a file that may be open already.
+/// Like [`import`], with the topic limits of `mqtt`, and for a file that may be open already.
 ///
 /// # Errors
 /// The same as those of [`import`].
