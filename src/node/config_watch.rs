@@ -114,7 +114,7 @@ impl ConfigWatch {
         Self { applied, candidates: Vec::new(), changes: ChangeDetector::default(), previous: None, error: None }
     }
 
-    /// Records the files of a successful reload, whoever requested it.
+    /// Records the files of a successful reload, whether automatic or manual.
     pub(super) fn set_applied(&mut self, texts: FileTexts) {
         (self.applied, self.candidates, self.error) = (texts, Vec::new(), None);
     }

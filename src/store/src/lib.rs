@@ -469,9 +469,10 @@ impl Store {
         self.stop_within(Duration::MAX);
     }
 
-    /// The same, but checkpoints are given up after about `patience`. That loses nothing: the next start reads more of the journal.
-    pub fn stop_within(self, patience: Duration) {
-        self.stop_threads(patience);
+    /// Like [`Self::stop`], but abandons the checkpoint after about `timeout`. No data is lost: the next start reads more of
+    /// the journal.
+    pub fn stop_within(self, timeout: Duration) {
+        self.stop_threads(timeout);
         *self.core.lock.lock() = None;
     }
 
