@@ -159,7 +159,8 @@ pub(super) fn summary(plan: &ImportPlan) -> String {
 /// The mistakes that a start with the new configuration would report.
 fn check(plan: &ImportPlan, path: &Path) -> String {
     let (sources, clock) = (Sources { file: Some(path.to_owned()), ..Sources::default() }, Clock::machine());
-    let found = node::load(&sources, &clock).and_then(|loaded| node::build_parts(&loaded, &clock, None).map(drop));
+    let found = node::build::load(&sources, &clock)
+        .and_then(|loaded| node::build::build_parts(&loaded, &clock, None).map(drop));
     let Err(mut mistakes) = found else { return String::new() };
     let will_be_written = |problem: &str| {
         plan.new_files()

@@ -24,7 +24,8 @@ pub use crate::cli::exit_code::Failure;
 use crate::node;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
-use nightjar_config::{Config, Sources};
+use nightjar_config::Sources;
+use nightjar_config::internal::Config;
 use nightjar_platform::clock::Clock;
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -274,9 +275,9 @@ fn report_usage_error(error: &clap::Error) -> ExitCode {
 }
 
 fn check_config(sources: &Sources, effective: bool) -> Result<(), Failure> {
-    let loaded = node::load(sources, &Clock::machine())?;
+    let loaded = node::build::load(sources, &Clock::machine())?;
     // This also opens the files that the configuration names, such as certificates. Nothing is started.
-    let parts = node::build_parts(&loaded, &Clock::machine(), None)?;
+    let parts = node::build::build_parts(&loaded, &Clock::machine(), None)?;
     parts.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     if effective {
         return print(&loaded.effective());

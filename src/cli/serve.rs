@@ -2,7 +2,8 @@
 
 use super::{Failure, allocator};
 use crate::node;
-use nightjar_config::{Config, Durability, Sources};
+use nightjar_config::internal::Config;
+use nightjar_config::{Durability, Sources};
 use nightjar_platform::clock::Clock;
 use tracing::{error, info, warn};
 
@@ -13,16 +14,16 @@ pub(super) fn serve(sources: &Sources, log_packets: bool) -> Result<(), Failure>
 }
 
 fn run(sources: &Sources, log_packets: bool) -> Result<(), Failure> {
-    let loaded = node::load(sources, &Clock::machine())?;
+    let loaded = node::build::load(sources, &Clock::machine())?;
     let Config { log, node, .. } = &loaded.config;
     let has_file = log.file.is_some();
-    let log = nightjar_telemetry::setup_with_private_folder(log, Some(&node.data));
+    let log = nightjar_telemetry::install(log, Some(&node.data));
     let _log = log.map_err(|error| Failure::Other(error.into()))?;
     announce(sources, &loaded.config);
     if log_packets {
         super::packet_log::start().map_err(|error| Failure::Other(format!("cannot log packets: {error}").into()))?;
     }
-    let outcome = node::run(sources, loaded).map_err(Failure::from);
+    let outcome = node::process::run(sources, loaded).map_err(Failure::from);
     // The standard error gets it in any case.
     if let (Err(failure), true) = (&outcome, has_file) {
         error!(%failure, "exiting after a fatal error");

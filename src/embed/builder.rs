@@ -2,7 +2,8 @@
 
 use super::{Broker, Error};
 use crate::node::{self, ConfigSource, Running};
-use nightjar_config::{Config, Durability, Loaded, Sources};
+use nightjar_config::internal::{Config, Loaded};
+use nightjar_config::{Durability, Sources};
 use nightjar_platform::clock::Clock;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -17,21 +18,13 @@ use std::path::PathBuf;
 #[must_use = "a builder does nothing until `start` is called"]
 pub struct Builder {
     sources: Sources,
-    config: Option<Config>,
+    pub(super) config: Option<Config>,
 }
 
 impl Builder {
     /// Creates a builder without any settings.
     pub fn new() -> Self {
         Self::default()
-    }
-
-    /// Creates a builder for a complete configuration, such as one from [`Config::load`].
-    ///
-    /// The broker uses the values as they are, including `admin.address`, and does not check their ranges. No other method may
-    /// add settings.
-    pub fn from_config(config: Config) -> Self {
-        Self { config: Some(config), ..Self::default() }
     }
 
     /// Stores sessions and messages in `directory`, which is created if necessary.
@@ -117,6 +110,6 @@ fn load_with_defaults(mut sources: Sources) -> Result<(ConfigSource, Loaded), Er
     } else if !origins.contains_key("node.data") && errors.0.is_empty() {
         return Err(Error::Invalid("the broker has no storage: call Builder::data or Builder::in_memory".to_owned()));
     }
-    let loaded = node::load(&sources, &Clock::machine()).map_err(node::Error::from)?;
+    let loaded = node::build::load(&sources, &Clock::machine()).map_err(node::Error::from)?;
     Ok((ConfigSource::Layers(sources), loaded))
 }

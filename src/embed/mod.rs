@@ -4,6 +4,7 @@
 
 mod broker;
 mod builder;
+mod compat;
 mod subscription;
 
 pub use broker::Broker;

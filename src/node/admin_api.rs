@@ -14,7 +14,8 @@ use nightjar_backup::Backups;
 use nightjar_broker::inspect::Time;
 use nightjar_broker::{AdoptedSocket, BoxFuture, Handle, Listener};
 use nightjar_cluster::{ClusterCommand, CommandError, NodeReload, Status};
-use nightjar_config::{Changes, Config, Level};
+use nightjar_config::internal::Config;
+use nightjar_config::{Changes, Level};
 use nightjar_policy::{Rights, Subject};
 use std::collections::BTreeMap;
 use std::io;
@@ -109,7 +110,7 @@ impl NodeApi for NodeShared {
     }
 
     fn map_topic(&self, bridge: &str, topic: &str) -> Option<MappedTopic> {
-        self.bridges.snapshot(bridge).map(|shown| crate::node::bridges::map_topic(&shown.config, topic))
+        self.bridges.inspect(bridge).map(|shown| crate::node::bridges::map_topic(&shown.config, topic))
     }
 
     fn change_bridge<'a>(

@@ -5,9 +5,10 @@
 use crate::node::reload::ReloadError;
 use crate::node::{NodeShared, State, build};
 use nightjar_admin::{BridgeChange, BridgeChangeError};
-use nightjar_bridge::BridgeConfig;
+use nightjar_bridge::internal::BridgeConfig;
 use nightjar_cluster::Member;
-use nightjar_config::{BridgeOverrides, Config, ConfigError, ConfigErrors, Durability, Loaded, Origin, OverridesFile};
+use nightjar_config::internal::{Config, Loaded};
+use nightjar_config::{BridgeOverrides, ConfigError, ConfigErrors, Durability, Origin, OverridesFile};
 use std::path::PathBuf;
 
 /// Stores the overrides of bridge settings. The place is chosen at the start, since the data folder cannot change

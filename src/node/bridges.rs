@@ -3,7 +3,8 @@
 use super::NodeShared;
 use nightjar_admin::{BridgeQueue, BridgeRule, BridgeStatus, Carried, Mapped, MappedTopic, NotTaken, SetAside};
 use nightjar_base::Wall;
-use nightjar_bridge::{BridgeActivity, BridgeConfig, BridgeHost, BridgeSnapshot, BridgeState};
+use nightjar_bridge::internal::{BridgeConfig, BridgeSnapshot};
+use nightjar_bridge::{BridgeActivity, BridgeHost, BridgeState};
 use nightjar_broker::Listener;
 use nightjar_broker::inspect::Time;
 use nightjar_config::{Mode, Origin};
@@ -46,12 +47,12 @@ pub(super) fn bridge_host(shared: &Weak<NodeShared>) -> Arc<dyn BridgeHost> {
 impl NodeShared {
     pub(super) fn bridge_statuses(&self) -> Vec<BridgeStatus> {
         let (changed, now) = (self.overridden_settings(), self.clock.now());
-        self.bridges.snapshots().iter().map(|snapshot| bridge_status(snapshot, &changed, now)).collect()
+        self.bridges.inspect_all().iter().map(|snapshot| bridge_status(snapshot, &changed, now)).collect()
     }
 
     pub(super) fn bridge_status(&self, name: &str) -> Option<BridgeStatus> {
         self.bridges
-            .snapshot(name)
+            .inspect(name)
             .map(|snapshot| bridge_status(&snapshot, &self.overridden_settings(), self.clock.now()))
     }
 
@@ -174,7 +175,7 @@ pub(super) fn map_topic(plan: &BridgeConfig, topic: &str) -> MappedTopic {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nightjar_config::Config;
+    use nightjar_config::internal::Config;
 
     #[test]
     fn every_state_has_its_name_in_the_metrics() {
@@ -185,7 +186,7 @@ mod tests {
     fn a_topic_is_mapped_in_both_directions_and_names_the_rule() {
         let config = Config::default();
         let topics = ["a/#  out 1", "a/# OUT 1", "b/# both 1 here/ there/"].map(str::to_owned).to_vec();
-        let bridge = nightjar_config::Bridge { topics, ..nightjar_config::Bridge::default() };
+        let bridge = nightjar_config::internal::Bridge { topics, ..nightjar_config::internal::Bridge::default() };
         let plan = crate::node::build::build_bridge(&bridge, &config).expect("it can be planned");
         assert_eq!(rule_lines(&plan), ["a/#  out 1", "b/# both 1 here/ there/"]);
         let name = |mapped: Option<Mapped>| mapped.map(|mapped| (mapped.rule, mapped.topic, mapped.line));

@@ -3,9 +3,10 @@
 
 use crate::node::cluster;
 use nightjar_auth::Auth;
-use nightjar_bridge::{BridgeConfig, tls_settings};
+use nightjar_bridge::internal::{BridgeConfig, tls_settings};
 use nightjar_broker::{Access, Broker, DeniedPublish, ForeignSession, Limits, ListenerSettings};
-use nightjar_config::{Anonymous, Config, ConfigError, ConfigErrors, Durability, HttpFormat, Loaded, Sources, access};
+use nightjar_config::internal::{Config, Loaded};
+use nightjar_config::{Anonymous, ConfigError, ConfigErrors, Durability, HttpFormat, Sources, access};
 use nightjar_platform::clock::Clock;
 use nightjar_policy::{Acl, Direction, FileError, Policy, Rules, TopicRule, TopicRules};
 use nightjar_transport::{
@@ -20,21 +21,21 @@ const KEY_CACHE_FILE: &str = "jwks-cache.json";
 const MAX_RULE_WARNINGS: usize = 20;
 
 /// The parts of a node that a configuration describes.
-pub struct Parts {
+pub(crate) struct Parts {
     /// Authentication and access rules.
-    pub access: Access,
+    pub(crate) access: Access,
     /// The limits of the node.
-    pub limits: Limits,
+    pub(crate) limits: Limits,
     /// The listeners by name, in the configuration's order.
-    pub listeners: Vec<(Arc<str>, ListenerSettings)>,
+    pub(crate) listeners: Vec<(Arc<str>, ListenerSettings)>,
     /// New certificates for the listeners in use whose files have changed.
-    pub renewals: Vec<Renewal>,
+    pub(crate) renewals: Vec<Renewal>,
     /// The bridges.
-    pub bridges: Vec<BridgeConfig>,
+    pub(crate) bridges: Vec<BridgeConfig>,
     /// The settings of the cluster, if the node is part of one.
-    pub cluster: Option<nightjar_cluster::ClusterSettings>,
+    pub(crate) cluster: Option<nightjar_cluster::ClusterSettings>,
     /// Settings and rules that are valid, but probably do not do what the operator intends.
-    pub warnings: Vec<String>,
+    pub(crate) warnings: Vec<String>,
 }
 
 /// What is in use now. A reload keeps what has not changed.
@@ -49,7 +50,7 @@ pub struct Previous<'a> {
 ///
 /// # Errors
 /// Returns all mistakes in it, and in the files that it names.
-pub fn load(sources: &Sources, clock: &Clock) -> Result<Loaded, ConfigErrors> {
+pub(crate) fn load(sources: &Sources, clock: &Clock) -> Result<Loaded, ConfigErrors> {
     let (loaded, mut mistakes) = Config::load_partly(sources)?;
     if mistakes.0.is_empty() {
         return Ok(loaded);
@@ -64,7 +65,11 @@ pub fn load(sources: &Sources, clock: &Clock) -> Result<Loaded, ConfigErrors> {
 ///
 /// # Errors
 /// Returns all mistakes in the configuration and in the files that it names.
-pub fn build_parts(loaded: &Loaded, clock: &Clock, previous: Option<&Previous<'_>>) -> Result<Parts, ConfigErrors> {
+pub(crate) fn build_parts(
+    loaded: &Loaded,
+    clock: &Clock,
+    previous: Option<&Previous<'_>>,
+) -> Result<Parts, ConfigErrors> {
     let config = &loaded.config;
     let (bridges, mut mistakes) = match build_bridges(loaded) {
         Ok(bridges) => (bridges, Vec::new()),
@@ -93,8 +98,9 @@ pub fn build_parts(loaded: &Loaded, clock: &Clock, previous: Option<&Previous<'_
     let cluster = cluster::settings(config);
     let cluster =
         cluster.map_err(|TlsProblem { key, text }| mistake(format!("cluster.{key}"), text)).unwrap_or_default();
-    let certificates = config.listeners.iter().any(nightjar_config::Listener::uses_certificate_names);
-    let auth = Auth::new(&config.auth, certificates, clock.clone(), previous.map(|previous| &previous.access.auth));
+    let certificates = config.listeners.iter().any(nightjar_config::internal::Listener::uses_certificate_names);
+    let auth =
+        Auth::from_settings(&config.auth, certificates, clock.clone(), previous.map(|previous| &previous.access.auth));
     let auth =
         auth.map_err(|problems| problems.into_iter().for_each(|wrong| mistake(wrong.key.to_owned(), wrong.text)));
     let policy = read_policy(&config.access);
@@ -104,11 +110,12 @@ pub fn build_parts(loaded: &Loaded, clock: &Clock, previous: Option<&Previous<'_
         auth.use_key_cache(&config.node.data.join(KEY_CACHE_FILE));
     }
     let warnings =
-        [config.secret_warnings(), auth.warnings(&config.auth), rule_warnings(config, &policy, &auth)].concat();
+        [config.secret_warnings(), auth.settings_warnings(&config.auth), rule_warnings(config, &policy, &auth)]
+            .concat();
     let exempt = config.listeners.iter().filter(|listener| !listener.access_rules);
     let is_unsaid = |name: &&String| !loaded.origins.contains_key(&format!("listeners.{name}.anonymous"));
     let unsaid = config.listeners.iter().map(|listener| &listener.name).filter(is_unsaid).cloned().collect();
-    let is_unchecked = |of: &nightjar_config::Listener| of.authentication.as_ref().is_some_and(Vec::is_empty);
+    let is_unchecked = |of: &nightjar_config::internal::Listener| of.authentication.as_ref().is_some_and(Vec::is_empty);
     let access = Access {
         auth: auth.with_unsaid(unsaid).with_unchecked_listener(config.listeners.iter().any(is_unchecked)),
         policy,
@@ -122,7 +129,7 @@ pub fn build_parts(loaded: &Loaded, clock: &Clock, previous: Option<&Previous<'_
             nightjar_config::ForeignSession::End => ForeignSession::End,
         },
     };
-    Ok(Parts { access, limits: Limits::new(config, None), listeners, renewals, bridges, cluster, warnings })
+    Ok(Parts { access, limits: Limits::for_clients(config, None), listeners, renewals, bridges, cluster, warnings })
 }
 
 /// Builds only the bridges.
@@ -145,7 +152,7 @@ pub(super) fn build_bridges(loaded: &Loaded) -> Result<Vec<BridgeConfig>, Config
 
 impl Parts {
     /// Applies certificates, access rules and limits to a running broker.
-    pub fn apply(self, broker: &Broker) {
+    pub(crate) fn apply(self, broker: &Broker) {
         self.renewals.into_iter().for_each(Renewal::commit);
         broker.replace_limits(self.limits);
         broker.replace_access(self.access);
@@ -155,7 +162,7 @@ impl Parts {
 /// Opens the TLS settings of a listener. Returns the ones in use if they are equal, and a renewal if their files have
 /// changed.
 fn open_tls(
-    listener: &nightjar_config::Listener,
+    listener: &nightjar_config::internal::Listener,
     previous: Option<&Previous<'_>>,
 ) -> Result<(Option<Arc<Tls>>, Option<Renewal>), TlsProblem> {
     if !listener.is_tls() {
@@ -170,7 +177,7 @@ fn open_tls(
     }
 }
 
-fn tls_of(listener: &nightjar_config::Listener) -> TlsSettings {
+fn tls_of(listener: &nightjar_config::internal::Listener) -> TlsSettings {
     TlsSettings {
         pairs: listener.certificate.iter().cloned().zip(listener.key.iter().cloned()).collect(),
         intermediates: listener.intermediates.clone(),
@@ -186,7 +193,7 @@ fn tls_of(listener: &nightjar_config::Listener) -> TlsSettings {
 }
 
 /// No browser sends a path or a wildcard. It is no mistake, since the other origins work beside it.
-fn warn_of_useless_origins(listener: &nightjar_config::Listener) {
+fn warn_of_useless_origins(listener: &nightjar_config::internal::Listener) {
     let is_more =
         |origin: &&String| origin.trim_end_matches('/').matches('/').count() > 2 || origin.contains(['*', '?', '#']);
     for origin in listener.origins.iter().flatten().filter(is_more) {
@@ -197,9 +204,13 @@ fn warn_of_useless_origins(listener: &nightjar_config::Listener) {
     }
 }
 
-fn listener_settings(listener: &nightjar_config::Listener, config: &Config, tls: Option<Arc<Tls>>) -> ListenerSettings {
+fn listener_settings(
+    listener: &nightjar_config::internal::Listener,
+    config: &Config,
+    tls: Option<Arc<Tls>>,
+) -> ListenerSettings {
     let websocket = WebSocket { origins: listener.origins.clone(), paths: listener.paths.clone() };
-    let limits = Limits::new(config, Some(listener));
+    let limits = Limits::for_clients(config, Some(listener));
     ListenerSettings {
         address: listener.address.clone(),
         anonymous: listener.anonymous,
@@ -225,7 +236,7 @@ fn listener_settings(listener: &nightjar_config::Listener, config: &Config, tls:
 
 /// Parses and checks the settings of a bridge. An error has the key and the problem.
 pub(super) fn build_bridge(
-    bridge: &nightjar_config::Bridge,
+    bridge: &nightjar_config::internal::Bridge,
     config: &Config,
 ) -> Result<BridgeConfig, (&'static str, String)> {
     let rule = |line: &String| line.parse().map_err(|problem| ("topics", format!("{line:?}: {problem}")));
@@ -237,7 +248,7 @@ pub(super) fn build_bridge(
     {
         return Err(("topics", format!("{line:?}: a sink only receives messages: change the direction to out")));
     }
-    nightjar_bridge::check_sink(bridge)?;
+    nightjar_bridge::internal::check_sink(bridge)?;
     if bridge.address.iter().any(|address| address.scheme.tls) || bridge.sink.iter().any(|sink| sink.address.tls) {
         DialTls::new(&tls_settings(bridge)).map_err(|problem| (problem.key, problem.text))?;
     }
@@ -245,12 +256,12 @@ pub(super) fn build_bridge(
         let read = access::read_password(path);
         read.map_err(|problem| ("password_file", format!("{}: {problem}", path.display())))?;
     }
-    let limits = Arc::new(Limits::of_bridge(config, bridge));
+    let limits = Arc::new(Limits::for_bridge(config, bridge));
     Ok(BridgeConfig { bridge: bridge.clone(), rules: Arc::new(rules), limits })
 }
 
 /// Reads the access rules. An error has the key of the file and all problems in it.
-fn read_policy(settings: &nightjar_config::Access) -> Result<Policy, (&'static str, Vec<String>)> {
+fn read_policy(settings: &nightjar_config::internal::Access) -> Result<Policy, (&'static str, Vec<String>)> {
     fn read<T>(
         key: &'static str,
         path: &Path,
@@ -274,7 +285,7 @@ fn read_policy(settings: &nightjar_config::Access) -> Result<Policy, (&'static s
 fn rule_warnings(config: &Config, policy: &Policy, auth: &Auth) -> Vec<String> {
     let mut warnings = Vec::new();
     if config.access.rules.is_none()
-        && config.auth.jwt_groups_claim != nightjar_config::Auth::default().jwt_groups_claim
+        && config.auth.jwt_groups_claim != nightjar_config::internal::Auth::default().jwt_groups_claim
     {
         warnings.push("auth.jwt_groups_claim has no effect without access.rules".to_owned());
     }

@@ -1,13 +1,13 @@
 //! The node as one of several: from the configuration to its place in the cluster.
 
 use super::{Error, NodeShared};
-use nightjar_bridge::BridgeConfig;
+use nightjar_bridge::internal::BridgeConfig;
 use nightjar_broker::{BRIDGE_PREFIX, Broker, ClusterHandle, Handle};
 use nightjar_cluster::{
     BridgeAssignment, ClusterSettings, InitialMembers, MAX_CACHED_LOG_BYTES, Member, PROTOCOL, RaftTiming, Security,
     Status, Tls, TlsFiles, prepare_rejoin, shards_before,
 };
-use nightjar_config::Config;
+use nightjar_config::internal::Config;
 use nightjar_platform::clock::Clock;
 use nightjar_platform::task;
 use nightjar_store::{DiscardEffects, RecoveredStore, Store, StoreConfig, StoreError};
@@ -76,7 +76,7 @@ pub(super) fn member_options(config: &Config) -> nightjar_cluster::MemberOptions
 }
 
 /// Loads the credentials for connections between nodes.
-fn security(cluster: &nightjar_config::Cluster) -> Result<Security, TlsProblem> {
+fn security(cluster: &nightjar_config::internal::Cluster) -> Result<Security, TlsProblem> {
     let tls = if let Some(path) = &cluster.secret_file {
         Tls::from_secret_file(path)?
     } else if let Some(secret) = &cluster.secret {
@@ -236,7 +236,7 @@ pub(super) async fn prepare_bridges(
     });
     let names: BTreeSet<String> = bridges.iter().map(|plan| plan.bridge.name.clone()).collect();
     let handle = Handle::new(Arc::clone(&shared.broker));
-    shared.bridges.replace(bridges)?;
+    shared.bridges.reconfigure(bridges)?;
     member.want_bridges(names.clone());
     let started = shared.clock.tick();
     let has_session = |name: &String| handle.has_session(&format!("{BRIDGE_PREFIX}{name}"));

@@ -1,6 +1,6 @@
 //! The files that a configuration names, and which of them changed between two reloads.
 
-use nightjar_config::Config;
+use nightjar_config::internal::Config;
 use nightjar_platform::access::read_text;
 use nightjar_transport::files_at;
 use std::collections::BTreeMap;

@@ -6,7 +6,8 @@
 use crate::node::Error;
 use nightjar_auth::Identity;
 use nightjar_broker::{AdoptedSocket, Limits, Listener, ListenerSettings};
-use nightjar_config::{Config, ListenAddress, TemporaryRefusal};
+use nightjar_config::internal::Config;
+use nightjar_config::{ListenAddress, TemporaryRefusal};
 use nightjar_platform::net::{self, can_reuse_port, ensure_alone, ensure_free};
 use nightjar_transport::{Bound, Options, Tls};
 use parking_lot::Mutex;
@@ -117,7 +118,11 @@ impl LocalListener {
         (config.limits.write_timeout, config.limits.min_transfer_rate) = (NO_WRITE_TIMEOUT, 1);
         (config.mqtt.server_keep_alive, config.mqtt.max_keep_alive) = (None, None);
         (config.mqtt.allow_empty_client_id, config.mqtt.temporary_refusal) = (true, TemporaryRefusal::ReasonCode);
-        operator_settings(ListenAddress::Unix("embedded".into()), usize::MAX, Arc::new(Limits::new(&config, None)))
+        operator_settings(
+            ListenAddress::Unix("embedded".into()),
+            usize::MAX,
+            Arc::new(Limits::for_clients(&config, None)),
+        )
     }
 
     pub(crate) fn limits(&self) -> Arc<Limits> {

@@ -23,14 +23,15 @@ mod allocator;
 mod backups;
 mod bridge_changes;
 mod bridges;
-mod build;
+pub(crate) mod build;
 mod cluster;
+mod compat;
 mod config_watch;
 mod files;
 mod listeners;
 mod mounts;
 mod private_files;
-mod process;
+pub(crate) mod process;
 mod reload;
 mod running;
 mod source;
@@ -38,19 +39,22 @@ mod systemd;
 mod watcher;
 
 use crate::node::bridge_changes::OverridesStore;
-#[doc(hidden)]
-pub use crate::node::build::build_parts as parts;
-pub use crate::node::build::{build_parts, load};
 pub(crate) use crate::node::listeners::LocalListener;
 use crate::node::listeners::{ListenerChange, LoopCommand, MAX_PENDING_COMMANDS, OpenListeners};
-pub use crate::node::process::run;
 pub(crate) use crate::node::running::{Lifecycle, Phase, Running, StopError};
 pub(crate) use crate::node::source::ConfigSource;
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use compat::build_parts as parts;
+#[allow(deprecated)]
+pub use compat::{build_parts, load, run};
 use nightjar_backup::Backups;
-use nightjar_bridge::{BridgeConfig, Bridges};
+use nightjar_bridge::Bridges;
+use nightjar_bridge::internal::BridgeConfig;
 use nightjar_broker::{Broker, Handle, Limits};
 use nightjar_cluster::Member;
-use nightjar_config::{Config, ConfigErrors, Loaded};
+use nightjar_config::ConfigErrors;
+use nightjar_config::internal::{Config, Loaded};
 use nightjar_platform::clock::Clock;
 use nightjar_platform::{memory, open_files, task};
 use nightjar_store::{Durability, Fatal, Store, StoreConfig, StoreError};
@@ -192,7 +196,7 @@ impl Node {
         // Both come before the parts are built, so that they do not hide a later change.
         let files = files::FileContents::read(config);
         let config_watch = config.node.watch_config.then(|| config_watch::ConfigWatch::new(&source, config));
-        let (watcher, parts) = watcher::Watcher::start(config, || build_parts(&loaded, &clock, None))?;
+        let (watcher, parts) = watcher::Watcher::start(config, || build::build_parts(&loaded, &clock, None))?;
         reload::log_warnings(&parts.warnings);
         tracing::info!(limit = open_files::limit(), connections = parts.limits.max_sockets(), "file descriptor limit");
         parts.access.warn_of_unproved_names();
@@ -206,8 +210,9 @@ impl Node {
         resources.store = Some(store.clone());
         let broker = Broker::new(store.clone(), clock.clone(), parts.limits, parts.access, cluster);
         resources.broker = Some(Arc::clone(&broker));
-        let is_closed =
-            |listener: &&nightjar_config::Listener| listener.anonymous && broker.access().auth.closes(&listener.name);
+        let is_closed = |listener: &&nightjar_config::internal::Listener| {
+            listener.anonymous && broker.access().auth.closes(&listener.name)
+        };
         for listener in config.listeners.iter().filter(is_closed) {
             tracing::info!(name = %listener.name, "dynamic security is enabled: this listener accepts only authenticated clients");
         }
@@ -251,7 +256,7 @@ impl Node {
         for _ in 1..workers {
             next_loop()?;
         }
-        listeners.set_console_limits(Arc::new(Limits::new(config, None)));
+        listeners.set_console_limits(Arc::new(Limits::for_clients(config, None)));
         let overrides = OverridesStore::new(&loaded.config);
         let (started, needs_restart) = (loaded.config.clone(), Vec::new());
         let state =
@@ -289,7 +294,7 @@ impl Node {
         if let (true, Some((bridges, _))) = (is_standalone, &mut node.not_opened) {
             // Before clients can publish: earlier messages would be acknowledged but not forwarded. And before the API can
             // change bridges, which their start would undo.
-            node.shared.bridges.start(std::mem::take(bridges))?;
+            node.shared.bridges.start_all(std::mem::take(bridges))?;
         }
         // Whoever is let in may ask the API as well.
         crate::node::admin_api::start_admin_api(&node.shared)?;

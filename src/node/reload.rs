@@ -7,7 +7,8 @@ use crate::node::config_watch::FileTexts;
 use crate::node::files::{FileContents, named_files};
 use crate::node::watcher::Watcher;
 use nightjar_broker::{BoxFuture, Limits};
-use nightjar_config::{Changes, Config, ConfigErrors, Loaded, OverridesFile};
+use nightjar_config::internal::{Config, Loaded};
+use nightjar_config::{Changes, ConfigErrors, OverridesFile};
 use nightjar_platform::task;
 use nightjar_policy::Policy;
 use std::path::PathBuf;
@@ -141,11 +142,11 @@ impl NodeShared {
         // Nothing below can fail.
         state.listeners.apply(change);
         state.listeners.listeners().for_each(|listener| self.broker.note_listener(listener));
-        state.listeners.set_console_limits(Arc::new(Limits::new(&loaded.config, None)));
+        state.listeners.set_console_limits(Arc::new(Limits::for_clients(&loaded.config, None)));
         self.local_listener.reload(&loaded.config);
         new.apply(&self.broker);
         self.broker.drop_revoked();
-        if let Err(error) = self.bridges.replace(bridges) {
+        if let Err(error) = self.bridges.reconfigure(bridges) {
             tracing::error!(%error, "cannot start a bridge");
         }
         if let Some(member) = &self.member {

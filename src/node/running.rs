@@ -3,7 +3,7 @@
 //! Nothing here changes the state of the process. The caller's thread only waits, so it may belong to any async runtime.
 
 use super::{ConfigSource, Error, LAST_CHECKPOINT_TIME, Node, NodeShared, Resources};
-use nightjar_config::{Config, Loaded};
+use nightjar_config::internal::{Config, Loaded};
 use nightjar_platform::supervisor::Scope;
 use nightjar_platform::task;
 use nightjar_store::Fatal;

@@ -1,7 +1,8 @@
 //! The section `[cluster]`: compatible settings, and errors for the others.
 
 use super::Setup;
-use nightjar::config::{Changes, Config};
+use nightjar::config::Changes;
+use nightjar::config::internal::Config;
 use std::path::Path;
 use std::time::Duration;
 

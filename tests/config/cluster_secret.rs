@@ -1,7 +1,8 @@
 //! The cluster secret: its settings, its file, and the certificates that are derived from it.
 
 use super::Setup;
-use nightjar::config::{Changes, Config};
+use nightjar::config::Changes;
+use nightjar::config::internal::Config;
 use nightjar_transport::cluster_secret::NodeCredentials;
 use rustls::RootCertStore;
 use rustls::client::WebPkiServerVerifier;

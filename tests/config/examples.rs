@@ -1,7 +1,7 @@
 //! The examples of the manual, as they stand there: each configuration has no mistake, and each command is known.
 
 use super::Setup;
-use nightjar::config::Config;
+use nightjar::config::internal::Config;
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};

@@ -1,7 +1,8 @@
 //! `nightjar import mosquitto` as a command: what it writes, what it refuses, and how it exits.
 
 use super::names_in;
-use nightjar::config::{Config, Sources};
+use nightjar::config::Sources;
+use nightjar::config::internal::Config;
 use nightjar_mqtt::QoS;
 use nightjar_policy::{Policy, Rules, Subject};
 use std::fs;

@@ -15,7 +15,8 @@ mod overlay;
 mod precedence;
 mod text_files;
 
-use nightjar::config::{Config, ConfigErrors, Loaded, Sources};
+use nightjar::config::internal::{Config, Loaded};
+use nightjar::config::{ConfigErrors, Sources};
 use std::ffi::OsString;
 use std::fs;
 use std::path::PathBuf;

@@ -149,6 +149,6 @@ fn listeners_can_be_a_list() {
     assert_eq!(Setup::file(&setup().load().unwrap().effective()).config(), config);
 }
 
-fn port(listener: &nightjar::config::Listener) -> u16 {
+fn port(listener: &nightjar::config::internal::Listener) -> u16 {
     listener.address.ip().expect("an IP address").port()
 }

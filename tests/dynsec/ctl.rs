@@ -111,7 +111,7 @@ fn explain_names_the_role() {
 /// What an import writes into the store counts from the first start on.
 #[test]
 fn an_import_of_mosquitto_takes_the_users_along() {
-    let shards = format!("store.shards={}", nightjar::config::Config::default().store.shards);
+    let shards = format!("store.shards={}", nightjar::config::internal::Config::default().store.shards);
     let mut broker = Broker::prepare(&[&shards]);
     let folder = broker.scratch().to_owned();
     broker.write("dynamic-security.json", &crate::fixture::cases("about")[0]["start_file"].to_string());

@@ -31,7 +31,7 @@ fn file(start: &Value) -> Value {
 }
 
 fn imported() -> Broker {
-    let shards = format!("store.shards={}", nightjar::config::Config::default().store.shards);
+    let shards = format!("store.shards={}", nightjar::config::internal::Config::default().store.shards);
     let mut broker = Broker::prepare(&[&shards]);
     let folder = broker.scratch().to_owned();
     broker.write("dynamic-security.json", &file(&crate::fixture::cases("about")[0]["start_file"]).to_string());

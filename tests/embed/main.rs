@@ -2,6 +2,7 @@
 //!
 //! This file, `enums`, `signatures` and `traits` were written against the release 5e8adba, and stand for the programs of users.
 //! If they do not compile, fix the crates, not the test.
+#![allow(deprecated, reason = "these tests use the released API")]
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod builder;

@@ -39,8 +39,9 @@ impl Auth {
     ///
     /// # Errors
     /// With every mistake in files and keys.
-    pub fn new(
-        settings: &nightjar_config::Auth,
+    #[doc(hidden)]
+    pub fn from_settings(
+        settings: &nightjar_config::internal::Auth,
         certificates: bool,
         clock: Clock,
         previous: Option<&Self>,
@@ -122,7 +123,8 @@ impl Auth {
 
     /// Warnings about settings and files that probably do not do what the operator intends.
     #[must_use]
-    pub fn warnings(&self, settings: &nightjar_config::Auth) -> Vec<String> {
+    #[doc(hidden)]
+    pub fn settings_warnings(&self, settings: &nightjar_config::internal::Auth) -> Vec<String> {
         let token_warnings = match &self.jwt {
             Some(jwt) => jwt.warnings(settings),
             None if settings.jwt_issuer.is_some() => {

@@ -19,6 +19,7 @@
 mod cache;
 mod callout;
 mod chain;
+mod compat;
 pub mod file;
 pub mod hash;
 mod http;

@@ -180,7 +180,7 @@ mod tests {
     struct Case {
         folder: tempfile::TempDir,
         clock: Clock,
-        settings: nightjar_config::Auth,
+        settings: nightjar_config::internal::Auth,
     }
 
     impl Case {
@@ -188,16 +188,16 @@ mod tests {
             let folder = tempfile::tempdir().unwrap();
             let path = folder.path().join("passwords");
             fs::write(&path, users).unwrap();
-            let settings = nightjar_config::Auth {
+            let settings = nightjar_config::internal::Auth {
                 password_file: Some(path),
                 backoff_after: 2,
-                ..nightjar_config::Auth::default()
+                ..nightjar_config::internal::Auth::default()
             };
             Self { folder, clock: Clock::manual(Wall(1_000)), settings }
         }
 
         fn auth(&self, previous: Option<&Auth>) -> Auth {
-            Auth::new(&self.settings, false, self.clock.clone(), previous).unwrap()
+            Auth::from_settings(&self.settings, false, self.clock.clone(), previous).unwrap()
         }
 
         fn write(&self, users: &str) {
@@ -268,7 +268,8 @@ mod tests {
             let closed = case.auth(None).authenticate(&attempt(Some(""), password)).await;
             assert_eq!(closed.err(), Some(Denied::BadCredentials), "where a name is needed, it is a wrong one");
         }
-        let nobody = Auth::new(&nightjar_config::Auth::default(), false, case.clock.clone(), None).unwrap();
+        let nobody =
+            Auth::from_settings(&nightjar_config::internal::Auth::default(), false, case.clock.clone(), None).unwrap();
         let claimed = nobody.authenticate(&open(Some("eve"), Some("x"))).await.unwrap();
         assert!(claimed.user.is_some() && claimed.owner().is_none());
         assert_eq!(nobody.authenticate(&attempt(None, None)).await.err(), Some(Denied::NoCredentials));
@@ -292,7 +293,7 @@ mod tests {
         assert!(!after.still_stands(&claimed, &here), "names are now checked");
         assert!(after.authenticate(&attempt(Some("bob"), Some("pw"))).await.is_err(), "what is remembered is the line");
         case.write("ann:nonsense\n");
-        let problems = Auth::new(&case.settings, false, case.clock.clone(), Some(&after)).err().unwrap();
+        let problems = Auth::from_settings(&case.settings, false, case.clock.clone(), Some(&after)).err().unwrap();
         assert!(problems[0].text.contains("passwords:1: expected a hash"), "{problems:?}");
     }
 

@@ -82,7 +82,7 @@ pub(crate) struct Source<'a> {
 }
 
 impl Throttle {
-    pub(crate) fn new(settings: &nightjar_config::Auth, clock: Clock, previous: Option<&Self>) -> Self {
+    pub(crate) fn new(settings: &nightjar_config::internal::Auth, clock: Clock, previous: Option<&Self>) -> Self {
         let empty = || Tables {
             clients: RecentMap::new(CAPACITY),
             accepted_users: RecentMap::new(CAPACITY),
@@ -216,7 +216,7 @@ mod tests {
     use std::time::Duration;
 
     fn throttle() -> Arc<Throttle> {
-        Arc::new(Throttle::new(&nightjar_config::Auth::default(), Clock::manual(Wall(0)), None))
+        Arc::new(Throttle::new(&nightjar_config::internal::Auth::default(), Clock::manual(Wall(0)), None))
     }
 
     fn guess(throttle: &Arc<Throttle>, client_id: &str, user: &str, password: usize) -> Guess {

@@ -148,7 +148,7 @@ mod tests {
         let (case, directory) = (case.unwrap(), Directory::default());
         directory.apply(1, nightjar_dynsec::read_file(&case["file"].to_string()).unwrap().0);
         let clock = Clock::manual(Wall(1_700_000_000_000));
-        let auth = Auth::new(&nightjar_config::Auth::default(), false, clock, None).unwrap();
+        let auth = Auth::from_settings(&nightjar_config::internal::Auth::default(), false, clock, None).unwrap();
         auth.use_directory(directory.clone());
         for login in case["logins"].as_array().unwrap() {
             let text = |field: &str| login[field].as_str().unwrap();

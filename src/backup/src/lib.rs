@@ -14,6 +14,7 @@
 //! | `source` | the file that a restore or an import reads |
 //! | `lines` | exports and imports |
 
+mod compat;
 mod error;
 mod format;
 mod lines;
@@ -23,10 +24,12 @@ mod schedule;
 mod service;
 mod source;
 
+#[allow(deprecated)]
+pub use compat::{import, import_from};
 pub use error::BackupError;
 pub use format::Summary;
 pub use lines::export::{Exported, export};
-pub use lines::import::{Imported, import, import_from};
+pub use lines::import::Imported;
 pub use lines::publish::{Published, Server, publish, publish_from};
 pub use lines::read::LineError;
 pub use lines::{Counts, ImportError, Selection};
@@ -35,3 +38,9 @@ pub use restore::{Restored, inspect, inspect_from, restore, restore_from};
 pub use schedule::Schedule;
 pub use service::{Backup, BackupStatus, Backups, KeptFile};
 pub use source::Source;
+
+/// Unstable: for Nightjar's own crates only. Any release may change these items.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::lines::import::import;
+}

@@ -1,8 +1,9 @@
 //! Starts, changes and stops the bridges of a node, each on its own thread, so that a slow remote delays no other
 //! bridge.
 
+use super::internal::BridgeConfig;
 use super::status::{BridgeActivity, BridgeState, BridgeStatus};
-use super::{BridgeConfig, BridgeHost, Counts};
+use super::{BridgeHost, Counts};
 use crate::queue::{self, Node, Queue, client_id, session_settings};
 use crate::task::{BridgeCommand, BridgeTask, StartupGuard};
 use nightjar_base::{Wall, millis};
@@ -98,17 +99,19 @@ impl Bridges {
     ///
     /// # Errors
     /// When a thread for a new bridge cannot be started.
-    pub fn replace(&self, configs: Vec<BridgeConfig>) -> io::Result<()> {
+    #[doc(hidden)]
+    pub fn reconfigure(&self, configs: Vec<BridgeConfig>) -> io::Result<()> {
         let (startup_guard, _) = sync_channel(1);
         self.replace_guarded(configs, &startup_guard)
     }
 
-    /// Like [`Self::replace`], for the start of the node: returns when every bridge has its session, so that no message
+    /// Like [`Self::reconfigure`], for the start of the node: returns when every bridge has its session, so that no message
     /// published after that is missed.
     ///
     /// # Errors
     /// When a thread for a bridge cannot be started.
-    pub fn start(&self, configs: Vec<BridgeConfig>) -> io::Result<()> {
+    #[doc(hidden)]
+    pub fn start_all(&self, configs: Vec<BridgeConfig>) -> io::Result<()> {
         let (startup_guard, all_started) = sync_channel(1);
         self.replace_guarded(configs, &startup_guard)?;
         drop(startup_guard);
@@ -235,13 +238,15 @@ impl Bridges {
 
     /// The state of all bridges, by name.
     #[must_use]
-    pub fn snapshots(&self) -> Vec<BridgeSnapshot> {
+    #[doc(hidden)]
+    pub fn inspect_all(&self) -> Vec<BridgeSnapshot> {
         self.state.lock().bridges.values().map(|one| self.take_snapshot(one)).collect()
     }
 
     /// The state of the bridge `name`.
     #[must_use]
-    pub fn snapshot(&self, name: &str) -> Option<BridgeSnapshot> {
+    #[doc(hidden)]
+    pub fn inspect(&self, name: &str) -> Option<BridgeSnapshot> {
         self.state.lock().bridges.get(name).map(|one| self.take_snapshot(one))
     }
 

@@ -2,10 +2,11 @@
 //!
 //! A bridge reads its queue as an MQTT 5 client, through a socket pair and a listener of its own.
 
+use crate::BridgeHost;
 use crate::connection::{ConnectionError, MqttConnection};
+use crate::internal::BridgeConfig;
 use crate::status::{BridgeState, BridgeStatus};
 use crate::ways::Ways;
-use crate::{BridgeConfig, BridgeHost};
 use nightjar_auth::Identity;
 use nightjar_base::millis;
 use nightjar_broker::{

@@ -2,9 +2,9 @@
 //!
 //! This file knows nothing about the protocol of the remote. A [`Destination`] runs one connection at a time.
 
-use crate::BridgeConfig;
 use crate::backoff::backoff;
 use crate::destination::{Destination, Outcome};
+use crate::internal::BridgeConfig;
 use crate::queue::Queue;
 use crate::status::BridgeState;
 use nightjar_base::{Wall, millis};

@@ -45,6 +45,7 @@ mod apply_effects;
 mod backlog_reader;
 mod broker;
 mod cluster;
+mod compat;
 mod connect;
 mod connection;
 mod deliver;

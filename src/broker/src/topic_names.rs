@@ -131,10 +131,10 @@ pub(crate) fn expand_mount_point(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nightjar_config::Config;
+    use nightjar_config::internal::Config;
 
     fn limits() -> Limits {
-        Limits { delayed_publish: true, queue_prefix: true, ..Limits::new(&Config::default(), None) }
+        Limits { delayed_publish: true, queue_prefix: true, ..Limits::for_clients(&Config::default(), None) }
     }
 
     #[test]

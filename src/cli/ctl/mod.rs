@@ -385,7 +385,7 @@ pub(super) fn run(ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Result<()
 /// Reloads a broker that has no admin socket where its configuration says. It cannot answer, so mistakes are looked for here.
 fn reload_by_signal(sources: &Sources, process: i32) -> Result<(), Failure> {
     let clock = Clock::machine();
-    let checked = node::load(sources, &clock).and_then(|loaded| node::build_parts(&loaded, &clock, None));
+    let checked = node::build::load(sources, &clock).and_then(|loaded| node::build::build_parts(&loaded, &clock, None));
     let parts = checked.map_err(|mistakes| {
         Failure::Input(format!("{mistakes}\nnot reloaded: the previous configuration remains in effect").into())
     })?;

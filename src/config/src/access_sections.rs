@@ -100,7 +100,7 @@ impl ValueType<PathBuf> for PathOrUrl {
     }
 }
 
-fn as_url(path: &Path) -> Option<&str> {
+pub(super) fn as_url(path: &Path) -> Option<&str> {
     path.to_str().filter(|text| text.contains("://"))
 }
 

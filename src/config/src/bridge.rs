@@ -327,12 +327,18 @@ impl Bridge {
                 reader.mistake(&key(field), format!("missing: expected {expected}"));
             }
         }
+        let is_sink = reader.raw(&key("address")).and_then(SinkAddress::find).is_some();
+        Self::take(name, reader, Self::defaults(preset, is_sink))
+    }
+
+    /// The values of the settings that the operator omits.
+    pub(super) fn defaults(preset: Preset, is_sink: bool) -> Self {
         let mut default = preset.settings();
-        if reader.raw(&key("address")).and_then(SinkAddress::find).is_some() {
+        if is_sink {
             // Most sensors publish with QoS 0, and their readings should outlast a restart of the database.
             (default.max_inflight, default.queue_qos0) = (sink::MAX_INFLIGHT, true);
         }
-        Self::take(name, reader, default)
+        default
     }
 
     /// Checks settings that depend on each other.

@@ -1,8 +1,9 @@
 //! Settings of a cluster, and the format of host names and ports.
 
+use super::ListenAddress;
+use super::internal::Config;
 use super::reader::Reader;
 use super::sections::{Described, Durability, Section, section};
-use super::{Config, ListenAddress};
 use crate::value::network::{Hidden, IpAddress, Secret, Texts};
 use crate::value::{Count, FilePath, Flag, Or, RawValue, Span, ValueType, Word, quote, show_size};
 use nightjar_base::LARGEST_CLUSTER_PACKET;

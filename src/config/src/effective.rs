@@ -1,11 +1,13 @@
 //! Writes a configuration as TOML with the origin of every value, and as the manual's reference page.
 
 use super::bridge::{self, Bridge};
+use super::internal::{
+    Access, Admin, Auth, Backup, Cluster, Config, Limits, Loaded, Log, Mqtt, Node, Session, Store, Sys,
+};
 use super::listener::{self, Listener};
 use super::names::{manual_name, older_names};
 use super::preset::Preset;
 use super::sections::{Described, Section};
-use super::{Access, Admin, Auth, Backup, Cluster, Config, Limits, Loaded, Log, Mqtt, Node, Session, Store, Sys};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 

@@ -15,6 +15,7 @@
 mod access_sections;
 mod bridge;
 mod cluster;
+mod compat;
 mod effective;
 mod error;
 mod files;
@@ -27,21 +28,27 @@ mod overlay;
 mod preset;
 mod reader;
 mod remote;
+mod root;
 mod sections;
 mod sink;
 mod sink_address;
 mod topics;
 mod value;
 
-pub use crate::access_sections::{Access, Admin, Auth, DeniedPublish, ForeignSession, HttpBody, HttpFormat, TokenIn};
+pub use crate::access_sections::{DeniedPublish, ForeignSession, HttpBody, HttpFormat, TokenIn};
 pub use crate::error::{ConfigError, ConfigErrors};
 pub use crate::value::network::{ListenAddress, Secret, shown_address};
-pub use bridge::{Bridge, Mode, QueueOverflow, Start, Version};
-pub use cluster::{Cluster, NodeRole, is_host};
+pub use bridge::{Mode, QueueOverflow, Start, Version};
+pub use cluster::{NodeRole, is_host};
+#[allow(deprecated)]
+pub use compat::{
+    Access, Admin, Auth, Backup, Bridge, Cluster, Config, Limits, Listener, Loaded, Log, Mqtt, Node, Session, Store,
+    Sys,
+};
 pub use effective::Changes;
 pub use layers::Sources;
-pub use limits::{Limits, RatePolicy};
-pub use listener::{Anonymous, Identity, Listener};
+pub use limits::RatePolicy;
+pub use listener::{Anonymous, Identity};
 #[doc(hidden)]
 pub use nightjar_base::LARGEST_CLUSTER_PACKET;
 #[doc(hidden)]
@@ -50,209 +57,19 @@ pub use overlay::{BridgeOverrides, OverridesFile, parse_argument};
 pub use preset::Preset;
 pub use reader::Origin;
 pub use remote::{Remote, Scheme};
-pub use sections::{
-    Backup, Durability, Format, Level, Log, Mqtt, Node, Overflow, Session, Store, Sys, TemporaryRefusal,
-};
+pub use sections::{Durability, Format, Level, Overflow, TemporaryRefusal};
 pub use sink::{Sink, SinkFormat};
 pub use sink_address::{SinkAddress, SinkKind};
 pub use topics::{ClientEventFormat, ControlCharacters, SharedStrategy, TopicPolicy, is_mount_point};
 
-use reader::Reader;
-use sections::Section;
-use std::collections::BTreeMap;
-
-/// The complete, validated configuration. The default is that of a broker without any settings.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Config {
-    /// Process settings.
-    pub node: Node,
-    /// The listeners for clients; at least one.
-    pub listeners: Vec<Listener>,
-    /// Bridges to other brokers, and sinks.
-    pub bridges: Vec<Bridge>,
-    /// Durability settings.
-    pub store: Store,
-    /// Sessions and their queues.
-    pub session: Session,
-    /// Limits of the MQTT protocol.
-    pub mqtt: Mqtt,
-    /// Resource limits.
-    pub limits: Limits,
-    /// Authentication.
-    pub auth: Auth,
-    /// Access rules.
-    pub access: Access,
-    /// The admin API.
-    pub admin: Admin,
-    /// Cluster settings.
-    pub cluster: Cluster,
-    /// The `$SYS` topics.
-    pub sys: Sys,
-    /// The log.
-    pub log: Log,
-    /// Scheduled backups.
-    pub backup: Backup,
-}
-
-impl Default for Config {
-    fn default() -> Self {
-        Self {
-            node: Node::default(),
-            listeners: vec![Listener::default()],
-            bridges: Vec::new(),
-            store: Store::default(),
-            session: Session::default(),
-            mqtt: Mqtt::default(),
-            limits: Limits::default(),
-            auth: Auth::default(),
-            access: Access::default(),
-            admin: Admin::default(),
-            cluster: Cluster::default(),
-            sys: Sys::default(),
-            log: Log::default(),
-            backup: Backup::default(),
-        }
-    }
-}
-
-/// A configuration with the origin of its values.
-#[derive(Clone, Debug)]
-pub struct Loaded {
-    /// The configuration.
-    pub config: Config,
-    /// The origin of each value that is not a default, by `section.key`.
-    pub origins: BTreeMap<String, Origin>,
-}
-
-impl Config {
-    /// Reads and validates the configuration. Changes nothing.
-    ///
-    /// # Errors
-    /// With all errors, not only the first.
-    pub fn load(sources: &Sources) -> Result<Loaded, ConfigErrors> {
-        let (loaded, mistakes) = Self::load_partly(sources)?;
-        if mistakes.0.is_empty() { Ok(loaded) } else { Err(mistakes) }
-    }
-
-    /// Reads the configuration in spite of mistakes, which are returned: what is wrong has its default. For a search for
-    /// further mistakes.
-    ///
-    /// # Errors
-    /// When a config file cannot be read.
-    pub fn load_partly(sources: &Sources) -> Result<(Loaded, ConfigErrors), ConfigErrors> {
-        let mut reader = Reader::new(layers::collect_values(sources)?);
-        let config = Self::read(&mut reader);
-        config.check(&mut reader);
-        let (origins, mistakes) = reader.finish();
-        Ok((Loaded { config, origins }, ConfigErrors(mistakes)))
-    }
-
-    fn read(reader: &mut Reader) -> Self {
-        let mut listeners: Vec<Listener> =
-            reader.names("listeners").iter().map(|name| Listener::read(name, reader)).collect();
-        if listeners.is_empty() {
-            listeners.push(Listener::default());
-        }
-        let auth = Auth::read(reader);
-        let authentication = auth.is_configured(listeners.iter().any(Listener::uses_certificate_names));
-        listeners.iter_mut().for_each(|listener| listener.apply_anonymous_default(reader, authentication));
-        Self {
-            node: Node::read(reader),
-            listeners,
-            bridges: reader.names("bridges").iter().map(|name| Bridge::read(name, reader)).collect(),
-            store: Store::read(reader),
-            session: Session::read(reader),
-            mqtt: Mqtt::read(reader),
-            limits: Limits::read(reader),
-            auth,
-            access: Access::read(reader),
-            admin: Admin::read(reader),
-            cluster: Cluster::read(reader),
-            sys: Sys::read(reader),
-            log: Log::read(reader),
-            backup: Backup::read(reader),
-        }
-    }
-
-    /// Whether any authentication method is configured.
-    #[must_use]
-    pub fn has_authentication(&self) -> bool {
-        self.auth.is_configured(self.listeners.iter().any(Listener::uses_certificate_names))
-    }
-
-    /// Checks settings that depend on each other.
-    fn check(&self, reader: &mut Reader) {
-        // A method with an invalid value was already reported, and must not also count as missing.
-        let authentication = self.has_authentication() || Auth::has_invalid_method(reader);
-        for (position, listener) in self.listeners.iter().enumerate() {
-            listener.check(reader);
-            let key = format!("listeners.{}.address", listener.name);
-            if !listener.anonymous && !authentication && !listener.address.is_local() {
-                reader.mistake(
-                    &format!("listeners.{}.anonymous", listener.name),
-                    format!(
-                        "{} can be reached from other machines and there is no authentication: set auth.password_file \
-                         or another authentication method (auth.admin_password for dynamic security), \
-                         or set this to true (or start with --anonymous) to accept all clients, or listen on a \
-                         loopback address",
-                        listener.address
-                    ),
-                );
-            }
-            if let (ListenAddress::Ip(address), Some(admin)) = (&listener.address, self.admin.address)
-                && address.port() == admin.port()
-                && admin.port() != 0
-                && (address.ip() == admin.ip() || address.ip().is_unspecified() || admin.ip().is_unspecified())
-                && address.is_ipv4() == admin.is_ipv4()
-            {
-                let text = format!("{address} is already used by admin.address: give one of them another port");
-                reader.mistake(&key, text);
-            }
-            let has_port = !matches!(listener.address, ListenAddress::Ip(address) if address.port() == 0);
-            let same = |other: &&Listener| {
-                other.address == listener.address
-                    && has_port
-                    && !reader.is_invalid(&format!("listeners.{}.address", other.name))
-            };
-            if let Some(other) = self.listeners[..position].iter().find(same) {
-                reader.mistake(&key, format!("{} is already used by listeners.{}", listener.address, other.name));
-            }
-        }
-        topics::check(&self.mqtt, reader);
-        self.bridges.iter().for_each(|bridge| bridge.check(reader));
-        self.cluster.check(self, reader);
-        if self.access.rules.is_some() && self.access.mosquitto_acl.is_some() {
-            reader.mistake(
-                "access.mosquitto_acl",
-                "expected either access.rules or access.mosquitto_acl, not both".to_owned(),
-            );
-        }
-        if self.auth.backoff_first > self.auth.backoff_max {
-            reader.mistake("auth.backoff_first", "expected at most the value of auth.backoff_max".to_owned());
-        }
-        // A journal record contains what all shards make durable at once, and its length has four bytes.
-        let record = u64::from(self.store.shards) * u64::from(self.mqtt.max_packet_size);
-        if record > u64::from(u32::MAX) {
-            reader.mistake(
-                "mqtt.max_packet_size",
-                format!(
-                    "this value multiplied by store.shards is {record} bytes, expected less than 4 GiB: \
-                     lower one of them"
-                ),
-            );
-        }
-        if self.limits.outbox_high > self.limits.outbox_max {
-            reader.mistake("limits.outbox_high", "expected at most the value of limits.outbox_max".to_owned());
-        }
-        // The journal is freed by whole segments, so it needs several.
-        if self.store.journal_budget < self.store.segment_size.saturating_mul(4) {
-            reader.mistake("store.journal_budget", "expected at least four times store.segment_size".to_owned());
-        }
-        // With `durability = "memory"` the folder is not used.
-        if self.store.durability != Durability::Memory
-            && let Err(problem) = access::check_folder(&self.node.data)
-        {
-            reader.mistake("node.data", problem);
-        }
-    }
+/// Unstable: for Nightjar's own crates only. Any release may change these items.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::access_sections::{Access, Admin, Auth};
+    pub use crate::bridge::Bridge;
+    pub use crate::cluster::Cluster;
+    pub use crate::limits::Limits;
+    pub use crate::listener::Listener;
+    pub use crate::root::{Config, Loaded};
+    pub use crate::sections::{Backup, Log, Mqtt, Node, Session, Store, Sys};
 }

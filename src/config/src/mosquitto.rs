@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn every_suggested_setting_exists() {
-        let manual = crate::Config::manual();
+        let manual = crate::internal::Config::manual();
         for (_, setting) in OPTIONS.iter().filter(|(_, setting)| *setting != "include") {
             assert!(manual.contains(&format!("### `{setting}`")), "{setting}");
         }

@@ -1,6 +1,6 @@
 //! The values of the settings that change how topics are treated.
 
-use crate::Mqtt;
+use crate::internal::Mqtt;
 use crate::reader::Reader;
 use crate::value::network::Texts;
 use crate::value::{RawValue, Span, ValueType, Word};

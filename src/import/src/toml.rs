@@ -129,7 +129,8 @@ fn unquote(value: &str) -> Option<String> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use nightjar_config::{Config, Sources};
+    use nightjar_config::Sources;
+    use nightjar_config::internal::Config;
 
     #[test]
     fn texts_survive_a_round_trip() {

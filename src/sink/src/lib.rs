@@ -11,6 +11,7 @@
 //! | `postgres` | Transactions, the progress table and the meaning of errors |
 //! | `stream` | Lets the client libraries use the broker's TCP and TLS sockets |
 
+mod compat;
 mod format;
 mod http;
 mod postgres;
@@ -21,7 +22,8 @@ pub use postgres::Progress;
 pub use record::{Origin, Record};
 
 use format::Encoder;
-use nightjar_config::{Bridge, SinkKind, access};
+use nightjar_config::internal::Bridge;
+use nightjar_config::{SinkKind, access};
 use nightjar_platform::clock::Clock;
 use nightjar_transport::{DialTls, Target};
 use std::path::Path;
@@ -99,7 +101,8 @@ impl WriteError {
 impl Sink {
     /// Prepares the sink of `bridge`, whose settings are `settings`.
     #[must_use]
-    pub fn new(bridge: &Bridge, settings: &nightjar_config::Sink) -> Self {
+    #[doc(hidden)]
+    pub fn for_bridge(bridge: &Bridge, settings: &nightjar_config::Sink) -> Self {
         let encoder = Encoder::new(settings);
         Self { bridge: bridge.clone(), settings: settings.clone(), encoder, has_seen_table: false }
     }

@@ -3,16 +3,20 @@
 //! Two rules of its own: a log line never makes a connection's thread wait (see `writer`), and nothing that came from the
 //! network is logged unless it went through [`escape`].
 
+mod compat;
 mod escape;
 mod log_file;
 mod log_throttle;
 mod writer;
 
 pub use crate::log_throttle::LogThrottle;
+#[allow(deprecated)]
+pub use compat::{setup, setup_with_private_folder};
 pub use escape::{Escaped, escape, escape_whole, percent_encode, plain};
 pub use writer::{flush, written};
 
-use nightjar_config::{Format, Level, Log};
+use nightjar_config::internal::Log;
+use nightjar_config::{Format, Level};
 use parking_lot::Mutex;
 use std::io::{IsTerminal as _, Write};
 use std::path::{Path, PathBuf};
@@ -55,13 +59,9 @@ pub enum Error {
     AlreadySetUp,
 }
 
-/// Sets the log up for the whole process.
-pub fn setup(log: &Log) -> Result<Guard, Error> {
-    setup_with_private_folder(log, None)
-}
-
-/// The same. A log file in `private` is for its owner alone.
-pub fn setup_with_private_folder(log: &Log, private: Option<&Path>) -> Result<Guard, Error> {
+/// Sets up logging for the whole process. Only its owner can read a log file in the directory `private`.
+#[doc(hidden)]
+pub fn install(log: &Log, private: Option<&Path>) -> Result<Guard, Error> {
     let format_lost: writer::FormatLost = match log.format {
         Format::Text => |count| format!("WARN log lines lost count={count}"),
         Format::Json => |count| format!("{{\"level\":\"WARN\",\"message\":\"log lines lost\",\"count\":{count}}}"),

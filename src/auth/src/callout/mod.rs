@@ -54,7 +54,10 @@ struct CachedVerdict {
 
 impl Callout {
     /// The service in the settings, if there is one.
-    pub(crate) fn new(settings: &nightjar_config::Auth, previous: Option<&Self>) -> Result<Option<Self>, FileError> {
+    pub(crate) fn new(
+        settings: &nightjar_config::internal::Auth,
+        previous: Option<&Self>,
+    ) -> Result<Option<Self>, FileError> {
         let Some(url) = &settings.http_url else { return Ok(None) };
         let error = |text: String| FileError { key: "auth.http_url", text };
         let hint = if url.contains('@') { "; set secrets in auth.http_token" } else { "" };

@@ -32,10 +32,10 @@ fn service(answer: &'static str) -> (String, Arc<AtomicUsize>) {
 }
 
 fn callout(url: &str) -> Callout {
-    let settings = nightjar_config::Auth {
+    let settings = nightjar_config::internal::Auth {
         http_url: Some(url.to_owned()),
         http_timeout: Duration::from_millis(500),
-        ..nightjar_config::Auth::default()
+        ..nightjar_config::internal::Auth::default()
     };
     Callout::new(&settings, None).unwrap().unwrap()
 }
@@ -54,7 +54,7 @@ fn attempt<'a>(password: &'a [u8]) -> Credentials<'a> {
 }
 
 async fn ask(callout: &Callout, password: &[u8], clock: &Clock) -> Result<MethodResult, Denied> {
-    let throttle = Arc::new(Throttle::new(&nightjar_config::Auth::default(), clock.clone(), None));
+    let throttle = Arc::new(Throttle::new(&nightjar_config::internal::Auth::default(), clock.clone(), None));
     let guess = throttle.guess(Source { address: None, certificate: None, client_id: "" }, None, None);
     callout.authenticate(&attempt(password), &ConnectionDetails::default(), &guess, clock).await
 }

@@ -13,13 +13,13 @@ const AUTO: &str = "auto";
 
 /// Reads claims as the settings describe them.
 pub(super) struct ClaimReader {
-    settings: nightjar_config::Auth,
+    settings: nightjar_config::internal::Auth,
     missing_groups_log: Once,
     missing_permissions_log: Once,
 }
 
 impl ClaimReader {
-    pub(super) fn new(settings: &nightjar_config::Auth) -> Self {
+    pub(super) fn new(settings: &nightjar_config::internal::Auth) -> Self {
         Self { settings: settings.clone(), missing_groups_log: Once::new(), missing_permissions_log: Once::new() }
     }
 

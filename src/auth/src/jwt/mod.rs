@@ -62,7 +62,7 @@ enum TokenError {
 impl Jwt {
     /// The keys in the settings; `None` if there are none.
     pub(crate) fn new(
-        settings: &nightjar_config::Auth,
+        settings: &nightjar_config::internal::Auth,
         previous: Option<&Self>,
     ) -> Result<Option<Self>, Vec<FileError>> {
         let local = LocalKeys {
@@ -89,7 +89,7 @@ impl Jwt {
     }
 
     /// Warnings about settings that accept more tokens than the operator probably intends.
-    pub(crate) fn warnings(&self, settings: &nightjar_config::Auth) -> Vec<&'static str> {
+    pub(crate) fn warnings(&self, settings: &nightjar_config::internal::Auth) -> Vec<&'static str> {
         let mut warnings = Vec::new();
         if settings.jwt_audience.is_none() {
             warnings.push("auth.jwt_audience is not set: tokens that were issued for other services are accepted");

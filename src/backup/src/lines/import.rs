@@ -8,7 +8,7 @@ use crate::lines::read::{Lines, check, is_selected};
 use crate::{Counts, ImportError, Selection, Source};
 use nightjar_base::{SessionId, ShardId, Wall, fnv1a};
 use nightjar_broker::{BRIDGE_PREFIX, Limits};
-use nightjar_config::{Config, Mqtt};
+use nightjar_config::internal::{Config, Mqtt};
 use nightjar_flow::sequence_of;
 use nightjar_mqtt::Message;
 use nightjar_shard::{
@@ -33,27 +33,13 @@ pub struct Imported {
     pub shards: u16,
 }
 
-/// Puts what `selection` takes of the export at `path` into `folder`, which is made with so many shards if it is not there. A
-/// retained message replaces that of its topic, a session the one that its client has, and a group its queue. `progress` is told
-/// how many lines are done, and how many there are. Topics must be within the default limits.
+/// Imports the selected part of an export into a data directory, which is created with the given number of shards if
+/// necessary. Imported retained messages, sessions and shared queues replace existing ones. `progress` receives the
+/// numbers of finished and total lines. Topics must be within the limits of `mqtt`.
 ///
 /// # Errors
-/// When the file has a mistake, or the folder cannot be used or written. It is as it was then.
+/// When the file is invalid, or the directory cannot be used or written. The directory is then unchanged.
 pub fn import(
-    path: &Path,
-    selection: &Selection,
-    target: (&Path, u16),
-    now: Wall,
-    progress: &mut dyn FnMut(u64, u64),
-) -> Result<Imported, ImportError> {
-    import_from(&mut Source::from_path(path), selection, target, &Mqtt::default(), now, progress)
-}
-
-/// Like [`import`], with the topic limits of `mqtt`, and for a file that may be open already.
-///
-/// # Errors
-/// The same as those of [`import`].
-pub fn import_from(
     source: &mut Source,
     selection: &Selection,
     (folder, shards): (&Path, u16),
@@ -62,7 +48,7 @@ pub fn import_from(
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Imported, ImportError> {
     let mut topics = Vec::new();
-    let limits = Limits::new(&Config { mqtt: mqtt.clone(), ..Config::default() }, None);
+    let limits = Limits::for_clients(&Config { mqtt: mqtt.clone(), ..Config::default() }, None);
     let counts = check(source, selection, Some(&limits), &mut |topic| topics.push(fnv1a(topic.as_bytes())))?;
     let repeated_topics = repeated(topics);
     let all = counts.retained + counts.sessions + counts.subscriptions + counts.queued;

@@ -3,7 +3,8 @@
 use crate::connection::MqttConnection;
 use crate::queue::Queue;
 use crate::{BridgeHost, MAX_ANSWER_BYTES};
-use nightjar_config::{Bridge, Remote};
+use nightjar_config::Remote;
+use nightjar_config::internal::Bridge;
 use nightjar_mqtt::Version;
 use nightjar_platform::task;
 use nightjar_transport::{DialTls, DialTlsSettings, Target};

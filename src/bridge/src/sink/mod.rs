@@ -11,12 +11,12 @@ mod forward;
 mod reader;
 
 use crate::destination::{Outcome, RetryHint};
+use crate::internal::tls_settings;
 use crate::queue::Queue;
 use crate::task::Commands;
-use crate::tls_settings;
 use forward::Forwarder;
 use nightjar_broker::LASTING;
-use nightjar_config::Bridge;
+use nightjar_config::internal::Bridge;
 use nightjar_platform::task;
 use nightjar_sink::{Connection, SettingError, Sink};
 use nightjar_transport::DialTls;
@@ -27,7 +27,7 @@ use reader::Reader;
 /// # Errors
 /// With the name of the first invalid setting, and the problem.
 pub fn check_sink(bridge: &Bridge) -> Result<(), SettingError> {
-    bridge.sink.as_ref().map_or(Ok(()), |settings| Sink::new(bridge, settings).check())
+    bridge.sink.as_ref().map_or(Ok(()), |settings| Sink::for_bridge(bridge, settings).check())
 }
 
 /// A sink, with the state that outlives a connection.
@@ -42,7 +42,7 @@ pub(crate) struct SinkRemote {
 
 impl SinkRemote {
     pub(crate) fn new(bridge: &Bridge, settings: &nightjar_config::Sink) -> Self {
-        let (sink, retry_hint) = (Sink::new(bridge, settings), RetryHint::default());
+        let (sink, retry_hint) = (Sink::for_bridge(bridge, settings), RetryHint::default());
         Self { sink, is_failing: false, is_rejecting: false, retry_hint }
     }
 

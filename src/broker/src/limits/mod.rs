@@ -8,7 +8,8 @@ pub(crate) mod reached;
 
 use crate::limits::quotas::RateLimit;
 use nightjar_base::millis;
-use nightjar_config::{ClientEventFormat, Config, ControlCharacters, SharedStrategy, TopicPolicy};
+use nightjar_config::internal::Config;
+use nightjar_config::{ClientEventFormat, ControlCharacters, SharedStrategy, TopicPolicy};
 use nightjar_flow::TransferLimits;
 use nightjar_mqtt::{MAX_PACKET_SIZE, QoS, topic};
 use nightjar_platform::{memory, open_files};
@@ -100,7 +101,11 @@ impl Limits {
     #[cfg(feature = "simulation")]
     #[must_use]
     pub fn unlimited() -> Self {
-        Self { queue: QueueLimits::UNLIMITED, takeovers_per_minute: 1_000_000, ..Self::new(&Config::default(), None) }
+        Self {
+            queue: QueueLimits::UNLIMITED,
+            takeovers_per_minute: 1_000_000,
+            ..Self::for_clients(&Config::default(), None)
+        }
     }
 
     /// The same, but for queues.
@@ -119,7 +124,8 @@ impl Limits {
 
     /// The limits that `config` sets, for connections of `listener` if one is given.
     #[must_use]
-    pub fn new(config: &Config, listener: Option<&nightjar_config::Listener>) -> Self {
+    #[doc(hidden)]
+    pub fn for_clients(config: &Config, listener: Option<&nightjar_config::internal::Listener>) -> Self {
         let node = Self::of_node(config);
         let Some(listener) = listener else { return node };
         Self {
@@ -141,7 +147,8 @@ impl Limits {
     /// The limits of a bridge's session and its connections. Limits for clients do not apply: the remote's clients are
     /// not ours, and what it sends must not end the bridge's connection.
     #[must_use]
-    pub fn of_bridge(config: &Config, bridge: &nightjar_config::Bridge) -> Self {
+    #[doc(hidden)]
+    pub fn for_bridge(config: &Config, bridge: &nightjar_config::internal::Bridge) -> Self {
         let node = Self::of_node(config);
         let queue = QueueLimits {
             messages: bridge.queue_messages.unwrap_or(node.queue.messages),

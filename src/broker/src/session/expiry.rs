@@ -193,7 +193,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::{Access, DeniedPublish, ForeignSession, Limits};
     use nightjar_auth::Auth;
-    use nightjar_config::Config;
+    use nightjar_config::internal::Config;
     use nightjar_mqtt::Message;
     use nightjar_platform::clock::Clock;
     use nightjar_policy::Policy;
@@ -206,14 +206,14 @@ pub(crate) mod tests {
     pub(crate) fn broker(folder: &std::path::Path) -> (Arc<Broker>, Clock) {
         let clock = Clock::manual(Wall(1_700_000_000_000));
         let access = Access {
-            auth: Auth::new(&nightjar_config::Auth::default(), false, clock.clone(), None).unwrap(),
+            auth: Auth::from_settings(&nightjar_config::internal::Auth::default(), false, clock.clone(), None).unwrap(),
             policy: Policy::Open,
             exempt_listeners: Vec::new(),
             denied_publish: DeniedPublish::Drop,
             other_user: ForeignSession::Refuse,
         };
         let opened = Store::open(StoreConfig { shards: 1, ..StoreConfig::new(folder) }).unwrap();
-        let limits = Limits::new(&Config::default(), None);
+        let limits = Limits::for_clients(&Config::default(), None);
         let broker = Broker::new(opened.store().clone(), clock.clone(), limits, access, None);
         opened.start(broker.effect_handler()).unwrap();
         (broker, clock)

@@ -102,7 +102,7 @@ impl SimulatedNode {
         let member = Member::new(&opened, settings, clock.clone()).unwrap();
         member.set_options(options);
         let access = Access {
-            auth: Auth::new(&nightjar_config::Auth::default(), false, clock.clone(), None).unwrap(),
+            auth: Auth::from_settings(&nightjar_config::internal::Auth::default(), false, clock.clone(), None).unwrap(),
             policy: Policy::Open,
             exempt_listeners: Vec::new(),
             denied_publish: DeniedPublish::Drop,

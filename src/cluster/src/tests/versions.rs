@@ -4,7 +4,7 @@ use super::{SHARD_COUNT, TIMEOUT, folders, run, until};
 use crate::{ClusterSettings, InitialMembers, MAX_CACHED_LOG_BYTES, Member, RaftTiming, Security};
 use nightjar_auth::Auth;
 use nightjar_broker::{Access, Broker, DeniedPublish, ForeignSession, Limits};
-use nightjar_config::Config;
+use nightjar_config::internal::Config;
 use nightjar_platform::clock::Clock;
 use nightjar_platform::task;
 use nightjar_policy::Policy;
@@ -82,7 +82,7 @@ impl RunningNode {
         let member = Member::new(&opened, settings, clock.clone()).unwrap();
         let config = Config::default();
         let access = Access {
-            auth: Auth::new(&config.auth, false, clock.clone(), None)
+            auth: Auth::from_settings(&config.auth, false, clock.clone(), None)
                 .unwrap_or_else(|_| panic!("nothing is asked for")),
             policy: Policy::Open,
             exempt_listeners: Vec::new(),
@@ -90,7 +90,7 @@ impl RunningNode {
             other_user: ForeignSession::Refuse,
         };
         let store = opened.store().clone();
-        let broker = Broker::new(store.clone(), clock, Limits::new(&config, None), access, None);
+        let broker = Broker::new(store.clone(), clock, Limits::for_clients(&config, None), access, None);
         let member_of_thread = Arc::clone(&member);
         let thread = task::isolated_thread(&format!("n{number}-v{version}"), move || {
             let ended = member_of_thread.run(opened, &broker);

@@ -72,7 +72,7 @@ impl Writer<'_> {
 
     /// Moves the admin API if a listener has its port: clients know that one.
     fn make_way_for_listeners(&mut self) {
-        let Some(usual) = nightjar_config::Config::default().admin.address else { return };
+        let Some(usual) = nightjar_config::internal::Config::default().admin.address else { return };
         let Some(kept) = self.kept.iter().find(|kept| kept.port == usual.port()) else { return };
         let Some(port) = (usual.port()..=u16::MAX).find(|port| self.kept.iter().all(|kept| kept.port != *port)) else {
             return;

@@ -7,7 +7,8 @@ mod users;
 
 use super::*;
 use crate::report::Entry;
-use nightjar_config::{Anonymous, Config, Sources};
+use nightjar_config::internal::Config;
+use nightjar_config::{Anonymous, Sources};
 
 /// The result of an import.
 struct Imported {

@@ -36,8 +36,8 @@ mod verdict;
 pub(super) use end::End;
 pub(super) use io::{Action, BrokerIdentity, Io, LocalBroker, Note, Now};
 
-use crate::BridgeConfig;
 use crate::destination::Outcome;
+use crate::internal::BridgeConfig;
 use crate::mqtt::capabilities::Capabilities;
 use crate::mqtt::memory::RemoteMemory;
 use crate::mqtt::replay::Unmarked;

@@ -2,12 +2,12 @@
 
 use super::broker::{Broker, Retained, published};
 use super::{Fault, Random, Time};
-use crate::BridgeConfig;
+use crate::internal::BridgeConfig;
 use crate::mqtt::link::{Action, BrokerIdentity, End, Link, LocalBroker, Now};
 use crate::mqtt::splice::LocalLimits;
 use crate::status::BridgeStatus;
 use nightjar_broker::{BRIDGE_PROPERTY, BridgeQueue, BridgeSessionState, Limits, OtherWay, RetainedValue};
-use nightjar_config::Config;
+use nightjar_config::internal::Config;
 use nightjar_mqtt::{
     ConnAck, MAX_PACKET_SIZE, Message, Packet, ReasonCode, Unsubscribe, Version, decode, encode, frame, topic,
 };
@@ -107,13 +107,13 @@ pub(super) struct Bridge {
 
 impl Bridge {
     pub(super) fn new(number: usize, ends: [usize; 2], here: &Broker, fault: Fault) -> Self {
-        static LIMITS: LazyLock<Arc<Limits>> = LazyLock::new(|| Limits::new(&Config::default(), None).into());
-        let bridge = nightjar_config::Bridge {
+        static LIMITS: LazyLock<Arc<Limits>> = LazyLock::new(|| Limits::for_clients(&Config::default(), None).into());
+        let bridge = nightjar_config::internal::Bridge {
             address: vec!["mqtt://remote".parse().expect("an address")],
             client_id: Some(number.to_string()),
             notifications: false,
             ack_timeout: ACK_TIMEOUT,
-            ..nightjar_config::Bridge::default()
+            ..nightjar_config::internal::Bridge::default()
         };
         let rules = Arc::new(TopicRules::new(Vec::new()).expect("none make no loop"));
         let config = BridgeConfig { bridge, rules, limits: Arc::clone(&LIMITS) };

@@ -5,7 +5,7 @@
 //! message in flight, and each accepted message allows one more.
 
 use nightjar_base::{Tick, millis};
-use nightjar_config::Bridge;
+use nightjar_config::internal::Bridge;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
 /// Consecutive refusals of a topic after which its message becomes a suspect, if the remote accepts other topics meanwhile.

@@ -271,7 +271,7 @@ fn messages_that_cannot_be_sent_become_dead_letters() {
 #[test]
 fn a_temporarily_refused_message_stays_in_the_queue_and_delays_only_its_topic() {
     let mut splice = splice(&["# out 2"], remote(V5));
-    splice.pacer = Pacer::new(&nightjar_config::Bridge::default());
+    splice.pacer = Pacer::new(&nightjar_config::internal::Bridge::default());
     pass(&mut splice, true, &publish(V5, "a", QoS::AtLeastOnce, 3, b""));
     assert_eq!(pass(&mut splice, false, &ack(PacketType::PubAck, 3, ReasonCode::QuotaExceeded)).0, [""; 0]);
     let later = [publish(V5, "a", QoS::AtLeastOnce, 4, b""), publish(V5, "b", QoS::AtLeastOnce, 5, b"")].concat();

@@ -1,0 +1,67 @@
+//! The configuration of a bridge, and the subscriptions that follow from it.
+
+use nightjar_broker::Limits;
+use nightjar_config::internal::Bridge;
+use nightjar_mqtt::{QoS, RetainHandling, SubscriptionOptions};
+use nightjar_policy::{Direction, TopicRules};
+use std::sync::Arc;
+
+/// The configuration of one bridge.
+#[derive(Clone)]
+pub struct BridgeConfig {
+    /// The settings of the section `bridges.NAME`.
+    pub bridge: Bridge,
+    /// The parsed topic rules.
+    pub rules: Arc<TopicRules>,
+    /// Limits of the bridge's session at this broker.
+    pub limits: Arc<Limits>,
+}
+
+impl BridgeConfig {
+    /// The highest QoS that the settings allow at the remote.
+    pub(crate) fn max_qos(&self) -> QoS {
+        QoS::from_bits(self.bridge.max_qos).unwrap_or(QoS::ExactlyOnce)
+    }
+
+    /// Subscriptions at the broker where messages in this `direction` come from: this one for `Out`, the remote for
+    /// `In`. If several rules have the same filter, the highest QoS is used, as for overlapping subscriptions.
+    pub(crate) fn filters(&self, direction: Direction) -> Vec<(String, SubscriptionOptions)> {
+        let max_qos = match direction {
+            Direction::Out => QoS::ExactlyOnce,
+            Direction::In => self.max_qos(),
+        };
+        let mut filters = filters(&self.rules, direction, max_qos);
+        if self.bridge.sink.is_some() {
+            // A rule without a QoS must not lose messages, and QoS 2 would add nothing to the sink's own commit.
+            filters.iter_mut().for_each(|(_, options)| options.qos = QoS::AtLeastOnce);
+        }
+        filters
+    }
+}
+
+/// The subscriptions of these rules for messages in this `direction`, at no more than `max_qos`.
+pub(crate) fn filters(rules: &TopicRules, direction: Direction, max_qos: QoS) -> Vec<(String, SubscriptionOptions)> {
+    let mut filters: Vec<(String, SubscriptionOptions)> = Vec::new();
+    for rule in rules.rules().iter().filter(|rule| rule.carries(direction)) {
+        let qos = rule.qos().min(max_qos);
+        let filter = match direction {
+            Direction::Out => rule.local_filter(),
+            Direction::In => rule.remote_filter(),
+        };
+        match filters.iter_mut().find(|(known, _)| known == filter) {
+            Some((_, options)) => options.qos = options.qos.max(qos),
+            None => {
+                let options = SubscriptionOptions {
+                    qos,
+                    no_local: true,
+                    retain_as_published: true,
+                    // The `replay` module requests retained messages separately.
+                    retain_handling: RetainHandling::Never,
+                    identifier: None,
+                };
+                filters.push((filter.to_owned(), options));
+            }
+        }
+    }
+    filters
+}

@@ -1,0 +1,19 @@
+//! Released API that the product no longer uses. See `docs/dev/rust-api.md`.
+
+#![cfg_attr(all(clippy, not(test)), deprecated = "product code must not use compat.rs")]
+#![allow(deprecated)]
+
+use super::Builder;
+use nightjar_config::Config;
+
+impl Builder {
+    /// Creates a builder for a complete configuration, such as one from [`Config::load`].
+    ///
+    /// The broker uses the values as they are, including `admin.address`, and does not check their ranges. No other method may
+    /// add settings, so those that [`Config`] lacks keep their defaults.
+    pub fn from_config(config: Config) -> Self {
+        let mut builder = Self::new();
+        builder.config = Some(config.to_internal());
+        builder
+    }
+}

@@ -1,0 +1,18 @@
+//! Released API that the product no longer uses. See `docs/dev/rust-api.md`.
+
+#![cfg_attr(all(clippy, not(test)), deprecated = "product code must not use compat.rs")]
+#![allow(deprecated)]
+
+use crate::{Error, Guard};
+use nightjar_config::Log;
+use std::path::Path;
+
+/// Sets the log up for the whole process.
+pub fn setup(log: &Log) -> Result<Guard, Error> {
+    setup_with_private_folder(log, None)
+}
+
+/// Like [`setup`]. Only its owner can read a log file in the directory `private`.
+pub fn setup_with_private_folder(log: &Log, private: Option<&Path>) -> Result<Guard, Error> {
+    crate::install(&log.to_internal(), private)
+}
