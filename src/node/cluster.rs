@@ -119,7 +119,7 @@ fn open_member(
     let mut opened = Store::open(config.clone())?;
     if opened.has_state() {
         // The journal of a single node is written to the tables, which the cluster imports.
-        opened.start(Box::new(DiscardEffects))?.stop();
+        opened.start_standalone(Box::new(DiscardEffects))?.stop();
         opened = Store::open(config)?;
     }
     let member = Member::new(&opened, settings.clone(), clock.clone())?;

@@ -228,7 +228,7 @@ impl Node {
                 resources.membership = Some(cluster::Membership::start(Arc::clone(member), opened, &broker)?)
             }
             None => {
-                opened.start(broker.effect_handler())?;
+                opened.start_standalone(broker.effect_applier())?;
                 detach_all(&broker, &store, stopped.clone())?;
             }
         }

@@ -16,8 +16,9 @@ use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall}
 use nightjar_mqtt::topic::is_shared;
 use nightjar_mqtt::{PacketType, ReasonCode, SubscriptionOptions};
 use nightjar_platform::collections::HashMap;
-use nightjar_shard::{DropReason as StoreDrop, Effect, Entry, Holder, Op, PublicationId};
-use nightjar_store::EffectHandler;
+use nightjar_shard::internal::{Effect, Op};
+use nightjar_shard::{DropReason as StoreDrop, Entry, Holder, PublicationId};
+use nightjar_store::internal::EffectHandler;
 use nightjar_telemetry::escape;
 use std::collections::BTreeMap;
 use std::collections::HashSet;
@@ -290,7 +291,7 @@ impl EffectHandler for EffectApplier {
             }
         }
         if !self.done.is_empty() {
-            self.broker.store.submit(&mut self.done, None);
+            self.broker.store.submit_ops(&mut self.done, None);
         }
         flush::flush();
     }

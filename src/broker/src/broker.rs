@@ -46,7 +46,8 @@ use nightjar_dynsec::UserRange;
 use nightjar_platform::clock::Clock;
 use nightjar_platform::entropy;
 use nightjar_proposals::Forwarded;
-use nightjar_store::{EffectHandler, Store};
+use nightjar_store::Store;
+use nightjar_store::internal::EffectHandler;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -162,15 +163,9 @@ impl Broker {
 
     /// Handles the effects of applied operations.
     #[must_use]
-    pub fn effect_handler(self: &Arc<Self>) -> Box<dyn EffectHandler> {
-        Box::new(EffectApplier::new(Arc::clone(self)))
-    }
-
-    /// The earlier name of [`Self::effect_handler`].
     #[doc(hidden)]
-    #[must_use]
-    pub fn sink(self: &Arc<Self>) -> Box<dyn EffectHandler> {
-        self.effect_handler()
+    pub fn effect_applier(self: &Arc<Self>) -> Box<dyn EffectHandler> {
+        Box::new(EffectApplier::new(Arc::clone(self)))
     }
 
     /// Starts the tasks of an event-loop thread, on the runtime of this thread. The first thread also handles expiry

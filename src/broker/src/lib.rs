@@ -39,6 +39,7 @@
 //! | `apply_effects` | brings what is durable to connected clients |
 //! | `worker`, `inspect` | the tasks of one event-loop thread; what operators see and do |
 //! | `broker` | the parts, and what other crates call |
+//! | `compat` | released API that the product no longer uses |
 
 mod access;
 mod apply_effects;
@@ -161,7 +162,8 @@ mod tests {
                 order.iter().position(|listed| *listed == module).unwrap_or_else(|| panic!("{module} is not listed"));
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(module);
             let code = code_of(&if path.is_dir() { path } else { path.with_extension("rs") });
-            assert_eq!(code.contains("impl Broker {"), module == "broker", "the methods of Broker are in one file");
+            let has_methods = ["broker", "compat"].contains(&module);
+            assert_eq!(code.contains("impl Broker {"), has_methods, "the methods of Broker belong in broker.rs");
             for rest in code.split("crate::").skip(1) {
                 let is_other = |c: char| !c.is_alphanumeric() && c != '_';
                 let list =

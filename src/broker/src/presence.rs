@@ -20,7 +20,8 @@ use nightjar_base::{ClientId, ShardId, Tick, Wall};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_platform::clock::Clock;
 use nightjar_policy::is_bridge;
-use nightjar_shard::{Op, RetainedMessage};
+use nightjar_shard::RetainedMessage;
+use nightjar_shard::internal::Op;
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -289,7 +290,7 @@ fn publish_state(broker: &Broker, client_id: &ClientId, (was_absent, is_absent):
         let options = InternalPublish { skip_full_queues: true, ..InternalPublish::default() };
         internal::publish(broker, &Arc::new(message), options, &mut ops, now);
         if !ops.is_empty() {
-            broker.store.submit(&mut ops, None);
+            broker.store.submit_ops(&mut ops, None);
         }
     }
     flush::flush();
@@ -375,7 +376,7 @@ fn remove_where(broker: &Broker, is_unwanted: impl Fn(&Message) -> bool) {
         if let Ok(Some((message, index))) = broker.store.read(shard, |shard, tables| shard.retained(tables, &topic))
             && is_unwanted(&message)
         {
-            broker.store.submit_deferred(&mut vec![(shard, Op::RemoveRetained { topic, index })]);
+            broker.store.submit_ops_deferred(&mut vec![(shard, Op::RemoveRetained { topic, index })]);
         }
     }
 }

@@ -146,7 +146,7 @@ fn publish_value(broker: &Broker, name: &str, value: &str) {
     publish::deliver(broker, &source, &route, &mut ops, now);
     // At QoS 0 there is nothing durable, unless the operator wants QoS 0 kept for absent sessions.
     if !ops.is_empty() {
-        broker.store.submit(&mut ops, None);
+        broker.store.submit_ops(&mut ops, None);
     }
 }
 

@@ -4,8 +4,10 @@ use crate::convert::{Conversion, Entry, Session};
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_dynsec::Command;
 use nightjar_mqtt::Message;
-use nightjar_shard::{Effect, FIRST_UNSENT_IS_EXACT, Op, QueueLimits, Target};
-use nightjar_store::{EffectHandler, Store, StoreConfig, StoreError};
+use nightjar_shard::internal::{Effect, Op};
+use nightjar_shard::{FIRST_UNSENT_IS_EXACT, QueueLimits, Target};
+use nightjar_store::internal::EffectHandler;
+use nightjar_store::{Store, StoreConfig, StoreError};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -41,7 +43,7 @@ pub(super) fn load(
     now: Wall,
 ) -> Result<(), LoadError> {
     let dropped = Arc::new(AtomicU64::new(0));
-    let store = Store::open(config)?.start(Box::new(DropCounter(Arc::clone(&dropped))))?;
+    let store = Store::open(config)?.start_standalone(Box::new(DropCounter(Arc::clone(&dropped))))?;
     let mut loader = Loader { store: store.clone(), ops: Vec::new(), bytes: 0, now, session_ids: Vec::new() };
     let done = loader.load_all(conversion, limits).and_then(|()| match dropped.load(Ordering::Relaxed) {
         0 => loader.verify(conversion),
@@ -213,7 +215,7 @@ impl Loader {
     /// Writes the current batch and waits until it is on disk.
     fn flush(&mut self) -> Result<(), LoadError> {
         self.bytes = 0;
-        self.store.apply_blocking(&mut self.ops).map_err(LoadError::Stalled)
+        self.store.apply_ops_blocking(&mut self.ops).map_err(LoadError::Stalled)
     }
 
     /// Checks that the store contains everything.

@@ -1,7 +1,7 @@
 //! The encoding of batches of operations.
 
 use bincode::Options;
-use nightjar_shard::Op;
+use nightjar_shard::internal::Op;
 
 /// The id of a batch. The batches of one process for one shard are numbered from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

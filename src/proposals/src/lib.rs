@@ -13,6 +13,7 @@
 
 mod batch;
 mod commit_history;
+mod compat;
 mod forward;
 mod lease;
 mod local_routes;
@@ -21,10 +22,18 @@ mod renewal;
 mod separation;
 mod shard_proposals;
 
-pub use batch::{Batch, decode_batches, decode_ops, encode_batch, encode_ops, first_batch};
+pub use batch::{Batch, first_batch};
+#[allow(deprecated)]
+pub use compat::{decode_batches, decode_ops, encode_batch, encode_ops};
 pub use forward::{ForwardDedup, ForwardQueue, Forwarded, Publication};
 pub use lease::{LEASE_MARGIN_MS, LEASE_MS, Lease, LeaseGrantor, RENEWAL_INTERVAL_MS, Streak};
 pub use local_routes::LocalRoutes;
 pub use proposals::ProposalQueue;
 pub use renewal::{Denial, Renewal};
 pub use separation::Separation;
+
+/// Unstable: for Nightjar's own crates only. Any release may change these items.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::batch::{decode_batches, decode_ops, encode_batch, encode_ops};
+}

@@ -11,7 +11,8 @@ use crate::batch::Batch;
 use crate::shard_proposals::ShardProposals;
 use bytes::Bytes;
 use nightjar_base::{Position, ShardId, Tick, Wall};
-use nightjar_shard::{BatchOutcome, Op};
+use nightjar_shard::BatchOutcome;
+use nightjar_shard::internal::Op;
 use std::collections::VecDeque;
 
 /// The submitted operations that are not applied on this node yet.
@@ -41,7 +42,8 @@ impl ProposalQueue {
     }
 
     /// Adds submissions: the number of operations of each, and the operations of all.
-    pub fn submit(&mut self, counts: &[usize], ops: &mut VecDeque<(ShardId, Op)>, now: Tick) {
+    #[doc(hidden)]
+    pub fn submit_ops(&mut self, counts: &[usize], ops: &mut VecDeque<(ShardId, Op)>, now: Tick) {
         for &count in counts {
             let submission = self.first_open + self.open_submissions.len() as u64;
             self.open_submissions.push_back(0);
@@ -232,7 +234,7 @@ mod tests {
         let counts: Vec<usize> = submissions.iter().map(|shards| shards.len()).collect();
         let mut ops =
             submissions.iter().flat_map(|shards| shards.iter().map(|shard| (ShardId(*shard), op(1)))).collect();
-        queue.submit(&counts, &mut ops, Tick(0));
+        queue.submit_ops(&counts, &mut ops, Tick(0));
     }
 
     fn apply(queue: &mut ProposalQueue, shard: u16, sequence: u64) -> u64 {
@@ -300,7 +302,7 @@ mod tests {
         assert_eq!((queue.ready(Tick(0)).count(), queue.next_batches(shard, Tick(0)).len()), (0, 0));
         assert_eq!(apply(&mut queue, 0, 1), 1);
         assert_eq!(queue.next_batches(shard, Tick(ACK_GROUP_DELAY_MS)).len(), 1);
-        queue.submit(&[1], &mut [(shard, retain(FULL_BATCH_BYTES))].into(), Tick(0));
+        queue.submit_ops(&[1], &mut [(shard, retain(FULL_BATCH_BYTES))].into(), Tick(0));
         assert_eq!(queue.next_batches(shard, Tick(0)).len(), 1, "many bytes");
         assert_eq!(apply(&mut queue, 0, 3), 4);
         assert_eq!(queue.shards[0].gathered_bytes, 0);
@@ -325,13 +327,13 @@ mod tests {
     fn acks_wait_for_the_next_op_or_a_second() {
         let (mut queue, shard) = (ProposalQueue::new(7, 1), ShardId(0));
         let acknowledge = |sequence| Op::RemoveEntries { session: SessionId(9), sequences: vec![sequence] };
-        queue.submit(&[1], &mut [(shard, acknowledge(1))].into(), Tick(5));
+        queue.submit_ops(&[1], &mut [(shard, acknowledge(1))].into(), Tick(5));
         assert_eq!(queue.completed().0, 1, "nobody waits for it");
         assert_eq!((queue.ready(Tick(5)).count(), queue.due()), (0, Some(Tick(5 + MAX_BATCH_DELAY_MS))));
         submit(&mut queue, &[&[0]]);
         let batches = queue.next_batches(shard, Tick(6));
         assert_eq!(ops_of(&batches[0]), [acknowledge(1), op(1)], "in its order");
-        queue.submit(&[1], &mut [(shard, acknowledge(2))].into(), Tick(7));
+        queue.submit_ops(&[1], &mut [(shard, acknowledge(2))].into(), Tick(7));
         assert_eq!(queue.due(), None, "what is under way is waited for in any case");
         assert_eq!(apply(&mut queue, 0, 1), 3);
         assert!(queue.next_batches(shard, Tick(6 + MAX_BATCH_DELAY_MS)).is_empty());
@@ -339,7 +341,7 @@ mod tests {
         assert_eq!(apply(&mut queue, 0, 2), 3);
         // Queues would seem to hold too much.
         for sequence in 0..=FEW_OPS as u64 {
-            queue.submit(&[1], &mut [(shard, acknowledge(sequence))].into(), Tick(9));
+            queue.submit_ops(&[1], &mut [(shard, acknowledge(sequence))].into(), Tick(9));
         }
         assert_eq!(queue.due(), Some(Tick(9 + MANY_ACKS_DELAY_MS)));
     }
@@ -381,7 +383,7 @@ mod tests {
         let (mut queue, shard) = (ProposalQueue::new(7, 1), ShardId(0));
         let large = [(shard, retain(BATCH_BYTES)), (shard, retain(BATCH_BYTES))];
         let small = (0..FULL_BATCH_OPS as u64).map(|session| (shard, op(session)));
-        queue.submit(&[2 + FULL_BATCH_OPS], &mut large.into_iter().chain(small).collect(), Tick(0));
+        queue.submit_ops(&[2 + FULL_BATCH_OPS], &mut large.into_iter().chain(small).collect(), Tick(0));
         let batches = queue.next_batches(shard, Tick(0));
         let counts: Vec<usize> = batches.iter().map(|batch| ops_of(batch).len()).collect();
         assert_eq!(counts, [1, 1, FULL_BATCH_OPS]);
@@ -394,7 +396,7 @@ mod tests {
     #[test]
     fn copies_of_a_large_batch_do_not_pile_up_on_a_slow_link() {
         let (mut queue, shard) = (ProposalQueue::new(7, 1), ShardId(0));
-        queue.submit(&[1], &mut [(shard, retain(100_000))].into(), Tick(0));
+        queue.submit_ops(&[1], &mut [(shard, retain(100_000))].into(), Tick(0));
         let is_sent = |now: &u64| {
             queue.resend_overdue(Tick(*now));
             !queue.next_batches(shard, Tick(*now)).is_empty()
@@ -408,7 +410,7 @@ mod tests {
         let (mut queue, shard) = (ProposalQueue::new(7, 1), ShardId(0));
         let small = MANY.iter().map(|_| (shard, op(1)));
         let ops = std::iter::once((shard, retain(MAX_IN_FLIGHT_BYTES))).chain(small).collect();
-        queue.submit(&[1, MANY.len()], &mut { ops }, Tick(0));
+        queue.submit_ops(&[1, MANY.len()], &mut { ops }, Tick(0));
         assert_eq!(queue.next_batches(shard, Tick(0)).len(), 1);
         assert_eq!(apply(&mut queue, 0, 1), 1);
         assert_eq!(queue.next_batches(shard, Tick(0)).len(), 1);
@@ -444,7 +446,7 @@ mod tests {
         let received = Op::PubrecReceived { session: SessionId(9), sequences: vec![78] };
         let acknowledged = Op::RemoveEntries { session: SessionId(9), sequences: vec![77] };
         let ops = [(ShardId(0), received), (ShardId(0), acknowledged.clone())];
-        queue.submit(&[2], &mut ops.into(), Tick(0));
+        queue.submit_ops(&[2], &mut ops.into(), Tick(0));
         assert_eq!(queue.next_batches(ShardId(0), Tick(0)).len(), 1);
         queue.restart_as(8, Wall(5));
         let batches = queue.next_batches(ShardId(0), Tick(1));
@@ -458,12 +460,12 @@ mod tests {
         let received = || Op::PubrecReceived { session: SessionId(9), sequences: vec![1] };
         let all = || [(ShardId(0), received()), (ShardId(0), done()), (ShardId(1), op(2))];
         for number in 0..5 {
-            queue.submit(&[2, 1], &mut all().into(), Tick(0));
+            queue.submit_ops(&[2, 1], &mut all().into(), Tick(0));
             assert_eq!(queue.next_batches(ShardId(0), Tick(0)).len(), usize::from(number == 0));
         }
         assert_eq!(apply(&mut queue, 0, 1), 1);
         assert_eq!(queue.next_batches(ShardId(0), Tick(0)).len(), 1);
-        queue.submit(&[2, 1], &mut all().into(), Tick(0));
+        queue.submit_ops(&[2, 1], &mut all().into(), Tick(0));
         queue.applied(ShardId(0), Batch { incarnation: 7, sequence: 2 }, BatchOutcome::Gone, Tick(1));
         queue.restart_as(8, Wall(5));
         assert_eq!((queue.incarnation(ShardId(0)), queue.incarnation(ShardId(1))), (8, 8));

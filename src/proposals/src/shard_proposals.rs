@@ -3,7 +3,7 @@
 use crate::batch::{Batch, encode_batch, own_ops};
 use bytes::Bytes;
 use nightjar_base::{SessionId, Tick, Wall};
-use nightjar_shard::Op;
+use nightjar_shard::internal::Op;
 use std::collections::VecDeque;
 
 /// The largest batch: operations, and their bytes.

@@ -4,7 +4,8 @@
 
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS};
-use nightjar_shard::{NEVER, Op, QueueLimits, Shard, Target};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{NEVER, QueueLimits, Shard, Target};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
@@ -24,7 +25,7 @@ fn attach(shard: &mut Shard, clients: u64) {
             limits: QueueLimits::UNLIMITED,
             now: Wall(0),
         };
-        shard.apply(1, op, &mut effects);
+        shard.apply_op(1, op, &mut effects);
     }
 }
 
@@ -71,7 +72,7 @@ fn enqueue_and_acknowledge(sessions: u64) {
         let start = Instant::now();
         index += 1;
         for op in ops.into_iter().chain(acknowledgements) {
-            shard.apply(index, op, &mut effects);
+            shard.apply_op(index, op, &mut effects);
             if effects.len() > 1000 {
                 effects.clear();
             }
@@ -92,7 +93,7 @@ fn backlog() {
     let start = Instant::now();
     let mut rows = 0;
     for index in 1..=COUNT {
-        shard.apply(index, enqueue(1, 100), &mut effects);
+        shard.apply_op(index, enqueue(1, 100), &mut effects);
         effects.clear();
         if index.is_multiple_of(100_000) {
             rows += checkpoint(&mut shard, &mut tables);
@@ -117,7 +118,7 @@ fn backlog() {
 
     let start = Instant::now();
     for from in (1..=COUNT).step_by(20) {
-        shard.apply(
+        shard.apply_op(
             COUNT + from,
             Op::RemoveEntries { session: SessionId(1), sequences: (from..from + 20).collect() },
             &mut effects,
@@ -143,7 +144,7 @@ fn retained() {
         let ops: Vec<Op> = (0..COUNT).map(retain).collect();
         let start = Instant::now();
         for op in ops {
-            shard.apply(1, op, &mut effects);
+            shard.apply_op(1, op, &mut effects);
         }
         report(what, COUNT, start);
     }

@@ -19,7 +19,8 @@ impl Shard {
     /// Applies one op of the batch `index`; the ops of one batch share it, and nothing may be frozen between them.
     ///
     /// Never fails: an op for a session or an epoch that is not there any more does nothing.
-    pub fn apply(&mut self, index: u64, mut op: Op, effects: &mut Vec<Effect>) {
+    #[doc(hidden)]
+    pub fn apply_op(&mut self, index: u64, mut op: Op, effects: &mut Vec<Effect>) {
         self.applied = index;
         if matches!(op, Op::Subscribe { .. } | Op::Attach { .. } | Op::AttachFrom { .. } | Op::AttachOwn { .. }) {
             self.unfrozen_session_bytes += op.weight();

@@ -64,7 +64,8 @@ impl Shard {
     /// Applies all operations of the batch `sequence` of `incarnation`, or none. `index` counts as applied in any case.
     ///
     /// A standalone node repeats nothing: batches of [`STANDALONE`] are always applied, whatever their sequence.
-    pub fn apply_batch(
+    #[doc(hidden)]
+    pub fn apply_ops(
         &mut self,
         index: u64,
         incarnation: u64,
@@ -79,7 +80,7 @@ impl Shard {
             self.batch_dedup.admit(incarnation, sequence)
         };
         if outcome == BatchOutcome::Applied {
-            ops.into_iter().for_each(|op| self.apply(index, op, effects));
+            ops.into_iter().for_each(|op| self.apply_op(index, op, effects));
         }
         outcome
     }

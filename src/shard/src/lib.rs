@@ -1,16 +1,17 @@
 //! The shard: a deterministic state machine for durable state.
 //!
-//! [`Shard::apply`] takes operations in order and returns their effects. The same operations in the same order give the
+//! [`Shard::apply_op`] takes operations in order and returns their effects. The same operations in the same order give the
 //! same state on every node, no matter when each node froze its changes into the tables. There is no clock, disk or
 //! random number here.
 //!
-//! In a cluster operations come in batches, which may be repeated: [`Shard::apply_batch`].
+//! In a cluster operations come in batches, which may be repeated: [`Shard::apply_ops`].
 
 mod apply;
 mod assignments;
 mod attach;
 mod batch_dedup;
 mod codec;
+mod compat;
 mod deadlines;
 mod delayed;
 mod dirty;
@@ -40,17 +41,26 @@ mod small_map;
 mod users;
 mod weight;
 
+#[allow(deprecated)]
+pub use compat::{Effect, Op};
 pub use nightjar_base::{Change, Overflow, RowVisitor, Tables, TablesError};
 
 pub use crate::batch_dedup::BatchOutcome;
 pub use assignments::Holder;
 pub use delayed::{DelayedId, DelayedMessage};
-pub use effect::{DropReason, Due, Effect, Entry, GroupEntry, TakeResult};
+pub use effect::{DropReason, Due, Entry, GroupEntry, TakeResult};
 pub use op::{
-    FIRST_UNSENT_IS_EXACT, GroupTarget, NEVER, Op, PublicationId, PublishDetails, QueueLimits, RetainedDelivery,
+    FIRST_UNSENT_IS_EXACT, GroupTarget, NEVER, PublicationId, PublishDetails, QueueLimits, RetainedDelivery,
     STANDALONE, Subscription, Target, Will,
 };
 pub use reserve::{Quantity, QueueKey, QueueOwner, RetainedReservation, Stored, bytes_in_queue};
 pub use retained::{RetainedAge, RetainedTopic, STAMP_PROPERTY, stamp_of};
 pub use session::{RetainedCursor, Session, SubscriptionState};
 pub use shard::{RetainedMessage, Shard};
+
+/// Unstable: for Nightjar's own crates only. Any release may change these items.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::effect::Effect;
+    pub use crate::op::Op;
+}

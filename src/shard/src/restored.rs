@@ -121,7 +121,7 @@ mod tests {
     use std::sync::Arc;
 
     fn apply(shard: &mut Shard, op: Op) {
-        shard.apply(shard.applied() + 1, op, &mut Vec::new());
+        shard.apply_op(shard.applied() + 1, op, &mut Vec::new());
     }
 
     fn attach(shard: &mut Shard, name: &str) -> SessionId {

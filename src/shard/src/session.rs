@@ -61,7 +61,7 @@ pub struct Session {
     pub(crate) expires: Option<Wall>,
     pub(crate) will: Option<Box<Will>>,
     pub(crate) will_due: Option<Wall>,
-    /// As [`Op::Detach`](crate::Op::Detach) has it.
+    /// As [`Op::Detach`](crate::internal::Op::Detach) has it.
     pub(crate) first_unsent: u64,
     pub(crate) limits: QueueLimits,
     pub(crate) subscriptions: SmallMap<Arc<str>, SubscriptionState>,
@@ -406,7 +406,7 @@ impl Session {
         self.first_unsent = self.first_unsent().max(self.queue.next());
     }
 
-    /// Records how much a connection was sent, as in [`Op::Detach`](crate::Op::Detach).
+    /// Records how much a connection was sent, as in [`Op::Detach`](crate::internal::Op::Detach).
     pub(crate) fn record_first_unsent(&mut self, first_unsent: u64) {
         if first_unsent > 0 {
             self.first_unsent = if first_unsent & !FIRST_UNSENT_IS_EXACT < self.first_unsent() {

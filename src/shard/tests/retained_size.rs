@@ -3,7 +3,8 @@
 
 use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::Message;
-use nightjar_shard::{Op, Shard};
+use nightjar_shard::Shard;
+use nightjar_shard::internal::Op;
 use std::sync::Arc;
 
 /// Resident memory, where the system tells it.
@@ -20,7 +21,7 @@ fn a_retained_topic_costs_at_most_250_bytes_beyond_its_message() {
     let messages: Vec<_> = (0..COUNT).map(|at| Arc::new(Message::new(&topic(at), &[], &[7; 40]))).collect();
     let before = resident();
     for message in messages {
-        shard.apply(1, Op::Retain { message, now: Wall(0) }, &mut effects);
+        shard.apply_op(1, Op::Retain { message, now: Wall(0) }, &mut effects);
     }
     assert_eq!(shard.retained_count(), COUNT);
     if let (Some(before), Some(after)) = (before, resident()) {

@@ -19,8 +19,9 @@ use crate::table_engine::{FolderIdentity, MemoryEngine, TableEngine};
 use crate::{Store, StoreError};
 use nightjar_base::{Change, SessionId, ShardId};
 use nightjar_mqtt::{Message, QoS};
-use nightjar_proposals::{decode_batches, decode_ops};
-use nightjar_shard::{Op, RowVisitor, Shard, Tables, TablesError, Target};
+use nightjar_proposals::internal::{decode_batches, decode_ops};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{RowVisitor, Shard, Tables, TablesError, Target};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
@@ -176,7 +177,7 @@ fn apply_log(files: &dyn Files, shard: &mut Shard, log: &Log) -> io::Result<()> 
             }
             for (batch, ops) in decode_batches(&entry.payload).map_err(io::Error::other)? {
                 // What was not applied was repeated, or came from a process that had ended.
-                let _ = shard.apply_batch(entry.point.index, batch.incarnation, batch.sequence, ops, &mut effects);
+                let _ = shard.apply_ops(entry.point.index, batch.incarnation, batch.sequence, ops, &mut effects);
                 effects.clear();
             }
         }
@@ -289,7 +290,7 @@ fn apply_ops(shard: &mut Shard, index: u64, ops: Vec<Op>, strays: &mut Vec<Stray
     let mut effects = Vec::new();
     for op in ops {
         note_strays(shard, &op, strays);
-        shard.apply(index, op, &mut effects);
+        shard.apply_op(index, op, &mut effects);
         effects.clear();
     }
 }

@@ -4,7 +4,7 @@
 //! their shards, and only then seen by anyone. A checkpoint moves older changes into the tables (sled).
 //!
 //! ```text
-//! submit ─► queue ─► journal's thread: one write, one sync ─► Shard::apply ─► EffectHandler, waiters
+//! submit ─► queue ─► journal's thread: one write, one sync ─► Shard::apply_op ─► EffectHandler, waiters
 //!                                ▲ checkpoint records              │ changes in memory
 //!                                └──────── checkpoint's thread ◄───┘ ─► tables, chunk by chunk
 //! ```
@@ -28,9 +28,11 @@ mod account;
 mod backup;
 mod checkpoint;
 mod compaction;
+mod compat;
 mod config;
 mod contents;
 mod core;
+mod effect_handler;
 mod error;
 mod export;
 mod files;
@@ -66,13 +68,16 @@ pub use crate::snapshot_copy::{SnapshotCopy, SnapshotReader};
 pub use account::Full;
 pub use backup::ShardTotals;
 pub use compaction::DiskUsage;
+#[allow(deprecated)]
+pub use compat::EffectHandler;
 pub use config::{Durability, Fatal, StoreConfig};
 pub use contents::{Contents, Damage, Stray};
+pub use effect_handler::DiscardEffects;
 pub use error::StoreError;
 pub use export::{CLUSTER_NOTE, export, find_aside, set_aside, set_aside_within};
 pub use latency::{BUCKET_BOUNDS_MICROS, Latency};
 pub use nightjar_proposals::Batch;
-pub use open::{DiscardEffects, InitialGroupState, RecoveredStore, Replication};
+pub use open::{InitialGroupState, RecoveredStore, Replication};
 pub use quantity::quantity;
 pub use restore::{Restoration, RestoredShard};
 pub use stats::{Health, Stats};
@@ -82,34 +87,23 @@ use self::core::{Core, Submission};
 pub use self::state_machine::{LoadedState, Loader, StateMachine};
 use nightjar_base::{Position, ShardId, fnv1a};
 use nightjar_platform::thread::{self, Thread};
-use nightjar_shard::{Effect, Op, Shard, Tables, TablesError};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{Shard, Tables, TablesError};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// How long [deferred submissions](Store::submit_deferred) wait for another one at most.
-pub const DEFERRAL: Duration = Duration::from_millis(5);
-/// How often [`Store::apply_blocking`] looks whether the store can write.
-const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Handles what the store has applied, which is the broker's part. Runs on the journal thread after a batch is durable
-/// and applied, so every acknowledgement waits for it.
-pub trait EffectHandler: Send {
-    /// The effects of a batch on one shard, in the order of its ops. The shard is not locked. Effects left in `effects`
-    /// are dropped.
-    fn effects(&mut self, shard: ShardId, effects: &mut Vec<Effect>);
-
-    /// Called once a batch: everything up to `position` is [applied](Store::applied), and its waiters were called.
-    fn applied(&mut self, position: Position);
-
-    /// The state of `shard` will be replaced by a snapshot from another node, since this node was too far behind. No
-    /// effects describe the change. Only in a cluster.
-    fn replacing(&mut self, _shard: ShardId) {}
-
-    /// The state of `shard` was replaced.
-    fn replaced(&mut self, _shard: ShardId) {}
+/// Unstable: for Nightjar's own crates only. Any release may change these items.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::effect_handler::EffectHandler;
 }
+
+/// How long [deferred submissions](Store::submit_ops_deferred) wait for another one at most.
+pub const DEFERRAL: Duration = Duration::from_millis(5);
+/// How often [`Store::apply_ops_blocking`] looks whether the store can write.
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Is called when a submission is durable.
 pub trait Waiter: Send + Sync {
@@ -135,7 +129,7 @@ struct SubmitAfterPending {
 impl Waiter for SubmitAfterPending {
     fn durable(self: Arc<Self>, _: Position) {
         let mut ops = std::mem::take(&mut *self.ops.lock());
-        self.store.submit(&mut ops, None);
+        self.store.submit_ops(&mut ops, None);
     }
 }
 
@@ -169,7 +163,8 @@ impl Store {
     /// shard commits its own, and those of one shard can be durable without those of another.
     ///
     /// Never waits for a disk. After [`Store::stop`] `ops` are dropped and `waiter` is never called.
-    pub fn submit(&self, ops: &mut Vec<(ShardId, Op)>, waiter: Option<Arc<dyn Waiter>>) -> Position {
+    #[doc(hidden)]
+    pub fn submit_ops(&self, ops: &mut Vec<(ShardId, Op)>, waiter: Option<Arc<dyn Waiter>>) -> Position {
         self.enqueue(ops, waiter, Priority::Synced)
     }
 
@@ -178,12 +173,14 @@ impl Store {
     /// A standalone node writes and applies them at once, so they survive a crash of the process. They share the next
     /// sync, which follows within a few seconds or when a caller [waits](Self::wait) for them. In a cluster they are
     /// committed like any other submission.
-    pub fn submit_unsynced(&self, ops: &mut Vec<(ShardId, Op)>) -> Position {
+    #[doc(hidden)]
+    pub fn submit_ops_unsynced(&self, ops: &mut Vec<(ShardId, Op)>) -> Position {
         self.enqueue(ops, None, Priority::Unsynced)
     }
 
-    /// Like [`Self::submit_unsynced`], but `ops` may wait up to [`DEFERRAL`] to share a write with other submissions.
-    pub fn submit_deferred(&self, ops: &mut Vec<(ShardId, Op)>) -> Position {
+    /// Like [`Self::submit_ops_unsynced`], but `ops` may wait up to [`DEFERRAL`] to share a write with other submissions.
+    #[doc(hidden)]
+    pub fn submit_ops_deferred(&self, ops: &mut Vec<(ShardId, Op)>) -> Position {
         self.enqueue(ops, None, Priority::Deferred)
     }
 
@@ -229,16 +226,17 @@ impl Store {
 
     /// Calls `waiter` when everything submitted before is durable and applied.
     pub fn barrier(&self, waiter: Arc<dyn Waiter>) -> Position {
-        self.submit(&mut Vec::new(), Some(waiter))
+        self.submit_ops(&mut Vec::new(), Some(waiter))
     }
 
     /// Submits `ops` after everything submitted before them is applied.
-    pub fn submit_after_pending(&self, ops: Vec<(ShardId, Op)>) {
+    #[doc(hidden)]
+    pub fn submit_ops_after_pending(&self, ops: Vec<(ShardId, Op)>) {
         self.barrier(Arc::new(SubmitAfterPending { store: self.clone(), ops: Mutex::new(ops) }));
     }
 
     /// The highest position that is applied. All submissions up to it are durable, except trailing
-    /// [unsynced](Self::submit_unsynced) ones.
+    /// [unsynced](Self::submit_ops_unsynced) ones.
     #[must_use]
     pub fn applied(&self) -> Position {
         Position(self.core.applied.load(Ordering::Acquire))
@@ -281,8 +279,9 @@ impl Store {
     ///
     /// # Errors
     /// Why the store cannot write, as soon as that is known.
-    pub fn apply_blocking(&self, ops: &mut Vec<(ShardId, Op)>) -> Result<(), String> {
-        let position = self.submit(ops, None);
+    #[doc(hidden)]
+    pub fn apply_ops_blocking(&self, ops: &mut Vec<(ShardId, Op)>) -> Result<(), String> {
+        let position = self.submit_ops(ops, None);
         while !self.wait_blocking(position, HEALTH_CHECK_INTERVAL) {
             if let Health::Stalled { why, .. } | Health::Failed { why } = self.health() {
                 return Err(why);

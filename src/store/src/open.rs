@@ -5,6 +5,7 @@ use super::config::{Durability, StoreConfig};
 use super::core::{CheckpointSignal, Core, Queue, Replicated};
 use super::export::finish_setting_aside;
 use super::files::{DiskFiles, Files, FolderLock, is_full};
+use super::internal::EffectHandler;
 use super::journal::{AppendError, Journal, SegmentList};
 use super::log_writer;
 use super::record::{EntryKind, RecordBuilder};
@@ -14,7 +15,7 @@ use super::sled::{OpenError, SledEngine};
 use super::state_machine::StateMachine;
 use super::stats::{Counters, HealthCell};
 use super::writer::{STANDALONE_TERM, Writer};
-use super::{EffectHandler, Store, StoreError};
+use super::{DiscardEffects, Store, StoreError};
 use crate::account::Account;
 use crate::backup::ShardTotals;
 use crate::group_log::{EntryId, Log};
@@ -184,7 +185,8 @@ impl RecoveredStore {
     ///
     /// # Errors
     /// When the folder belongs to a cluster node, or a thread cannot be started.
-    pub fn start(self, handler: Box<dyn EffectHandler>) -> Result<Store, StoreError> {
+    #[doc(hidden)]
+    pub fn start_standalone(self, handler: Box<dyn EffectHandler>) -> Result<Store, StoreError> {
         if self.logs.is_some() {
             return Err(StoreError::Setting(
                 "the data directory belongs to a cluster node: a standalone node cannot use it",
@@ -271,7 +273,8 @@ impl RecoveredStore {
     /// # Errors
     /// When a standalone node has left data that is only in the journal (start and stop it once), when there is no
     /// journal, or the system refuses.
-    pub fn start_replicated(
+    #[doc(hidden)]
+    pub fn start_replica(
         mut self,
         handler: Box<dyn EffectHandler>,
         replication: Replication,
@@ -293,16 +296,8 @@ impl RecoveredStore {
         if core.replicated.set(replicated).is_err() {
             return Err(StoreError::Setting("the store has already been started"));
         }
-        self.start(Box::new(DiscardEffects)).map(|store| (store, applier, proposals))
+        self.start_standalone(Box::new(DiscardEffects)).map(|store| (store, applier, proposals))
     }
-}
-
-/// Ignores all effects: for a store without clients, or one whose journal thread applies nothing.
-pub struct DiscardEffects;
-
-impl EffectHandler for DiscardEffects {
-    fn effects(&mut self, _: ShardId, _: &mut Vec<nightjar_shard::Effect>) {}
-    fn applied(&mut self, _: nightjar_base::Position) {}
 }
 
 /// Creates the logs of all groups in the folder of a standalone node.

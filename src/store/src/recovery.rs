@@ -17,7 +17,7 @@ use crate::group_log::{Content, DiskLocation, EntryId, Log, LogEntry};
 use crate::table_engine::{AppliedState, FolderIdentity, TableEngine, chunks};
 use bytes::Bytes;
 use nightjar_base::ShardId;
-use nightjar_proposals::decode_ops;
+use nightjar_proposals::internal::decode_ops;
 use nightjar_shard::{Shard, TablesError};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -450,14 +450,18 @@ fn replay(files: &dyn Files, segments: &[Segment], shards: &mut [Shard]) -> Resu
     Ok(())
 }
 
-fn replay_entry(shard: &mut Shard, entry: &Entry<'_>, effects: &mut Vec<nightjar_shard::Effect>) -> Result<(), String> {
+fn replay_entry(
+    shard: &mut Shard,
+    entry: &Entry<'_>,
+    effects: &mut Vec<nightjar_shard::internal::Effect>,
+) -> Result<(), String> {
     let (id, at) = (entry.shard, shard.applied());
     if entry.index != at + 1 {
         return Err(format!("shard {id}: the database ends with {at}, but the journal continues with {}", entry.index));
     }
     let ops = decode_ops(entry.payload).map_err(|error| format!("shard {id}, entry {}: {error}", entry.index))?;
     for op in ops {
-        shard.apply(entry.index, op, effects);
+        shard.apply_op(entry.index, op, effects);
         // There are no clients yet that the effects could concern.
         effects.clear();
     }

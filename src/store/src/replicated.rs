@@ -10,18 +10,20 @@
 
 use crate::core::{Core, DurableCallback, LogJob, LogWrite, Submission};
 use crate::group_log::{EntryId, FoundEntry, LogEntry, LogState, read_payloads};
+use crate::internal::EffectHandler;
 use crate::snapshot;
 use crate::snapshot::SnapshotFile;
 use crate::snapshot_copy::{SnapshotCopy, SnapshotReader};
 use crate::state_machine::StateMachine;
 use crate::stats::Counters;
 use crate::table_engine::{AppliedState, MemoryEngine};
-use crate::{EffectHandler, Store, Waiter};
+use crate::{Store, Waiter};
 use bytes::Bytes;
 use nightjar_base::{Position, ShardId, Tables};
 use nightjar_platform::thread;
-use nightjar_proposals::{Batch, decode_batches};
-use nightjar_shard::{Effect, Op};
+use nightjar_proposals::Batch;
+use nightjar_proposals::internal::decode_batches;
+use nightjar_shard::internal::{Effect, Op};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::io;
@@ -196,7 +198,7 @@ impl Applier {
     /// held: to learn that this process is fenced ends all that it does in any shard.
     ///
     /// # Errors
-    /// When the entry was not encoded by [`encode_batch`](nightjar_proposals::encode_batch). Then nothing was
+    /// When the entry was not encoded by [`encode_batch`](nightjar_proposals::internal::encode_batch). Then nothing was
     /// applied.
     pub fn apply_batches(
         &mut self,
@@ -214,7 +216,7 @@ impl Applier {
             for (batch, ops) in batches {
                 Counters::add(&self.core.counters.ops, ops.len() as u64);
                 let Batch { incarnation, sequence } = batch;
-                let outcome = state.apply_batch(entry.point.index, incarnation, sequence, ops, &mut self.effects);
+                let outcome = state.apply_ops(entry.point.index, incarnation, sequence, ops, &mut self.effects);
                 self.outcomes.push((batch, outcome));
             }
             self.core.applied_states[at].lock().point = entry.point;
@@ -380,7 +382,8 @@ impl SubmissionQueue {
 
     /// Takes all new submissions: their ops into `ops`, and the number of ops of each into `counts`. Returns the
     /// position of the last one.
-    pub fn take(&mut self, counts: &mut Vec<usize>, ops: &mut VecDeque<(ShardId, Op)>) -> Position {
+    #[doc(hidden)]
+    pub fn take_ops(&mut self, counts: &mut Vec<usize>, ops: &mut VecDeque<(ShardId, Op)>) -> Position {
         let mut queue = self.core.queue.lock();
         (queue.notify_submission, queue.is_urgent) = (true, false);
         ops.append(&mut queue.ops);

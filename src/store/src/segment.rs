@@ -304,7 +304,8 @@ mod tests {
         // An operation begins with its number, and what follows is missing here.
         let is_known = |number: &u32| {
             let one_op = [&1_u64.to_le_bytes()[..], &number.to_le_bytes()].concat();
-            !nightjar_proposals::decode_ops(&one_op).is_err_and(|error| error.to_string().contains("variant index"))
+            !nightjar_proposals::internal::decode_ops(&one_op)
+                .is_err_and(|error| error.to_string().contains("variant index"))
         };
         let operations = (0..).take_while(is_known).count();
         assert_eq!(

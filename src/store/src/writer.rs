@@ -6,15 +6,16 @@
 
 use super::config::Durability;
 use super::core::{CheckpointJob, Core, JournalRequest, LogJob, Queue, Submission};
+use super::internal::EffectHandler;
 use super::journal::{AppendError, Journal};
 use super::log_writer::LogJobs;
 use super::record::{EntryKind, RecordBuilder};
 use super::stats::Counters;
-use super::{DEFERRAL, EffectHandler, Waiter};
+use super::{DEFERRAL, Waiter};
 use nightjar_base::{Position, ShardId, Tick};
 use nightjar_platform::thread;
-use nightjar_proposals::encode_ops;
-use nightjar_shard::{Effect, Op};
+use nightjar_proposals::internal::encode_ops;
+use nightjar_shard::internal::{Effect, Op};
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -380,7 +381,7 @@ impl Writer {
             {
                 let mut shard = self.core.shards[usize::from(id.0)].lock();
                 for op in bucket.drain(..) {
-                    shard.apply(index, op, &mut self.effects);
+                    shard.apply_op(index, op, &mut self.effects);
                 }
                 self.core.note_state(usize::from(id.0), &*shard);
             }

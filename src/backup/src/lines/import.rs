@@ -11,9 +11,10 @@ use nightjar_broker::{BRIDGE_PREFIX, Limits};
 use nightjar_config::internal::{Config, Mqtt};
 use nightjar_flow::sequence_of;
 use nightjar_mqtt::Message;
+use nightjar_shard::internal::Op;
 use nightjar_shard::{
-    DelayedMessage, GroupTarget, Holder, NEVER, Op, PublishDetails, QueueLimits, STANDALONE, Session, Shard,
-    Subscription, Target,
+    DelayedMessage, GroupTarget, Holder, NEVER, PublishDetails, QueueLimits, STANDALONE, Session, Shard, Subscription,
+    Target,
 };
 use nightjar_store::{Restoration, StoreError};
 use std::collections::{HashMap, HashSet};
@@ -301,7 +302,7 @@ impl Importer {
 }
 
 fn apply(shard: &mut Shard, op: Op) {
-    shard.apply(shard.applied() + 1, op, &mut Vec::new());
+    shard.apply_op(shard.applied() + 1, op, &mut Vec::new());
 }
 
 /// Lets a queue go on at the next sequence that has this packet identifier, if there is one. Returns the sequence.

@@ -8,7 +8,8 @@ use crate::outbound::send_state::{DeliveryOptions, SendState};
 use crate::{Broker, loops};
 use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::{Message, QoS, topic};
-use nightjar_shard::{Op, RetainedDelivery, RetainedMessage};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{RetainedDelivery, RetainedMessage};
 use std::sync::Arc;
 
 /// Topics examined in one step: some 50 us of work.
@@ -207,7 +208,7 @@ impl RetainedReplay {
         if let (Some((shard, session)), false) = (session, entries.is_empty()) {
             let filter = Arc::clone(&self.filter);
             let op = Op::QueueRetained { session, filter, entries, after: self.after.clone() };
-            self.position = broker.store.submit(&mut vec![(shard, op)], Some(Arc::clone(client) as _));
+            self.position = broker.store.submit_ops(&mut vec![(shard, op)], Some(Arc::clone(client) as _));
         }
         complete
     }
@@ -243,7 +244,7 @@ impl RetainedReplay {
         if let Some((shard, session)) = session {
             let filter = Arc::clone(&self.filter);
             let op = Op::QueueRetained { session, filter, entries: Vec::new(), after: None };
-            broker.store.submit(&mut vec![(shard, op)], None);
+            broker.store.submit_ops(&mut vec![(shard, op)], None);
         }
     }
 }

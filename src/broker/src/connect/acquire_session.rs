@@ -18,7 +18,8 @@ use nightjar_diagnostics::Cause;
 use nightjar_mqtt::{Connect, ReasonCode};
 use nightjar_platform::task;
 use nightjar_policy::Rights;
-use nightjar_shard::{Op, PublicationId, Session, Shard, SubscriptionState, Will};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{PublicationId, Session, Shard, SubscriptionState, Will};
 use nightjar_telemetry::escape;
 use nightjar_transport::{Socket, TlsInfo};
 use std::fmt::Display;
@@ -179,7 +180,7 @@ async fn try_session(
             return Err(NO_QUORUM);
         }
         if !ops.is_empty() && client.has_given_up(broker) {
-            broker.store.submit(&mut ops, None);
+            broker.store.submit_ops(&mut ops, None);
             return Err(LEFT);
         }
     }
@@ -187,7 +188,7 @@ async fn try_session(
     if broker.cluster.is_standalone() && !is_kept && !resumes {
         if let Some(session) = existing {
             ops.push((shard, Op::End { session }));
-            let position = broker.store.submit(&mut ops, None);
+            let position = broker.store.submit_ops(&mut ops, None);
             unless_it_leaves(broker, &client.socket, broker.store.wait(position)).await?;
         }
         return Ok(Some(transient(broker, client_id, None)));
@@ -216,7 +217,7 @@ async fn try_session(
         ops.push((shard, Op::SetWindow { client_id, epoch, window }));
     }
     let expected = broker.cluster.pending_attaches.expect(epoch);
-    let position = broker.store.submit(&mut ops, None);
+    let position = broker.store.submit_ops(&mut ops, None);
     let applied = broker.cluster.is_applied_in_time(broker.store.wait(position));
     let attached = unless_it_leaves(broker, &client.socket, applied).await;
     if attached != Ok(true) {
@@ -270,7 +271,7 @@ async fn try_session(
         let received = u16::try_from(start.exchanges.received.len()).unwrap_or(u16::MAX);
         let window = limits.window(connect).saturating_add(received);
         let op = Op::SetWindow { client_id: Arc::clone(client_id), epoch, window };
-        broker.store.submit(&mut vec![(shard, op)], None);
+        broker.store.submit_ops(&mut vec![(shard, op)], None);
     }
     Ok(Some(start))
 }

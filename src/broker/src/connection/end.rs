@@ -7,7 +7,8 @@ use crate::outbound::subscriber::{Filters, Subscriber};
 use crate::session::{SessionBinding, takeover, wills};
 use crate::{Broker, groups, rights, routes, stats, topic_names};
 use nightjar_base::{ShardId, Wall};
-use nightjar_shard::{FIRST_UNSENT_IS_EXACT, Op, Session, Will};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{FIRST_UNSENT_IS_EXACT, Session, Will};
 use std::sync::Arc;
 
 impl Connection {
@@ -162,10 +163,10 @@ fn submit_after_pending(broker: &Broker, mut ops: Vec<(ShardId, Op)>, mut last: 
         ops.append(&mut last);
     }
     if !ops.is_empty() {
-        broker.store.submit(&mut ops, None);
+        broker.store.submit_ops(&mut ops, None);
     }
     if !last.is_empty() {
-        broker.store.submit_after_pending(last);
+        broker.store.submit_ops_after_pending(last);
     }
 }
 

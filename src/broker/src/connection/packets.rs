@@ -18,7 +18,7 @@ use nightjar_flow::{Acked, Arrival, SharedMessage};
 use nightjar_mqtt::{
     Disconnect, Frame, Packet, PacketType, PublishRef, QoS, ReasonCode, Version, decode, decode_publish, disallowed,
 };
-use nightjar_shard::Op;
+use nightjar_shard::internal::Op;
 use std::sync::Arc;
 
 impl Connection {

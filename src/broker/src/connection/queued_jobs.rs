@@ -7,7 +7,8 @@
 use crate::message::QueuedJob;
 use nightjar_base::Position;
 use nightjar_mqtt::QoS;
-use nightjar_shard::{GroupTarget, Op};
+use nightjar_shard::GroupTarget;
+use nightjar_shard::internal::Op;
 use std::sync::Arc;
 
 /// The queues of shared subscriptions to which messages of one connection are on their way.

@@ -22,7 +22,8 @@ use nightjar_mqtt::property::AckProperties;
 use nightjar_mqtt::{
     Packet, ReasonCode, RetainHandling, SubAck, Subscribe, SubscriptionOptions, UnsubAck, Unsubscribe, encode, topic,
 };
-use nightjar_shard::{Op, Subscription};
+use nightjar_shard::Subscription;
+use nightjar_shard::internal::Op;
 use std::borrow::Cow;
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -9,7 +9,8 @@ use crate::outbound::lanes::{Lane, Waiting, request, request_returned};
 use crate::outbound::send_state::{LeftMessage, OfferResult, Readiness, Reading, SendState, queue_entries};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::QoS;
-use nightjar_shard::{Entry, Op};
+use nightjar_shard::Entry;
+use nightjar_shard::internal::Op;
 use std::sync::Arc;
 
 /// Entries and bytes read at a time.
@@ -109,7 +110,7 @@ fn send_page(
     }
     drop(state);
     if !done.is_empty() {
-        broker.store.submit(&mut vec![(shard, Op::RemoveEntries { session, sequences: done })], None);
+        broker.store.submit_ops(&mut vec![(shard, Op::RemoveEntries { session, sequences: done })], None);
     }
 }
 

@@ -12,7 +12,8 @@ use crate::outbound::send_state::{HeldMessage, HeldOutcome, LeftMessage};
 use nightjar_base::{Position, SessionId, ShardId};
 use nightjar_flow::SharedMessage;
 use nightjar_mqtt::SubscriptionOptions;
-use nightjar_shard::{Holder, Op};
+use nightjar_shard::Holder;
+use nightjar_shard::internal::Op;
 use nightjar_store::Waiter;
 use std::sync::Arc;
 
@@ -93,7 +94,7 @@ pub(super) fn send_left(broker: &Broker, left: &LeftMessage, may_read_disk: bool
         None => broker.groups.member(holder.connection).iter().for_each(|of| of.cancel_shared(holder.packet_id)),
     }
     if !ops.is_empty() {
-        broker.store.submit(&mut ops, None);
+        broker.store.submit_ops(&mut ops, None);
     }
     true
 }
@@ -142,7 +143,7 @@ pub(crate) fn begin_transit(
         round.transits.sessions.entry(session).or_default().transits += 1;
     }
     let arrival = Arrival { group: Arc::clone(group), backlog_reader: Arc::clone(&broker.backlog_reader) };
-    round.transits.open.push_back((broker.store.submit(&mut ops, Some(Arc::new(arrival))), transit));
+    round.transits.open.push_back((broker.store.submit_ops(&mut ops, Some(Arc::new(arrival))), transit));
 }
 
 /// Returns a message that a persistent session was never sent. What was chosen for the session since then follows it,

@@ -7,7 +7,8 @@ use crate::outbound::send_state::DeliveryOptions;
 use crate::outbound::subscriber::Subscriber;
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_proposals::Publication;
-use nightjar_shard::{GroupTarget, Op, PublishDetails, Target};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{GroupTarget, PublishDetails, Target};
 use smallvec::SmallVec;
 use std::sync::Arc;
 

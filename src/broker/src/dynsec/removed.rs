@@ -9,7 +9,7 @@ use nightjar_base::{SessionId, ShardId};
 use nightjar_dynsec::{Command, Id};
 use nightjar_platform::task;
 use nightjar_policy::is_bridge;
-use nightjar_shard::Op;
+use nightjar_shard::internal::Op;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -61,14 +61,14 @@ async fn end_sessions_of_removed(broker: &Broker) -> bool {
     }
     let incarnation = broker.cluster.incarnation();
     if !ops.is_empty() {
-        broker.store.wait(broker.store.submit(&mut ops, None)).await;
+        broker.store.wait(broker.store.submit_ops(&mut ops, None)).await;
     }
     // What a fenced process has submitted is dropped.
     if incarnation != broker.cluster.incarnation() {
         return false;
     }
     let forget = Op::ChangeUsers { request: 0, commands: vec![Command::ForgetRemoved(removed)] };
-    broker.store.wait(broker.store.submit(&mut vec![(SHARD, forget)], None)).await;
+    broker.store.wait(broker.store.submit_ops(&mut vec![(SHARD, forget)], None)).await;
     true
 }
 

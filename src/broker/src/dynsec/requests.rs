@@ -10,7 +10,7 @@ use nightjar_dynsec::{
     read_typed_request,
 };
 use nightjar_platform::{entropy, task};
-use nightjar_shard::Op;
+use nightjar_shard::internal::Op;
 use nightjar_telemetry::escape_whole;
 use std::sync::Arc;
 use std::time::Duration;
@@ -179,7 +179,7 @@ async fn commit(
 async fn apply_users(broker: &Broker, request: u64, commands: Vec<Command>, client: Option<u64>) -> Option<Applied> {
     let ((waiter, mut applied), limit) = (oneshot::channel(), time_for(commands.len()));
     broker.dynsec.requests.lock().pending.insert(request, (client, waiter));
-    broker.store.submit(&mut vec![(SHARD, Op::ChangeUsers { request, commands })], None);
+    broker.store.submit_ops(&mut vec![(SHARD, Op::ChangeUsers { request, commands })], None);
     if let Ok(applied) = task::timeout(limit, &mut applied).await {
         return applied.ok();
     }

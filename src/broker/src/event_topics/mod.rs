@@ -180,5 +180,5 @@ fn publish(broker: &Broker, message: &Message) -> Option<Position> {
     let message = loops::with_new_stamp(broker, message);
     let (options, mut ops) = (InternalPublish { skip_full_queues: true, ..InternalPublish::default() }, Vec::new());
     internal::publish_stamped(broker, &message, options, &mut ops, broker.clock.now());
-    (!ops.is_empty()).then(|| broker.store.submit(&mut ops, None))
+    (!ops.is_empty()).then(|| broker.store.submit_ops(&mut ops, None))
 }

@@ -24,7 +24,8 @@ use nightjar_base::{IncarnationId, SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_proposals::Publication;
 use nightjar_router::Recipient;
-use nightjar_shard::{Entry, GroupTarget, Holder, Op, Overflow, QueueKey, QueueLimits, QueueOwner, Session};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{Entry, GroupTarget, Holder, Overflow, QueueKey, QueueLimits, QueueOwner, Session};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -562,7 +563,7 @@ pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session:
         }
         if !broker.cluster.is_standalone() && !ops.is_empty() {
             // Other shards have them before this one removes them; repeated ones are ignored.
-            let position = broker.store.submit(&mut ops, None);
+            let position = broker.store.submit_ops(&mut ops, None);
             broker.store.wait(position).await;
             if incarnation != broker.cluster.incarnation() {
                 continue;
@@ -570,7 +571,7 @@ pub(crate) async fn redistribute_queue(broker: &Broker, shard: ShardId, session:
         }
         if !moved.is_empty() {
             ops.push((shard, Op::RemoveEntries { session, sequences: moved }));
-            let position = broker.store.submit(&mut ops, None);
+            let position = broker.store.submit_ops(&mut ops, None);
             broker.store.wait(position).await;
         }
         if is_finished {

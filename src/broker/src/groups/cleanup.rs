@@ -6,7 +6,8 @@ use crate::deliver::held;
 use crate::deliver::held::give_back;
 use crate::outbound::local_group::{Waiting, persistent_members};
 use nightjar_base::{SessionId, ShardId};
-use nightjar_shard::{Holder, NEVER, Op, Session};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{Holder, NEVER, Session};
 use std::sync::Arc;
 
 /// The queue of a shared subscription at the time of the sweep.
@@ -56,7 +57,7 @@ pub(crate) async fn sweep(broker: &Broker) {
             ops.push((found.shard, Op::EndGroup { queue: found.queue, next: found.next }));
         }
         if !ops.is_empty() {
-            broker.store.submit(&mut ops, None);
+            broker.store.submit_ops(&mut ops, None);
         }
     }
 }

@@ -16,7 +16,8 @@ use crate::outbound::send_state::{DeliveryOptions, HeldMessage, Readiness, SendS
 use crate::outbound::{flush, lanes};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::{Message, QoS};
-use nightjar_shard::{Entry, Op, Session};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{Entry, Session};
 use std::cell::Cell;
 use std::convert::identity;
 use std::sync::Arc;
@@ -234,7 +235,7 @@ fn begin_round(broker: &Broker, group: &Arc<LocalGroup>, members: &GroupMembers,
     round.is_open = round.unknown > 0 || goes_on;
     drop(round);
     if !ops.is_empty() {
-        broker.store.submit(&mut ops, None);
+        broker.store.submit_ops(&mut ops, None);
     }
     if goes_on {
         lanes::request_group(&broker.backlog_reader, group);

@@ -36,7 +36,7 @@ pub(crate) fn take_back(broker: &Broker, mut messages: Vec<SharedInFlight>) {
         redistribute(broker, &keyed, None, None, &mut ops, now);
     }
     if !ops.is_empty() {
-        broker.store.submit(&mut ops, None);
+        broker.store.submit_ops(&mut ops, None);
     }
     messages.sort_by(|one, other| one.share.cmp(&other.share));
     for of_group in messages.chunk_by(|one, next| one.share == next.share) {
@@ -119,7 +119,7 @@ pub(super) fn hand_over(broker: &Broker, group: &Arc<LocalGroup>) {
         );
     }
     if !ops.is_empty() {
-        broker.store.submit(&mut ops, None);
+        broker.store.submit_ops(&mut ops, None);
     }
 }
 

@@ -9,7 +9,8 @@ use crate::outbound::local_group::{LocalGroup, Waiting};
 use crate::outbound::send_state::HeldMessage;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_mqtt::QoS;
-use nightjar_shard::{GroupEntry, Op, Session, TakeResult};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{GroupEntry, Session, TakeResult};
 use std::sync::Arc;
 
 /// A client that is connected here is a member of `share` from now on.

@@ -8,7 +8,8 @@ use crate::outbound::local_group::{LocalGroup, Round};
 use crate::outbound::send_state::LeftMessage;
 use nightjar_base::{SessionId, ShardId};
 use nightjar_flow::SharedMessage;
-use nightjar_shard::{Holder, Op};
+use nightjar_shard::Holder;
+use nightjar_shard::internal::Op;
 use std::sync::Arc;
 
 /// Takes over the messages that the session holds. The client may acknowledge them at once. They are sent again under

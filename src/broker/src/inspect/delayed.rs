@@ -6,7 +6,8 @@ use crate::inspect::{Page, Time};
 use crate::publish::delayed;
 use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::topic;
-use nightjar_shard::{DelayedId, DelayedMessage, Op, TablesError};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{DelayedId, DelayedMessage, TablesError};
 use serde::Serialize;
 
 /// The number of messages that are read together, and the number of reads for one page.
@@ -153,7 +154,7 @@ impl Handle {
             ops.extend((!ids.is_empty()).then_some((shard, Op::RemoveDelayed { ids })));
         }
         if !ops.is_empty() {
-            store.wait(store.submit(&mut ops, None)).await;
+            store.wait(store.submit_ops(&mut ops, None)).await;
         }
         (incarnation == cluster.incarnation()).then_some(count)
     }

@@ -10,7 +10,8 @@ use base64::engine::general_purpose::STANDARD;
 use nightjar_base::ShardId;
 use nightjar_mqtt::property::{Forwarded, forwarded_in};
 use nightjar_mqtt::{Message, ReasonCode, topic};
-use nightjar_shard::{Op, RetainedMessage, RetainedTopic, TablesError};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{RetainedMessage, RetainedTopic, TablesError};
 use serde::Serialize;
 use std::ops::Bound;
 
@@ -261,7 +262,7 @@ impl Handle {
         let shard = store.shard_of(topic);
         let found = store.read(shard, |shard, tables| shard.retained(tables, topic))?;
         let Some((_, index)) = found else { return Ok(false) };
-        let position = store.submit(&mut vec![(shard, Op::RemoveRetained { topic: topic.into(), index })], None);
+        let position = store.submit_ops(&mut vec![(shard, Op::RemoveRetained { topic: topic.into(), index })], None);
         store.wait(position).await;
         Ok(true)
     }

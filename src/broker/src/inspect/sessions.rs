@@ -9,7 +9,8 @@ use crate::outbound::subscriber::Subscriber;
 use crate::session::previous;
 use nightjar_auth::shown_user;
 use nightjar_base::ClientId;
-use nightjar_shard::{NEVER, Op, Will};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{NEVER, Will};
 use serde::Serialize;
 use std::sync::Arc;
 
@@ -240,7 +241,7 @@ impl Handle {
         let mut ops = Vec::new();
         while !previous::finish(broker, shard, session, false, &mut ops).await {}
         ops.push((shard, Op::End { session }));
-        let position = broker.store.submit(&mut ops, None);
+        let position = broker.store.submit_ops(&mut ops, None);
         crate::outbound::flush::flush();
         broker.store.wait(position).await;
         true

@@ -21,7 +21,8 @@ use nightjar_base::{ShardId, Wall, fnv1a};
 use nightjar_mqtt::ReasonCode;
 use nightjar_platform::task;
 use nightjar_proposals::Publication;
-use nightjar_shard::{DelayedId, DelayedMessage, Op};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{DelayedId, DelayedMessage};
 use nightjar_store::Durability;
 use nightjar_telemetry::LogThrottle;
 use parking_lot::Mutex;
@@ -140,7 +141,7 @@ async fn publish_batch(broker: &Broker, shard: ShardId) -> bool {
     due.iter().for_each(|(id, delayed)| publish(broker, shard, *id, delayed, &mut ops, now));
     flush::flush();
     if !cluster.is_standalone() {
-        let (position, forwarded) = (broker.store.submit(&mut ops, None), cluster.forwarded());
+        let (position, forwarded) = (broker.store.submit_ops(&mut ops, None), cluster.forwarded());
         broker.store.wait(position).await;
         if let Some(forwarded) = forwarded {
             forwarded.await;
@@ -150,7 +151,7 @@ async fn publish_batch(broker: &Broker, shard: ShardId) -> bool {
         }
     }
     ops.push((shard, Op::RemoveDelayed { ids: due.into_iter().map(|(id, _)| id).collect() }));
-    let position = broker.store.submit(&mut ops, None);
+    let position = broker.store.submit_ops(&mut ops, None);
     broker.store.wait(position).await;
     true
 }

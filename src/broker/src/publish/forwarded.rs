@@ -14,7 +14,8 @@ use crate::{Broker, deliver, groups, publish};
 use nightjar_base::{IncarnationId, ShardId, Wall};
 use nightjar_mqtt::QoS;
 use nightjar_proposals::Forwarded;
-use nightjar_shard::{GroupTarget, Op, QueueLimits};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{GroupTarget, QueueLimits};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -46,7 +47,7 @@ pub(crate) fn deliver(broker: &Broker, forwarded: &Forwarded, now: Wall) {
     let mut ops = Vec::new();
     groups.iter().for_each(|share| deliver_to_group_here(broker, &source, &route, share, (*hops, now), &mut ops));
     if !ops.is_empty() {
-        broker.store.submit(&mut ops, None);
+        broker.store.submit_ops(&mut ops, None);
     }
 }
 

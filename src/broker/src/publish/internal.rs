@@ -8,7 +8,7 @@ use crate::{Broker, Handle, loops, publish, topic_names};
 use nightjar_base::{ShardId, Wall, fnv1a};
 use nightjar_mqtt::{Message, QoS, ReasonCode};
 use nightjar_proposals::Publication;
-use nightjar_shard::Op;
+use nightjar_shard::internal::Op;
 use std::sync::Arc;
 
 /// The options of a message that the broker itself publishes.
@@ -132,7 +132,7 @@ impl Handle {
         }
         crate::outbound::flush::flush();
         let position =
-            if ops.is_empty() { self.broker.store.submitted() } else { self.broker.store.submit(&mut ops, None) };
+            if ops.is_empty() { self.broker.store.submitted() } else { self.broker.store.submit_ops(&mut ops, None) };
         // A topic policy may have retained the message, although it has no subscribers.
         if message.retain || code == ReasonCode::Success || !self.broker.limits.load().topic_policies.is_empty() {
             self.broker.store.wait(position).await;

@@ -25,7 +25,8 @@ use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::{QoS, ReasonCode};
 use nightjar_policy::Policy;
 use nightjar_proposals::Publication;
-use nightjar_shard::{Op, QueueKey, QueueOwner};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{QueueKey, QueueOwner};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -202,7 +203,7 @@ pub(crate) fn deliver_retained(
     let mut retained = Vec::with_capacity(1);
     retain(broker, source, &mut retained, now);
     // Whoever waits for it submits more behind it, so the messages of one read share a sync.
-    broker.store.submit_deferred(&mut retained);
+    broker.store.submit_ops_deferred(&mut retained);
     deliver_on_newest_route(broker, source, route, admitted, ops, now)
 }
 

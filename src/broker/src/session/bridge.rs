@@ -14,7 +14,8 @@ use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_flow::sequence_of;
 use nightjar_mqtt::{Message, QoS, RetainHandling, SubscriptionOptions};
 use nightjar_policy::{Published, Stamp};
-use nightjar_shard::{NEVER, Op, QueueLimits, Session, Subscription, Target};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{NEVER, QueueLimits, Session, Subscription, Target};
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -109,7 +110,7 @@ impl Handle {
             // The configuration says whose it is.
             takes_foreign: true,
         };
-        let position = broker.store.submit(&mut vec![(shard, takeover::attach_op(broker, attach))], None);
+        let position = broker.store.submit_ops(&mut vec![(shard, takeover::attach_op(broker, attach))], None);
         broker.store.wait(position).await;
         let Some(id) = broker.store.lock(shard).session_id_by_client(&client_id) else {
             return BridgeSessionState::default();
@@ -121,7 +122,7 @@ impl Handle {
         let now = broker.clock.now();
         ops.push((shard, Op::Detach { session: id, epoch, expiry: None, discard_will: true, first_unsent: 0, now }));
         broker.routes.changed();
-        let position = broker.store.submit(&mut ops, None);
+        let position = broker.store.submit_ops(&mut ops, None);
         flush::flush();
         broker.store.wait(position).await;
         let store = broker.store.lock(shard);
@@ -161,7 +162,7 @@ impl Handle {
         let shard = store.shard_of(client_id);
         let session = store.lock(shard).session_id_by_client(client_id);
         if let Some(session) = session {
-            store.submit(&mut vec![(shard, Op::SetLimits { sessions: vec![session], limits })], None);
+            store.submit_ops(&mut vec![(shard, Op::SetLimits { sessions: vec![session], limits })], None);
             flush::flush();
         }
     }
@@ -299,7 +300,7 @@ impl Handle {
         if let Some(session) = session {
             let qos = message.qos.min(qos).max(QoS::AtLeastOnce);
             let target = Target { session, qos, retain: true, identifiers: Vec::new(), share: None };
-            store.submit(&mut vec![(shard, Op::Enqueue { message, targets: vec![target], now })], None);
+            store.submit_ops(&mut vec![(shard, Op::Enqueue { message, targets: vec![target], now })], None);
             flush::flush();
         }
     }
@@ -309,7 +310,7 @@ impl Handle {
         let mut message = Message::new(topic, &[], payload);
         (message.qos, message.retain) = (QoS::AtLeastOnce, true);
         let op = Op::Retain { message: Arc::new(message), now: self.broker.clock.now() };
-        self.broker.store.submit(&mut vec![(self.broker.store.shard_of(topic), op)], None);
+        self.broker.store.submit_ops(&mut vec![(self.broker.store.shard_of(topic), op)], None);
         flush::flush();
     }
 

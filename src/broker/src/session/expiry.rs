@@ -9,7 +9,8 @@ use crate::time::steps::ClockSteps;
 use crate::{Broker, groups, stats};
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_platform::task;
-use nightjar_shard::{Due, Op, Session};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{Due, Session};
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -141,7 +142,7 @@ fn expire_deduplication(broker: &Broker, ended: &mut Ended) {
     }
     *ended = now;
     if !ops.is_empty() {
-        broker.store.submit(&mut ops, None);
+        broker.store.submit_ops(&mut ops, None);
     }
 }
 
@@ -153,12 +154,12 @@ async fn run_due(broker: &Broker, shard: ShardId, due: Due, mut permit: Option<O
         Due::Expired { session, client_id, expires } => expire(broker, shard, session, &client_id, expires).await,
         Due::Messages { session } if broker.cluster.has_group_queues() => {
             let now = broker.time.steps().expired_before();
-            let position = broker.store.submit(&mut vec![(shard, Op::DropExpired { session, now })], None);
+            let position = broker.store.submit_ops(&mut vec![(shard, Op::DropExpired { session, now })], None);
             broker.store.wait(position).await;
         }
         Due::Messages { .. } => {}
         Due::Retained { topic, index } => {
-            broker.store.submit(&mut vec![(shard, Op::RemoveRetained { topic, index })], None);
+            broker.store.submit_ops(&mut vec![(shard, Op::RemoveRetained { topic, index })], None);
         }
     }
 }
@@ -171,7 +172,7 @@ async fn expire(broker: &Broker, shard: ShardId, session: SessionId, client_id: 
         return;
     }
     groups::redistribute_queue(broker, shard, session, true).await;
-    let position = broker.store.submit(&mut vec![(shard, Op::Expire { session, now: expires })], None);
+    let position = broker.store.submit_ops(&mut vec![(shard, Op::Expire { session, now: expires })], None);
     broker.store.wait(position).await;
     stats::add(|s| &s.sessions_expired, 1);
     tracing::info!(client = %nightjar_telemetry::escape(client_id), "session expired");
@@ -215,7 +216,7 @@ pub(crate) mod tests {
         let opened = Store::open(StoreConfig { shards: 1, ..StoreConfig::new(folder) }).unwrap();
         let limits = Limits::for_clients(&Config::default(), None);
         let broker = Broker::new(opened.store().clone(), clock.clone(), limits, access, None);
-        opened.start(broker.effect_handler()).unwrap();
+        opened.start_standalone(broker.effect_applier()).unwrap();
         (broker, clock)
     }
 
@@ -227,11 +228,11 @@ pub(crate) mod tests {
         let (limits, client_id) = (broker.limits.load().queue(), client_id.into());
         let attach =
             Op::Attach { client_id, user: None, clean_start: false, expiry, epoch, will: Some(will), limits, now };
-        let position = broker.store.submit(&mut vec![(shard, attach)], None);
+        let position = broker.store.submit_ops(&mut vec![(shard, attach)], None);
         assert!(broker.store.wait_blocking(position, PATIENCE));
         let session = broker.store.lock(shard).sessions().find(|session| session.epoch() == epoch).unwrap().id();
         let detach = Op::Detach { session, epoch, expiry: None, discard_will: false, first_unsent: 0, now };
-        let position = broker.store.submit(&mut vec![(shard, detach)], None);
+        let position = broker.store.submit_ops(&mut vec![(shard, detach)], None);
         assert!(broker.store.wait_blocking(position, PATIENCE));
     }
 

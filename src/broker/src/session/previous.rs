@@ -3,7 +3,8 @@
 use crate::session::wills;
 use crate::{Broker, groups};
 use nightjar_base::{SessionId, ShardId};
-use nightjar_shard::{Op, Session};
+use nightjar_shard::Session;
+use nightjar_shard::internal::Op;
 
 /// Finishes what an earlier connection left behind, before its session is resumed or ended. Publishes its will if
 /// that is due, or if the session ends now [MQTT-3.1.3-9]. Gives the messages of shared subscriptions in the queue

@@ -4,7 +4,8 @@ use crate::session::expiry::MAX_EXPIRING;
 use crate::session::stored;
 use crate::{Broker, groups};
 use nightjar_base::{SessionId, ShardId};
-use nightjar_shard::{Op, STANDALONE, Session};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{STANDALONE, Session};
 
 /// Detaches the sessions of connections that no longer exist, so that their wills become due. Messages of shared
 /// subscriptions that they held wait for other members, and queues get the present limits.
@@ -28,7 +29,7 @@ pub(crate) async fn recover(broker: &Broker) {
             ops
         };
         if !ops.is_empty() {
-            last = Some(broker.store.submit(&mut ops, None));
+            last = Some(broker.store.submit_ops(&mut ops, None));
         }
     }
     if let Some(position) = last {
@@ -62,7 +63,7 @@ async fn update_queues(broker: &Broker, shard: ShardId) {
         (store.sessions_where(unknown).map(note).collect(), shared)
     };
     if !ops.is_empty() {
-        let position = broker.store.submit(&mut ops, None);
+        let position = broker.store.submit_ops(&mut ops, None);
         broker.store.wait(position).await;
     }
     for session in shared {
@@ -83,7 +84,7 @@ async fn drop_expired(broker: &Broker, shard: ShardId) {
             ops.push((shard, Op::DropExpired { session, now }));
             entries += queued;
         }
-        let position = broker.store.submit(&mut ops, None);
+        let position = broker.store.submit_ops(&mut ops, None);
         broker.store.wait(position).await;
     }
 }

@@ -3,7 +3,8 @@
 use crate::{Broker, routes};
 use nightjar_base::{SessionId, ShardId};
 use nightjar_policy::is_bridge;
-use nightjar_shard::{Op, Session};
+use nightjar_shard::Session;
+use nightjar_shard::internal::Op;
 
 /// Sessions whose limits one operation changes.
 const SESSIONS_PER_OP: usize = 10_000;
@@ -45,7 +46,7 @@ pub(crate) fn update_limits(broker: &Broker, shard: ShardId) {
     let op = |sessions: &[SessionId]| (shard, Op::SetLimits { sessions: sessions.to_vec(), limits });
     let mut ops: Vec<_> = sessions.chunks(SESSIONS_PER_OP).map(op).collect();
     if !ops.is_empty() {
-        broker.store.submit(&mut ops, None);
+        broker.store.submit_ops(&mut ops, None);
     }
 }
 

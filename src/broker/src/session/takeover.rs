@@ -18,7 +18,8 @@ use nightjar_base::{ClientId, IncarnationId, Position, SessionId, ShardId, Wall}
 use nightjar_diagnostics::Cause;
 use nightjar_mqtt::ReasonCode;
 use nightjar_platform::task;
-use nightjar_shard::{Op, QueueLimits, Session, Will};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{QueueLimits, Session, Will};
 use nightjar_store::Store;
 use std::sync::Arc;
 
@@ -72,7 +73,7 @@ fn fence_on_all_shards(store: &Store, shard: ShardId, now: Wall) {
         ops.extend(missing.map(|incarnation| (of, Op::DetachIncarnation { incarnation: *incarnation, now })));
     }
     if !ops.is_empty() {
-        store.submit(&mut ops, None);
+        store.submit_ops(&mut ops, None);
     }
 }
 
@@ -118,7 +119,7 @@ pub(crate) fn detach_when_attached(
         if let Some(session) = session {
             let now = broker.clock.now();
             let detach = Op::Detach { session, epoch, expiry: None, discard_will: true, first_unsent: 0, now };
-            broker.store.submit(&mut vec![(shard, detach)], None);
+            broker.store.submit_ops(&mut vec![(shard, detach)], None);
         }
     });
 }

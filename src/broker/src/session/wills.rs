@@ -16,7 +16,8 @@ use crate::{Broker, topic_names};
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_proposals::Publication;
-use nightjar_shard::{Op, Session};
+use nightjar_shard::Session;
+use nightjar_shard::internal::Op;
 use nightjar_telemetry::escape;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
@@ -122,7 +123,7 @@ pub(super) async fn publish_owed(
         let mut published = Vec::new();
         publish(broker, &client_id, &message, Some(publication), &mut published, broker.clock.now());
         flush::flush();
-        let (position, forwarded) = (broker.store.submit(&mut published, None), broker.cluster.forwarded());
+        let (position, forwarded) = (broker.store.submit_ops(&mut published, None), broker.cluster.forwarded());
         broker.store.wait(position).await;
         if incarnation != broker.cluster.incarnation() {
             return false;
@@ -151,7 +152,7 @@ pub(super) async fn publish_delayed(
     // The deadline does not come again at this node, which may stay the leader.
     while !publish_owed(broker, (shard, session), |of| of.epoch() == epoch, &mut ops, permit).await {}
     if !ops.is_empty() {
-        let position = broker.store.submit(&mut ops, None);
+        let position = broker.store.submit_ops(&mut ops, None);
         broker.store.wait(position).await;
     }
 }

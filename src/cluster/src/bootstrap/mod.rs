@@ -97,7 +97,7 @@ async fn start_running(
         most_held: member.settings.max_cached_log_bytes,
         founding: has_standalone_data.then(|| initial_state(node)),
     };
-    let started = opened.start_replicated(broker.effect_handler(), replication);
+    let started = opened.start_replica(broker.effect_applier(), replication);
     let (store, applier, proposals) = started.map_err(io::Error::other)?;
     let (control, clock) = (Arc::clone(&member.control), member.clock.clone());
     let control_listener = Arc::new(Weak::clone(&member.myself));

@@ -79,7 +79,7 @@ pub fn recover(opened: RecoveredStore, folder: &Path, clock: &Clock) -> Result<R
         founding: None,
     };
     // Nothing is applied here, so the applier is not used.
-    let (store, _applier, _proposals) = opened.start_replicated(Box::new(DiscardEffects), replication)?;
+    let (store, _applier, _proposals) = opened.start_replica(Box::new(DiscardEffects), replication)?;
     let result = write_recovery(&store, &mut plan, &mut identity, (folder, clock.now()));
     store.stop();
     let removed = result?;

@@ -38,7 +38,7 @@ use nightjar_broker::{Broker, ClusterHandle as _};
 use nightjar_control::{Control, NodeRegistration};
 use nightjar_platform::clock::Clock;
 use nightjar_platform::{entropy, task};
-use nightjar_shard::Op;
+use nightjar_shard::internal::Op;
 use nightjar_store::{RecoveredStore, Store, StoreError};
 use parking_lot::Mutex;
 use std::sync::atomic::AtomicU64;
@@ -244,7 +244,7 @@ impl Member {
     ) -> nightjar_base::Position {
         let now = self.clock.now();
         let mut ops = shards.map(|shard| (shard, Op::DetachIncarnation { incarnation: incarnation.0, now })).collect();
-        self.store.submit(&mut ops, None)
+        self.store.submit_ops(&mut ops, None)
     }
 }
 

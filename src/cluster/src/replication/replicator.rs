@@ -146,8 +146,8 @@ impl ReplicatorState {
     fn take_submissions(&self) {
         let (mut counts, mut ops) = (Vec::new(), VecDeque::new());
         let mut proposals = self.proposal_queue.lock();
-        self.submissions.lock().take(&mut counts, &mut ops);
-        proposals.submit(&counts, &mut ops, self.clock.tick());
+        self.submissions.lock().take_ops(&mut counts, &mut ops);
+        proposals.submit_ops(&counts, &mut ops, self.clock.tick());
     }
 
     /// Completes the submissions that are applied on this node.

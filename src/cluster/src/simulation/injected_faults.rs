@@ -14,8 +14,9 @@ use bytes::Bytes;
 use nightjar_base::{ClientId, IncarnationId, NodeId, ShardId};
 use nightjar_broker::{BoxFuture as Future, ClusterCounts, ClusterHandle, ClusterRoutes, Forwarded, SubscriptionScope};
 use nightjar_platform::task::{self, process::Process};
-use nightjar_proposals::{Batch, decode_batches, encode_batch};
-use nightjar_shard::Op;
+use nightjar_proposals::Batch;
+use nightjar_proposals::internal::{decode_batches, encode_batch};
+use nightjar_shard::internal::Op;
 use nightjar_store::Store;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashSet};
@@ -251,7 +252,7 @@ impl ClusterHandle for FaultyClusterHandle {
             Box::pin(async move {
                 let Some(session) = session else { return true };
                 let over = Op::Detach { session, epoch, expiry: None, discard_will: false, first_unsent: 0, now };
-                store.wait(store.submit(&mut vec![(shard, over)], None)).await;
+                store.wait(store.submit_ops(&mut vec![(shard, over)], None)).await;
                 true
             })
         })

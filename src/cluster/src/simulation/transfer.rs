@@ -11,7 +11,7 @@ use crate::rpc::LinkConditions;
 use nightjar_base::{NodeId, ShardId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_platform::{simulation, task};
-use nightjar_shard::Op;
+use nightjar_shard::internal::Op;
 use nightjar_store::simulated_disk::Random;
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,7 +64,7 @@ fn stalls(seed: u64, conditions: LinkConditions, sync_ms: u64, gap: Duration) ->
                 let store = node.store.clone();
                 task::spawn_owned(async move {
                     for number in 0.. {
-                        store.submit(&mut vec![entry(number)], None);
+                        store.submit_ops(&mut vec![entry(number)], None);
                         task::sleep(gap).await;
                     }
                 })

@@ -95,7 +95,7 @@ impl TestNode {
             most_held: MAX_CACHED_LOG_BYTES,
             founding: None,
         };
-        let (store, applier, proposals) = opened.start_replicated(Box::new(IgnoreEffects), replication).unwrap();
+        let (store, applier, proposals) = opened.start_replica(Box::new(IgnoreEffects), replication).unwrap();
         let peer = Peer { node: id, incarnation, name: "node".into(), address: "".into(), version: PROTOCOL };
         let rpc_client: Arc<dyn RpcClient> = Arc::new(network.join(peer, Arc::clone(&handler) as _));
         let replicator_state =

@@ -9,7 +9,8 @@ mod session;
 
 use naive::{Batch, Naive};
 use nightjar_base::{SessionId, Wall};
-use nightjar_shard::{BatchOutcome, Op, STANDALONE};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{BatchOutcome, STANDALONE};
 use proptest::prelude::*;
 use random::Dice;
 use replica::{ID, Replica};

@@ -3,7 +3,8 @@
 use super::naive::{Batch, Naive};
 use super::random::Dice;
 use nightjar_base::ShardId;
-use nightjar_shard::{BatchOutcome, Change, Effect, Shard};
+use nightjar_shard::internal::Effect;
+use nightjar_shard::{BatchOutcome, Change, Shard};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -102,6 +103,6 @@ impl Replica {
 
 fn apply(shard: &mut Shard, index: u64, batch: &Batch) -> (BatchOutcome, Vec<Effect>) {
     let mut effects = Vec::new();
-    let outcome = shard.apply_batch(index, batch.incarnation, batch.sequence, batch.ops.iter().cloned(), &mut effects);
+    let outcome = shard.apply_ops(index, batch.incarnation, batch.sequence, batch.ops.iter().cloned(), &mut effects);
     (outcome, effects)
 }

@@ -2,7 +2,8 @@
 
 use crate::bench::{Attach, Bench, enqueue_to};
 use nightjar_base::Wall;
-use nightjar_shard::{BatchOutcome, Effect, Op, STANDALONE};
+use nightjar_shard::internal::{Effect, Op};
+use nightjar_shard::{BatchOutcome, STANDALONE};
 
 const HERE: u64 = 0xaaaa;
 const THERE: u64 = 0xbbbb;
@@ -10,7 +11,7 @@ const THERE: u64 = 0xbbbb;
 fn batch(bench: &mut Bench, incarnation: u64, sequence: u64, ops: Vec<Op>) -> (BatchOutcome, Vec<Effect>) {
     let mut effects = Vec::new();
     bench.index += 1;
-    let outcome = bench.shard.apply_batch(bench.index, incarnation, sequence, ops, &mut effects);
+    let outcome = bench.shard.apply_ops(bench.index, incarnation, sequence, ops, &mut effects);
     assert_eq!(bench.shard.applied(), bench.index, "whatever became of it");
     (outcome, effects)
 }

@@ -2,7 +2,8 @@
 
 use crate::bench::{Attach, Bench, retain};
 use nightjar_base::{SessionId, ShardId, Wall};
-use nightjar_shard::{Op, STANDALONE, Shard};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{STANDALONE, Shard};
 
 /// Copies the shard as of `copied`, and loads it as a node does that starts at `now`.
 fn resume(bench: &mut Bench, copied: u64, now: u64) {
@@ -81,7 +82,7 @@ fn the_processes_of_before_are_unknown() {
     let (session, _) = bench.attach(Attach { incarnation: 7, ..Attach::default() });
     let mut effects = Vec::new();
     bench.index += 1;
-    let _ = bench.shard.apply_batch(bench.index, 9, 1, [], &mut effects);
+    let _ = bench.shard.apply_ops(bench.index, 9, 1, [], &mut effects);
     assert_eq!(bench.shard.proposed(9), 1);
     resume(&mut bench, 0, 0);
     let head = bench.shard.session(session).unwrap();

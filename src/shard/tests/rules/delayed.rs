@@ -4,7 +4,8 @@ use crate::bench::{Bench, write};
 use bincode::Options;
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::Message;
-use nightjar_shard::{DelayedId, DelayedMessage, Op, PublicationId, Shard};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{DelayedId, DelayedMessage, PublicationId, Shard};
 use std::sync::Arc;
 
 fn delay(due: u64, payload: &str, publication: Option<(PublicationId, u64)>) -> Op {

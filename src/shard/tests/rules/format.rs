@@ -3,7 +3,8 @@
 use crate::bench::{Attach, Bench, Rows, enqueue_to, retain, subscribe, will};
 use bincode::Options;
 use nightjar_base::{SessionId, ShardId, Wall};
-use nightjar_shard::{NEVER, Op, Overflow, QueueLimits, Shard};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{NEVER, Overflow, QueueLimits, Shard};
 
 /// Ops that leave a row of every kind behind but one (a message that several queues share, which is large).
 fn ops() -> Vec<Op> {
@@ -44,7 +45,7 @@ fn unhex(text: &str) -> Vec<u8> {
 fn rows() -> Vec<String> {
     let (mut shard, mut effects) = (Shard::new(ShardId(2)), Vec::new());
     for (index, op) in (1..).zip(ops()) {
-        shard.apply(index, op, &mut effects);
+        shard.apply_op(index, op, &mut effects);
     }
     let changes = shard.freeze(&Rows::new()).unwrap();
     changes.iter().map(|change| format!("{} {}", hex(&change.key), hex(change.value.as_ref().unwrap()))).collect()
@@ -110,4 +111,22 @@ fn newer_ops_and_rows_are_what_they_were() {
     let loaded = bench.shard.session(session).unwrap();
     assert_eq!((loaded.inbound(), loaded.inbound_digests()), (&[9][..], &[5][..]));
     assert_eq!(loaded.packet_ids().collect::<Vec<_>>(), [(1, 7)]);
+}
+
+/// Fails if a variant or a field of the internal enum is inserted, moved or changed.
+#[test]
+#[allow(deprecated)]
+fn released_and_internal_ops_have_the_same_encoding() {
+    const RELEASED_VARIANTS: u32 = 34;
+    let options = || bincode::DefaultOptions::new().with_fixint_encoding().allow_trailing_bytes();
+    let zeroed = |variant: u32| [&variant.to_le_bytes()[..], &[0; 256]].concat();
+    for bytes in (0..RELEASED_VARIANTS).map(zeroed).chain(OPS.lines().map(unhex)) {
+        let released: nightjar_shard::Op = options().deserialize(&bytes).unwrap();
+        let internal: Op = options().deserialize(&bytes).unwrap();
+        assert_eq!(format!("{released:?}"), format!("{internal:?}"));
+        assert_eq!(options().serialize(&released).unwrap(), options().serialize(&internal).unwrap());
+        assert_eq!(released.clone().into_internal(), internal);
+        assert_eq!(nightjar_shard::Op::from_internal(internal), Some(released));
+    }
+    assert!(options().deserialize::<nightjar_shard::Op>(&zeroed(RELEASED_VARIANTS)).is_err());
 }

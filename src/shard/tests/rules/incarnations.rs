@@ -2,7 +2,8 @@
 
 use crate::bench::{Attach, Bench, subscribe, will};
 use nightjar_base::{SessionId, Wall};
-use nightjar_shard::{Due, Effect, FIRST_UNSENT_IS_EXACT, Op, STANDALONE, Will};
+use nightjar_shard::internal::{Effect, Op};
+use nightjar_shard::{Due, FIRST_UNSENT_IS_EXACT, STANDALONE, Will};
 use std::sync::Arc;
 
 const HERE: u64 = 0xaaaa;

@@ -1,7 +1,8 @@
 //! Retained messages.
 
 use crate::bench::{Bench, retain};
-use nightjar_shard::{Due, Op};
+use nightjar_shard::Due;
+use nightjar_shard::internal::Op;
 use std::sync::Arc;
 
 #[test]

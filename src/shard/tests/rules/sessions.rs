@@ -3,7 +3,8 @@
 use crate::bench::{Attach, Bench, subscribe, will};
 use nightjar_base::{SessionId, Wall};
 use nightjar_mqtt::{Message, QoS};
-use nightjar_shard::{Due, Effect, Op, QueueLimits, RetainedCursor, RetainedDelivery, STANDALONE};
+use nightjar_shard::internal::{Effect, Op};
+use nightjar_shard::{Due, QueueLimits, RetainedCursor, RetainedDelivery, STANDALONE};
 use std::sync::Arc;
 
 #[test]

@@ -3,7 +3,8 @@
 use crate::bench::{Attach, Bench, Rows, enqueue_to, retain, subscribe, write};
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS};
-use nightjar_shard::{Op, PublicationId, RetainedDelivery, Shard};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{PublicationId, RetainedDelivery, Shard};
 use std::sync::Arc;
 
 /// Entries or KiB of one step.

@@ -3,7 +3,8 @@
 use crate::bench::{Attach, Bench, Rows, enqueue_to, retain, subscribe};
 use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_mqtt::Message;
-use nightjar_shard::{BatchOutcome, Op, PublicationId, RowVisitor, Shard, Tables, TablesError};
+use nightjar_shard::internal::Op;
+use nightjar_shard::{BatchOutcome, PublicationId, RowVisitor, Shard, Tables, TablesError};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -115,7 +116,7 @@ fn damage_is_named_by_its_row() {
     bench.index += 1;
     let id = PublicationId { session: (ShardId(1), session), number: 1 };
     let ops = [Op::RetainOnce { id, digest: 1, message: Arc::new(Message::new("r", &[], b"r")), now: Wall(0) }];
-    assert_eq!(bench.shard.apply_batch(bench.index, 9, 1, ops, &mut Vec::new()), BatchOutcome::Applied);
+    assert_eq!(bench.shard.apply_ops(bench.index, 9, 1, ops, &mut Vec::new()), BatchOutcome::Applied);
     bench.checkpoint();
     let kinds: BTreeSet<u8> = bench.tables.keys().map(|key| key[2]).collect();
     assert_eq!(kinds.into_iter().collect::<Vec<_>>(), [0, 1, 2, 3, 4, 6, 7, 8]);

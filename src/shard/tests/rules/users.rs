@@ -7,7 +7,8 @@ use nightjar_dynsec::{
     Acl, AclKind, AclSpec, Act, Asker, AskingClient, Command, GroupDetails, List, Login, PasswordHash, Refusal,
     RoleDetails, UserDetails,
 };
-use nightjar_shard::{Effect, NEVER, Op, QueueLimits, Shard};
+use nightjar_shard::internal::{Effect, Op};
+use nightjar_shard::{NEVER, QueueLimits, Shard};
 use std::sync::Arc;
 
 /// One command of each kind, in an order in which each does something.

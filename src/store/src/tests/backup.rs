@@ -14,7 +14,7 @@ fn config(folder: &Path) -> StoreConfig {
 }
 
 fn start(folder: &Path) -> Store {
-    Store::open(config(folder)).unwrap().start(Box::new(RecordingHandler::default())).unwrap()
+    Store::open(config(folder)).unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap()
 }
 
 fn number(store: &Store, topic: &str) -> u64 {
@@ -50,7 +50,7 @@ fn a_copy_is_the_state_of_one_moment_after_it_was_asked_for() {
     let store = start(&folder.path().join("data"));
     // So many topics that reading them takes several chunks.
     let mut ops = (0..4_000).map(|n| retain(&store, &format!("many/{n}"), &[9; 200])).collect();
-    store.submit(&mut ops, None);
+    store.submit_ops(&mut ops, None);
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -58,7 +58,7 @@ fn a_copy_is_the_state_of_one_moment_after_it_was_asked_for() {
                 let text = n.to_string();
                 // The last of them lies behind all others, and the first before.
                 let mut ops = ["a", "many/17", "z"].map(|topic| retain(&store, topic, text.as_bytes())).to_vec();
-                let position = store.submit(&mut ops, None);
+                let position = store.submit_ops(&mut ops, None);
                 assert!(store.wait_blocking(position, super::WAIT_TIMEOUT));
                 if is_over.load(Ordering::Relaxed) {
                     break;
@@ -84,8 +84,8 @@ fn a_copy_is_the_state_of_one_moment_after_it_was_asked_for() {
 fn a_copy_in_memory_mode_needs_no_disk() {
     let folder = tempfile::tempdir().unwrap();
     let config = StoreConfig { durability: Durability::Memory, ..config(folder.path()) };
-    let store = Store::open(config).unwrap().start(Box::new(RecordingHandler::default())).unwrap();
-    store.submit(&mut vec![retain(&store, "a", b"1")], None);
+    let store = Store::open(config).unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap();
+    store.submit_ops(&mut vec![retain(&store, "a", b"1")], None);
     until("it is applied", || number(&store, "a") == 1);
     assert_eq!(copy(&store, &folder.path().join("copy")).totals.retained, 1);
     store.stop();
@@ -115,11 +115,11 @@ fn what_can_be_read_of_a_damaged_folder_is_there() {
     let folder = tempfile::tempdir().unwrap();
     let (whole, damaged) = (folder.path().join("whole"), folder.path().join("damaged"));
     let config = StoreConfig { checkpoint_interval: Duration::from_secs(3_600), ..config(&whole) };
-    let store = Store::open(config.clone()).unwrap().start(Box::new(RecordingHandler::default())).unwrap();
+    let store = Store::open(config.clone()).unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap();
     let mut ops = (0..50).map(|n| retain(&store, &format!("t/{n}"), &[9; 300])).collect::<Vec<_>>();
     // Nobody has this session.
     ops.push(enqueue(ShardId(0), SessionId(77), b"stray"));
-    let position = store.submit(&mut ops, None);
+    let position = store.submit_ops(&mut ops, None);
     assert!(store.wait_blocking(position, super::WAIT_TIMEOUT));
     // The journal alone, as a kill leaves it, and cut off: without its tables.
     std::fs::create_dir(&damaged).unwrap();

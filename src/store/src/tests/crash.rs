@@ -31,7 +31,7 @@ impl Run {
         let tables = Arc::new(SimTables::new(&disk, moods));
         let (model, sessions) = (Model::default(), BTreeMap::new());
         let mut run = Self { disk, tables, durability, random: Random(seed), model, sessions, written: 0 };
-        let store = run.open().start(Box::new(RecordingHandler::default())).unwrap();
+        let store = run.open().start_standalone(Box::new(RecordingHandler::default())).unwrap();
         submit_and_wait(&store, CLIENTS.iter().map(|client| attach(&store, client)).collect());
         for client in CLIENTS {
             let shard = store.shard_of(client);
@@ -135,7 +135,7 @@ impl Run {
         steps: u64,
         arm: impl FnOnce(&SimDisk),
     ) -> (Store, Vec<Model>, Arc<LastPosition>) {
-        let store = self.open().start(Box::new(RecordingHandler::default())).unwrap();
+        let store = self.open().start_standalone(Box::new(RecordingHandler::default())).unwrap();
         assert_eq!(self.observed(&store), self.model);
         arm(&self.disk);
         let acknowledged = Arc::new(LastPosition::default());
@@ -143,7 +143,7 @@ impl Run {
         for _ in 0..steps {
             let mut ops = self.step(&store);
             history.push(self.model.clone());
-            store.submit(&mut ops, Some(Arc::clone(&acknowledged) as _));
+            store.submit_ops(&mut ops, Some(Arc::clone(&acknowledged) as _));
             if self.random.below(8) == 0 {
                 std::thread::sleep(Duration::from_micros(self.random.below(400)));
             }
@@ -231,12 +231,12 @@ fn the_first_start_survives_a_power_cut_at_every_call() {
         let tables = Arc::new(SimTables::new(&disk, 0));
         disk.fail_in(calls);
         if let Ok(opened) = open(small_config(Durability::Sync), &disk, &tables) {
-            opened.start(Box::new(RecordingHandler::default())).unwrap().stop();
+            opened.start_standalone(Box::new(RecordingHandler::default())).unwrap().stop();
         }
         disk.power_cut();
         let store = open(small_config(Durability::Sync), &disk, &tables)
             .unwrap()
-            .start(Box::new(RecordingHandler::default()))
+            .start_standalone(Box::new(RecordingHandler::default()))
             .unwrap();
         submit_and_wait(&store, vec![retain(&store, "t", b"1")]);
         store.stop();
@@ -246,7 +246,7 @@ fn the_first_start_survives_a_power_cut_at_every_call() {
 #[test]
 fn a_clean_stop_checkpoints_everything() {
     let mut run = Run::new(7, Durability::Sync, 0);
-    let store = run.open().start(Box::new(RecordingHandler::default())).unwrap();
+    let store = run.open().start_standalone(Box::new(RecordingHandler::default())).unwrap();
     for _ in 0..300 {
         let ops = run.step(&store);
         submit(&store, ops);
@@ -262,7 +262,7 @@ fn a_stop_that_gives_up_its_checkpoint_loses_nothing() {
     let (mut run, mut given_up) = (Run::new(7, Durability::Sync, 0), 0);
     // Each at another point of the checkpoint.
     for patience in [0, 1, 0, 1, 0, 1, 0, 2, 0, 3, 0] {
-        let store = run.open().start(Box::new(RecordingHandler::default())).unwrap();
+        let store = run.open().start_standalone(Box::new(RecordingHandler::default())).unwrap();
         for _ in 0..50 {
             let ops = run.step(&store);
             submit(&store, ops);

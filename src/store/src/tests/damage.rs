@@ -12,7 +12,7 @@ fn fresh(seed: u64) -> (SimDisk, Arc<SimTables>) {
 }
 
 fn start(config: StoreConfig, disk: &SimDisk, tables: &Arc<SimTables>) -> Store {
-    open(config, disk, tables).unwrap().start(Box::new(RecordingHandler::default())).unwrap()
+    open(config, disk, tables).unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap()
 }
 
 /// Checkpoints only on request.
@@ -42,11 +42,11 @@ fn open_error(disk: &SimDisk, tables: &Arc<SimTables>) -> StoreError {
 fn submissions_are_applied_and_reported_in_order() {
     let (disk, tables) = fresh(1);
     let ear = RecordingHandler::default();
-    let store = open(without_checkpoints(), &disk, &tables).unwrap().start(Box::new(ear.clone())).unwrap();
+    let store = open(without_checkpoints(), &disk, &tables).unwrap().start_standalone(Box::new(ear.clone())).unwrap();
     let waiter = Arc::new(LastPosition::default());
     for number in 0..1000 {
         let mut ops = vec![attach(&store, &format!("client {number}"))];
-        let position = store.submit(&mut ops, Some(Arc::clone(&waiter) as _));
+        let position = store.submit_ops(&mut ops, Some(Arc::clone(&waiter) as _));
         assert!(ops.is_empty());
         assert_eq!(position, Position(number + 1));
     }
@@ -350,7 +350,7 @@ fn interval_durability_syncs_periodically_and_memory_never() {
     store.stop();
 
     let store = Store::open(StoreConfig { durability: Durability::Memory, ..without_checkpoints() }).unwrap();
-    let store = store.start(Box::new(RecordingHandler::default())).unwrap();
+    let store = store.start_standalone(Box::new(RecordingHandler::default())).unwrap();
     submit_and_wait(&store, vec![retain(&store, "t", b"1"), retain(&store, "u", b"2")]);
     store.checkpoint();
     until("a checkpoint", || store.stats().checkpoints > 0);

@@ -13,7 +13,7 @@ fn start_on(disk: SimDisk, clock: Clock) -> Store {
     let config = StoreConfig { checkpoint_interval, clock, ..small_config(Durability::Sync) };
     let tables = Arc::new(crate::table_engine::MemoryEngine::default());
     let opened = RecoveredStore::open_with(config, Arc::new(disk), tables, None);
-    opened.unwrap().start(Box::new(RecordingHandler::default())).unwrap()
+    opened.unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap()
 }
 
 #[test]
@@ -21,7 +21,7 @@ fn deferred_submissions_are_stored_though_nothing_follows() {
     let store = start();
     let (began, mut last) = (Instant::now(), Position::default());
     for number in 0..500_u16 {
-        last = store.submit_deferred(&mut vec![retain(&store, "t", &number.to_be_bytes())]);
+        last = store.submit_ops_deferred(&mut vec![retain(&store, "t", &number.to_be_bytes())]);
         std::thread::sleep(Duration::from_micros(100));
     }
     until("the last one is applied", || store.applied() == last);
@@ -37,7 +37,7 @@ fn deferred_submissions_are_stored_though_nothing_follows() {
 fn a_stop_stores_what_is_deferred() {
     let store = start();
     for payload in [b"1", b"2", b"3"] {
-        let position = store.submit_deferred(&mut vec![retain(&store, "t", payload)]);
+        let position = store.submit_ops_deferred(&mut vec![retain(&store, "t", payload)]);
         until("it is taken or deferred", || payload != b"1" || store.applied() == position);
     }
     store.clone().stop();
@@ -49,7 +49,7 @@ fn unsynced_submissions_are_synced_when_a_caller_waits_or_time_has_passed() {
     let clock = Clock::manual(Wall(1));
     let store = start_on(SimDisk::new(1), clock.clone());
     let apply = |payload: &[u8]| {
-        let position = store.submit_unsynced(&mut vec![retain(&store, "t", payload)]);
+        let position = store.submit_ops_unsynced(&mut vec![retain(&store, "t", payload)]);
         until("it is applied", || store.applied() == position);
         assert_eq!(retained(&store, "t").unwrap(), payload);
         position

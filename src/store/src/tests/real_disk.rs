@@ -10,7 +10,7 @@ fn config(folder: &Path) -> StoreConfig {
 }
 
 fn start(folder: &Path) -> Store {
-    Store::open(config(folder)).unwrap().start(Box::new(RecordingHandler::default())).unwrap()
+    Store::open(config(folder)).unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap()
 }
 
 /// Creates a folder with data in journal and tables.
@@ -104,7 +104,7 @@ fn lost_records_at_the_end_of_a_segment_are_exported_as_damage() {
     let folder = tempfile::tempdir().unwrap();
     let (lived, path) = (folder.path().join("lived"), folder.path().join("data"));
     let config = StoreConfig { checkpoint_interval: Duration::from_secs(3_600), ..config(&lived) };
-    let store = Store::open(config).unwrap().start(Box::new(RecordingHandler::default())).unwrap();
+    let store = Store::open(config).unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap();
     for number in 0..300 {
         submit(&store, vec![retain(&store, &format!("t/{number}"), &[9; 300])]);
     }

@@ -32,7 +32,7 @@ impl Node {
 fn start(opened: RecoveredStore, founding: Option<InitialGroupState>) -> Node {
     let control: Arc<Mutex<dyn StateMachine>> = Arc::new(Mutex::new(Shard::new(ShardId(GROUPS))));
     let replication = Replication { control, submitted: Box::new(|| {}), most_held: 2000, founding };
-    let (store, applier, _) = opened.start_replicated(Box::new(RecordingHandler::default()), replication).unwrap();
+    let (store, applier, _) = opened.start_replica(Box::new(RecordingHandler::default()), replication).unwrap();
     Node { store, applier: Mutex::new(applier) }
 }
 
@@ -46,7 +46,7 @@ fn retain_op(value: u64) -> Op {
 fn entry(point: EntryId, value: u64) -> LogEntry {
     let mut payload = Vec::new();
     let batch = Batch { incarnation: 9, sequence: point.index };
-    nightjar_proposals::encode_batch(batch, &[retain_op(value), retain_op(value)], &mut payload);
+    nightjar_proposals::internal::encode_batch(batch, &[retain_op(value), retain_op(value)], &mut payload);
     LogEntry { point, content: Content::Batches, payload: payload.into() }
 }
 
@@ -333,7 +333,7 @@ fn a_standalone_node_cannot_open_the_folder_of_a_cluster_node() {
         || Store::open(StoreConfig { folder: folder.path().to_owned(), ..small_config(Durability::Sync) }).unwrap();
     start(open(), None).store.stop();
     assert!(open().is_replicated());
-    assert!(matches!(open().start(Box::new(RecordingHandler::default())), Err(StoreError::Setting(_))));
+    assert!(matches!(open().start_standalone(Box::new(RecordingHandler::default())), Err(StoreError::Setting(_))));
     start(open(), None).store.stop();
 }
 
@@ -369,7 +369,7 @@ fn a_copy_for_followers_is_one_state_though_checkpoints_go_on() {
         };
         let ops: Vec<Op> = topics.iter().enumerate().map(retain).collect();
         let mut payload = Vec::new();
-        nightjar_proposals::encode_batch(Batch { incarnation: 9, sequence: index }, &ops, &mut payload);
+        nightjar_proposals::internal::encode_batch(Batch { incarnation: 9, sequence: index }, &ops, &mut payload);
         let entry = LogEntry { point: EntryId { term: 1, index }, content: Content::Batches, payload: payload.into() };
         node.applier.lock().apply_batches(group, &entry, |_, _| {}).unwrap();
         node.store.checkpoint();

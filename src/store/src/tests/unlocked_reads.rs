@@ -58,7 +58,7 @@ fn who_reads_from_a_slow_disk_holds_up_nobody() {
     let tables = Arc::new(SlowTables::default());
     let disk = Arc::new(SimDisk::new(1));
     let opened = RecoveredStore::open_with(small_config(Durability::Sync), disk, Arc::clone(&tables) as _, None);
-    let store = opened.unwrap().start(Box::new(RecordingHandler::default())).unwrap();
+    let store = opened.unwrap().start_standalone(Box::new(RecordingHandler::default())).unwrap();
     submit_and_wait(&store, vec![attach(&store, "reader")]);
     let shard = store.shard_of("reader");
     let session = store.lock(shard).session_id_by_client("reader").unwrap();

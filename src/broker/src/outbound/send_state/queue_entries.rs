@@ -8,7 +8,8 @@ use crate::outbound::send_state::{DeliveryOptions, OfferResult, SendState};
 use nightjar_base::{Position, Wall};
 use nightjar_flow::Offer;
 use nightjar_mqtt::QoS;
-use nightjar_shard::{Entry, Op};
+use nightjar_shard::Entry;
+use nightjar_shard::internal::Op;
 use std::sync::Arc;
 
 /// What the next entry waits for.
@@ -137,6 +138,6 @@ pub(crate) fn rename_next(broker: &Broker, client: &Arc<ClientHandle>, state: &m
         return;
     }
     let op = Op::SetPacketIds { session, packet_ids };
-    let position = broker.store.submit(&mut vec![(shard, op)], Some(Arc::clone(client) as _));
+    let position = broker.store.submit_ops(&mut vec![(shard, op)], Some(Arc::clone(client) as _));
     state.blocked_by = Some(Blocked::Renamed(position));
 }

@@ -32,7 +32,7 @@ pub(super) fn open(folder: &std::path::Path) -> (Store, Arc<Mutex<Applier>>) {
     let opened: RecoveredStore = Store::open(config).unwrap();
     let control: Arc<Mutex<dyn StateMachine>> = Arc::new(Mutex::new(Shard::new(ShardId(1))));
     let replication = Replication { control, submitted: Box::new(|| {}), most_held: 1 << 20, founding: None };
-    let (store, applier, _) = opened.start_replicated(Box::new(IgnoreEffects), replication).unwrap();
+    let (store, applier, _) = opened.start_replica(Box::new(IgnoreEffects), replication).unwrap();
     (store, Arc::new(Mutex::new(applier)))
 }
 

@@ -13,7 +13,8 @@ use bytes::Bytes;
 use nightjar_base::{IncarnationId, NodeId, ShardId, Wall};
 use nightjar_mqtt::Message;
 use nightjar_platform::task;
-use nightjar_shard::{Op, Shard};
+use nightjar_shard::Shard;
+use nightjar_shard::internal::Op;
 use nightjar_store::{Applier, Batch, LogEntry, Replication, StateMachine, Store, StoreConfig};
 use openraft::raft::VoteRequest;
 use parking_lot::Mutex;
@@ -116,7 +117,7 @@ impl Node {
         control.reload(opened.store().tables()).unwrap();
         let control: Arc<Mutex<dyn StateMachine>> = Arc::new(Mutex::new(control));
         let replication = Replication { control, submitted: Box::new(|| {}), most_held: 1 << 20, founding: None };
-        let (store, applier, _) = opened.start_replicated(Box::new(IgnoreEffects), replication).unwrap();
+        let (store, applier, _) = opened.start_replica(Box::new(IgnoreEffects), replication).unwrap();
         let (handler, snapshots) = (Arc::new(GroupsHandler::default()), Arc::new(SnapshotCounter::default()));
         let peer = Peer {
             node: id,
@@ -158,7 +159,7 @@ fn entry(sequence: u64) -> Bytes {
     let large = (sequence >= LARGE).then(|| retain(&format!("large/{}", sequence % 20), &[7; 100_000]));
     let mut entry = Vec::new();
     let ops: Vec<Op> = large.into_iter().chain([last]).collect();
-    nightjar_proposals::encode_batch(Batch { incarnation: 5, sequence }, &ops, &mut entry);
+    nightjar_proposals::internal::encode_batch(Batch { incarnation: 5, sequence }, &ops, &mut entry);
     entry.into()
 }
 

@@ -13,7 +13,7 @@ use crate::simulation::world::{FaultProfile, World};
 use nightjar_base::ShardId;
 use nightjar_mqtt::{Message, ReasonCode};
 use nightjar_platform::task;
-use nightjar_shard::Op;
+use nightjar_shard::internal::Op;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,7 +47,7 @@ async fn roles(world: &World) -> (usize, Vec<usize>, Vec<usize>) {
 fn submit_retained(node: &SimulatedNode, bytes: usize) {
     let message = Arc::new(Message::new("large", &[], &vec![0; bytes]));
     let retain = Op::Retain { message, now: node.member.clock.now() };
-    node.store.submit(&mut vec![(node.store.shard_of("large"), retain)], None);
+    node.store.submit_ops(&mut vec![(node.store.shard_of("large"), retain)], None);
 }
 
 /// Room for large entries, so that no checkpoint holds them back.

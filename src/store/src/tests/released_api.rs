@@ -1,0 +1,73 @@
+//! The store, used through the released operations and effect handler.
+#![allow(deprecated)]
+
+use super::{RecordingHandler, attach, retain, retained, small_config};
+use crate::{Batch, Durability, EffectHandler, Store, internal};
+use nightjar_base::{Position, ShardId};
+use nightjar_shard::{Effect, Op};
+use parking_lot::Mutex;
+use std::sync::Arc;
+
+fn released((shard, op): (ShardId, nightjar_shard::internal::Op)) -> Vec<(ShardId, Op)> {
+    vec![(shard, Op::from_internal(op).unwrap())]
+}
+
+/// A program's handler, which records the effects and passes them to the broker's handler.
+struct Observer {
+    seen: Arc<Mutex<Vec<Effect>>>,
+    inner: Box<dyn EffectHandler>,
+}
+
+impl EffectHandler for Observer {
+    fn effects(&mut self, shard: ShardId, effects: &mut Vec<Effect>) {
+        self.seen.lock().extend_from_slice(effects);
+        self.inner.effects(shard, effects);
+    }
+
+    fn applied(&mut self, position: Position) {
+        self.inner.applied(position);
+    }
+}
+
+#[test]
+fn released_operations_are_applied_and_reach_both_kinds_of_handler() {
+    for is_observed in [false, true] {
+        let recorded = Arc::default();
+        let seen = Arc::default();
+        let handler: Box<dyn internal::EffectHandler> = Box::new(RecordingHandler(Arc::clone(&recorded)));
+        let mut handler = handler.into_released();
+        if is_observed {
+            handler = Box::new(Observer { seen: Arc::clone(&seen), inner: handler });
+        }
+        let store = Store::open(small_config(Durability::Memory)).unwrap().start(handler).unwrap();
+
+        let mut ops = released(retain(&store, "synced", b"1"));
+        store.submit(&mut ops, None);
+        assert!(ops.is_empty(), "callers reuse the vector");
+        store.submit_unsynced(&mut released(retain(&store, "unsynced", b"1")));
+        store.submit_deferred(&mut released(retain(&store, "deferred", b"1")));
+        store.submit_after_pending(released(retain(&store, "later", b"1")));
+        store.apply_blocking(&mut released(attach(&store, "client"))).unwrap();
+        store.apply_blocking(&mut Vec::new()).unwrap();
+        for topic in ["synced", "unsynced", "deferred", "later"] {
+            assert_eq!(retained(&store, topic).as_deref(), Some(&b"1"[..]), "{topic}");
+        }
+        store.stop();
+
+        assert_eq!(matches!(seen.lock()[..], [Effect::Attached { .. }]), is_observed);
+        let recorded = recorded.lock();
+        assert!(matches!(recorded.effects[..], [(_, nightjar_shard::internal::Effect::Attached { .. })]));
+        assert!(!recorded.applied.is_empty());
+    }
+}
+
+#[test]
+fn released_batches_have_the_internal_encoding() {
+    let batch = Batch { incarnation: 1, sequence: 2 };
+    let ops = vec![Op::RemoveRetained { topic: "a".into(), index: 3 }];
+    let mut bytes = Vec::new();
+    nightjar_proposals::encode_batch(batch, &ops, &mut bytes);
+    let internal = nightjar_proposals::internal::decode_batches(&bytes).unwrap();
+    assert_eq!(internal, [(batch, vec![ops[0].clone().into_internal()])]);
+    assert_eq!(nightjar_proposals::decode_batches(&bytes).unwrap(), [(batch, ops)]);
+}
