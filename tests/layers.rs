@@ -150,3 +150,16 @@ fn admin_modules_use_only_those_before_them() {
         }
     }
 }
+
+/// Clippy then rejects each use of these files by product code.
+#[test]
+fn compat_modules_are_deprecated_for_clippy() {
+    let files: Vec<_> = sources("src").into_iter().filter(|(file, _)| file.ends_with("/compat.rs")).collect();
+    assert!(!files.is_empty(), "the files were found");
+    for (file, text) in files {
+        assert!(
+            text.contains("\n#![cfg_attr(all(clippy, not(test)), deprecated"),
+            "{file}: copy the attribute from another compat.rs"
+        );
+    }
+}

@@ -3,7 +3,7 @@
 use crate::support::broker::program;
 use crate::support::{Broker, Connect, files_of, secs, wait_until};
 use crate::{back_up, done, run, start_restored};
-use nightjar_backup::{BackupError, inspect};
+use nightjar_backup::{BackupError, Source, inspect_from};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -40,7 +40,7 @@ fn a_damaged_or_cut_file_is_refused_whole_with_the_place() {
     let damaged = broker.scratch().join("damaged");
     let read = |bytes: &[u8]| {
         fs::write(&damaged, bytes).unwrap();
-        inspect(&damaged, &mut |_, _| {})
+        inspect_from(&mut Source::from_path(&damaged), &mut |_, _| {})
     };
     assert_eq!(read(&whole).unwrap().totals.retained, 50);
     for at in (16..whole.len()).step_by(61) {

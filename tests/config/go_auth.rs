@@ -27,7 +27,7 @@ fn setup(options: &str, acl: Option<&str>) -> Import {
 fn rights(import: &Import, user: &str) -> Rights {
     let text = fs::read_to_string(import.config().access.rules.unwrap()).unwrap();
     let subject = Subject { user: Some(user), client_id: "c1", ..Subject::default() };
-    Policy::Rules(Rules::parse("rules", &text).unwrap()).rights(&subject)
+    Policy::Rules(Rules::parse("rules", &text).unwrap()).rights_from(&subject, None)
 }
 
 #[test]

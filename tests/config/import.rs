@@ -176,7 +176,7 @@ fn a_missing_password_file_is_created() {
     let rules = fs::read_to_string(moving.path("out/rules")).unwrap();
     let rules = Rules::parse("rules", &rules).unwrap();
     let who = Subject { user: Some("ann"), client_id: "c", ..Subject::default() };
-    assert!(!Policy::Rules(rules).rights(&who).publish("ann/a", QoS::AtMostOnce, false));
+    assert!(!Policy::Rules(rules).rights_from(&who, None).publish("ann/a", QoS::AtMostOnce, false));
     fs::write(moving.path("out/rules"), "allow user ann to all on a\n").unwrap();
     fs::write(moving.path("out/passwords"), "ann:x\n").unwrap();
     moving.report(&["--force"]);

@@ -25,16 +25,16 @@ mod service;
 mod source;
 
 #[allow(deprecated)]
-pub use compat::{import, import_from};
+pub use compat::{import, import_from, inspect, publish, restore};
 pub use error::BackupError;
 pub use format::Summary;
 pub use lines::export::{Exported, export};
 pub use lines::import::Imported;
-pub use lines::publish::{Published, Server, publish, publish_from};
+pub use lines::publish::{Published, Server, publish_from};
 pub use lines::read::LineError;
 pub use lines::{Counts, ImportError, Selection};
 pub use new_file::NewFile;
-pub use restore::{Restored, inspect, inspect_from, restore, restore_from};
+pub use restore::{Restored, inspect_from, restore_from};
 pub use schedule::Schedule;
 pub use service::{Backup, BackupStatus, Backups, KeptFile};
 pub use source::Source;

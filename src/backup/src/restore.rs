@@ -11,7 +11,7 @@ use std::collections::HashSet;
 use std::path::Path;
 
 /// Is told how many bytes of the file are done, and how many there are.
-type Progress<'a> = &'a mut dyn FnMut(u64, u64);
+pub(crate) type Progress<'a> = &'a mut dyn FnMut(u64, u64);
 
 /// What was restored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -61,18 +61,10 @@ fn read_parts(
     }
 }
 
-/// Reads a backup from its beginning to its end, and tells what it holds.
+/// Reads a whole backup and summarizes its contents.
 ///
 /// # Errors
-/// When it is no backup, damaged, not whole, or of a newer version.
-pub fn inspect(path: &Path, progress: Progress<'_>) -> Result<Summary, BackupError> {
-    inspect_from(&mut Source::from_path(path), progress)
-}
-
-/// Like [`inspect`], for a file that may be open already.
-///
-/// # Errors
-/// The same as those of [`inspect`].
+/// When the file is not a backup, or is damaged, incomplete or of a newer format.
 pub fn inspect_from(source: &mut Source, progress: Progress<'_>) -> Result<Summary, BackupError> {
     let mut reader = Reader::open(source)?;
     let mut files = Vec::new();
@@ -92,19 +84,11 @@ pub fn inspect_from(source: &mut Source, progress: Progress<'_>) -> Result<Summa
     })
 }
 
-/// Puts the backup at `path` into `folder`, which holds nothing yet, for a node that starts at `now` or later; without it, as if
-/// no time had passed since the backup.
+/// Restores a backup into the empty directory `folder`, for a node that starts at `now` or later. Without `now`, no time
+/// is taken to have passed since the backup.
 ///
 /// # Errors
-/// When the folder is used or holds something, or the backup cannot be read. Then the folder is as it was.
-pub fn restore(path: &Path, folder: &Path, now: Option<Wall>, progress: Progress<'_>) -> Result<Restored, BackupError> {
-    restore_from(&mut Source::from_path(path), folder, now, progress)
-}
-
-/// Like [`restore`], for a file that may be open already.
-///
-/// # Errors
-/// The same as those of [`restore`].
+/// When the directory is in use or not empty, or the backup cannot be read. The directory is then unchanged.
 pub fn restore_from(
     source: &mut Source,
     folder: &Path,

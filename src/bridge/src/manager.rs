@@ -126,10 +126,7 @@ impl Bridges {
         self.node.handle.guard_loops(configs.len(), loop_window.map_or(0, millis), max_hops);
         for config in &configs {
             let session = session_settings(config, &config.limits, false, false);
-            match config.bridge.sink {
-                Some(_) => self.node.handle.expect_sink(&session),
-                None => self.node.handle.expect_bridge(&session),
-            }
+            self.node.handle.expect_session(&session, config.bridge.sink.is_some());
         }
         let mut state = self.state.lock();
         let named = |name: &String| configs.iter().any(|plan| plan.bridge.name == *name);

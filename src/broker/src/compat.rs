@@ -1,11 +1,12 @@
 //! Released API that the product no longer uses. See `docs/dev/rust-api.md`.
 
-#![cfg_attr(clippy, deprecated = "product code must not use compat.rs", allow(deprecated))]
+#![cfg_attr(all(clippy, not(test)), deprecated = "product code must not use compat.rs")]
+#![allow(deprecated)]
 
-use crate::Broker;
-use crate::Limits;
+use crate::{BridgeSession, Broker, Handle, Limits, Listener, Worker};
 use nightjar_config::Config;
 use nightjar_store::EffectHandler;
+use nightjar_transport::Acceptor;
 use std::sync::Arc;
 
 impl Limits {
@@ -35,5 +36,24 @@ impl Broker {
     #[must_use]
     pub fn sink(self: &Arc<Self>) -> Box<dyn EffectHandler> {
         self.effect_handler()
+    }
+}
+
+impl Handle {
+    /// Announces a bridge of this broker, which may run on another node. Its session gets the queue policy of `wanted`.
+    pub fn expect_bridge(&self, wanted: &BridgeSession) {
+        self.expect_session(wanted, false);
+    }
+
+    /// Like [`Self::expect_bridge`], for a sink. With `queue_qos0`, its session gets QoS 0 messages with QoS 1.
+    pub fn expect_sink(&self, wanted: &BridgeSession) {
+        self.expect_session(wanted, true);
+    }
+}
+
+impl Worker {
+    /// Accepts connections of `listener` on this thread, until it is closed or the broker stops.
+    pub fn accept(&self, acceptor: Acceptor, listener: Arc<Listener>) {
+        self.accept_until(acceptor, listener, std::future::pending());
     }
 }

@@ -59,12 +59,8 @@ impl Worker {
         Self { broker: Arc::clone(broker), event_loop }
     }
 
-    /// Accepts connections of `listener` on this thread, until it is closed or the broker stops.
-    pub fn accept(&self, acceptor: Acceptor, listener: Arc<Listener>) {
-        self.accept_until(acceptor, listener, std::future::pending());
-    }
-
-    /// The same, or until the listener has `moved` to other sockets. Who waits at this one then is still let in.
+    /// Accepts connections of `listener` on this thread, until it is closed, the broker stops, or the listener has `moved`
+    /// to other sockets. Connections that are pending at the move are still accepted.
     pub fn accept_until(
         &self,
         acceptor: Acceptor,

@@ -3,7 +3,7 @@
 use super::super::interrupt::on_interrupt;
 use super::super::progress::Progress;
 use super::{AdminSession, Failure};
-use nightjar_backup::{BackupError, NewFile, Summary, inspect};
+use nightjar_backup::{BackupError, NewFile, Source, Summary, inspect_from};
 use nightjar_broker::inspect::Time;
 use serde_json::{Value, json};
 use std::fs;
@@ -39,7 +39,7 @@ impl AdminSession {
             file.write_all(bytes).map_err(failed)
         });
         progress.clear();
-        let inspected = inspect(file.part(), &mut |_, _| {});
+        let inspected = inspect_from(&mut Source::from_path(file.part()), &mut |_, _| {});
         if let Err(BackupError::Unfinished { why, .. }) = inspected {
             return Err(Failure::Other(format!("the broker aborted the backup: {why}").into()));
         }

@@ -23,6 +23,7 @@
 
 mod bootstrap;
 mod cluster_time;
+mod compat;
 mod control_group;
 mod eviction;
 mod failure_detector;
@@ -48,10 +49,12 @@ pub use crate::bootstrap::recover::{RecoverError, Recovered, recover};
 pub use crate::bootstrap::rejoin::{prepare_rejoin, shards_before};
 pub use crate::operator::commands::{ClusterCommand, CommandError};
 pub use crate::operator::queries::QueryHandler;
-pub use crate::operator::reload::{NodeReload, ReloadHandler};
+pub use crate::operator::reload::NodeReload;
 pub use crate::operator::status::{NodeStatus, Status};
 pub use crate::reconcile::bridge_assignment::BridgeAssignment;
 pub use crate::rpc::{PROTOCOL, Security, Tls, TlsFiles};
+#[allow(deprecated)]
+pub use compat::ReloadHandler;
 pub use member::Member;
 pub use raft::RaftTiming;
 pub use settings::{ClusterSettings, InitialMembers, MAX_CACHED_LOG_BYTES, MemberOptions};

@@ -7,6 +7,7 @@
 mod apply;
 mod bridges;
 mod codec;
+mod compat;
 mod control;
 mod effect;
 mod freeze;

@@ -48,22 +48,12 @@ impl Placement {
 impl Control {
     /// Computes a balanced placement with few changes: the numbers of votes and of preferred leaderships differ by at
     /// most one between active nodes. Nothing is moved while there are so few nodes that each shard has one voter
-    /// although it should have more. Nodes that are down keep their shards until they leave or are replaced; draining
-    /// nodes get none. Without an active node the placement stays as it is.
-    #[must_use]
-    pub fn plan(&self) -> Placement {
-        self.plan_without(&BTreeSet::new())
-    }
-
-    /// The same while the nodes in `away` stay away. Their votes move to others, and where there are no others, groups
-    /// shrink: of five voters three that are left bear no further loss, but three voters of three bear one.
-    #[must_use]
-    pub fn plan_without(&self, away: &BTreeSet<NodeId>) -> Placement {
-        self.plan_with_witnesses(away, &BTreeSet::new())
-    }
-
-    /// Like [`Self::plan_without`]. A node in `witnesses` votes, but is a preferred leader or the only voter of a group only
-    /// if no other node can be.
+    /// although it should have more. Draining nodes get no shards. Without an active node the placement is unchanged.
+    ///
+    /// A node that is down keeps its shards, unless it is in `away`. Its votes then move to other nodes. If there are none,
+    /// groups shrink, because three remaining voters of five tolerate no further failure, but three of three tolerate one.
+    ///
+    /// A node in `witnesses` votes. It is a preferred leader or the only voter of a group only if no other node can be.
     #[must_use]
     pub fn plan_with_witnesses(&self, away: &BTreeSet<NodeId>, witnesses: &BTreeSet<NodeId>) -> Placement {
         let active = self.nodes.values().filter(|node| node.stage == Stage::Active);

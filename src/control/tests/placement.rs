@@ -1,4 +1,5 @@
 //! Plans: balanced, moving little, and at rest once they are followed.
+#![allow(deprecated, reason = "these tests also cover the released functions")]
 #![allow(clippy::unwrap_used, missing_docs)]
 
 use nightjar_base::{IncarnationId, NodeId, Wall};

@@ -331,7 +331,7 @@ fn damage_and_newer_formats_are_refused() {
     let mut cluster = Cluster::new(2);
     cluster.want("one", 1);
     cluster.route(1, &["a/+", "$share/g/b"], &[]);
-    cluster.apply(ControlOp::PlacementSet { placement: cluster.control.plan() });
+    cluster.apply(ControlOp::PlacementSet { placement: cluster.control.plan_with_witnesses(&[].into(), &[].into()) });
     let valid = rows(&mut cluster);
     assert!(Control::load(4, &valid).is_ok());
     for key in valid.keys() {

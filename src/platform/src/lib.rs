@@ -10,6 +10,7 @@ pub mod access;
 pub mod atomic_file;
 pub mod clock;
 pub mod collections;
+mod compat;
 pub mod disk;
 pub mod entropy;
 pub mod memory;

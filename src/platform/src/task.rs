@@ -3,6 +3,8 @@
 #[cfg(feature = "simulation")]
 pub mod process;
 
+#[allow(deprecated)]
+pub use crate::compat::on_disk_thread;
 use crate::supervisor::{inherit_scope, supervise};
 use crate::thread::Thread;
 use nightjar_base::Tick;
@@ -168,12 +170,4 @@ where
         let _ = sender.send(work());
     })?;
     receiver.await.map_err(|_| io::Error::other("the thread panicked"))
-}
-
-/// The same as [`blocking`]. Kept for compatibility.
-///
-/// # Errors
-/// When no thread can be started, or `work` panicked.
-pub async fn on_disk_thread<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-    blocking(name, work).await
 }

@@ -21,6 +21,7 @@ mod acl;
 mod bridge;
 mod bridge_names;
 mod bucket;
+mod compat;
 mod filter_list;
 mod filter_sets;
 mod grants;
@@ -83,12 +84,6 @@ pub struct Subject<'a> {
 }
 
 impl Policy {
-    /// The access rights of a client without a known address.
-    #[must_use]
-    pub fn rights(&self, subject: &Subject<'_>) -> Rights {
-        self.rights_from(subject, None)
-    }
-
     /// The access rights of a client that has connected from `address`.
     #[must_use]
     pub fn rights_from(&self, subject: &Subject<'_>, address: Option<IpAddr>) -> Rights {

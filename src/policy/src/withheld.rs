@@ -55,7 +55,7 @@ mod tests {
 
     fn withheld(policy: &Policy, user: &str, filter: &str) -> Option<(String, Option<usize>)> {
         let subject = Subject { user: Some(user), client_id: "c", ..Subject::default() };
-        let found = policy.rights(&subject).withheld(filter, &policy.receive_denials(&subject));
+        let found = policy.rights_from(&subject, None).withheld(filter, &policy.receive_denials(&subject));
         found.map(|(name, verdict)| (name, verdict.rule.map(|rule| rule.line)))
     }
 

@@ -1,8 +1,9 @@
 //! Released API that the product no longer uses. See `docs/dev/rust-api.md`.
 
-#![cfg_attr(clippy, deprecated = "product code must not use compat.rs", allow(deprecated))]
+#![cfg_attr(all(clippy, not(test)), deprecated = "product code must not use compat.rs")]
+#![allow(deprecated)]
 
-use crate::{Batch, ProposalQueue, internal};
+use crate::{Batch, Lease, ProposalQueue, internal};
 use nightjar_base::{ShardId, Tick};
 use nightjar_shard::Op;
 use nightjar_shard::internal::Op as InternalOp;
@@ -56,4 +57,11 @@ fn from_internal(ops: Vec<InternalOp>) -> Result<Vec<Op>, bincode::Error> {
     let released: Option<Vec<Op>> = ops.into_iter().map(Op::from_internal).collect();
     released
         .ok_or_else(|| bincode::ErrorKind::Custom("an operation is newer than cluster protocol 4".to_owned()).into())
+}
+
+impl Lease {
+    /// [`Self::granted_in`] without a streak.
+    pub fn granted(&mut self, asked: Tick, age: u64, now: Tick) -> Option<u64> {
+        self.granted_in(None, asked, age, now)
+    }
 }

@@ -60,12 +60,7 @@ pub struct Lease {
 impl Lease {
     /// Records a renewal that was requested at `asked`, when the grantor had last proved its leadership `age`
     /// milliseconds before. Returns the generation if nothing may be acknowledged in it yet. This node then has to
-    /// apply all that is committed by now, and call [`caught_up`](Self::caught_up).
-    pub fn granted(&mut self, asked: Tick, age: u64, now: Tick) -> Option<u64> {
-        self.granted_in(None, asked, age, now)
-    }
-
-    /// Like [`granted`](Self::granted), with the streak of the grant. Older grantors name none.
+    /// apply all that is committed by now, and call [`caught_up`](Self::caught_up). Older grantors send no `streak`.
     pub fn granted_in(&mut self, streak: Option<Streak>, asked: Tick, age: u64, now: Tick) -> Option<u64> {
         let until = asked.plus_millis(LEASE_MS.saturating_sub(age));
         if until <= now || self.is_given_up {
@@ -316,30 +311,30 @@ mod tests {
     fn a_lease_begins_when_it_was_requested() {
         let mut lease = Lease::default();
         assert!(!lease.is_held(Tick(0)));
-        assert_eq!(lease.granted(Tick(100), 0, Tick(200)), Some(1));
+        assert_eq!(lease.granted_in(None, Tick(100), 0, Tick(200)), Some(1));
         assert!(!lease.is_held(Tick(200)), "not before it has caught up");
         lease.caught_up(1);
         assert!(lease.is_held(Tick(200)) && lease.is_held(Tick(100 + LEASE_MS - 1)));
         assert!(!lease.is_held(Tick(100 + LEASE_MS)));
         // An answer that comes too late grants nothing.
-        assert_eq!(lease.granted(Tick(200), 0, Tick(200 + LEASE_MS)), None);
-        assert_eq!(lease.granted(Tick(250), 100, Tick(200 + LEASE_MS)), None);
-        assert_eq!(lease.granted(Tick(200 + LEASE_MS), LEASE_MS + 1, Tick(200 + LEASE_MS)), None);
+        assert_eq!(lease.granted_in(None, Tick(200), 0, Tick(200 + LEASE_MS)), None);
+        assert_eq!(lease.granted_in(None, Tick(250), 100, Tick(200 + LEASE_MS)), None);
+        assert_eq!(lease.granted_in(None, Tick(200 + LEASE_MS), LEASE_MS + 1, Tick(200 + LEASE_MS)), None);
         assert!(!lease.is_held(Tick(200 + LEASE_MS)));
     }
 
     #[test]
     fn a_gap_between_renewals_begins_a_new_generation() {
         let mut lease = Lease::default();
-        assert_eq!(lease.granted(Tick(0), 0, Tick(1)), Some(1));
-        assert_eq!(lease.granted(Tick(1), 0, Tick(2)), Some(1), "as long as it has not caught up");
+        assert_eq!(lease.granted_in(None, Tick(0), 0, Tick(1)), Some(1));
+        assert_eq!(lease.granted_in(None, Tick(1), 0, Tick(2)), Some(1), "as long as it has not caught up");
         lease.caught_up(1);
-        assert_eq!(lease.granted(Tick(200), 0, Tick(201)), None);
+        assert_eq!(lease.granted_in(None, Tick(200), 0, Tick(201)), None);
         // An older answer does not shorten the lease.
-        assert_eq!(lease.granted(Tick(250), 151, Tick(252)), None);
+        assert_eq!(lease.granted_in(None, Tick(250), 151, Tick(252)), None);
         assert!(lease.is_held(Tick(200 + LEASE_MS - 1)));
         let late = Tick(200 + LEASE_MS + 5);
-        assert_eq!(lease.granted(late, 0, late), Some(2));
+        assert_eq!(lease.granted_in(None, late, 0, late), Some(2));
         assert!(!lease.is_held(late));
         lease.caught_up(1);
         assert!(!lease.is_held(late), "what was caught up with before the gap says nothing");
@@ -353,11 +348,11 @@ mod tests {
     #[test]
     fn a_lease_that_was_given_up_is_over() {
         let mut lease = Lease::default();
-        lease.granted(Tick(0), 0, Tick(1));
+        lease.granted_in(None, Tick(0), 0, Tick(1));
         lease.caught_up(1);
         lease.give_up();
         assert!(!lease.is_held(Tick(2)));
-        assert_eq!(lease.granted(Tick(2), 0, Tick(3)), None, "a renewal that was under way");
+        assert_eq!(lease.granted_in(None, Tick(2), 0, Tick(3)), None, "a renewal that was under way");
         assert!(!lease.is_held(Tick(3)));
     }
 
@@ -458,7 +453,7 @@ mod tests {
                     let answered = Tick(granted.0 + way_back);
                     let (mut lease, mut lease_grantor) = (Lease::default(), LeaseGrantor::new(Tick(0)));
                     assert!(lease_grantor.grant(NODE, IncarnationId(1), Tick(granted.0 - age)));
-                    if let Some(generation) = lease.granted(asked, age, answered) {
+                    if let Some(generation) = lease.granted_in(None, asked, age, answered) {
                         lease.caught_up(generation);
                     }
                     // The next grantor is elected after this one last had a majority, at the earliest.

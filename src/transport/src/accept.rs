@@ -165,15 +165,6 @@ impl AcceptError {
     }
 }
 
-/// [`accept_within`] without a limit on memory, for programs that embed the broker.
-///
-/// # Errors
-/// When a handshake fails.
-#[doc(hidden)]
-pub async fn accept(new_socket: NewSocket, options: &Options) -> Result<Accepted, AcceptError> {
-    accept_within(new_socket, options, &|_| true, None).await
-}
-
 /// Runs all handshakes until MQTT begins. The caller limits the time, and by `may_hold` the memory.
 ///
 /// The first bytes tell the protocol. With `read_ahead` those of plain MQTT are put there and not left in the socket, which

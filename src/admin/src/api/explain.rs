@@ -50,7 +50,7 @@ pub(crate) struct Answers {
 #[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 #[serde(untagged)]
 pub(crate) enum Explained {
-    Delivery(#[cfg_attr(feature = "openapi", schemars(with = "nightjar_broker::inspect::Explanation"))] Checklist),
+    Delivery(Checklist),
     About(Answers),
 }
 
@@ -203,7 +203,7 @@ async fn check_delivery(
 
 fn own_checklist(state: &AdminState, client: &str, name: &str) -> Option<Checklist> {
     let delivery = state.handle.delivery(client, name)?;
-    let drops = state.handle.client(client).map(|client| client.drops).unwrap_or_default();
+    let drops = state.handle.client_with_activity(client).map(|found| found.client.drops).unwrap_or_default();
     let mut checklist = Checklist::new(&delivery, &drops);
     if let Some(cluster) = state.node.cluster().filter(|cluster| !cluster.has_quorum) {
         checklist.add_lost_quorum(&cluster.name);

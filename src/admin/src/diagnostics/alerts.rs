@@ -4,7 +4,8 @@
 //! alert, add a line to [`KINDS`] and a rule to `node_alerts`. If the rule needs data from several nodes, add it to
 //! `cluster_alerts` instead. Tests require a section in the manual and a Prometheus alerting rule for each kind.
 
-use nightjar_broker::inspect::{Time, named};
+use nightjar_broker::inspect::Time;
+use nightjar_diagnostics::named;
 use nightjar_telemetry::{escape, percent_encode};
 use serde::{Deserialize, Serialize};
 use std::fmt::Write as _;

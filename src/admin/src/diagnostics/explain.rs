@@ -254,20 +254,30 @@ fn receiving_bridge(statement: &Statement) -> Option<&str> {
     statement.client_id.as_deref().filter(|_| statement.about == Category::Receivers)?.strip_prefix(BRIDGE_PREFIX)
 }
 
-/// The delivery checks between a topic and a client, in the format of `Explanation`. Unlike that type, it can be read
-/// from another node's response.
+/// Whether a client would receive a message on a topic.
 #[derive(Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema), schemars(rename = "Explanation"))]
 pub(crate) struct Checklist {
+    /// Whether the client would receive the message, immediately or after it reconnects.
     receives: bool,
+    /// The verdict in one line.
     summary: String,
+    /// The checks, in the order in which a message meets them.
     steps: Vec<Step>,
+    /// Messages for the client that were dropped recently.
+    #[cfg_attr(feature = "openapi", schemars(with = "Vec<DroppedRun>"))]
     drops: Value,
 }
 
+/// One check between a topic and a client.
 #[derive(Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
 struct Step {
+    /// The name of the check.
     what: String,
+    /// Whether a message passes; `null` if that depends on the message.
     ok: Option<bool>,
+    /// The result in English.
     detail: String,
 }
 

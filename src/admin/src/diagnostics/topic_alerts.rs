@@ -2,7 +2,8 @@
 
 use crate::diagnostics::alerts::{Alert, Other, alert, word};
 use crate::diagnostics::node_alerts::Facts;
-use nightjar_broker::inspect::{Notice, PrefixNotice, named};
+use nightjar_broker::inspect::{Notice, PrefixNotice};
+use nightjar_diagnostics::named;
 use nightjar_telemetry::{escape, percent_encode};
 
 /// The number of further clients that an alert lists.

@@ -14,7 +14,6 @@ use nightjar_platform::{entropy, task};
 use nightjar_transport::{DialTls, Socket, Target, dial};
 use std::collections::VecDeque;
 use std::io;
-use std::path::Path;
 use std::time::Duration;
 
 /// How long the server may take for an answer.
@@ -94,25 +93,10 @@ impl ServerError {
     }
 }
 
-/// Publishes the retained messages that `selection` takes of the export at `path`. `progress` is told how many the server has
-/// taken, and how many there are.
+/// Publishes the selected retained messages of an export. `progress` receives the numbers of accepted and total messages.
 ///
 /// # Errors
-/// When the file has a mistake, and nothing was published then; or when the server cannot be used, with how far it came.
-pub async fn publish(
-    path: &Path,
-    selection: &Selection,
-    server: &Server,
-    now: Wall,
-    progress: &mut dyn FnMut(u64, u64),
-) -> Result<Published, ImportError> {
-    publish_from(&mut Source::from_path(path), selection, server, now, progress).await
-}
-
-/// Like [`publish`], for a file that may be open already.
-///
-/// # Errors
-/// The same as those of [`publish`].
+/// When the file is invalid, in which case nothing is published. When the server fails, the error reports the progress.
 pub async fn publish_from(
     source: &mut Source,
     selection: &Selection,

@@ -206,28 +206,8 @@ columns! {
 }
 
 impl Handle {
-    /// Connected clients, sorted by client identifier.
-    #[must_use]
-    pub fn clients(&self, who: &ClientFilter, cursor: Option<&str>, limit: usize) -> Page<ClientSummary> {
-        let search = ClientSearch { filter: who.clone(), ..ClientSearch::default() };
-        self.search_clients(None, &search, cursor, limit).map(|found| found.client)
-    }
-
     /// The columns that [`Self::clients_by`] sorts by.
     pub const CLIENT_COLUMNS: &[&str] = Column::NAMES;
-
-    /// Connected clients, sorted by a column.
-    #[must_use]
-    pub fn clients_by(
-        &self,
-        order: &Order,
-        who: &ClientFilter,
-        cursor: Option<&str>,
-        limit: usize,
-    ) -> Page<ClientSummary> {
-        let search = ClientSearch { filter: who.clone(), ..ClientSearch::default() };
-        self.search_clients(Some(order), &search, cursor, limit).map(|found| found.client)
-    }
 
     /// Connected clients with their activity, sorted by a column or by client ID.
     #[must_use]
@@ -325,12 +305,6 @@ impl Handle {
         }
         let here = || subscriber.client().is_some().then(|| IncarnationId(cluster.incarnation()));
         cluster.node_name(subscriber.remote_incarnation().or_else(here)?).map(|name| name.to_string())
-    }
-
-    /// One client, if it is connected.
-    #[must_use]
-    pub fn client(&self, client_id: &str) -> Option<ClientDetail> {
-        self.client_with_activity(client_id).map(|found| found.client)
     }
 
     /// One client with its activity, if it is connected.

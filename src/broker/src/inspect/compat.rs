@@ -1,7 +1,13 @@
-//! The released API that returns diagnostics as text. It wraps [`Handle::findings`] and [`Handle::delivery`].
+//! Released API that the product no longer uses. See `docs/dev/rust-api.md`.
+
+#![cfg_attr(all(clippy, not(test)), deprecated = "product code must not use compat.rs")]
+#![allow(deprecated)]
 
 use crate::Handle;
-use crate::inspect::{DroppedRun, Subject, Troubled};
+use crate::inspect::{
+    ClientDetail, ClientFilter, ClientSearch, ClientSummary, DroppedRun, Order, Page, Search, SessionSummary, Subject,
+    Troubled,
+};
 use nightjar_diagnostics::{Check, OtherReceivers, Report, Statement};
 use serde::{Deserialize, Serialize};
 
@@ -130,6 +136,44 @@ pub fn queue_settings(name: &str, is_stored: bool) -> String {
 }
 
 impl Handle {
+    /// Connected clients, sorted by client identifier.
+    #[must_use]
+    pub fn clients(&self, who: &ClientFilter, cursor: Option<&str>, limit: usize) -> Page<ClientSummary> {
+        let search = ClientSearch { filter: who.clone(), ..ClientSearch::default() };
+        self.search_clients(None, &search, cursor, limit).map(|found| found.client)
+    }
+
+    /// Connected clients, sorted by a column.
+    #[must_use]
+    pub fn clients_by(
+        &self,
+        order: &Order,
+        who: &ClientFilter,
+        cursor: Option<&str>,
+        limit: usize,
+    ) -> Page<ClientSummary> {
+        let search = ClientSearch { filter: who.clone(), ..ClientSearch::default() };
+        self.search_clients(Some(order), &search, cursor, limit).map(|found| found.client)
+    }
+
+    /// One client, if it is connected.
+    #[must_use]
+    pub fn client(&self, client_id: &str) -> Option<ClientDetail> {
+        self.client_with_activity(client_id).map(|found| found.client)
+    }
+
+    /// Persistent sessions whose client identifiers contain `part`, sorted by a column.
+    #[must_use]
+    pub fn sessions_by(
+        &self,
+        order: &Order,
+        part: Option<&str>,
+        cursor: Option<&str>,
+        limit: usize,
+    ) -> Page<SessionSummary> {
+        self.search_sessions(order, part, &Search::default(), cursor, limit)
+    }
+
     /// [`Self::troubled_clients_with_causes`] without the causes.
     #[must_use]
     pub fn troubled_clients(&self) -> Vec<Troubled> {

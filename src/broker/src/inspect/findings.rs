@@ -5,7 +5,7 @@
 
 use crate::groups::affinity;
 use crate::incidents::Run;
-use crate::inspect::{ClientFilter, SubscriptionOfClient};
+use crate::inspect::{ClientFilter, ClientSearch, SubscriptionOfClient};
 use crate::names::{is_cut, short, version_name};
 use crate::outbound::client::ClientHandle;
 use crate::outbound::local_group::Member;
@@ -170,7 +170,8 @@ impl Handle {
 
     /// The connected clients that match `filter`, and the selected events.
     fn findings_of_clients(&self, filter: &ClientFilter, is_selected: impl Fn(&str, &Run) -> bool) -> Findings {
-        let clients = self.clients(filter, None, MAX_LISTED + 1).items;
+        let search = ClientSearch { filter: filter.clone(), ..ClientSearch::default() };
+        let clients = self.search_clients(None, &search, None, MAX_LISTED + 1).map(|found| found.client).items;
         let (mut found, has_more) = (Findings::default(), clients.len() > MAX_LISTED);
         (found.is_here, found.is_known) = (!clients.is_empty(), !clients.is_empty());
         found.state.extend(clients.into_iter().take(MAX_LISTED).map(|client| {

@@ -16,7 +16,7 @@
 //! | `events`, `receivers` | parts of `findings`: past incidents; the publishers and subscribers of a topic |
 //! | `queues` | queue lengths, and queues and limits that are full |
 //! | `troubles` | clients that are repeatedly refused or lose messages |
-//! | `compat` | the released API that returns findings as text |
+//! | `compat` | released API that the product no longer uses |
 //! | `topics` | topics with current traffic |
 //! | `topic_tree` | retained and live topics by level, and the recent messages of a topic |
 //! | `page`, `order`, `search` | pages of lists, their order, and free-text search |
@@ -48,6 +48,7 @@ pub use crate::trouble::Trouble;
 pub use clients::{
     ClientDetail, ClientFilter, ClientLimits, ClientSearch, ClientSummary, DroppedRun, SessionOfClient, WithActivity,
 };
+#[allow(deprecated)]
 pub use compat::{Explanation, Sentence, Step, Story, Unnamed, messages, named, queue_settings};
 pub use delayed::DelayedSummary;
 pub use disconnected::DisconnectedClient;

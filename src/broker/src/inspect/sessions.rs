@@ -122,19 +122,7 @@ impl Handle {
     /// The columns that [`Self::sessions_by`] sorts by.
     pub const SESSION_COLUMNS: &[&str] = Column::NAMES;
 
-    /// Persistent sessions whose client identifiers contain `part`, sorted by a column.
-    #[must_use]
-    pub fn sessions_by(
-        &self,
-        order: &Order,
-        part: Option<&str>,
-        cursor: Option<&str>,
-        limit: usize,
-    ) -> Page<SessionSummary> {
-        self.search_sessions(order, part, &Search::default(), cursor, limit)
-    }
-
-    /// The same, for the sessions whose client ID or user name also matches `words`.
+    /// Persistent sessions, sorted by a column. The client ID contains `part`, and it or the user name matches `words`.
     #[must_use]
     pub fn search_sessions(
         &self,

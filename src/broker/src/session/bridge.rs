@@ -133,18 +133,10 @@ impl Handle {
         }
     }
 
-    /// Announces a bridge of our own that may have such a session, here or on another node. Messages for it are queued
-    /// as it wants.
-    pub fn expect_bridge(&self, wanted: &BridgeSession) {
-        self.expect_session(wanted, false);
-    }
-
-    /// Like [`Self::expect_bridge`], for a sink. With `queue_qos0`, its session gets QoS 0 messages with QoS 1.
-    pub fn expect_sink(&self, wanted: &BridgeSession) {
-        self.expect_session(wanted, true);
-    }
-
-    fn expect_session(&self, wanted: &BridgeSession, is_sink: bool) {
+    /// Announces a bridge of this broker, which may run on another node. Its session gets the queue policy of `wanted`.
+    /// With `queue_qos0`, a sink's session gets QoS 0 messages with QoS 1.
+    #[doc(hidden)]
+    pub fn expect_session(&self, wanted: &BridgeSession, is_sink: bool) {
         let client_id: ClientId = wanted.client_id.as_str().into();
         let bridge = ExpectedBridge { max_age: wanted.max_age, queue_qos0: wanted.queue_qos0, is_sink };
         self.broker.expected_bridges.expect(Arc::clone(&client_id), bridge);

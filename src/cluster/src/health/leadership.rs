@@ -139,7 +139,7 @@ mod tests {
     /// Calls `check` with three healthy nodes in the order of the placement, after `change`. The node at `own` leads.
     fn with_group(own: usize, change: impl Fn(&mut View, [NodeId; 3]), check: impl Fn(GroupHealth<'_>, [NodeId; 3])) {
         let mut control = formed(3);
-        let placement = control.plan();
+        let placement = control.plan_with_witnesses(&[].into(), &[].into());
         let ids: [NodeId; 3] = placement.of(SHARD).try_into().expect("three nodes vote");
         apply(&mut control, ControlOp::PlacementSet { placement });
         let mut view =

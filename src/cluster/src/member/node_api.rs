@@ -4,9 +4,7 @@ use crate::bootstrap;
 use crate::failure_detector::snapshot;
 use crate::operator::{commands, queries, reload, status};
 use crate::reconcile::bridge_assignment;
-use crate::{
-    BridgeAssignment, ClusterCommand, CommandError, Member, NodeReload, QueryHandler, ReloadHandler, Security, Status,
-};
+use crate::{BridgeAssignment, ClusterCommand, CommandError, Member, NodeReload, QueryHandler, Security, Status};
 use bytes::Bytes;
 use nightjar_broker::BoxFuture;
 use nightjar_control::BridgeOverrides;
@@ -55,12 +53,7 @@ impl Member {
         queries::query(self, node, question).await
     }
 
-    /// Sets how this node is reloaded when another node asks for it.
-    pub fn on_reload(&self, handler: ReloadHandler) {
-        reload::on_reload(self, handler);
-    }
-
-    /// Like [`Self::on_reload`], with a handler that returns warnings for the requesting node.
+    /// Sets how this node reloads when another node requests it. The handler returns warnings for the requesting node.
     pub fn on_reload_with_warnings(
         &self,
         handler: impl Fn() -> BoxFuture<Result<Vec<String>, String>> + Send + Sync + 'static,
@@ -68,12 +61,7 @@ impl Member {
         reload::on_reload_with_warnings(self, handler)
     }
 
-    /// The other nodes of the cluster. With `ask` each is told to reload, and answers.
-    pub async fn reload_others(self: Arc<Self>, ask: bool) -> Vec<NodeReload> {
-        reload::reload_others(self, ask).await
-    }
-
-    /// Like [`Self::reload_others`], with the warnings of each node.
+    /// Lists the other nodes of the cluster. With `ask`, each node reloads and reports its result and warnings.
     pub async fn reload_others_with_warnings(self: Arc<Self>, ask: bool) -> Vec<(NodeReload, Vec<String>)> {
         reload::reload_others_with_warnings(self, ask).await
     }

@@ -5,15 +5,11 @@ use crate::member::Member;
 use crate::requests::{ClusterRequest, error_code};
 use crate::rpc::{ConnectionClass, RemoteError};
 use bytes::Bytes;
-use futures_util::TryFutureExt as _;
 use futures_util::future::join_all;
 use nightjar_base::NodeId;
 use nightjar_broker::BoxFuture;
 use serde::Serialize;
 use std::sync::{Arc, OnceLock};
-
-/// Reloads this node, or says why it stays as it was.
-pub type ReloadHandler = Box<dyn Fn() -> BoxFuture<Result<(), String>> + Send + Sync>;
 
 /// Reloads this node and returns its warnings.
 type Handler = Box<dyn Fn() -> BoxFuture<Result<Vec<String>, String>> + Send + Sync>;
@@ -40,11 +36,6 @@ pub struct NodeReload {
     pub why: Option<String>,
 }
 
-/// See [`Member::on_reload`].
-pub(crate) fn on_reload(member: &Member, handler: ReloadHandler) {
-    member.on_reload_with_warnings(move || Box::pin(handler().map_ok(|()| Vec::new())));
-}
-
 /// See [`Member::on_reload_with_warnings`].
 pub(crate) fn on_reload_with_warnings(
     member: &Member,
@@ -52,11 +43,6 @@ pub(crate) fn on_reload_with_warnings(
 ) {
     // Only the node sets it, once.
     let _ = member.reloader.0.set(Box::new(handler));
-}
-
-/// See [`Member::reload_others`].
-pub(crate) async fn reload_others(member: Arc<Member>, ask: bool) -> Vec<NodeReload> {
-    member.reload_others_with_warnings(ask).await.into_iter().map(|(node, _)| node).collect()
 }
 
 /// See [`Member::reload_others_with_warnings`].

@@ -521,9 +521,9 @@ pub(crate) mod tests {
         for (nodes, is_told) in [(2, false), (3, true), (4, false)] {
             let mut control = formed(nodes);
             assert_eq!(single_voter_advice(&control), None);
-            let voters = control.plan().shards[0].len();
+            let voters = control.plan_with_witnesses(&[].into(), &[].into()).shards[0].len();
             apply(&mut control, ControlOp::NodeDraining { id: NodeId(1), now: Wall(0) });
-            assert_eq!(voters > 1 && control.plan().shards[0].len() == 1, is_told);
+            assert_eq!(voters > 1 && control.plan_with_witnesses(&[].into(), &[].into()).shards[0].len() == 1, is_told);
             assert_eq!(single_voter_advice(&control).is_some(), is_told, "of {nodes}");
         }
     }

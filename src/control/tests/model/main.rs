@@ -42,7 +42,7 @@ fn view(control: &Control) -> View {
         protocol: control.protocol(),
         nodes: control.nodes().cloned().collect(),
         placement: control.placement().clone(),
-        plan: control.plan(),
+        plan: control.plan_with_witnesses(&[].into(), &[].into()),
         bridges: control.bridges().map(|(name, bridge)| (name.clone(), *bridge)).collect(),
         overlay: control.overlay().clone(),
         epoch: control.routes_epoch(),

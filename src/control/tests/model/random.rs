@@ -105,7 +105,7 @@ pub fn op(dice: &mut Dice, state: &Control, now: Wall) -> ControlOp {
         6 => ControlOp::NodeDraining { id, now },
         7 if many || dice.one_in(20) => ControlOp::NodeLeft { id, now },
         8 if many || dice.one_in(20) => ControlOp::NodeReplaced { old: id, new: node(dice, state).0, now },
-        9 | 10 => ControlOp::PlacementSet { placement: state.plan() },
+        9 | 10 => ControlOp::PlacementSet { placement: state.plan_with_witnesses(&[].into(), &[].into()) },
         11 => ControlOp::PlacementSet { placement: Placement { shards: vec![vec![id]], control: vec![id] } },
         12 => ControlOp::ReplicasSet { replicas: dice.roll(6) as u8 },
         13 => ControlOp::ProtocolRaised { to: state.protocol() + dice.roll(3) as u16 },
