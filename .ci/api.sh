@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
-# Compares the public Rust API of every crate with the last release. Fails unless the breaks are exactly those listed in
-# api-breaks.txt.
+# Compares the public Rust API of every crate with the last release, and fails on any break.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-release=99f6467eada8
+release=d1a37bf8f0fc
 cargo=${CARGO:-cargo}
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}/api")
 tests/install-tool.sh semver-checks
@@ -21,30 +20,29 @@ describe() {
         --workspace --exclude nightjar-test-support --exclude nightjar-bench
     mv "$target/doc" "$2"
 }
-mkdir -p "$target/$release"
-git archive "$release" | tar -x -C "$target/$release"
-describe "$target/$release" "$work/old"
+# The JSON format depends on the toolchain.
+released=$target/$release-$("$cargo" --version | cksum | cut -d ' ' -f 1)
+if [ ! -d "$released" ]; then
+    mkdir "$work/release"
+    # Cargo cannot tell the two workspaces apart, and compares only file times.
+    git archive "$release" | tar -x --touch -C "$work/release"
+    describe "$work/release" "$work/old"
+    "$cargo" clean --quiet --workspace --target-dir "$target"
+    mv "$work/old" "$released"
+fi
 describe . "$work/new"
 
-for old in "$work"/old/nightjar*.json; do
-    crate=$(basename "$old" .json)
-    "$cargo" semver-checks --baseline-rustdoc "$old" --current-rustdoc "$work/new/$crate.json" --release-type minor \
-        --color never >"$work/report" 2>"$work/log" || grep -q '^--- failure ' "$work/report" || {
-        cat "$work/log" >&2
-        exit 1
-    }
-    cat "$work/report" >>"$work/reports"
-    # One line for each break: the crate, the lint and the item, without the item's location.
-    awk -v crate="$crate" '
-        /^--- / { lint = $2 == "failure" ? $3 : ""; next }
-        /^Failed in:/ { is_list = 1; next }
-        !/^  / { is_list = 0 }
-        is_list && lint { sub(/^ +/, ""); sub(/,? (previously )?(in|at) (file )?[^ ]*\.rs:[0-9]+.*/, ""); print crate, lint, $0 }
-    ' "$work/report" >>"$work/breaks"
+status=0
+for old in "$released"/nightjar*.json; do
+    if ! "$cargo" semver-checks --baseline-rustdoc "$old" --current-rustdoc "$work/new/${old##*/}" \
+        --release-type minor --color never >"$work/report" 2>&1; then
+        cat "$work/report" >&2
+        status=1
+    fi
 done
-if ! diff -u <(grep -v '^#' .ci/api-breaks.txt | LC_ALL=C sort) <(LC_ALL=C sort -u "$work/breaks") >"$work/difference"; then
-    cat "$work/reports" "$work/difference"
-    echo "the breaks of the public API since $release differ from those in .ci/api-breaks.txt" >&2
+python3 .ci/api_signatures.py "$released" "$work/new" || status=1
+if [ "$status" != 0 ]; then
+    echo "the public API is not compatible with $release: see docs/dev/rust-api.md" >&2
     exit 1
 fi
-echo "the public API has no unlisted breaks since $release"
+echo "the public API is compatible with $release"
