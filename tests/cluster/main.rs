@@ -82,6 +82,33 @@ fn drain(client: &mut Client, quiet: Duration) -> BTreeMap<String, usize> {
     }
 }
 
+/// Counts the payloads that each client receives. Waits up to [`WAIT_TIMEOUT`] for each of the first `count` messages, and then
+/// briefly for unexpected ones.
+#[track_caller]
+fn receive_each<'a>(clients: impl IntoIterator<Item = &'a mut Client>, count: usize) -> Vec<BTreeMap<String, usize>> {
+    let mut clients: Vec<_> = clients.into_iter().map(|client| (client, BTreeMap::new())).collect();
+    let (mut total, mut last_arrival) = (0, Instant::now());
+    while last_arrival.elapsed() < if total < count { WAIT_TIMEOUT } else { ms(500) } {
+        for (client, seen) in &mut clients {
+            for (text, copies) in drain(client, ms(10)) {
+                *seen.entry(text).or_default() += copies;
+                (total, last_arrival) = (total + copies, Instant::now());
+            }
+        }
+    }
+    clients.into_iter().map(|(_, seen)| seen).collect()
+}
+
+/// Like [`receive_each`], but adds up the counts of all clients.
+#[track_caller]
+fn receive<'a>(clients: impl IntoIterator<Item = &'a mut Client>, count: usize) -> BTreeMap<String, usize> {
+    let mut seen = BTreeMap::new();
+    for (text, copies) in receive_each(clients, count).into_iter().flatten() {
+        *seen.entry(text).or_default() += copies;
+    }
+    seen
+}
+
 /// A client of this node, subscribed with QoS 2.
 #[track_caller]
 fn subscriber(cluster: &Cluster, node: usize, connect: &Connect, filter: &str) -> Client {

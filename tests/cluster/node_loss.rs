@@ -44,7 +44,7 @@ fn messages_acknowledged_by_a_lost_node_are_at_all_others_f54() {
         // A client that was connected there receives the messages since then.
         let mut client = cluster.connect_client(others[1], &online);
         assert!(client.session_present);
-        let seen = crate::drain(&mut client, crate::ms(500));
+        let seen = crate::receive([&mut client], wanted[20..].len());
         assert!(wanted[20..].iter().all(|text| seen.contains_key(text)), "{seen:?}");
         assert!(seen.iter().all(|(text, _)| wanted.contains(text)), "{seen:?}");
         client.disconnect();

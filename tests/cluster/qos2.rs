@@ -2,7 +2,7 @@
 
 use crate::support::wire::{PUBCOMP, PUBREC, PUBREL};
 use crate::support::{Client, Connect, Publish, Random, ms};
-use crate::{Cluster, drain, leave_session, payloads, subscriber};
+use crate::{Cluster, drain, leave_session, payloads, receive, subscriber};
 use std::collections::BTreeMap;
 
 /// The stage of an exchange when its node is lost, from the client's view.
@@ -86,7 +86,7 @@ fn a_qos2_publish_continues_at_another_node_and_is_delivered_once() {
             exchange.complete(client, again);
         }
         let wanted: BTreeMap<String, usize> = exchanges.iter().map(|of| (of.text.clone(), 1)).collect();
-        assert_eq!(drain(&mut kept, ms(500)), wanted, "node {lost} lost");
+        assert_eq!(receive([&mut kept], wanted.len()), wanted, "node {lost} lost");
         let seen = drain(&mut live, ms(100));
         assert!(seen.iter().all(|(text, count)| wanted.contains_key(text) && *count == 1), "{seen:?}");
         // Now the same identifier and payload are a new message.
@@ -97,8 +97,8 @@ fn a_qos2_publish_continues_at_another_node_and_is_delivered_once() {
             exchange.client.ack(PUBREL, 7);
             assert_eq!(exchange.client.wait_ack(PUBCOMP, 7), 0);
         }
-        assert_eq!(drain(&mut kept, ms(500)), wanted, "the same again after node {lost} was lost");
-        assert_eq!(drain(&mut live, ms(300)), wanted, "and to the live one");
+        assert_eq!(receive([&mut kept], wanted.len()), wanted, "the same again after node {lost} was lost");
+        assert_eq!(receive([&mut live], wanted.len()), wanted, "and to the live one");
         kept.disconnect();
         live.disconnect();
         cluster.start_again(lost);

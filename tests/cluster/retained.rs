@@ -1,8 +1,8 @@
 //! Retained messages, set at one node and seen at another.
 
 use crate::support::wire::PUBACK;
-use crate::support::{Connect, Packet, Publish, Random, ms};
-use crate::{Cluster, drain};
+use crate::support::{Connect, Packet, Publish, Random};
+use crate::{Cluster, receive};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -99,7 +99,7 @@ fn a_message_retained_at_another_node_after_suback_arrives_once() {
         reader.auto_ack = true;
         reader.ack(PUBACK, first.id);
         let wanted = ["before", "after"].map(|text| (text.to_owned(), 1));
-        assert_eq!(drain(&mut reader, ms(400)), BTreeMap::from(wanted), "kept: {kept}");
+        assert_eq!(receive([&mut reader], wanted.len()), BTreeMap::from(wanted), "kept: {kept}");
     }
 }
 

@@ -1,20 +1,9 @@
 //! Shared subscriptions with members at several nodes.
 
 use crate::support::wire::PUBACK;
-use crate::support::{Client, Connect, Packet, Read, V5, V311, ms, prop};
-use crate::{Cluster, RetryingPublisher, drain, payloads, subscriber};
+use crate::support::{Client, Connect, V5, V311, prop};
+use crate::{Cluster, RetryingPublisher, payloads, receive, receive_each, subscriber};
 use std::collections::BTreeMap;
-
-/// All payloads that the members received, with their numbers.
-fn together(members: &mut [Client]) -> BTreeMap<String, usize> {
-    let mut seen = BTreeMap::new();
-    for member in members {
-        for (text, count) in drain(member, ms(400)) {
-            *seen.entry(text).or_default() += count;
-        }
-    }
-    seen
-}
 
 fn once(texts: impl IntoIterator<Item = String>) -> BTreeMap<String, usize> {
     texts.into_iter().map(|text| (text, 1)).collect()
@@ -42,7 +31,7 @@ fn each_message_goes_to_one_member_at_any_node() {
             }
             client.disconnect();
         }
-        assert_eq!(together(&mut members), once(wanted), "kept: {kept}");
+        assert_eq!(receive(&mut members, wanted.len()), once(wanted), "kept: {kept}");
         members.into_iter().for_each(Client::disconnect);
     }
 }
@@ -59,8 +48,8 @@ fn unacknowledged_messages_go_to_a_member_at_another_node() {
         // At QoS 2 a message that was sent to one member must not go to another [MQTT-4.8.2-5].
         wanted.iter().for_each(|text| assert_eq!(client.publish(&format!("l/{round}"), text, 1), 0));
         client.disconnect();
-        let first = drain(&mut keen, ms(300));
-        let held = (0..).take_while(|_| matches!(lazy.read_packet(ms(100)), Read::Packet(Packet::Publish(_)))).count();
+        let [first, held] = receive_each([&mut keen, &mut lazy], wanted.len()).try_into().unwrap();
+        let held: usize = held.values().sum();
         println!("{leaves}: {} went to the one, {held} to the other", first.len());
         assert_eq!(first.len() + held, wanted.len(), "each to one of them");
         if round == 0 {
@@ -88,12 +77,13 @@ fn a_member_of_a_lost_node_gets_its_unacknowledged_messages_at_another() {
     for (number, text) in wanted.iter().enumerate() {
         retrying_publisher.publish("t", text, 1 + number as u8 % 2);
     }
-    let mut seen = drain(&mut keen, ms(300));
-    assert!(matches!(lazy.recv(), Packet::Publish(_)), "it has some");
+    // The member that does not acknowledge keeps its messages.
+    let [mut seen, held] = receive_each([&mut keen, &mut lazy], wanted.len()).try_into().unwrap();
+    assert!(!held.is_empty(), "it has some");
     cluster.kill(0);
     let mut lazy = cluster.connect_client(2, &connect(0));
     assert!(lazy.session_present);
-    for (text, count) in drain(&mut lazy, ms(1_000)).into_iter().chain(drain(&mut keen, ms(300))) {
+    for (text, count) in receive([&mut lazy, &mut keen], held.len()) {
         *seen.entry(text).or_default() += count;
     }
     assert_eq!(seen, once(wanted));
@@ -122,9 +112,9 @@ fn offline_members_only_get_messages_while_none_is_connected() {
     let texts = publish("none is there");
     let mut members: Vec<Client> = [2, 0].iter().zip([0, 1]).map(|(at, of)| connect(of).open(&cluster[*at])).collect();
     assert!(members.iter().all(|member| member.session_present));
-    assert_eq!(together(&mut members), once(texts));
+    assert_eq!(receive(&mut members, texts.len()), once(texts));
     let texts = publish("both are there");
-    assert_eq!(together(&mut members), once(texts));
+    assert_eq!(receive(&mut members, texts.len()), once(texts));
 }
 
 #[test]
@@ -136,10 +126,8 @@ fn messages_are_spread_evenly_over_members_of_all_nodes() {
     let mut client = cluster[2].v5("publishes");
     let texts: Vec<String> = (0..90).map(|number| number.to_string()).collect();
     texts.iter().for_each(|text| assert_eq!(client.publish("t", text, 1), 0));
-    assert_eq!(drain(&mut alone, ms(400)).len(), 10);
-    let mut rest: Vec<usize> = many.iter_mut().map(|member| drain(member, ms(200)).len()).collect();
-    rest.sort_unstable();
-    assert_eq!(rest, [10; 8]);
+    let received = receive_each(many.iter_mut().chain([&mut alone]), texts.len());
+    assert_eq!(received.iter().map(BTreeMap::len).collect::<Vec<_>>(), [10; 9]);
 }
 
 /// Publishes the numbers at QoS 1.
@@ -176,7 +164,7 @@ fn a_job_that_the_members_of_one_node_cannot_take_goes_on_to_the_next() {
         large.disconnect();
         // What nobody takes is not passed round for ever.
         publishers.iter_mut().for_each(|publisher| assert_eq!(publisher.publish("t", "x".repeat(500), 0), 0));
-        assert_eq!(together(&mut unfit), once([]));
+        assert_eq!(receive(&mut unfit, 0), once([]));
         unfit.into_iter().for_each(|member| member.disconnect_with(0, &[prop::session_expiry(0)]));
     }
     assert!((0..3).all(|node| !cluster[node].log().contains("panicked")));
