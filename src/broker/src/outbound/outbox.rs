@@ -11,8 +11,11 @@ use std::sync::Arc;
 /// A message of this many bytes or more is shared between its receivers instead of copied, if there are several:
 /// sharing halves the cost at 16 KiB and gains nothing at 4 KiB.
 pub(crate) const MIN_REFERENCED: usize = 8 * 1024;
-/// The same for a receiver whose socket is full, where a copy would stay in memory.
-pub(crate) const MIN_REFERENCED_WHILE_BLOCKED: usize = 1024;
+/// The same for a receiver that is behind, where a copy would stay in memory.
+const MIN_REFERENCED_WHILE_BEHIND: usize = 1024;
+/// The unsent bytes above which a receiver is behind even if no write has failed yet: the thread that writes to it may be
+/// busy. This is as much as one publisher can send in one pass of the event loop.
+const BEHIND_ABOVE: usize = 256 * 1024;
 
 /// At most this many slices go into one write.
 const MAX_SLICES: usize = 64;
@@ -104,6 +107,12 @@ impl Outbox {
             self.buffer = crate::outbound::flush::buffer();
         }
         &mut self.buffer
+    }
+
+    /// Whether to append a shared message of this size by reference instead of copying it.
+    #[inline]
+    pub(crate) fn should_reference(&self, bytes: usize, is_socket_full: bool) -> bool {
+        bytes >= MIN_REFERENCED_WHILE_BEHIND && (bytes >= MIN_REFERENCED || is_socket_full || self.len() > BEHIND_ABOVE)
     }
 
     /// Appends the payload of `message` by reference, behind the present end of the buffer; its properties too, or not.
@@ -230,6 +239,14 @@ mod tests {
             outbox.advance(out.len() - before);
         }
         out
+    }
+
+    #[test]
+    fn a_backlog_stops_copying_before_the_socket_is_known_to_be_full() {
+        let mut outbox = Outbox::default();
+        assert!(!outbox.should_reference(7_000, false) && outbox.should_reference(7_000, true));
+        outbox.buffer().resize(BEHIND_ABOVE + 1, 0);
+        assert!(outbox.should_reference(7_000, false) && !outbox.should_reference(100, false));
     }
 
     #[test]

@@ -24,7 +24,7 @@ use crate::limits::Limits;
 use crate::message::MessageView;
 use crate::outbound::client::{ClientHandle, CloseReason};
 use crate::outbound::drops::Drops;
-use crate::outbound::outbox::{MIN_REFERENCED, MIN_REFERENCED_WHILE_BLOCKED, Outbox};
+use crate::outbound::outbox::Outbox;
 use crate::outbound::replays::Replays;
 use crate::outbound::send_state::acks::PendingAcks;
 use crate::outbound::send_state::held::Membership;
@@ -474,8 +474,7 @@ impl SendState {
             alias,
         };
         let shared = parts.properties.len() + parts.payload.len();
-        if by_reference && shared >= MIN_REFERENCED_WHILE_BLOCKED && (self.socket.is_full() || shared >= MIN_REFERENCED)
-        {
+        if by_reference && self.outbox.should_reference(shared, self.socket.is_full()) {
             encode_publish_own(self.version, &parts, &delivery, self.outbox.buffer());
             self.outbox.reference(Arc::clone(source.message()), self.version == Version::V5);
         } else {
