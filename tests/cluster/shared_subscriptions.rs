@@ -1,7 +1,7 @@
 //! Shared subscriptions with members at several nodes.
 
 use crate::support::wire::PUBACK;
-use crate::support::{Client, Connect, V5, V311, prop};
+use crate::support::{Client, Connect, V5, V311, WAIT_TIMEOUT, prop, wait_until};
 use crate::{Cluster, RetryingPublisher, payloads, receive, receive_each, subscriber};
 use std::collections::BTreeMap;
 
@@ -168,6 +168,59 @@ fn a_job_that_the_members_of_one_node_cannot_take_goes_on_to_the_next() {
         unfit.into_iter().for_each(|member| member.disconnect_with(0, &[prop::session_expiry(0)]));
     }
     assert!((0..3).all(|node| !cluster[node].log().contains("panicked")));
+}
+
+/// A node that misses heartbeats keeps its clients for the grace period, so they are still members.
+#[test]
+fn a_suspected_node_gets_only_the_messages_that_no_other_member_can_take() {
+    let settings = ["cluster.grace_period=5m", "mqtt.shared_group_strategies=[\"hashed=hash_topic\"]"];
+    let cluster = Cluster::prepare_with(3, &settings);
+    for node in 0..3 {
+        cluster[node].write("rules", "deny client denied to receive on +/job\nallow everyone to all on #\n");
+        cluster.append_config(node, &format!("[access]\nrules = {:?}\n", cluster[node].scratch().join("rules")));
+    }
+    let cluster = cluster.all();
+    let small = |id| Connect::v5(id).prop(prop::maximum_packet_size(200));
+    let join = |node, connect: Connect, groups: &[&str]| {
+        let mut member = connect.open(&cluster[node]);
+        groups.iter().for_each(|group| assert_eq!(member.subscribe(&format!("$share/{group}/{group}/#"), 1), 1));
+        member
+    };
+    let groups = ["oversized", "denied", "hashed", "stored", "forwarded", "balanced"];
+    let _unsuitable = [
+        join(0, small("small"), &["oversized"]),
+        join(0, Connect::v5("denied"), &["denied", "hashed", "forwarded"]),
+        join(0, small("persistent").persistent(), &["stored"]),
+        join(1, small("remote"), &["stored", "forwarded"]),
+    ];
+    let mut responsive = join(0, Connect::v5("responsive"), &["balanced"]);
+    let mut suspected = join(2, Connect::v5("suspected"), &groups);
+    let mut publisher = cluster[0].v5("publisher");
+
+    cluster.pause(2);
+    for node in 0..2 {
+        wait_until("the paused node is suspected", WAIT_TIMEOUT, || {
+            let is_suspected = |node: &serde_json::Value| node["name"] == "n3" && node["up"] == false;
+            cluster.status(node)["nodes"].as_array().is_some_and(|nodes| nodes.iter().any(is_suspected))
+        });
+    }
+    let mut expected = Vec::new();
+    for group in groups {
+        for number in 0..4 {
+            let text = format!("{group} {number:<200}");
+            publisher.publish(&format!("{group}/job"), &text, 1);
+            if group == "balanced" {
+                responsive.expect_payload(&text);
+            } else {
+                expected.push(text.trim_end().to_owned());
+            }
+        }
+    }
+    cluster.resume(2);
+
+    let received = receive([&mut suspected], expected.len());
+    let received: BTreeMap<_, _> = received.iter().map(|(text, count)| (text.trim_end().to_owned(), *count)).collect();
+    assert_eq!(received, once(expected));
 }
 
 #[test]

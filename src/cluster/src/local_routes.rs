@@ -40,10 +40,6 @@ impl RoutePublisher {
         }
     }
 
-    pub(super) fn contains(&self, filter: &str) -> bool {
-        self.filters.lock().contains(filter)
-    }
-
     /// Publishes all filters again, because this process has a new incarnation.
     pub(super) fn reset(&self) {
         self.filters.lock().reset_published();

@@ -70,6 +70,14 @@ pub trait ClusterHandle: Send + Sync {
     /// The other nodes with transient subscribers for `topic`.
     fn cluster_routes(&self, topic: &str) -> ClusterRoutes;
 
+    /// The processes that do not respond to this node, but have not been fenced.
+    ///
+    /// Unstable: not part of the public API.
+    #[doc(hidden)]
+    fn suspected_processes(&self) -> Vec<IncarnationId> {
+        Vec::new()
+    }
+
     /// Forwards `message` to the process `to`. Messages for one process arrive in order and once, as long as it lives.
     fn forward(&self, to: IncarnationId, message: Forwarded);
 
@@ -142,16 +150,4 @@ pub struct ClusterRoutes {
     /// By shared subscriptions: `$share/group/filter`, and the processes with members. A process is listed about as
     /// often as it has members.
     pub groups: Vec<(Arc<str>, Vec<IncarnationId>)>,
-}
-
-impl ClusterRoutes {
-    /// The processes with members of a shared subscription.
-    pub(crate) fn group(&self, share: &str) -> &[IncarnationId] {
-        let group = self.groups.iter().find(|(of, _)| **of == *share);
-        group.map_or(&[], |(_, incarnations)| incarnations)
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.plain.is_empty() && self.groups.is_empty()
-    }
 }

@@ -7,17 +7,20 @@
 //! | `pending_attaches` | the attachments whose outcome is waited for |
 //! | `deferred_detaches` | detaches that wait to share a log entry |
 //! | `forward_targets` | the other processes that get one message |
+//! | `remote_routes` | the other nodes with subscribers for a topic |
 
 pub(crate) mod api;
 mod deferred_detaches;
 pub(crate) mod forward_targets;
 pub(crate) mod pending_attaches;
 pub(crate) mod recent_publications;
+pub(crate) mod remote_routes;
 
-use crate::cluster::api::{BoxFuture, ClusterCounts, ClusterHandle, ClusterRoutes, SubscriptionScope};
+use crate::cluster::api::{BoxFuture, ClusterCounts, ClusterHandle, SubscriptionScope};
 use crate::cluster::deferred_detaches::DeferredDetaches;
 use crate::cluster::pending_attaches::PendingAttaches;
 use crate::cluster::recent_publications::RecentPublications;
+use crate::cluster::remote_routes::RemoteRoutes;
 use nightjar_base::{ClientId, IncarnationId, ShardId};
 use nightjar_dynsec::UserRange;
 use nightjar_platform::task;
@@ -235,8 +238,11 @@ impl Cluster {
     }
 
     /// The other nodes with transient subscribers for `topic`.
-    pub(crate) fn remote_routes(&self, topic: &str) -> Option<Box<ClusterRoutes>> {
-        let routes = self.others.as_ref()?.cluster_routes(topic);
+    pub(crate) fn remote_routes(&self, topic: &str) -> Option<Box<RemoteRoutes>> {
+        let others = self.others.as_ref()?;
+        let routes = others.cluster_routes(topic);
+        let suspected = if routes.groups.is_empty() { Vec::new() } else { others.suspected_processes() };
+        let routes = RemoteRoutes::new(routes, &suspected);
         (!routes.is_empty()).then(|| Box::new(routes))
     }
 

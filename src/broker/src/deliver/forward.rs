@@ -3,8 +3,8 @@
 //! Queued messages reach the clients of other nodes through the store there. A live message is forwarded once to each
 //! process that has subscribers for it.
 
-use crate::cluster::api::ClusterRoutes;
 use crate::cluster::forward_targets::ForwardTargets;
+use crate::cluster::remote_routes::RemoteRoutes;
 use crate::drop_reason::DropReason;
 use crate::message::MessageView;
 use crate::outbound::subscriber::Subscriber;
@@ -23,14 +23,14 @@ pub fn count_dropped() {
 /// there are any.
 pub(crate) fn add_targets(
     broker: &Broker,
-    routes: &ClusterRoutes,
+    routes: &RemoteRoutes,
     own: &[SharedRecipients<Arc<Subscriber>>],
     forward_targets: &mut ForwardTargets,
 ) -> bool {
     routes.plain.iter().for_each(|incarnation| forward_targets.add(*incarnation, None));
     let elsewhere = routes.groups.iter().filter(|(share, _)| !own.iter().any(|group| group.share == *share));
-    for (share, incarnations) in elsewhere {
-        if let Some(incarnation) = broker.cluster.in_turn(incarnations) {
+    for (share, members) in elsewhere {
+        if let Some(incarnation) = broker.cluster.in_turn(members.candidates()) {
             forward_targets.add(incarnation, Some(share));
         }
     }

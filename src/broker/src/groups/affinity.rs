@@ -5,6 +5,7 @@
 //! client ID. Of transient members, the other nodes know only the node and an approximate count. So nodes compete for them,
 //! and the winning node chooses among its own.
 
+use crate::cluster::remote_routes::RemoteMembers;
 use crate::deliver::queued::QueuedDeliveries;
 use crate::deliver::remove_unauthorized;
 use crate::limits::Limits;
@@ -47,7 +48,7 @@ fn choose<'a>(
     broker: &Broker,
     (share, key): (&str, u64),
     members: &'a [Member],
-    remote: &[IncarnationId],
+    remote: &RemoteMembers,
     excluded: &[u64],
 ) -> Option<Owner<'a>> {
     let best = |is_persistent: bool| {
@@ -65,6 +66,7 @@ fn choose<'a>(
         }
         (node_score(key, broker.cluster.incarnation(), own_weight(broker, share, excluded)), Owner::Member(member))
     });
+    let remote = if transient.is_some() { remote.responsive() } else { remote.candidates() };
     let nodes = remote.iter().map(|node| {
         let weight = remote.iter().filter(|other| *other == node).count() as u64;
         (node_score(key, node.0, weight), Owner::Node(*node))
@@ -123,9 +125,9 @@ pub(crate) fn assign(broker: &Broker, limits: &Limits, route: &mut Route) {
                 route.plan.receivers.push(member.clone());
                 route.member_labels.push(label);
             }
-            Some(Owner::Node(node)) => {
-                remote_groups.into_iter().for_each(|groups| groups.push((Arc::clone(&label), vec![node])))
-            }
+            Some(Owner::Node(node)) => remote_groups
+                .into_iter()
+                .for_each(|groups| groups.push((Arc::clone(&label), RemoteMembers::new(vec![node], &[])))),
             None => {}
         }
     }
@@ -162,7 +164,7 @@ pub(crate) fn reassign(
     remove_unauthorized(&mut plan, name);
     let group = plan.groups.iter().find(|group| *group.share == *share);
     let remote_routes = broker.cluster.remote_routes(name);
-    let remote = remote_routes.as_ref().map_or(&[][..], |routes| routes.group(share));
+    let remote = RemoteMembers::of(remote_routes.as_deref(), share);
     let members = group.map_or(&[][..], |group| &group.members);
     deliver_to_first(broker, source, label, (members, remote), leaver.into_iter().collect(), queued)
 }
@@ -172,7 +174,7 @@ pub(crate) fn deliver_to_first(
     broker: &Broker,
     source: &MessageView<'_>,
     label: &Arc<str>,
-    (members, remote): (&[Member], &[IncarnationId]),
+    (members, remote): (&[Member], &RemoteMembers),
     mut excluded: Vec<u64>,
     queued: &mut QueuedDeliveries,
 ) -> bool {

@@ -5,6 +5,7 @@
 //! ([`crate::outbound::local_group`]). In a group of transient sessions, messages of QoS 1 and 2 wait in
 //! memory in the same way.
 
+use crate::cluster::remote_routes::RemoteMembers;
 use crate::deliver::queued::QueuedDeliveries;
 use crate::deliver::{forward, remove_unauthorized};
 use crate::drop_reason::DropReason;
@@ -85,12 +86,12 @@ pub(super) fn fits(state: &SendState, member: &Recipient<Arc<Subscriber>>, messa
 }
 
 /// Chooses who gets a message of the group's queue: a local member with room, a process of another node, or nobody
-/// yet. Each occurrence of a process in `remote_members` counts as one member.
+/// yet. Each occurrence of a responsive node in `remote_members` counts as one member.
 pub(crate) fn offer(
     broker: &Broker,
     source: &MessageView<'_>,
     group: &GroupMembers,
-    remote_members: &[IncarnationId],
+    remote_members: &RemoteMembers,
     limits: QueueLimits,
 ) -> (GroupTarget, Option<(Arc<ClientHandle>, u16)>) {
     let target = GroupTarget { share: Arc::clone(&group.share), qos: source.qos, limits, holder: None, incarnation: 0 };
@@ -106,7 +107,7 @@ pub(crate) fn offer(
     (GroupTarget { incarnation, ..target }, None)
 }
 
-fn choose(broker: &Broker, source: &MessageView<'_>, group: &GroupMembers, remote_members: &[IncarnationId]) -> Chosen {
+fn choose(broker: &Broker, source: &MessageView<'_>, group: &GroupMembers, remote_members: &RemoteMembers) -> Chosen {
     let members = &group.members;
     let start = group.next_member.fetch_add(1, Ordering::Relaxed);
     if let Some(incarnation) = remote_turn(start, group, remote_members) {
@@ -145,12 +146,13 @@ fn choose(broker: &Broker, source: &MessageView<'_>, group: &GroupMembers, remot
 
 /// The process of another node, if `turn` is that of one.
 #[inline]
-fn remote_turn(turn: usize, group: &GroupMembers, remote_members: &[IncarnationId]) -> Option<IncarnationId> {
-    if remote_members.is_empty() {
+fn remote_turn(turn: usize, group: &GroupMembers, remote_members: &RemoteMembers) -> Option<IncarnationId> {
+    let nodes = remote_members.responsive();
+    if nodes.is_empty() {
         // A division takes as long as much else that is done for a message.
         return None;
     }
-    remote_members.get(turn % (remote_members.len() + group.members.len())).copied()
+    nodes.get(turn % (nodes.len() + group.members.len())).copied()
 }
 
 /// So many members were passed over. Their turns do not all go to the one behind them.
@@ -210,13 +212,13 @@ pub(crate) fn room_in_store(broker: &Broker, members: Option<&GroupMembers>) -> 
 }
 
 /// Delivers to one member of a group without a queue in the store [MQTT-4.8.2-4]: a connected one with room, else
-/// the first member that can take it. Each occurrence of a process in `remote_members` counts as one connected
+/// the first member that can take it. Each occurrence of a responsive node in `remote_members` counts as one connected
 /// member.
 pub(crate) fn deliver(
     broker: &Broker,
     source: &MessageView<'_>,
     group: &GroupMembers,
-    remote_members: &[IncarnationId],
+    remote_members: &RemoteMembers,
     by_reference: bool,
     queued: &mut QueuedDeliveries,
 ) -> bool {
@@ -226,7 +228,7 @@ pub(crate) fn deliver(
         return true;
     }
     let offer = GroupOffer { origin: Origin::Published, start, by_reference };
-    deliver_to_member(broker, source, group, offer, || remote_members.first().copied(), queued)
+    deliver_to_member(broker, source, group, offer, || remote_members.candidates().first().copied(), queued)
 }
 
 /// The same when it is this node's turn. If no member here can ever take the message, it goes to `next_node`.
@@ -461,14 +463,14 @@ fn offer_again(
     let mut plan = broker.routes.router().plan(message.topic(), 0);
     remove_unauthorized(&mut plan, message.topic());
     let remote_routes = broker.cluster.remote_routes(message.topic());
-    let remote_members = remote_routes.as_ref().map_or(&[][..], |routes| routes.group(share));
+    let remote_members = RemoteMembers::of(remote_routes.as_deref(), share);
     let group = plan.groups.iter().find(|group| group.share == *share).and_then(|group| {
         // Mostly its route is gone already.
         let is_there = leaver.is_some_and(|leaver| group.members.binary_search_by_key(&leaver, |of| of.id).is_ok());
         let others = if is_there { group.only(|member| Some(member.id) != leaver) } else { group.clone() };
         Some(others).filter(|others| !others.members.is_empty())
     });
-    match (group, remote_members.first()) {
+    match (group, remote_members.candidates().first()) {
         (Some(group), _) => {
             if source.qos > QoS::AtMostOnce && queue_limits(broker, share).is_some() {
                 // It was accepted, so no limit applies.

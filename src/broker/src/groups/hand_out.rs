@@ -4,6 +4,7 @@
 //! read by the backlog reader, so that no event loop waits for them.
 
 use crate::Broker;
+use crate::cluster::remote_routes::RemoteMembers;
 use crate::drop_reason::DropReason;
 use crate::groups::choose_member::{MAX_MEMBERS_TRIED, fits, reserve_for};
 use crate::groups::hand_over::{hand_over, move_if_stalled, move_to_store};
@@ -391,7 +392,7 @@ fn may_any_take(group: &LocalGroup, members: &GroupMembers, size: usize) -> bool
 /// Whether no member will ever take a message [MQTT-3.1.2-25].
 fn is_too_large_for_all(broker: &Broker, group: &LocalGroup, members: &GroupMembers, message: &Arc<Message>) -> bool {
     let routes = broker.cluster.remote_routes(message.topic());
-    routes.is_none_or(|routes| routes.group(&members.share).is_empty())
+    RemoteMembers::of(routes.as_deref(), &members.share).is_empty()
         && !is_any_away_or(group, members, |state, member| fits(state, member, message))
 }
 

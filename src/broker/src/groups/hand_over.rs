@@ -3,6 +3,7 @@
 
 use crate::Broker;
 use crate::cluster::forward_targets::{ForwardTargets, HANDED_OVER};
+use crate::cluster::remote_routes::RemoteMembers;
 use crate::deliver::queued::QueuedDeliveries;
 use crate::deliver::{forward, held};
 use crate::drop_reason::DropReason;
@@ -124,8 +125,8 @@ pub(super) fn hand_over(broker: &Broker, group: &Arc<LocalGroup>) {
 }
 
 fn forward_accepted(broker: &Broker, group: &LocalGroup, source: &MessageView<'_>) {
-    let Some(routes) = broker.cluster.remote_routes(source.message().topic()) else { return };
-    let Some(incarnation) = routes.group(&group.share).first() else { return };
+    let routes = broker.cluster.remote_routes(source.message().topic());
+    let Some(incarnation) = RemoteMembers::of(routes.as_deref(), &group.share).candidates().first() else { return };
     let mut targets = ForwardTargets::default();
     targets.add(*incarnation, Some(&group.share));
     forward::to_other_nodes(broker, source, targets, if broker.cluster.knows_handing_over() { HANDED_OVER } else { 0 });
@@ -139,8 +140,10 @@ pub(super) fn move_if_stalled(broker: &Broker, group: &Arc<LocalGroup>) {
     }
     let Some(oldest) = group.oldest_in_memory() else { return };
     let stalled_for = group.round.lock().progress.stalled_for(&oldest, broker.clock.tick());
-    let has_others =
-        || broker.cluster.remote_routes(oldest.topic()).is_some_and(|routes| !routes.group(&group.share).is_empty());
+    let has_others = || {
+        let routes = broker.cluster.remote_routes(oldest.topic());
+        !RemoteMembers::of(routes.as_deref(), &group.share).responsive().is_empty()
+    };
     if stalled_for >= MAX_STALL_MS && has_others() {
         move_to_store(broker, group);
     }

@@ -3,6 +3,7 @@
 //! So a refused message has changed nothing. An accepted one holds its places from then on, however many messages
 //! arrive at once ([`nightjar_shard::Shard::reserve`]).
 
+use crate::cluster::remote_routes::RemoteMembers;
 use crate::deliver::{ENTRY_BYTES, size_in_queue, stays_in_memory};
 use crate::groups::idle_member;
 use crate::limits::overload;
@@ -116,7 +117,7 @@ pub(super) fn find_members(broker: &Broker, source: &MessageView<'_>, route: &Ro
     }
     for (group, limits) in groups_of(broker, source, route) {
         if let Some(limits) = limits {
-            let remote_members = route.remote_routes.as_ref().map_or(&[][..], |routes| routes.group(&group.share));
+            let remote_members = RemoteMembers::of(route.remote_routes.as_deref(), &group.share);
             let (target, member) = groups::offer(broker, source, group, remote_members, limits);
             admitted.members.extend(member);
             admitted.groups.push((broker.store.shard_of(&group.share), target));

@@ -1,6 +1,7 @@
 //! Live messages that another node has forwarded. They are delivered as if they had been published here.
 
 use crate::cluster::forward_targets::HANDED_OVER;
+use crate::cluster::remote_routes::RemoteMembers;
 use crate::deliver::forward;
 use crate::deliver::queued::QueuedDeliveries;
 use crate::drop_reason::DropReason;
@@ -65,19 +66,27 @@ fn deliver_to_group_here(
     let keyed_share = share_label::parse(label).map(|(share, _)| share);
     let share = keyed_share.unwrap_or(label);
     let own = route.plan().groups.iter().zip(&route.group_queues).find(|(group, _)| *group.share == *share);
-    let remote_members = route.remote_routes.as_ref().map_or(&[][..], |routes| routes.group(share));
+    let remote_members = RemoteMembers::of(route.remote_routes.as_deref(), share);
     let next_node = || {
         let members = own.iter().flat_map(|(group, _)| group.members.iter());
-        let nodes = members.filter_map(|member| forwarded_to(member, source.qos)).chain(remote_members.iter().copied());
-        next_in_ring(&nodes.map(|node| node.0).collect(), broker.cluster.incarnation(), hops & !HANDED_OVER)
-            .map(IncarnationId)
+        let persistent = members.filter_map(|member| forwarded_to(member, source.qos));
+        let preferred = persistent.chain(remote_members.responsive().iter().copied()).map(|node| node.0).collect();
+        let suspected = remote_members.suspected().iter().map(|node| node.0).collect();
+        next_in_ring(&preferred, &suspected, broker.cluster.incarnation(), hops & !HANDED_OVER).map(IncarnationId)
     };
     let mut queued = QueuedDeliveries::at(now);
     let is_delivered = keyed_share.is_some()
         && own.is_some_and(|(group, _)| {
             let mut deliver_without = |is_excluded: &dyn Fn(&&Member) -> bool| {
                 let excluded = group.members.iter().filter(is_excluded).map(|member| member.id).collect();
-                affinity::deliver_to_first(broker, source, label, (&group.members, &[]), excluded, &mut queued)
+                affinity::deliver_to_first(
+                    broker,
+                    source,
+                    label,
+                    (&group.members, RemoteMembers::NONE),
+                    excluded,
+                    &mut queued,
+                )
             };
             // The sender has chosen a connection of this node. Other sessions get the message only if that is gone.
             // Only `next_node` passes the message on, so that it comes to an end.
@@ -114,28 +123,57 @@ fn deliver_to_group_here(
     queued.into_ops(source, now, ops);
 }
 
-/// The process that is asked after `own`, of the `others` with members. All stand in one ring, so a message that has been passed
-/// on as often as there are others has been everywhere.
-fn next_in_ring(others: &BTreeSet<u64>, own: u64, hops: u8) -> Option<u64> {
-    let has_hops = usize::from(hops) < others.len().clamp(MIN_HOPS, usize::from(HANDED_OVER) - 1);
-    others.range(own..).chain(others).next().copied().filter(|_| has_hops)
+/// The node after `own` in the ring of nodes with members, or `None` if every node has been offered the message.
+///
+/// A message makes two passes. The first skips suspected nodes. The second skips none, so it reaches every node even if the
+/// nodes disagree about which ones are suspected.
+fn next_in_ring(preferred: &BTreeSet<u64>, suspected: &BTreeSet<u64>, own: u64, hops: u8) -> Option<u64> {
+    let (all, hops) = (preferred | suspected, usize::from(hops));
+    if hops >= (2 * all.len()).clamp(MIN_HOPS, usize::from(HANDED_OVER) - 1) {
+        return None;
+    }
+    let ring = if hops < all.len() && !preferred.is_empty() { preferred } else { &all };
+    ring.range(own..).chain(ring).next().copied()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// The nodes of `0..count` that a message visits if no member takes it.
+    fn path(count: u64, first: u64, suspects: impl Fn(u64, u64) -> bool) -> Vec<u64> {
+        let next = |&(own, hops): &(u64, u8)| {
+            let others = (0..count).filter(|other| *other != own);
+            let (suspected, preferred) = others.partition(|other| suspects(own, *other));
+            next_in_ring(&preferred, &suspected, own, hops).map(|next| (next, hops + 1))
+        };
+        std::iter::successors(Some((first, 0)), next).map(|(node, _)| node).collect()
+    }
+
     #[test]
     fn a_message_that_nobody_takes_comes_to_each_node_and_to_an_end() {
-        let all: BTreeSet<u64> = [30, 10, 60, 20, 50, 40].into();
-        for first in &all {
-            let next = |&(own, hops): &(u64, u8)| {
-                let others = all.iter().copied().filter(|other| *other != own).collect();
-                next_in_ring(&others, own, hops).map(|next| (next, hops + 1))
-            };
-            let mut way: Vec<u64> = std::iter::successors(Some((*first, 0)), next).map(|(node, _)| node).collect();
-            way.sort_unstable();
-            assert!(way.iter().eq(&all), "{way:?}");
+        for first in 0..6 {
+            let expected: Vec<u64> = (first..=first + 10).map(|node| node % 6).collect();
+            assert_eq!(path(6, first, |_, _| false), expected);
+        }
+    }
+
+    #[test]
+    fn a_message_reaches_every_node_whichever_nodes_suspect_each_other() {
+        for count in 2..=4 {
+            for pairs in 0..1_u64 << (count * count) {
+                let path = path(count, 0, |own, other| (pairs >> (own * count + other)) & 1 == 1);
+                assert!((0..count).all(|node| path.contains(&node)), "{pairs:b}: {path:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_suspected_node_is_tried_after_all_others() {
+        for suspected in 1..5 {
+            let path = path(5, 0, |_, other| other == suspected);
+            let before: BTreeSet<_> = path.iter().take_while(|node| **node != suspected).collect();
+            assert_eq!(before.len(), 4, "{path:?}");
         }
     }
 }

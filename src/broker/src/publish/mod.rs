@@ -10,6 +10,7 @@ pub(crate) mod forwarded;
 pub(crate) mod internal;
 
 use crate::access::MayPublish;
+use crate::cluster::remote_routes::RemoteMembers;
 use crate::deliver::queued::QueuedDeliveries;
 use crate::deliver::{forward, remove_unauthorized};
 use crate::groups::affinity;
@@ -155,7 +156,7 @@ pub(crate) fn deliver_admitted(
         if with_queues.next_if(|(_, target)| target.share == group.share).is_some() {
             continue;
         }
-        let remote_members = route.remote_routes.as_ref().map_or(&[][..], |routes| routes.group(&group.share));
+        let remote_members = RemoteMembers::of(route.remote_routes.as_deref(), &group.share);
         taken |= groups::deliver(broker, source, group, remote_members, by_reference, &mut queued);
     }
     for (shard, target) in admitted.groups {

@@ -1,7 +1,7 @@
 //! The recipients of a topic, and a connection's cache of routes.
 
 use crate::access::MayPublish;
-use crate::cluster::api::ClusterRoutes;
+use crate::cluster::remote_routes::RemoteRoutes;
 use crate::notices::prefixes::ForeignPrefix;
 use crate::outbound::memory_share::CachedRoutes;
 use crate::outbound::subscriber::Subscriber;
@@ -63,7 +63,7 @@ pub(crate) struct Route {
     /// Whether a bridge is among the recipients.
     pub(crate) has_bridge_receiver: bool,
     /// Other nodes with transient subscribers, if there are any.
-    pub(crate) remote_routes: Option<Box<ClusterRoutes>>,
+    pub(crate) remote_routes: Option<Box<RemoteRoutes>>,
 }
 
 impl Route {

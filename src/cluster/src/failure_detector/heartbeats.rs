@@ -49,12 +49,18 @@ pub(crate) async fn run(member: Arc<Member>) {
             // The others may suspect the same nodes, so they get this report at once.
             detector.check_now();
             suspected = current;
-            // Shared subscriptions avoid suspected nodes.
-            if let Some(broker) = member.broker() {
-                broker.routes_changed();
-            }
+            invalidate_routes(&member);
         }
         checks::check_leaders(&member);
+    }
+}
+
+/// Invalidates the cached routes, in which shared subscriptions avoid the suspected nodes.
+///
+/// A suspicion can begin and end between two periodic checks, so the heartbeat that ends it must call this too.
+fn invalidate_routes(member: &Member) {
+    if let Some(broker) = member.broker() {
+        broker.routes_changed();
     }
 }
 
@@ -76,7 +82,7 @@ async fn send(member: Arc<Member>, node: NodeId) {
     let request = ClusterRequest::Heartbeat.to_node(if is_padded { pad(report) } else { report });
     let timeout = Duration::from_millis(snapshot::timeouts(&member, running).suspect());
     let answer = running.network.call(node, ConnectionClass::Heartbeat, request, timeout).await;
-    {
+    let has_changed = {
         let (mut peers, now) = (detector.peers.lock(), member.clock.tick());
         let suspected_before = peers.suspected(now);
         match answer.map(decode) {
@@ -92,9 +98,11 @@ async fn send(member: Arc<Member>, node: NodeId) {
             Err(CallError::TimedOut) => peers.on_silence(node, asked),
             Ok(None) | Err(_) => return,
         }
-        if peers.suspected(now) != suspected_before {
-            detector.check_now();
-        }
+        peers.suspected(now) != suspected_before
+    };
+    if has_changed {
+        detector.check_now();
+        invalidate_routes(&member);
     }
     cluster_time::synchronize(&member);
     checks::check_leaders(&member);
@@ -109,7 +117,15 @@ pub(crate) fn handle(
 ) -> Result<Bytes, RemoteError> {
     let malformed = || RemoteError::new(error_code::HEARTBEAT_MALFORMED, "malformed health report");
     let report = decode(payload).ok_or_else(malformed)?;
-    member.failure_detector.peers.lock().on_request(from, report, member.clock.tick());
+    let has_changed = {
+        let (mut peers, now) = (member.failure_detector.peers.lock(), member.clock.tick());
+        let suspected_before = peers.suspected(now);
+        peers.on_request(from, report, now);
+        peers.suspected(now) != suspected_before
+    };
+    if has_changed {
+        invalidate_routes(member);
+    }
     cluster_time::synchronize(member);
     checks::check_leaders(member);
     Ok(encode(&snapshot::report(member, running)))

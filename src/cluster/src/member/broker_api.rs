@@ -108,20 +108,18 @@ impl ClusterHandle for Member {
         // Each level but the first doubles the weight of a node.
         let members = |(level, nodes): (usize, NodeSet)| incarnations(nodes).repeat(((1 << level) / 2).max(1));
         let groups = groups.into_iter().map(|group| {
-            let mut incarnations: Vec<IncarnationId> = group.levels.into_iter().enumerate().flat_map(members).collect();
-            // A silent node stays a member for the grace period. Its share of the messages would wait, or be lost with it.
-            let suspected = self.failure_detector.peers.lock().suspected(self.clock.tick());
-            let responds =
-                |process: &IncarnationId| control.node_of(*process).is_some_and(|node| !suspected.contains(&node.id()));
-            if !suspected.is_empty() && (incarnations.iter().any(responds) || self.routes.contains(&group.key)) {
-                incarnations.retain(responds);
-            }
+            let incarnations: Vec<IncarnationId> = group.levels.into_iter().enumerate().flat_map(members).collect();
             (group.key, incarnations)
         });
         ClusterRoutes {
             plain: incarnations(control.nodes_for(topic)),
             groups: groups.filter(|(_, incarnations)| !incarnations.is_empty()).collect(),
         }
+    }
+
+    fn suspected_processes(&self) -> Vec<IncarnationId> {
+        let suspected = self.failure_detector.peers.lock().suspected(self.clock.tick());
+        suspected.into_iter().filter_map(|node| self.control.lock().node(node)?.incarnation()).collect()
     }
 
     fn forward(&self, to: IncarnationId, message: Forwarded) {

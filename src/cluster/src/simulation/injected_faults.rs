@@ -220,6 +220,10 @@ impl ClusterHandle for FaultyClusterHandle {
         self.with_member(ClusterRoutes::default(), |member| member.cluster_routes(topic))
     }
 
+    fn suspected_processes(&self) -> Vec<IncarnationId> {
+        self.with_member(Vec::new(), ClusterHandle::suspected_processes)
+    }
+
     fn forward(&self, to: IncarnationId, message: Forwarded) {
         self.with_member((), |member| member.forward(to, message));
     }
