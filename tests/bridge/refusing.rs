@@ -69,6 +69,7 @@ pub(crate) fn start_remote(
     (port, arrived)
 }
 
+/// Whether a packet contains `text`. Do not search for hexadecimal digits alone: they also occur in loop detection stamps.
 pub(crate) fn has(body: &[u8], text: &str) -> bool {
     body.windows(text.len()).any(|part| part == text.as_bytes())
 }
@@ -308,16 +309,16 @@ fn a_message_that_is_never_acknowledged_does_not_hold_up_the_others() {
         start_remote(
             false,
             |first, body| {
-                if first >> 4 == 3 && has(body, "bad") { Reaction::Silence } else { Reaction::Usual }
+                if first >> 4 == 3 && has(body, "poison") { Reaction::Silence } else { Reaction::Usual }
             },
         );
     let lines = "version = \"3.1.1\"\nack_timeout = \"1s\"\ndead_letter = \"dead/\"\n";
     let broker = bridged(&hub(port, r##"["a/# out 1"]"##, lines));
     let mut dead = subscriber(broker.port(), "dead", &["dead/#"]);
-    publish(broker.port(), "a/x", "bad", 1);
+    publish(broker.port(), "a/x", "poison", 1);
     publish(broker.port(), "a/x", "good", 1);
     while arrived.recv_timeout(WAIT_TIMEOUT).expect("the good one").1 != "good" {}
-    assert_eq!(dead.expect_payload("bad").topic, "dead/a/x");
+    assert_eq!(dead.expect_payload("poison").topic, "dead/a/x");
     wait_until("nothing is left", WAIT_TIMEOUT, || queued(&broker) == 0);
 }
 
@@ -372,13 +373,13 @@ fn several_messages_that_the_remote_closes_at_do_not_hold_up_the_others() {
         start_remote(
             false,
             |first, body| {
-                if first >> 4 == 3 && has(body, "bad") { Reaction::Close } else { Reaction::Usual }
+                if first >> 4 == 3 && has(body, "poison") { Reaction::Close } else { Reaction::Usual }
             },
         );
     let table = hub(port, r##"["a/# out 1"]"##, "version = \"3.1.1\"\nnotifications = false\n");
     let broker = bridged(&table.replace("\"500ms\"", "\"100ms\""));
     let mut client = broker.v5("client");
-    ["a/1", "a/2"].into_iter().for_each(|topic| assert_eq!(client.publish(topic, "bad", 1), 0));
+    ["a/1", "a/2"].into_iter().for_each(|topic| assert_eq!(client.publish(topic, "poison", 1), 0));
     (0..5).for_each(|number| assert_eq!(client.publish("a/good", number.to_string(), 1), 0));
     for number in 0..5 {
         assert_eq!(arrived.recv_timeout(2 * WAIT_TIMEOUT), Ok((1, number.to_string())));
@@ -434,19 +435,15 @@ fn lost_connections_are_not_taken_for_a_remote_without_qos_2() {
 
 #[test]
 fn a_message_that_is_refused_for_the_present_again_and_again_is_named_and_given_up() {
-    let (port, arrived) =
-        start_remote(
-            true,
-            |first, body| {
-                if first >> 4 == 3 && has(body, "bad") { Reaction::Refuse(0x97) } else { Reaction::Usual }
-            },
-        );
+    let (port, arrived) = start_remote(true, |first, body| {
+        if first >> 4 == 3 && has(body, "poison") { Reaction::Refuse(0x97) } else { Reaction::Usual }
+    });
     let lines = "version = \"5\"\ndead_letter = \"dead/\"\n";
     let broker = bridged(&hub(port, r##"["a/# out 1"]"##, lines).replace("\"500ms\"", "\"100ms\""));
     let mut dead = subscriber(broker.port(), "dead", &["dead/#"]);
-    publish(broker.port(), "a/x", "bad", 1);
+    publish(broker.port(), "a/x", "poison", 1);
     wait_until("it is named", WAIT_TIMEOUT, || shown(&broker, "suspect") == "a/x");
-    (0..8).for_each(|_| assert_eq!(arrived.recv_timeout(WAIT_TIMEOUT), Ok((1, "bad".to_owned()))));
+    (0..8).for_each(|_| assert_eq!(arrived.recv_timeout(WAIT_TIMEOUT), Ok((1, "poison".to_owned()))));
     assert_eq!(shown(&broker, "set_aside.refused"), "0", "the remote has taken no other");
     // The message is given up only if the remote accepts others while it keeps refusing this one.
     let mut client = broker.v5("others");
@@ -454,7 +451,7 @@ fn a_message_that_is_refused_for_the_present_again_and_again_is_named_and_given_
         client.publish("a/y", "good", 1);
         shown(&broker, "set_aside.refused") != "0"
     });
-    assert_eq!(dead.expect_payload("bad").topic, "dead/a/x");
+    assert_eq!(dead.expect_payload("poison").topic, "dead/a/x");
     wait_until("nothing is left", WAIT_TIMEOUT, || queued(&broker) == 0);
     assert_eq!(shown(&broker, "set_aside.refused"), "1");
 }
