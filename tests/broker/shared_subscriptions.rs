@@ -163,7 +163,10 @@ fn what_waits_for_a_group_is_for_whoever_comes() {
     let mut publisher = broker.v5("p");
     let jobs = pour(&mut publisher, "t", 0..20);
     broker.crash();
-    assert_eq!(texts(&mut back.open(&broker)), jobs);
+    let mut back = back.open(&broker);
+    assert_eq!(texts(&mut back), jobs);
+    // Until the broker notices a closed socket, it assigns messages to that member, whose session then keeps them.
+    back.disconnect();
     let mut publisher = broker.v5("p");
     let jobs = pour(&mut publisher, "t", 20..40);
     let mut new = broker.v5("new, and without a persistent session");
