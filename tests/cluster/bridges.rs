@@ -4,6 +4,7 @@
 #[allow(dead_code, reason = "the tests of bridges use the rest")]
 mod streams;
 
+use crate::cluster::SHORT_GRACE_PERIOD;
 use crate::support::wire::PUBREC;
 use crate::support::{
     Broker, Client, Connect, Mosquitto, Packet, Proxy, Publish, Random, Read, WAIT_TIMEOUT, mosquitto, ms, secs,
@@ -53,7 +54,9 @@ fn retained(port: u16) -> String {
 #[test]
 fn f50_the_state_topics_stay_correct_when_another_node_runs_the_bridge() {
     let mosquitto = Mosquitto::start();
-    let mut cluster = Cluster::bridged(mosquitto.port(), r##"["t/# both 1"]"##, "client_id = \"hub\"\n");
+    let cluster = Cluster::prepare_with(3, &[SHORT_GRACE_PERIOD, "cluster.drain_delay=0s"]);
+    (0..3).for_each(|node| cluster.add_bridge(node, mosquitto.port(), r##"["t/# both 1"]"##, "client_id = \"hub\"\n"));
+    let mut cluster = cluster.all();
     for how in ["killed", "stopped", "drained", "paused"] {
         let owner = cluster.wait_bridge(&[0, 1, 2]);
         let others = cluster.others(owner);

@@ -1,5 +1,6 @@
 //! Data of a node is damaged: the node sets it aside, and has it all again from the others.
 
+use crate::cluster::SHORT_GRACE_PERIOD;
 use crate::support::{Connect, secs, wait_until};
 use crate::{Cluster, RetryingPublisher, expect_in_order, leave_session};
 use serde_json::Value;
@@ -61,7 +62,7 @@ fn wait_voters(cluster: &Cluster) {
 
 #[test]
 fn a_node_with_damaged_data_gets_it_again_from_the_others() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::with(3, &[SHORT_GRACE_PERIOD]);
     let readers: Vec<Connect> = (0..2).map(|round| Connect::v5(&format!("reader {round}")).persistent()).collect();
     readers.iter().enumerate().for_each(|(node, reader)| leave_session(&cluster, node, reader, "t"));
     let mut wanted = Vec::new();
@@ -101,7 +102,7 @@ fn a_node_with_damaged_data_gets_it_again_from_the_others() {
 
 #[test]
 fn a_folder_that_was_set_aside_cannot_rejoin_after_it_was_replaced() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::with(3, &[SHORT_GRACE_PERIOD]);
     cluster.kill(2);
     let data = cluster[2].data();
     let file = tables(&data);
@@ -118,7 +119,7 @@ fn a_folder_that_was_set_aside_cannot_rejoin_after_it_was_replaced() {
 
 #[test]
 fn nodes_with_only_damaged_data_do_not_form_a_new_cluster() {
-    let mut cluster = Cluster::start(3);
+    let mut cluster = Cluster::with(3, &[SHORT_GRACE_PERIOD]);
     let reader = Connect::v5("reader").persistent();
     leave_session(&cluster, 0, &reader, "t");
     assert_eq!(cluster[1].v5("publishes").publish("t", "kept", 1), 0);

@@ -99,7 +99,7 @@ impl Load {
         let mut history = History::default();
         self.stop.store(true, Ordering::SeqCst);
         let publishers: Vec<Publisher> = self.publishers.into_iter().map(|t| t.join().unwrap()).collect();
-        let subscribers: Vec<Subscriber> = self.subscribers.into_iter().map(|t| t.join().unwrap()).collect();
+        let mut subscribers: Vec<Subscriber> = self.subscribers.into_iter().map(|t| t.join().unwrap()).collect();
         for (mut publisher, port) in publishers.into_iter().zip(ports.iter().cycle()) {
             publisher.finish(*port);
             let name = publisher.name().to_owned();
@@ -108,8 +108,12 @@ impl Load {
             let (qos, attempted) = (publisher.qos(), publisher.attempted);
             history.streams.insert(name, Stream { qos, attempted, acked: publisher.acked });
         }
-        for (mut subscriber, port) in subscribers.into_iter().zip(ports.iter().cycle()) {
-            subscriber.drain(*port, secs(1));
+        std::thread::scope(|scope| {
+            for (subscriber, port) in subscribers.iter_mut().zip(ports.iter().cycle()) {
+                scope.spawn(|| subscriber.drain(*port, secs(1)));
+            }
+        });
+        for subscriber in subscribers {
             explain_duplicates(&subscriber);
             history.sessions.insert(subscriber.name.clone(), (subscriber.connects, subscriber.session_losses));
             let deliver = |of: Delivered| Delivery { publisher: of.publisher, seq: of.seq, qos: of.qos };

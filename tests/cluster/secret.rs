@@ -55,10 +55,18 @@ fn use_certificates(cluster: &Cluster, nodes: &[usize]) {
 /// Changes the secret file of a running node, and waits until the node has loaded it.
 #[track_caller]
 fn set_secrets(cluster: &Cluster, node: usize, secrets: &[&str]) {
-    let loads = || cluster[node].log().matches(LOADED).count();
-    let before = loads();
-    cluster[node].write("secret", &secrets.join("\n"));
-    wait_until("the node loads the file", secs(30), || loads() > before);
+    set_secrets_together(cluster, &[node], secrets);
+}
+
+/// Like [`set_secrets`], for several nodes at once.
+#[track_caller]
+fn set_secrets_together(cluster: &Cluster, nodes: &[usize], secrets: &[&str]) {
+    let loads = |node: &usize| cluster[*node].log().matches(LOADED).count();
+    let before: Vec<usize> = nodes.iter().map(loads).collect();
+    nodes.iter().for_each(|node| cluster[*node].write("secret", &secrets.join("\n")));
+    for (node, before) in nodes.iter().zip(before) {
+        wait_until("the node loads the file", secs(30), || loads(node) > before);
+    }
 }
 
 fn alerts(cluster: &Cluster, node: usize) -> String {
@@ -108,10 +116,9 @@ fn the_secret_is_rotated_while_clients_stay_connected() {
 #[test]
 fn a_node_that_keeps_a_removed_secret_is_disconnected_until_it_has_the_new_one() {
     let cluster = prepare(3).all();
-    set_secrets(&cluster, 2, &[OLD, NEW]);
-    for secrets in [&[OLD, NEW][..], &[NEW, OLD], &[NEW]] {
-        (0..2).for_each(|node| set_secrets(&cluster, node, secrets));
-    }
+    set_secrets_together(&cluster, &[0, 1, 2], &[OLD, NEW]);
+    set_secrets_together(&cluster, &[0, 1], &[NEW, OLD]);
+    set_secrets_together(&cluster, &[0, 1], &[NEW]);
     cluster[0].wait_log(&["cannot connect to another node", UNKNOWN_SECRET]);
     cluster[0].wait_log(&["rejected a connection on the cluster port", UNKNOWN_SECRET]);
     wait_for_alert(&cluster, 0, &["node_refused", UNKNOWN_SECRET, "n3 does not answer"]);
