@@ -171,3 +171,17 @@ fn an_alias_is_a_matter_of_one_connection_only() {
     assert!(s.session_present);
     assert_eq!(s.expect_payload("later").topic, "t", "no alias is known yet on this connection");
 }
+
+/// Paho Java sends this after every reconnect, until the application is restarted.
+#[test]
+fn the_log_names_the_workaround_for_a_retransmission_with_a_stale_alias() {
+    let (broker, connect) = (Broker::start(), Connect::v5("paho").persistent());
+    let message = |topic| Publish::new(topic, "").qos(1).prop(prop::topic_alias(1));
+    let mut client = connect.open(&broker);
+    client.publish_as(message("t"));
+    client.rst();
+    let mut client = connect.open(&broker);
+    client.send_publish(message("").dup());
+    client.expect_disconnect(&[0x82]);
+    broker.wait_log(&["client=\"paho\"", "unknown topic alias", "mqtt.topic_alias_maximum = 0"]);
+}

@@ -11,6 +11,7 @@ use crate::routes::route::Route;
 use crate::{notices, publish, topic_names};
 use nightjar_base::fnv1a;
 use nightjar_config::ControlCharacters;
+use nightjar_flow::Violation;
 use nightjar_mqtt::{PublishRef, ReasonCode, disallowed, topic};
 use std::sync::Arc;
 
@@ -29,7 +30,7 @@ impl Connection {
 
     fn route_of_alias(&mut self, publish: &PublishRef<'_>, alias: u16) -> Result<Arc<Route>, DisconnectCause> {
         if publish.topic.is_empty() {
-            let topic = self.inbound.alias(alias)?;
+            let topic = self.inbound.alias(alias).map_err(|violation| alias_error(violation, publish.dup))?;
             return self.route_of(topic.as_bytes());
         }
         let route = self.route_of(publish.topic)?;
@@ -86,4 +87,15 @@ impl Connection {
             notices::control_character_used(&self.broker, &self.client, topic);
         }
     }
+}
+
+/// Paho Java retransmits messages with the aliases of its previous connection, contrary to [MQTT-3.3.2-7]. It does so
+/// after every reconnect and has no option to disable aliases, so the error names the broker's setting.
+#[cold]
+fn alias_error(violation: Violation, is_retransmission: bool) -> DisconnectCause {
+    if violation == Violation::AliasUnknown && is_retransmission {
+        let why = "unknown topic alias in a retransmission; set mqtt.topic_alias_maximum = 0 and restart the client";
+        return DisconnectCause::Violation(ReasonCode::ProtocolError, why);
+    }
+    violation.into()
 }
