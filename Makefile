@@ -60,7 +60,9 @@ test-remotes:
 
 # Installs client libraries and applications and tests them against Nightjar.
 test-clients:
+	tests/setup.sh
 	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/interop/clients.sh
+	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/interop/drivers/run.sh
 
 # Builds the image from source and tests it with docker-compose.yml, using the host's Docker daemon or a private one.
 test-containers:
@@ -78,7 +80,7 @@ verify:
 	CARGO="$(CARGO)" tests/install-tool.sh deny
 	$(CARGO) deny --locked check --hide-inclusion-graph bans licenses sources
 
-# Lints shell scripts, Python and JavaScript.
+# Lints shell scripts, Python, JavaScript, Java and Go.
 lint:
 	tests/setup.sh
 	.ci/lint/run.sh

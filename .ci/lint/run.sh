@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
 # Lints the shell, Python and JavaScript files that are not listed in exempt.txt. Installs the linters that it needs.
+# Also lints the Java and Go test drivers.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
@@ -48,4 +49,6 @@ if [ ${#sources[@]} -gt 0 ]; then
         exit 1
     fi
 fi
-echo "linted ${#shell[@]} shell, ${#python[@]} Python and ${#javascript[@]} JavaScript files"
+
+tests/interop/drivers/build.sh
+echo "linted ${#shell[@]} shell, ${#python[@]} Python and ${#javascript[@]} JavaScript files, and the Java and Go drivers"

@@ -22,8 +22,14 @@ pub(super) struct Node {
 
 impl Cluster {
     pub(super) fn start() -> Self {
+        Self::with_config(Default::default())
+    }
+
+    /// Appends `sections` to the configuration of the respective node.
+    pub(super) fn with_config(sections: [String; 3]) -> Self {
         let addresses = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
-        let mut cluster = Self { nodes: std::array::from_fn(|index| Node::prepare(index, &addresses)) };
+        let nodes = std::array::from_fn(|index| Node::prepare(index, &addresses, &sections[index]));
+        let mut cluster = Self { nodes };
         cluster.start_nodes();
         cluster
     }
@@ -60,7 +66,7 @@ impl Cluster {
 }
 
 impl Node {
-    fn prepare(index: usize, addresses: &[String]) -> Self {
+    fn prepare(index: usize, addresses: &[String], sections: &str) -> Self {
         let (name, address) = (format!("node{}", index + 1), &addresses[index]);
         let (balanced_port, admin_port) = (free_port(), free_port());
         let config = format!(
@@ -81,6 +87,7 @@ impl Node {
             advertise = "{address}"
             nodes = {addresses:?}
             insecure = true
+            {sections}
             "#
         );
         let admin = format!("admin.address=127.0.0.1:{admin_port}");

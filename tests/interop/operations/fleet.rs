@@ -4,21 +4,18 @@
 //! `Client ID received payload TEXT`.
 
 use super::TIMEOUT;
-use super::process::Process;
+use super::process::{Log, Process};
 use crate::support::{Broker, wait_until};
 use crate::{folder, need_mosquitto_clients, need_mqttjs, python_with_paho};
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{BufRead as _, BufReader};
 use std::process::Command;
-use tempfile::NamedTempFile;
 
 pub(super) struct Fleet {
     clients: BTreeMap<String, Received>,
     /// The payloads that every client must receive.
     expected: BTreeSet<String>,
     _processes: Vec<Process>,
-    log: BufReader<NamedTempFile>,
-    partial_line: String,
+    log: Log,
 }
 
 #[derive(Default)]
@@ -31,7 +28,7 @@ impl Fleet {
     pub(super) fn start(port: u16) -> Self {
         need_mqttjs();
         need_mosquitto_clients();
-        let (port, log) = (port.to_string(), NamedTempFile::new().unwrap());
+        let (port, log) = (port.to_string(), Log::new());
         let ids = |kind: &str, count: usize| (0..count).map(|number| format!("{kind}-{number}")).collect::<Vec<_>>();
         let (mqttjs, paho, mosquitto) = (ids("mqttjs", 30), ids("paho", 6), ids("mosquitto", 6));
 
@@ -45,8 +42,7 @@ impl Fleet {
             clients: [mqttjs, paho, mosquitto].concat().into_iter().map(|id| (id, Received::default())).collect(),
             expected: BTreeSet::new(),
             _processes: processes,
-            log: BufReader::new(log),
-            partial_line: String::new(),
+            log,
         }
     }
 
@@ -79,8 +75,7 @@ impl Fleet {
     }
 
     fn read_log(&mut self) {
-        while self.log.read_line(&mut self.partial_line).is_ok() && self.partial_line.ends_with('\n') {
-            let line = std::mem::take(&mut self.partial_line);
+        while let Some(line) = self.log.next_line() {
             match line.split_whitespace().collect::<Vec<_>>()[..] {
                 ["Client", id, "received", "CONNACK", code] => self.client(id).connacks.push(code.to_owned()),
                 ["Client", id, "received", "payload", text] => _ = self.client(id).payloads.insert(text.to_owned()),

@@ -19,11 +19,16 @@ pub(super) struct Haproxy {
 
 impl Haproxy {
     pub(super) fn start(cluster: &Cluster) -> Self {
+        Self::with_backends(cluster, cluster.nodes.each_ref().map(|node| node.balanced_port))
+    }
+
+    /// Forwards connections to the given port of each node.
+    pub(super) fn with_backends(cluster: &Cluster, backends: [u16; 3]) -> Self {
         let program = ["haproxy", "/usr/sbin/haproxy"].into_iter().find(|name| works(Command::new(name).arg("-v")));
         let program = program.unwrap_or_else(|| missing("haproxy"));
         let (port, monitor_port, folder) = (free_port(), free_port(), TempDir::new().unwrap());
         let path = folder.path().join("haproxy.cfg");
-        fs::write(&path, config(cluster, port, monitor_port)).unwrap();
+        fs::write(&path, config(cluster, backends, port, monitor_port)).unwrap();
         let process = Process::start(Command::new(program).args(["-db", "-f"]).arg(path), &folder.path().join("log"));
         let mut haproxy = Self { port, monitor_port, process, folder };
         wait_until("HAProxy is ready", TIMEOUT, || {
@@ -49,7 +54,7 @@ impl Drop for Haproxy {
 }
 
 /// Changes only addresses and name resolution, so that the shipped health checks and timeouts are tested.
-fn config(cluster: &Cluster, port: u16, monitor_port: u16) -> String {
+fn config(cluster: &Cluster, backends: [u16; 3], port: u16, monitor_port: u16) -> String {
     let shipped = fs::read_to_string("deploy/compose/haproxy.cfg").unwrap();
     let sections: Vec<&str> = shipped.split("\n\n").filter(|section| !section.contains("nameserver")).collect();
     let mut config = sections.join("\n\n");
@@ -60,8 +65,8 @@ fn config(cluster: &Cluster, port: u16, monitor_port: u16) -> String {
     replace(" resolvers docker", "");
     replace("bind :1883", &format!("bind 127.0.0.1:{port}"));
     replace("bind :8404", &format!("bind 127.0.0.1:{monitor_port}"));
-    for node in &cluster.nodes {
-        replace(&format!("{}:1884", node.name), &format!("127.0.0.1:{}", node.balanced_port));
+    for (node, backend) in cluster.nodes.iter().zip(backends) {
+        replace(&format!("{}:1884", node.name), &format!("127.0.0.1:{backend}"));
         replace("check port 9883", &format!("check port {}", node.admin_port));
     }
     config

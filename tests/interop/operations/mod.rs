@@ -3,6 +3,7 @@
 mod cluster;
 mod fleet;
 mod haproxy;
+mod libraries;
 mod process;
 mod traffic;
 

@@ -1,0 +1,112 @@
+//! Continuous traffic from a publisher to a subscriber for each case.
+
+use super::deployment::{Case, Deployment};
+use super::driver::{Counts, Drivers};
+use super::tally::Tally;
+use crate::operations::{TIMEOUT, next_message};
+use crate::support::{Broker, Connect, ms, wait_until};
+use std::collections::BTreeMap;
+use std::thread;
+use std::time::{Duration, Instant};
+
+const INTERVAL: Duration = ms(40);
+/// The limit on a publisher's pending messages. Paho Java rejects more than 10 by default.
+const WINDOW: usize = 8;
+/// The number of the message that marks the end of a queue.
+const END: u32 = u32::MAX;
+
+pub(super) struct Load {
+    drivers: Drivers,
+    cases: Vec<Case>,
+    next_round: Instant,
+}
+
+/// This session is offline during the test, so its queue shows how often the broker accepted each message.
+fn observer() -> Connect {
+    Connect::v311("observer").persistent()
+}
+
+impl Load {
+    pub(super) fn start(deployment: &Deployment) -> Self {
+        let mut observer = observer().open(&deployment.cluster.nodes[0].broker);
+        assert_eq!(observer.subscribe("load/#", 1), 1);
+        observer.disconnect();
+        let (mut drivers, cases) = (Drivers::start(&deployment.certificates), deployment.cases());
+        for case in &cases {
+            drivers.connect(&case.publisher, case.library, &case.url);
+            drivers.connect(&case.subscriber, case.library, &case.url);
+        }
+        for case in &cases {
+            drivers.subscribe(&case.subscriber, &case.topic, case.qos);
+            drivers.wait_for(&case.publisher, "connects", |client| client.connections > 0);
+        }
+        let mut load = Self { drivers, cases, next_round: Instant::now() };
+        load.expect_progress();
+        load
+    }
+
+    /// Publishes during `operation`, and afterwards until all clients have recovered.
+    pub(super) fn during(&mut self, operation: impl FnOnce() + Send) {
+        thread::scope(|scope| {
+            let operation = scope.spawn(operation);
+            wait_until("the operation ends", 3 * TIMEOUT, || {
+                self.publish_if_due();
+                operation.is_finished()
+            });
+        });
+        self.expect_progress();
+    }
+
+    /// Publishes until each subscriber has received a message from beyond its publisher's current window.
+    fn expect_progress(&mut self) {
+        let target = |case: &Case| self.drivers.history(&case.publisher).published + u32::try_from(WINDOW).unwrap();
+        let targets: Vec<_> = self.cases.iter().map(|case| (case.subscriber.clone(), target(case))).collect();
+        for (subscriber, target) in targets {
+            wait_until(&format!("{subscriber} receives new messages"), TIMEOUT, || {
+                self.publish_if_due();
+                self.drivers.history(&subscriber).received.range(target..).next().is_some()
+            });
+        }
+    }
+
+    fn publish_if_due(&mut self) {
+        self.drivers.read_events();
+        if Instant::now() < self.next_round {
+            return;
+        }
+        self.next_round = Instant::now() + INTERVAL;
+        for case in &self.cases {
+            if self.drivers.history(&case.publisher).pending.len() < WINDOW {
+                self.drivers.publish(&case.publisher, &case.topic, case.qos);
+            }
+        }
+    }
+
+    /// Waits for the remaining messages and checks the counts.
+    pub(super) fn finish(mut self, broker: &Broker) {
+        for case in &self.cases {
+            self.drivers.wait_for(&case.publisher, "has a result for each message", |client| client.pending.is_empty());
+            broker.v311("end").publish(&case.topic, END.to_string(), case.qos);
+        }
+        let (queued, mut tally) = (read_observer(broker, self.cases.len()), Tally::default());
+        for case in &self.cases {
+            self.drivers.wait_for(&case.subscriber, "empties its queue", |client| client.received.contains_key(&END));
+            let [publisher, subscriber] = [&case.publisher, &case.subscriber].map(|id| self.drivers.history(id));
+            assert!(publisher.connections > 1 && subscriber.connections > 1, "{} was not interrupted", case.topic);
+            tally.add(case, &publisher.acknowledged, &queued[&case.topic], &subscriber.received);
+        }
+        tally.check();
+    }
+}
+
+/// The observer's queue by topic.
+fn read_observer(broker: &Broker, mut open_topics: usize) -> BTreeMap<String, Counts> {
+    let (mut observer, mut queued) = (observer().open(broker), BTreeMap::<String, Counts>::new());
+    while open_topics > 0 {
+        let message = next_message(&mut observer);
+        let number = message.text().parse().unwrap();
+        *queued.entry(message.topic).or_default().entry(number).or_default() += 1;
+        open_topics -= usize::from(number == END);
+    }
+    queued
+}

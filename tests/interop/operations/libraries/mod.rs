@@ -1,0 +1,93 @@
+//! Message counts of the Java and Go client libraries, with persistent sessions and automatic reconnect.
+//!
+//! Each operation is applied to every node in turn, so that it interrupts every client.
+
+mod backlog;
+mod deployment;
+mod driver;
+mod library;
+mod load;
+mod tally;
+
+use super::TIMEOUT;
+use crate::success;
+use crate::support::{Broker, Mosquitto, Proxy};
+use deployment::Deployment;
+use driver::{Certificates, Drivers};
+use load::Load;
+
+#[test]
+#[ignore = "needs Java and Go: make test-clients"]
+fn kills_lose_no_message() {
+    let mut deployment = Deployment::start();
+    let (mut load, cluster) = (Load::start(&deployment), &mut deployment.cluster);
+    for index in 0..cluster.nodes.len() {
+        load.during(|| cluster.nodes[index].broker.kill());
+        load.during(|| {
+            cluster.nodes[index].broker.launch();
+            cluster.wait_healthy();
+        });
+    }
+    load.finish(&cluster.nodes[0].broker);
+}
+
+#[test]
+#[ignore = "needs Java and Go: make test-clients"]
+fn drains_lose_no_message() {
+    let deployment = Deployment::start();
+    let (mut load, cluster) = (Load::start(&deployment), &deployment.cluster);
+    for node in &cluster.nodes {
+        let ctl = |arguments: &[&str]| _ = success("ctl", node.broker.ctl_command(arguments).output().unwrap());
+        load.during(|| ctl(&["cluster", "drain", &node.name, "--wait"]));
+        load.during(|| {
+            ctl(&["cluster", "resume", &node.name]);
+            cluster.wait_healthy();
+        });
+    }
+    load.finish(&cluster.nodes[0].broker);
+}
+
+/// Like the upgrade procedure in the manual, this waits for each node but not for its clients.
+#[test]
+#[ignore = "needs Java and Go: make test-clients"]
+fn rolling_restart_loses_no_message() {
+    let mut deployment = Deployment::start();
+    let (mut load, cluster) = (Load::start(&deployment), &mut deployment.cluster);
+    load.during(|| {
+        for index in 0..cluster.nodes.len() {
+            let node = &mut cluster.nodes[index];
+            node.broker.signal_term();
+            assert!(node.broker.wait_exit(TIMEOUT).success(), "{} did not stop cleanly", node.name);
+            node.broker.launch();
+            cluster.wait_healthy();
+        }
+    });
+    load.finish(&cluster.nodes[0].broker);
+}
+
+/// The reason why the other tests disable topic aliases. `ClientState.send` removes the topic from the message that it
+/// keeps for retransmission, although an alias is valid on only one connection [MQTT-3.3.2-7].
+#[test]
+#[ignore = "needs Java and Go: make test-clients"]
+fn paho_java_5_resends_a_stale_topic_alias_to_any_broker() {
+    let (nightjar, mosquitto, certificates) = (Broker::start(), Mosquitto::start(), Certificates::create());
+    let mut drivers = Drivers::start(&certificates);
+    for (id, port) in [("to-nightjar", nightjar.port()), ("to-mosquitto", mosquitto.port())] {
+        let proxy = Proxy::to(port);
+        drivers.connect(id, library::PAHO_JAVA_5, &format!("tcp://127.0.0.1:{}", proxy.port()));
+        drivers.wait_for(id, "connects", |client| client.connections == 1);
+        drivers.publish(id, "topic", 1);
+        drivers.wait_for(id, "defines the alias", |client| client.acknowledged.len() == 1);
+        proxy.stall();
+        drivers.publish(id, "topic", 1);
+        // A driver executes commands in order, so the message is in flight once another client has connected.
+        let other = format!("{id}-other");
+        drivers.connect(&other, library::PAHO_JAVA_5, &format!("tcp://127.0.0.1:{port}"));
+        drivers.wait_for(&other, "connects", |client| client.connections == 1);
+        proxy.cut();
+        proxy.up();
+        drivers.wait_for(id, "is disconnected repeatedly", |_| proxy.accepted() > 3);
+        assert_eq!(drivers.history(id).acknowledged.len(), 1);
+    }
+    nightjar.wait_log(&["to-nightjar", "mqtt.topic_alias_maximum"]);
+}
