@@ -2,17 +2,23 @@
 
 CARGO ?= cargo
 
-.PHONY: run test test-quick simulate test-long growth bench test-packages test-armv7 check-macos test-remotes test-clients test-containers test-kubernetes verify lint api-check audit fix docs config-docs openapi proto packages deb image
+.PHONY: run test test-extended test-quick simulate test-long growth bench test-packages test-armv7 check-macos test-remotes test-clients test-containers test-kubernetes verify lint api-check audit fix docs config-docs openapi proto packages deb image
 
 # Runs the broker on 127.0.0.1:1883 with the data in ./nightjar-data.
 run:
 	$(CARGO) run --profile quick $(CARGOFLAGS)
 
-# Installs the required tools and runs all tests. Falls back to `cargo test` without cargo-nextest.
+# Installs the required tools and runs the core tests. Falls back to `cargo test` without cargo-nextest.
 test:
+	tests/setup.sh --core
+	-CARGO="$(CARGO)" tests/install-tool.sh nextest
+	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh --core
+
+# Runs all tests that `make test` omits: the slow ones, and those that need databases, a browser, Helm or root.
+test-extended:
 	tests/setup.sh
 	-CARGO="$(CARGO)" tests/install-tool.sh nextest
-	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh
+	CARGO="$(CARGO)" CARGOFLAGS="$(CARGOFLAGS)" tests/run.sh --extended
 
 # A first check after an edit: the MQTT conformance tests against the real program, and the layer rules.
 test-quick:

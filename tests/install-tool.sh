@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Installs a tool unless it is present: nextest, deny, semver-checks or mdbook from crates.io, and helm, actionlint or
-# kubernetes from conda-forge into target/tools.
+# kubernetes from conda-forge into target/tools. If micromamba is available, nextest also comes from conda-forge.
 set -euo pipefail
 
 # from_conda_forge NAME "PROGRAM..." PACKAGE...
@@ -14,7 +14,7 @@ from_conda_forge() {
             exit 1
         fi
         echo "installing ${*:3}"
-        micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "${@:3}"
+        micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "${@:3}" || exit 1
         break
     done
     exit 0
@@ -23,7 +23,13 @@ from_conda_forge() {
 crate=cargo-${1:-}
 tool=("${CARGO:-cargo}" "${1:-}")
 case "${1:-}" in
-    nextest) version=0.9.143 ;;
+    nextest)
+        # Compiling it takes longer than running the core tests.
+        if command -v micromamba >/dev/null && (from_conda_forge nextest cargo-nextest cargo-nextest=0.9.132); then
+            exit 0
+        fi
+        version=0.9.143
+        ;;
     deny) version=0.22.3 ;;
     semver-checks) version=0.51.0 ;;
     mdbook) version=0.5.2 crate=mdbook tool=(mdbook) ;;

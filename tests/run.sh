@@ -2,14 +2,39 @@
 # Runs each test once with cargo-nextest, and lists those that this machine cannot run. Arguments go to `cargo nextest run`:
 #
 #   tests/run.sh                          every test
+#   tests/run.sh --core                   the tests of `make test`
+#   tests/run.sh --extended               all other tests
 #   tests/run.sh --test broker retained   the tests in tests/broker whose names contain "retained"
 #
 # Without cargo-nextest, it uses `cargo test`. It respects CARGO, CARGOFLAGS and NEXTEST_TEST_THREADS.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-# Debian installs the mosquitto broker there.
-export PATH="$PATH:/usr/sbin"
+# The core tests: the unit tests and these test binaries, without the slow crates and modules. The extended tests are
+# the complement, so every test is in exactly one of the two sets.
+core_binaries=(bridge broker cluster config conformance crash layers)
+slow_crates=(nightjar-{admin,bench,cluster,import,shard,store})
+slow_modules='
+    (binary(=cluster) - test(/^(failover|node_loss|qos2|routing|shared_subscriptions|takeover|wills)::/))
+    | (binary(=broker) & test(/^(field|group_queues|memory|queue_model|rotation|server_certificates|windows)::|mqttjs/))
+    | (binary(=bridge) & test(/^(crash|loops|memory|refusing)::/))
+    | (package(nightjar-bridge) & test(/^mqtt::model::/))'
+core="(kind(lib)$(printf ' | binary(=%s)' "${core_binaries[@]}"))"
+core+=" - ($slow_modules$(printf ' | package(%s)' "${slow_crates[@]}"))"
+filter=()
+case "${1:-}" in
+    --core)
+        filter=(--filterset "$core")
+        set -- --lib "${core_binaries[@]/#/--test=}" "${slow_crates[@]/#/--exclude=}" "${@:2}"
+        ;;
+    --extended)
+        filter=(--filterset "not ($core)")
+        set -- --tests "${@:2}"
+        ;;
+esac
+
+# Debian installs the mosquitto broker in /usr/sbin.
+export PATH="$PATH:/usr/sbin:$PWD/target/tools/nextest/bin"
 # A broker raises an alert if its data is in memory, and some systems keep /tmp there.
 if [ "$(stat -f -c %T "${TMPDIR:-/tmp}")" = tmpfs ]; then export TMPDIR=/var/tmp; fi
 NIGHTJAR_SEED=$(tests/seed.sh)
@@ -28,7 +53,7 @@ if "$cargo" nextest --version >/dev/null 2>&1; then
     # Most tests spend most of their time waiting. The upper limit leaves each test enough of the 80 port ranges.
     threads=$(($(nproc) * 4))
     export NEXTEST_TEST_THREADS="${NEXTEST_TEST_THREADS:-$((threads < 32 ? threads : 32))}"
-    "$cargo" nextest run --profile default --retries 0 "${flags[@]}" "$@" || status=$?
+    "$cargo" nextest run --profile default --retries 0 "${flags[@]}" "${filter[@]}" "$@" || status=$?
 else
     echo "cargo-nextest is not installed: using cargo test, which is slower and counts a missing tool as a failure"
     "$cargo" test "${flags[@]}" "$@" || status=$?

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Brings what the tests need besides Rust: other people's MQTT brokers and clients, databases and a browser. It names
-# the packages before it installs them, and uses sudo unless it is root. `make test` calls it; if nothing is missing it takes
-# no time. On systems without apt it says what is missing, and the tests that need it are skipped.
+# Installs what the tests need besides Rust: other MQTT brokers and clients, databases and a browser. With --core, it
+# installs only what `make test` needs. It names the packages first, and uses sudo unless it runs as root. On systems
+# without apt, it lists the missing packages, and the tests that need them are skipped.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -9,39 +9,40 @@ have() { command -v "$1" >/dev/null; }
 as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
 sees_paho() { python3 -c 'import paho.mqtt.client' 2>/dev/null; }
 
-# Debian does not package these. If they cannot be installed, the tests that need them report it.
-for tool in helm actionlint; do
-    tests/install-tool.sh "$tool" || true
-done
-
 missing=()
 need() { missing+=("$1"); }
 have cc || need gcc
 [ -e /usr/include/stdio.h ] || need libc6-dev
 have curl || need curl
 have openssl || need openssl
-have sqlite3 || need sqlite3
 have ip || need iproute2
-have nft || [ -x /usr/sbin/nft ] || need nftables
-have keepalived || [ -x /usr/sbin/keepalived ] || need keepalived
 have mosquitto || [ -x /usr/sbin/mosquitto ] || need mosquitto
 have mosquitto_pub || need mosquitto-clients
-have haproxy || [ -x /usr/sbin/haproxy ] || need haproxy
-[ -e /usr/include/MQTTClient.h ] || need libpaho-mqtt-dev
-[ -e "/usr/lib/$(uname -m)-linux-gnu/faketime" ] || need libfaketime
-docker compose version >/dev/null 2>&1 || have docker-compose || need docker-compose
-compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || have initdb || need postgresql
-have influxd || need influxdb
-have victoria-metrics || need victoria-metrics
-have node || need nodejs
-have npm || need npm
-have shellcheck || need shellcheck
-have chromium || need chromium
-have python3 || need python3
-# Only Debian's own Python sees Debian's paho.
-case "$(command -v python3 || true)" in
-    "" | /usr/bin/python3) sees_paho || need python3-paho-mqtt ;;
-esac
+if [ "${1:-}" != --core ]; then
+    have sqlite3 || need sqlite3
+    have nft || [ -x /usr/sbin/nft ] || need nftables
+    have keepalived || [ -x /usr/sbin/keepalived ] || need keepalived
+    have haproxy || [ -x /usr/sbin/haproxy ] || need haproxy
+    [ -e /usr/include/MQTTClient.h ] || need libpaho-mqtt-dev
+    [ -e "/usr/lib/$(uname -m)-linux-gnu/faketime" ] || need libfaketime
+    docker compose version >/dev/null 2>&1 || have docker-compose || need docker-compose
+    compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || have initdb || need postgresql
+    have influxd || need influxdb
+    have victoria-metrics || need victoria-metrics
+    have node || need nodejs
+    have npm || need npm
+    have shellcheck || need shellcheck
+    have chromium || need chromium
+    have python3 || need python3
+    # Only Debian's own Python sees Debian's paho.
+    case "$(command -v python3 || true)" in
+        "" | /usr/bin/python3) sees_paho || need python3-paho-mqtt ;;
+    esac
+    # Debian does not package these. If they cannot be installed, the tests that need them report it.
+    for tool in helm actionlint; do
+        tests/install-tool.sh "$tool" || true
+    done
+fi
 
 if [ ${#missing[@]} -gt 0 ]; then
     if ! have apt-get; then
@@ -59,6 +60,8 @@ if [ ${#missing[@]} -gt 0 ]; then
     as_root apt-get update -qq
     as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
 fi
+
+[ "${1:-}" != --core ] || exit 0
 
 # Another Python than Debian's has packages of its own.
 if ! sees_paho && [ ! -x target/paho/bin/python ]; then
