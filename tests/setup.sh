@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 
 have() { command -v "$1" >/dev/null; }
 as_root() { if [ "$(id -u)" = 0 ]; then "$@"; else sudo "$@"; fi; }
-sees_paho() { python3 -c 'import paho.mqtt.client' 2>/dev/null; }
+sees_paho() { "$1" -c 'import paho.mqtt.client' 2>/dev/null; }
 
 missing=()
 need() { missing+=("$1"); }
@@ -36,7 +36,7 @@ if [ "${1:-}" != --core ]; then
     have python3 || need python3
     # Only Debian's own Python sees Debian's paho.
     case "$(command -v python3 || true)" in
-        "" | /usr/bin/python3) sees_paho || need python3-paho-mqtt ;;
+        "" | /usr/bin/python3) sees_paho python3 || need python3-paho-mqtt ;;
     esac
     # Debian does not package these. If they cannot be installed, the tests that need them report it.
     for tool in helm actionlint; do
@@ -64,7 +64,7 @@ fi
 [ "${1:-}" != --core ] || exit 0
 
 # Another Python than Debian's has packages of its own.
-if ! sees_paho && [ ! -x target/paho/bin/python ]; then
+if ! sees_paho python3 && ! sees_paho target/paho/bin/python; then
     python3 -m venv target/paho
     target/paho/bin/python -m pip install --quiet --disable-pip-version-check paho-mqtt==2.1.0
 fi
