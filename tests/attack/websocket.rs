@@ -107,7 +107,6 @@ fn invalid_websocket_frames() {
 #[test]
 fn a_flood_of_pings_without_reading() {
     let target = AttackedBroker::start("connect_timeout = \"3s\"\nwrite_timeout = \"2s\"");
-    let is_ongoing = target.attack_period();
     let pings = frame(PING, &[7; 125]).repeat(2_000);
     let streams: Vec<_> =
         (0..6)
@@ -121,9 +120,8 @@ fn a_flood_of_pings_without_reading() {
             .collect();
     thread::scope(|scope| {
         for stream in &streams {
-            let (pings, is_ongoing) = (&pings, &is_ongoing);
-            stream.set_write_timeout(Some(ms(500))).unwrap();
-            scope.spawn(move || while is_ongoing() && send_until_closed(stream, pings) {});
+            // The responses must fill the socket buffers, however slow the broker is. The limit is about 130 MB.
+            scope.spawn(|| (0..500).all(|_| send_until_closed(stream, &pings)));
         }
         target.honest_login("late");
     });
