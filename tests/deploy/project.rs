@@ -6,6 +6,7 @@ use crate::{at, keys, texts};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::sync::OnceLock;
 use yaml_rust2::{Yaml, YamlLoader};
 
 /// The line for `.env` that adds two nodes.
@@ -40,8 +41,11 @@ impl Project {
             command.envs(std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "HOME"));
             command
         };
+        // Compose 1 is slow to start, so each test looks for it only once.
+        static PROGRAM: OnceLock<Option<&[&str]>> = OnceLock::new();
         let programs = [&["docker", "compose"][..], &["docker-compose"]];
-        let program = programs.into_iter().find(|words| works(compose(words).args(["version", "--short"])));
+        let program = PROGRAM
+            .get_or_init(|| programs.into_iter().find(|words| works(compose(words).args(["version", "--short"]))));
         let mut config = compose(program.unwrap_or_else(|| missing("docker-compose")));
         let text = run(config.args(["--profile", "watch", "--profile", "credentials", "config"]));
         Self(YamlLoader::load_from_str(&text).unwrap().remove(0))
