@@ -92,12 +92,13 @@ fn simulate(seed: u64, fault: InjectedFault) -> Outcome {
 }
 
 async fn run_and_check(world: &Arc<World>, random: &mut Random) {
-    let result = task::timeout(MAX_WORLD_TIME, run_world(world, random)).await;
+    // The future takes 150 KB. Unboxed, its copies in the callers overflow the stack of a test build.
+    let result = task::timeout(MAX_WORLD_TIME, Box::pin(run_world(world, random))).await;
     if let Err(missing) = result.unwrap_or_else(|_| Err("the run does not end".to_owned())) {
         world.history.violation(format!("the cluster does not settle: {missing}"));
     } else {
         check::check(&world.history, &world.nodes()[0], &world.profile);
-        reachability::check(world).await;
+        Box::pin(reachability::check(world)).await;
     }
     world.end().await;
 }
