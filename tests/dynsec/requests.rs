@@ -72,8 +72,7 @@ fn each_change_has_a_line_that_says_all_of_it_at_every_level() {
 #[test]
 fn many_users_come_in_and_go_out_with_little_memory() {
     const USERS: usize = 20_000;
-    // A checkpoint of the imported users would count as memory that the requests use.
-    let broker = Broker::with(&["store.checkpoint_interval=1h"]);
+    let broker = Broker::start();
     let mut file = cases("about")[0]["start_file"].take();
     let admin = file["clients"][0].clone();
     file["clients"].as_array_mut().unwrap().extend((0..USERS).map(|number| {
@@ -83,6 +82,8 @@ fn many_users_come_in_and_go_out_with_little_memory() {
     }));
     broker.write("users.json", &file.to_string());
     told(&broker, &["user", "import", broker.scratch().join("users.json").to_str().unwrap()]);
+    // Changed users are checkpointed within 10 s, which would count as memory that the requests use.
+    broker.checkpoint();
     let mut admin = Admin::connect(&broker);
     let before = broker.resident_kib();
     assert!(told(&broker, &["user", "export"]).contains("user-19999"));
