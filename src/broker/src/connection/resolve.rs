@@ -94,7 +94,7 @@ impl Connection {
 #[cold]
 fn alias_error(violation: Violation, is_retransmission: bool) -> DisconnectCause {
     if violation == Violation::AliasUnknown && is_retransmission {
-        let why = "unknown topic alias in a retransmission; set mqtt.topic_alias_maximum = 0 and restart the client";
+        let why = "unknown topic alias in a retransmission; set mqtt.topic_alias_maximum = 0, clear the client's store";
         return DisconnectCause::Violation(ReasonCode::ProtocolError, why);
     }
     violation.into()
