@@ -4,10 +4,11 @@
 #![allow(deprecated)]
 
 use super::build::{self, Previous};
+use super::source::can_read_again;
 use super::{Error, process};
 use nightjar_bridge::BridgeConfig;
 use nightjar_broker::{Access, Broker, Limits, ListenerSettings};
-use nightjar_config::{Config, ConfigErrors, Loaded, Sources, internal};
+use nightjar_config::{Config, ConfigErrors, Loaded, Sources};
 use nightjar_platform::clock::Clock;
 use nightjar_transport::Renewal;
 use std::sync::Arc;
@@ -71,19 +72,6 @@ pub fn build_parts(loaded: &Loaded, clock: &Clock, previous: Option<&Previous<'_
 /// # Errors
 /// When the node cannot start, or when its membership in the cluster ends.
 pub fn run(sources: &Sources, loaded: Loaded) -> Result<(), Error> {
-    // A program may pass a configuration that does not come from `sources`, so errors in them must not prevent the start.
-    let base = match can_read_again(sources).then(|| internal::Config::load_partly(sources)) {
-        Some(Ok((complete, _))) => complete.config,
-        Some(Err(errors)) => {
-            tracing::warn!(%errors, "cannot read the config file: settings that config::Config lacks keep their defaults");
-            internal::Config::default()
-        }
-        None => internal::Config::default(),
-    };
-    process::run(sources, internal::Loaded { config: loaded.config.apply_to(base), origins: loaded.origins })
-}
-
-/// Reading a pipe again could block.
-fn can_read_again(sources: &Sources) -> bool {
-    sources.file().and_then(|path| path.metadata().ok()).is_none_or(|metadata| metadata.is_file())
+    let loaded = if can_read_again(sources) { loaded.complete(sources)? } else { loaded.to_internal() };
+    process::run(sources, loaded)
 }

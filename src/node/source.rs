@@ -38,11 +38,13 @@ impl ConfigSource {
     /// The config file, its includes and its secret files. Only the config file is listed if one of the first two is invalid.
     pub(super) fn files(&self) -> Vec<PathBuf> {
         let Self::Layers(sources) = self else { return Vec::new() };
-        let config_file = sources.file();
-        // Reading a pipe again could block.
-        let mut files =
-            if config_file.as_ref().is_none_or(|path| path.is_file()) { sources.files() } else { Vec::new() };
-        files.extend(config_file.filter(|path| !files.contains(path)));
+        let mut files = if can_read_again(sources) { sources.files() } else { Vec::new() };
+        files.extend(sources.file().filter(|path| !files.contains(path)));
         files
     }
+}
+
+/// Returns false if the config file is a pipe, because reading that again could block.
+pub(super) fn can_read_again(sources: &Sources) -> bool {
+    sources.file().and_then(|path| path.metadata().ok()).is_none_or(|metadata| metadata.is_file())
 }

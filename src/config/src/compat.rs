@@ -12,6 +12,9 @@ pub use sections::{
 use crate::{Changes, ConfigError, ConfigErrors, Origin, Sources, internal};
 use std::collections::BTreeMap;
 
+/// Precedes the key of a second entry in [`Loaded::origins`] for each setting that [`Config`] cannot hold.
+const OMITTED_PREFIX: &str = "omitted:";
+
 /// The complete, validated configuration. The default is that of a broker without any settings.
 ///
 /// This struct and its sections gain no fields. Newer settings are available through a config file or `Builder::set`.
@@ -195,11 +198,41 @@ impl Loaded {
         self.to_internal().in_force(&started.to_internal())
     }
 
-    /// Omits the added settings.
+    /// Omits the added settings, and records their keys for [`Self::complete`].
     #[doc(hidden)]
     #[must_use]
     pub fn from_internal(loaded: internal::Loaded) -> Self {
-        Self { config: Config::from_internal(loaded.config), origins: loaded.origins }
+        let config = Config::from_internal(loaded.config.clone());
+        let omitted = lost_settings(&loaded, &config.to_internal()).into_iter();
+        let mut origins = loaded.origins;
+        origins.extend(omitted.filter_map(|lost| Some((format!("{OMITTED_PREFIX}{}", lost.key), lost.origin?))));
+        Self { config, origins }
+    }
+
+    /// Reads the added settings from `sources`.
+    ///
+    /// # Errors
+    /// When `sources` no longer has a valid value for an omitted setting. Other errors are ignored, because a program
+    /// may use a configuration that does not come from `sources`.
+    #[doc(hidden)]
+    pub fn complete(self, sources: &Sources) -> Result<internal::Loaded, ConfigErrors> {
+        const PROBLEM: &str = "this setting was removed or became unreadable during the start: check the config file";
+        let current = internal::Config::load_partly(sources).ok();
+        let is_valid = |key: &str| {
+            current.as_ref().is_some_and(|(loaded, errors)| {
+                loaded.origins.contains_key(key) && errors.0.iter().all(|error| error.key != key)
+            })
+        };
+        let missing = self.origins.iter().filter_map(|(key, origin)| {
+            let key = key.strip_prefix(OMITTED_PREFIX).filter(|key| !is_valid(key))?;
+            Some(ConfigError { origin: Some(origin.clone()), key: key.to_owned(), problem: PROBLEM.to_owned() })
+        });
+        let missing: Vec<ConfigError> = missing.collect();
+        if !missing.is_empty() {
+            return Err(ConfigErrors(missing));
+        }
+        let base = current.map(|(loaded, _)| loaded.config).unwrap_or_default();
+        Ok(internal::Loaded { config: self.config.apply_to(base), origins: self.origins })
     }
 
     /// Gives the added settings their defaults.
@@ -242,6 +275,19 @@ mod tests {
             "backup.keep=2",
         ]);
         assert_eq!(Config::from_internal(loaded.config.clone()).to_internal(), loaded.config);
+    }
+
+    #[test]
+    fn an_omitted_setting_must_still_be_valid_at_the_start() {
+        let mut loaded = Loaded::from_internal(load(&["mqtt.max_qos=1"]));
+        let sources = |setting: &str| Sources { set: vec![setting.to_owned()], ..Sources::default() };
+        assert!(loaded.clone().complete(&sources("mqtt.max_qos=x")).is_ok());
+
+        let origin = loaded.origins["mqtt.max_qos"].clone();
+        loaded.origins.insert(format!("{OMITTED_PREFIX}mqtt.max_qos"), origin);
+        for (setting, is_valid) in [("mqtt.max_qos=1", true), ("mqtt.max_qos=x", false), ("node.workers=1", false)] {
+            assert_eq!(loaded.clone().complete(&sources(setting)).is_ok(), is_valid, "{setting}");
+        }
     }
 
     #[test]
