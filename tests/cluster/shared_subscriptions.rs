@@ -277,3 +277,19 @@ fn jobs_in_the_memory_of_one_node_stay_when_a_persistent_member_joins_at_another
     let mut new = subscriber(&cluster, 1, &Connect::v5("new").persistent(), "$share/g/t");
     assert_eq!(payloads(&mut new, jobs.len()), jobs);
 }
+
+#[test]
+fn messages_for_a_transient_member_are_counted_when_its_node_dies() {
+    let mut cluster = Cluster::with(3, &["cluster.grace_period=5m"]);
+    let mut member = cluster[2].v5("member");
+    assert_eq!(member.subscribe("$share/g/jobs", 1), 1);
+    let mut publisher = cluster[0].v5("publisher");
+    cluster.pause(2);
+    for number in 0..7 {
+        assert_eq!(publisher.publish("jobs", number.to_string(), 1), 0);
+    }
+    cluster.kill(2);
+    wait_until("the lost messages are counted", WAIT_TIMEOUT, || {
+        cluster.ctl(0, &["status", "--figures"])["dropped"]["slow"] == 7
+    });
+}

@@ -42,6 +42,13 @@ struct ForwardPeer {
     settled: watch::Sender<u64>,
 }
 
+impl Drop for ForwardPeer {
+    /// Counts the unconfirmed messages of a process that has ended or was fenced.
+    fn drop(&mut self) {
+        (*self.settled.borrow()..self.queue.get_mut().pushed()).for_each(|_| nightjar_broker::count_dropped());
+    }
+}
+
 /// The live messages between this node and the others.
 #[derive(Default)]
 pub(super) struct Forwarding {
