@@ -3,7 +3,7 @@
 #![cfg_attr(all(clippy, not(test)), deprecated = "product code must not use compat.rs")]
 #![allow(deprecated)]
 
-use crate::{Batch, Lease, ProposalQueue, internal};
+use crate::{Batch, Lease, LocalRoutes, ProposalQueue, internal};
 use nightjar_base::{ShardId, Tick};
 use nightjar_shard::Op;
 use nightjar_shard::internal::Op as InternalOp;
@@ -63,5 +63,13 @@ impl Lease {
     /// [`Self::granted_in`] without a streak.
     pub fn granted(&mut self, asked: Tick, age: u64, now: Tick) -> Option<u64> {
         self.granted_in(None, asked, age, now)
+    }
+}
+
+impl LocalRoutes {
+    /// Whether `filter` has a subscriber.
+    #[must_use]
+    pub fn contains(&self, filter: &str) -> bool {
+        self.filters.contains_key(filter)
     }
 }

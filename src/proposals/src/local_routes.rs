@@ -16,7 +16,7 @@ const MAX_BYTES_PER_OP: usize = 1 << 20;
 /// The filters of this node's transient subscribers, with the number of subscribers.
 #[derive(Debug, Default)]
 pub struct LocalRoutes {
-    filters: HashMap<Arc<str>, u32>,
+    pub(crate) filters: HashMap<Arc<str>, u32>,
     /// The filters that may differ from what is published.
     changed: BTreeSet<Arc<str>>,
     /// The weights that are published for the current incarnation.
@@ -43,12 +43,6 @@ impl LocalRoutes {
             self.filters.insert(Arc::clone(&filter), count - 1);
         }
         self.record_change(filter, before)
-    }
-
-    /// Whether `filter` has a subscriber.
-    #[must_use]
-    pub fn contains(&self, filter: &str) -> bool {
-        self.filters.contains_key(filter)
     }
 
     /// Records that the weight of a filter may have changed from `before`. Whether it has.
