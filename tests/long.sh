@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The long runs: what `make test` does a little of, for so long that rare faults show.
+# Runs the crash tests and simulations for long enough to find rare faults.
 #
 #   tests/long.sh             all of them
 #   tests/long.sh PART...     these

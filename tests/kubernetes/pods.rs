@@ -1,5 +1,5 @@
 //! Runs the rendered pods as processes. These tests take the place of Helm and the StatefulSet controller, so that
-//! `make test` needs no control plane.
+//! `make test-extended` needs no control plane.
 
 use crate::chart::VALUES;
 use crate::clients::Load;
