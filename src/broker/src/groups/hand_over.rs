@@ -88,7 +88,8 @@ pub(super) fn hand_over(broker: &Broker, group: &Arc<LocalGroup>) {
         return;
     }
     let members = broker.routes.members_of(&group.share);
-    if queue_limits_with(broker, &group.share, members.as_ref()).is_some() {
+    // Messages in transit will create the queue. If the rest were forwarded, the two sets would interleave.
+    if group.has(Waiting::Transit) || queue_limits_with(broker, &group.share, members.as_ref()).is_some() {
         return move_to_store(broker, group);
     }
     if members.as_ref().is_some_and(|members| persistent_members(members) < members.members.len() as u64) {
@@ -101,6 +102,7 @@ pub(super) fn hand_over(broker: &Broker, group: &Arc<LocalGroup>) {
         return;
     }
     let messages = take_all(broker, group, &mut kept, now);
+    group.round.lock().progress = Progress::default();
     group.note_none(Waiting::Memory);
     if members.is_none() {
         // Under the lock, so that they arrive in their order.
