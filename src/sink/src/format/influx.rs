@@ -1,6 +1,7 @@
 //! InfluxDB line protocol: `MEASUREMENT,TAG=VALUE FIELD=VALUE TIME`.
 
 use crate::Record;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 use std::collections::{BTreeMap, HashSet};
 use std::fmt::Write as _;
@@ -12,6 +13,8 @@ const RESERVED: [&str; 3] = ["time", MEASUREMENT, FIELD];
 const DEFAULT_MEASUREMENT: &str = "mqtt";
 /// Each field repeats the names of its parents, so a small payload could otherwise produce a huge line.
 const MAX_FIELD_BYTES: usize = 4 << 20;
+/// A parsed value can need a hundred times as much memory as its text.
+const MAX_JSON_VALUES: usize = 65_536;
 
 /// What a topic contributes to a point.
 struct Series<'a> {
@@ -100,10 +103,31 @@ fn parse(payload: &[u8]) -> Result<Value, &'static str> {
     let text = str::from_utf8(payload).map_err(|_| "the payload is binary, which InfluxDB cannot store")?;
     // Windows programs can start a text with a byte order mark, and C programs can send its terminating NUL.
     let text = text.trim_start_matches('\u{feff}').trim_end_matches('\0').trim();
+    if text.len() > MAX_JSON_VALUES && count_values(text) > MAX_JSON_VALUES {
+        // Invalid JSON is text, but the parser would allocate everything before the error.
+        return match serde_json::from_str::<IgnoredAny>(text) {
+            Ok(_) => Err("the payload has more than 65,536 JSON values"),
+            Err(_) => Ok(text.into()),
+        };
+    }
     // Devices also send numbers that are not JSON, such as `+5` and `007`.
     let number = text.parse().ok().and_then(serde_json::Number::from_f64).map(Value::Number);
     let other = || if text.is_empty() { Value::Null } else { text.into() };
     Ok(number.or_else(|| serde_json::from_str(text).ok()).unwrap_or_else(other))
+}
+
+/// An upper bound for the values that the arrays and objects of a JSON text contain.
+fn count_values(text: &str) -> usize {
+    let (mut bytes, mut count, mut is_in_string) = (text.bytes(), 0, false);
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' => is_in_string = !is_in_string,
+            b'\\' => _ = bytes.next(),
+            b',' | b'[' | b'{' if !is_in_string => count += 1,
+            _ => {}
+        }
+    }
+    count
 }
 
 /// The fields of a point, with escaped names and values.
@@ -190,6 +214,15 @@ mod tests {
         for template in ["a/{}", "a/{b}c", "#/a", "{a}/{a}", "{time}"] {
             assert!(check_template(template).is_err(), "{template}");
         }
+    }
+
+    #[test]
+    fn the_number_of_json_values_is_limited() {
+        let array = |count: usize| format!("[{}1]", "null,".repeat(count - 1));
+        assert!(matches!(parse(array(MAX_JSON_VALUES).as_bytes()), Ok(Value::Array(_))));
+        assert!(parse(array(MAX_JSON_VALUES + 1).as_bytes()).is_err());
+        assert!(matches!(parse((array(MAX_JSON_VALUES + 1) + "x").as_bytes()), Ok(Value::String(_))));
+        assert_eq!(count_values(r#"{"a":"\",[{\\","b":1}"#), 2);
     }
 
     #[test]
