@@ -6,11 +6,13 @@ use crate::delayed::DelayedMessage;
 use crate::dirty::DirtyList;
 use crate::effect::Effect;
 use crate::large_messages::LONG_MESSAGE;
+use crate::ledger::Reason;
 use crate::loaded;
 use crate::op::{Op, RetainedDelivery, STANDALONE, Subscription, Target};
 use crate::publication_dedup::PublicationKind;
 use crate::session::{RetainedCursor, Session, SubscriptionState};
 use crate::shard::Shard;
+use crate::stored_entry::ArrivalTime;
 use nightjar_base::{SessionId, Wall};
 use nightjar_mqtt::Message;
 use std::sync::Arc;
@@ -26,6 +28,9 @@ impl Shard {
             self.unfrozen_session_bytes += op.weight();
         }
         share_long_messages(&mut op);
+        if let Op::Enqueue { now, .. } | Op::EnqueueOnce { now, .. } | Op::Publish { now, .. } = &op {
+            self.record_arrival(*now);
+        }
         match op {
             Op::Enqueue { message, targets, now: _ } => self.enqueue(&message, targets, effects),
             Op::RemoveEntries { session, sequences } => self.remove_entries(session, &sequences),
@@ -69,7 +74,7 @@ impl Shard {
             }
             Op::Expire { session, now } => {
                 if self.sessions.get(&session).is_some_and(|session| session.is_expired(now)) {
-                    self.end(session, effects);
+                    self.expire(session, now, effects);
                 }
             }
             Op::DetachIncarnation { incarnation, now } => {
@@ -100,7 +105,24 @@ impl Shard {
                 self.give_back(queue, holder, &sequences, maybe_sent, effects)
             }
             Op::Leave { queue, session } => self.leave(queue, session),
-            Op::EndGroup { queue, next } => self.end_group(queue, next, effects),
+            Op::EndGroup { queue, next } | Op::RetireGroup { queue, next, .. } if !self.is_idle_group(queue, next) => {}
+            Op::EndGroup { queue, .. } => self.end(queue, effects),
+            Op::RetireGroup { queue, now, .. } => self.retire(queue, Reason::SessionExpired, now, effects),
+            Op::Retire { session, epoch, reason, now } => {
+                if self.session(session).is_some_and(|session| epoch.is_none_or(|epoch| epoch == session.epoch)) {
+                    self.retire(session, reason, now, effects);
+                }
+            }
+            Op::EnableLedger => self.enable_ledger(),
+            Op::SetOwnExpiry { client_id, epoch } => self.set_own_expiry(&client_id, epoch),
+            Op::Discard { queue, reason, sequences } => {
+                for sequence in sequences {
+                    self.remove_undelivered(queue, sequence, reason);
+                }
+            }
+            Op::SetAside { queue, reason, entries, now } => self.set_aside(queue, reason, entries, now),
+            Op::Requeue { source, target, entries } => self.requeue(source, &target, entries, effects),
+            Op::RemoveDeadLetters { queue, sequences, reason } => self.remove_dead_letters(queue, &sequences, reason),
             Op::SetWindow { client_id, epoch, window } => self.set_window(&client_id, epoch, window),
             Op::SetPacketIds { session, packet_ids } => self.set_packet_ids(session, packet_ids),
             Op::SetLimits { sessions, limits } => self.set_limits(&sessions, limits),
@@ -117,6 +139,13 @@ impl Shard {
             Op::ChangeUsers { request, commands } => {
                 effects.push(Effect::UsersChanged(Box::new(self.users.apply(request, commands))));
             }
+        }
+    }
+
+    /// Sets the arrival time of the entries that are queued next.
+    fn record_arrival(&mut self, now: Wall) {
+        if let Some(ledger) = &mut self.ledger {
+            ledger.last_arrival = ArrivalTime::next(ledger.last_arrival, now);
         }
     }
 
@@ -176,6 +205,7 @@ impl Shard {
             return;
         }
         let filter = filter.clone();
+        let requested_at = subscribed.replay_requested_at;
         if let Some(subscribed) = session.subscriptions.get_mut(&filter) {
             subscribed.replay = after.map(RetainedCursor::After);
             if !std::mem::replace(&mut subscribed.dirty, true) {
@@ -183,6 +213,7 @@ impl Shard {
             }
         }
         mark_dirty(&mut self.dirty_sessions, session);
+        self.record_arrival(requested_at);
         for RetainedDelivery { message, qos, identifiers } in entries {
             let message = loaded::share(message, None);
             self.enqueue_one(&message, Target { session: id, qos, retain: true, identifiers, share: None }, effects);

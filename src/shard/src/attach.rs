@@ -3,12 +3,11 @@
 use crate::apply::mark_dirty;
 use crate::deadlines::Deadline;
 use crate::effect::Effect;
+use crate::ledger::{self, Reason};
 use crate::op::{NEVER, QueueLimits, STANDALONE, Will};
-use crate::queue::Queue;
 use crate::queue_ops::{orphaned, share_of};
-use crate::session::{Rows, Session};
+use crate::session::Session;
 use crate::shard::Shard;
-use crate::small_map::SmallMap;
 use nightjar_base::{SessionId, Wall};
 use std::sync::Arc;
 
@@ -66,7 +65,9 @@ impl Shard {
                 session.queue.close_window(u64::MAX);
                 session.rows.queue_dirty = true;
                 (session.user, session.expiry, session.incarnation, session.epoch) = (user, expiry, incarnation, epoch);
-                (session.will, session.limits) = (will, limits);
+                session.will = will;
+                session.change_limits(limits, self.ledger.is_some());
+                session.ledger.has_own_expiry = false;
                 let was_attached = std::mem::replace(&mut session.attached, true);
                 session.rows.session_row_dirty = true;
                 mark_dirty(&mut self.dirty_sessions, session);
@@ -74,30 +75,15 @@ impl Shard {
                 effects.push(Effect::Attached { session: id, client_id, incarnation, epoch, present: true });
                 return;
             }
-            self.end(id, effects);
+            if clean_start {
+                self.end(id, effects);
+            } else {
+                self.expire(id, now, effects);
+            }
         }
-        let id = SessionId(self.next_session);
-        self.next_session += 1;
-        let mut session = Box::new(Session {
-            id,
-            client_id: client_id.clone(),
-            user,
-            epoch,
-            attached: true,
-            incarnation,
-            expiry,
-            expires: None,
-            will,
-            will_due: None,
-            first_unsent: 0,
-            limits,
-            subscriptions: SmallMap::new(),
-            queue: Queue::new(),
-            assignments: None,
-            inbound: None,
-            packet_ids: None,
-            rows: Rows { session_row_dirty: true, queue_dirty: true, ..Rows::default() },
-        });
+        let id = self.new_session_id();
+        let blank = Session::new(id, client_id.clone(), limits);
+        let mut session = Box::new(Session { user, epoch, attached: true, incarnation, expiry, will, ..blank });
         mark_dirty(&mut self.dirty_sessions, &mut session);
         self.sessions.insert(id, session);
         self.by_client.insert(client_id.clone(), id);
@@ -126,6 +112,8 @@ impl Shard {
         if incarnation != STANDALONE {
             effects.push(Effect::Detached { session: id, client_id: session.client_id.clone(), incarnation, epoch });
         }
+        // The broker may have limited an interval that DISCONNECT has raised.
+        session.ledger.has_own_expiry &= expiry.is_none_or(|expiry| expiry <= session.expiry);
         session.expiry = expiry.unwrap_or(session.expiry);
         if discard_will {
             session.will = None;
@@ -174,8 +162,25 @@ impl Shard {
         mark_dirty(&mut self.dirty_sessions, session);
     }
 
+    pub(crate) fn new_session_id(&mut self) -> SessionId {
+        self.next_session += 1;
+        SessionId(self.next_session - 1)
+    }
+
+    /// Ends a session as its client has requested.
     pub(crate) fn end(&mut self, id: SessionId, effects: &mut Vec<Effect>) {
-        let Some(session) = self.sessions.remove(&id) else { return };
+        self.retire(id, Reason::ClientRequest, Wall::default(), effects);
+    }
+
+    /// Ends a session whose expiry interval has passed.
+    pub(crate) fn expire(&mut self, id: SessionId, now: Wall, effects: &mut Vec<Effect>) {
+        let is_own = self.session(id).is_some_and(|session| session.expiry == 0 || session.ledger.has_own_expiry);
+        self.retire(id, if is_own { Reason::ClientRequest } else { Reason::SessionExpired }, now, effects);
+    }
+
+    /// Ends a session. `reason` decides whether its messages become dead letters.
+    pub(crate) fn retire(&mut self, id: SessionId, reason: Reason, now: Wall, effects: &mut Vec<Effect>) {
+        let Some(mut session) = self.sessions.remove(&id) else { return };
         if session.assignments.is_some() {
             self.groups.remove(&share_of(&session));
             self.groups_with_departed_members.remove(&id);
@@ -193,16 +198,21 @@ impl Shard {
         }
         self.totals.messages -= session.queue.len();
         self.totals.bytes -= session.queue.bytes();
-        self.totals.unfrozen_bytes -= session.queue.unfrozen_bytes();
         self.totals.subscriptions -= session.subscriptions.len() as u64;
-        self.deleted_rows.delete_session(&session);
         if session.may_have_shared() {
             effects.extend(session.queue.tail_from(session.first_unsent()).filter_map(|entry| orphaned(id, entry)));
         }
         effects.push(Effect::Ended {
             session: id,
-            client_id: session.client_id,
+            client_id: Arc::clone(&session.client_id),
             subscriptions: session.subscriptions.iter().map(|(filter, _)| Arc::clone(filter)).collect(),
         });
+        let queued = session.queued();
+        ledger::count(&mut self.ledger, &mut session, reason, queued);
+        if queued > 0 && reason.keeps_message() && self.has_ledger() {
+            return self.keep_as_dead_letters(*session, reason, now);
+        }
+        self.totals.unfrozen_bytes -= session.queue.unfrozen_bytes();
+        self.deleted_rows.delete_session(&session);
     }
 }

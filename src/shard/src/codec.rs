@@ -4,6 +4,8 @@
 //! number.
 
 use crate::assignments::Holder;
+use crate::dead_letters::DeadLetterInfo;
+use crate::ledger::{QueueLedger, ShardLedger};
 use crate::op::{QueueLimits, STANDALONE, Will};
 use bincode::Options;
 use nightjar_base::{TablesError, Wall};
@@ -29,6 +31,11 @@ const QUEUE_IDENTIFIERS_VERSION: u8 = 3;
 /// The format of the meta row of a shard that has had delayed messages. A release without them reads this row before
 /// theirs, and so reports newer data instead of damaged data. It can still open all other shards.
 const META_DELAYED_VERSION: u8 = 2;
+
+/// The formats of cluster protocol 5: a meta row and a queue with a ledger, and the session row of a dead-letter queue.
+const META_LEDGER_VERSION: u8 = 3;
+const QUEUE_LEDGER_VERSION: u8 = 4;
+const DEAD_LETTERS_VERSION: u8 = 3;
 
 /// No row decodes to more: a packet is at most 256 MiB on the wire.
 const LIMIT: u64 = 1 << 30;
@@ -197,39 +204,54 @@ fn encode_as(version: u8, value: &impl Serialize) -> Vec<u8> {
 }
 
 /// Encodes a meta row, with the number of the last delayed message.
-pub(crate) fn encode_meta(meta: MetaV1, last_delayed: u64) -> Vec<u8> {
-    if last_delayed == 0 { encode(&meta) } else { encode_as(META_DELAYED_VERSION, &(meta, last_delayed)) }
+pub(crate) fn encode_meta(meta: MetaV1, last_delayed: u64, ledger: Option<ShardLedger>) -> Vec<u8> {
+    match ledger {
+        Some(ledger) => encode_as(META_LEDGER_VERSION, &(meta, last_delayed, ledger)),
+        None if last_delayed == 0 => encode(&meta),
+        None => encode_as(META_DELAYED_VERSION, &(meta, last_delayed)),
+    }
 }
 
 /// The inverse of [`encode_meta`].
-pub(crate) fn decode_meta(key: &[u8], bytes: &[u8]) -> Result<(MetaV1, u64), TablesError> {
-    match split_version(key, bytes, META_DELAYED_VERSION)? {
-        (META_DELAYED_VERSION, rest) => read(key, rest),
-        (_, rest) => Ok((read(key, rest)?, 0)),
+pub(crate) fn decode_meta(key: &[u8], bytes: &[u8]) -> Result<(MetaV1, u64, Option<ShardLedger>), TablesError> {
+    match split_version(key, bytes, META_LEDGER_VERSION)? {
+        (META_LEDGER_VERSION, rest) => read(key, rest).map(|(meta, delayed, ledger)| (meta, delayed, Some(ledger))),
+        (META_DELAYED_VERSION, rest) => read(key, rest).map(|(meta, delayed)| (meta, delayed, None)),
+        (_, rest) => Ok((read(key, rest)?, 0, None)),
     }
 }
 
 /// Encodes a session row, with the incarnation of its connection.
-pub(crate) fn encode_session_row(session_row: SessionRowV1, incarnation: u64) -> Vec<u8> {
-    if incarnation == STANDALONE {
-        encode(&session_row)
-    } else {
-        encode_as(SESSION_VERSION, &SessionRowV2 { session_row, incarnation })
+pub(crate) fn encode_session_row(session_row: SessionRowV1, incarnation: u64, dead: Option<DeadLetterInfo>) -> Vec<u8> {
+    match dead {
+        Some(info) => encode_as(DEAD_LETTERS_VERSION, &(session_row, info)),
+        None if incarnation == STANDALONE => encode(&session_row),
+        None => encode_as(SESSION_VERSION, &SessionRowV2 { session_row, incarnation }),
     }
 }
 
 /// The inverse of [`encode_session_row`].
-pub(crate) fn decode_session_row(key: &[u8], bytes: &[u8]) -> Result<(SessionRowV1, u64), TablesError> {
-    let (version, rest) = split_version(key, bytes, SESSION_VERSION)?;
-    if version == SESSION_VERSION {
-        return read(key, rest).map(|SessionRowV2 { session_row, incarnation }| (session_row, incarnation));
+pub(crate) fn decode_session_row(
+    key: &[u8],
+    bytes: &[u8],
+) -> Result<(SessionRowV1, u64, Option<DeadLetterInfo>), TablesError> {
+    match split_version(key, bytes, DEAD_LETTERS_VERSION)? {
+        (DEAD_LETTERS_VERSION, rest) => read(key, rest).map(|(row, info)| (row, STANDALONE, Some(info))),
+        (SESSION_VERSION, rest) => read(key, rest).map(|row: SessionRowV2| (row.session_row, row.incarnation, None)),
+        (_, rest) => Ok((read(key, rest)?, STANDALONE, None)),
     }
-    Ok((read(key, rest)?, STANDALONE))
 }
 
 /// Encodes a queue, with the part that is in flight.
-pub(crate) fn encode_queue(queue: QueueV1, flight: FlightV2, identifiers: IdentifiersV3) -> Vec<u8> {
-    if identifiers != IdentifiersV3::default() {
+pub(crate) fn encode_queue(
+    queue: QueueV1,
+    flight: FlightV2,
+    identifiers: IdentifiersV3,
+    ledger: &QueueLedger,
+) -> Vec<u8> {
+    if *ledger != QueueLedger::default() {
+        encode_as(QUEUE_LEDGER_VERSION, &(queue, flight, identifiers, ledger))
+    } else if identifiers != IdentifiersV3::default() {
         encode_as(QUEUE_IDENTIFIERS_VERSION, &QueueV3 { queue, flight, identifiers })
     } else if flight != FlightV2::default() {
         encode_as(QUEUE_VERSION, &QueueV2 { queue, flight })
@@ -239,15 +261,18 @@ pub(crate) fn encode_queue(queue: QueueV1, flight: FlightV2, identifiers: Identi
 }
 
 /// The inverse of [`encode_queue`].
-pub(crate) fn decode_queue(key: &[u8], bytes: &[u8]) -> Result<(QueueV1, FlightV2, IdentifiersV3), TablesError> {
-    let (version, rest) = split_version(key, bytes, QUEUE_IDENTIFIERS_VERSION)?;
-    match version {
-        QUEUE_IDENTIFIERS_VERSION => {
-            read(key, rest).map(|QueueV3 { queue, flight, identifiers }| (queue, flight, identifiers))
-        }
-        QUEUE_VERSION => read(key, rest).map(|QueueV2 { queue, flight }| (queue, flight, IdentifiersV3::default())),
-        _ => Ok((read(key, rest)?, FlightV2::default(), IdentifiersV3::default())),
-    }
+pub(crate) fn decode_queue(
+    key: &[u8],
+    bytes: &[u8],
+) -> Result<(QueueV1, FlightV2, IdentifiersV3, QueueLedger), TablesError> {
+    let (version, rest) = split_version(key, bytes, QUEUE_LEDGER_VERSION)?;
+    let (queue, flight, identifiers) = match version {
+        QUEUE_LEDGER_VERSION => return read(key, rest),
+        QUEUE_IDENTIFIERS_VERSION => read(key, rest).map(|row: QueueV3| (row.queue, row.flight, row.identifiers))?,
+        QUEUE_VERSION => read(key, rest).map(|QueueV2 { queue, flight }| (queue, flight, IdentifiersV3::default()))?,
+        _ => (read(key, rest)?, FlightV2::default(), IdentifiersV3::default()),
+    };
+    Ok((queue, flight, identifiers, QueueLedger::default()))
 }
 
 /// When the message expires that begins `bytes`, as it was written.
@@ -271,7 +296,7 @@ pub(crate) fn strip_version<'a>(key: &[u8], bytes: &'a [u8]) -> Result<&'a [u8],
 }
 
 /// Splits a value into its format version, which is at most `known`, and the rest.
-fn split_version<'a>(key: &[u8], bytes: &'a [u8], known: u8) -> Result<(u8, &'a [u8]), TablesError> {
+pub(crate) fn split_version<'a>(key: &[u8], bytes: &'a [u8], known: u8) -> Result<(u8, &'a [u8]), TablesError> {
     match bytes.split_first() {
         Some((&found, _)) if found > known => Err(TablesError::newer(key, found, known)),
         Some((&found, rest)) if found != 0 => Ok((found, rest)),

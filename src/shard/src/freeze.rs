@@ -5,6 +5,7 @@
 use crate::codec::{self, MetaV1};
 use crate::freezer::Freezer;
 use crate::keys;
+use crate::ledger::ShardLedger;
 use crate::page::PageRef;
 use crate::rows::RowReader;
 use crate::session::Session;
@@ -36,22 +37,27 @@ enum Row {
 impl DeletedRows {
     /// Records the rows of a session for deletion.
     pub(crate) fn delete_session(&mut self, session: &Session) {
-        let (id, rows) = (session.id, &session.rows);
-        let mut add = |row, parts: u16| {
-            if parts != 0 {
-                self.rows.push((row, parts));
-            }
-        };
-        add(Row::Session(id), rows.session_row_parts);
-        add(Row::Queue(id), rows.queue_parts);
-        add(Row::Group(id), rows.group_parts);
-        for &(row, parts) in rows.subscription_changes.iter().flat_map(|changes| &changes.removed) {
-            add(Row::Subscription(id, row), parts);
+        self.add(Row::Session(session.id), session.rows.session_row_parts);
+        self.add(Row::Queue(session.id), session.rows.queue_parts);
+        self.delete_memberships(session);
+        self.pages.extend(session.queue.pages.iter().map(|&page| (session.id, page)));
+    }
+
+    /// The same for only its subscriptions, or the holders of a shared subscription.
+    pub(crate) fn delete_memberships(&mut self, session: &Session) {
+        self.add(Row::Group(session.id), session.rows.group_parts);
+        for &(row, parts) in session.rows.subscription_changes.iter().flat_map(|changes| &changes.removed) {
+            self.add(Row::Subscription(session.id, row), parts);
         }
         for (_, subscribed) in session.subscriptions.iter() {
-            add(Row::Subscription(id, subscribed.row), subscribed.parts);
+            self.add(Row::Subscription(session.id, subscribed.row), subscribed.parts);
         }
-        self.pages.extend(session.queue.pages.iter().map(|&page| (id, page)));
+    }
+
+    fn add(&mut self, row: Row, parts: u16) {
+        if parts != 0 {
+            self.rows.push((row, parts));
+        }
     }
 
     /// Records rows of retained messages for deletion: the number of each, and its parts.
@@ -93,6 +99,7 @@ pub(crate) struct Freezing {
     applied: u64,
     next_session: u64,
     last_delayed: u64,
+    ledger: Option<ShardLedger>,
     sessions: Vec<SessionId>,
     deleted: DeletedRows,
     /// Rows of retained messages.
@@ -153,6 +160,7 @@ impl Shard {
             applied: self.applied,
             next_session: self.next_session,
             last_delayed: self.delayed.last_number,
+            ledger: self.ledger.clone(),
             sessions,
             deleted: std::mem::take(&mut self.deleted_rows),
             retained,
@@ -182,7 +190,7 @@ impl Shard {
     fn write_next(&mut self, tables: &dyn Tables) -> Result<bool, TablesError> {
         let Some(freezing) = &mut self.freezing else { return Ok(true) };
         if let Some((id, pages)) = self.sessions.freezer.pack_some() {
-            match self.sessions.get_unwritten(&id) {
+            match self.sessions.stored_unwritten(&id) {
                 Some((session, _)) => pages.into_iter().for_each(|page| session.queue.add_page(page)),
                 // It has ended since the freeze began.
                 None => self.deleted_rows.pages.extend(pages.into_iter().map(|page| (id, page))),
@@ -190,8 +198,9 @@ impl Shard {
             return Ok(false);
         }
         if let Some(id) = freezing.sessions.pop() {
-            // That writes it, unless it was changed before.
-            self.sessions.get_mut(&id);
+            if let Some((session, freezer)) = self.sessions.stored_unwritten(&id) {
+                freezer.write_before_change(session);
+            }
             return Ok(false);
         }
         if let Some(row) = freezing.retained.pop() {
@@ -220,11 +229,11 @@ impl Shard {
         let Some(freezing) = self.freezing.take() else { return };
         let freezer = &mut self.sessions.freezer;
         self.totals.unfrozen_bytes -= freezer.take_packed_bytes();
-        let (Freezing { applied, next_session, last_delayed, .. }, next_message) =
+        let (Freezing { applied, next_session, last_delayed, ledger, .. }, next_message) =
             (*freezing, freezer.large_messages.last());
         let mut changes = Vec::new();
         let meta = MetaV1 { applied, next_session, next_message };
-        parts::put(&mut changes, &keys::meta(self.id), codec::encode_meta(meta, last_delayed), 1);
+        parts::put(&mut changes, &keys::meta(self.id), codec::encode_meta(meta, last_delayed, ledger), 1);
         freezer.write(changes);
         self.frozen.push(freezer.finish());
         self.frozen_applied = applied;

@@ -193,7 +193,7 @@ impl Freezer {
         while self.work < until
             && let Some(entry) = tail.pop()
         {
-            let weight = Weight::of_entry(&entry.message, entry.identifiers.as_deref().unwrap_or_default());
+            let weight = Weight::of_stored(&entry);
             let large_message = self.name_of(&entry.message);
             pages.extend(packer.add(&entry, weight, large_message).map(|page| self.write_page(id, page)));
             self.packed_bytes += weight.bytes();
@@ -309,7 +309,7 @@ fn write_identity(shard: ShardId, session: &mut Session, changes: &mut Vec<Chang
         will_due: session.will_due,
         limits: session.limits,
     };
-    let value = codec::encode_session_row(session_row, session.incarnation);
+    let value = codec::encode_session_row(session_row, session.incarnation, session.dead_letter_info());
     let base = keys::session(shard, session.id);
     session.rows.session_row_parts = parts::put(changes, &base, value, session.rows.session_row_parts);
 }
@@ -384,7 +384,8 @@ fn write_queue(shard: ShardId, session: &mut Session, next: u64, changes: &mut V
     let flight = FlightV2 { stragglers: queue.stragglers().collect(), window, end: end.min(next) };
     let digests = session.inbound_digests();
     let digests = if digests.iter().all(|&digest| digest == 0) { Vec::new() } else { digests.to_vec() };
-    let value = codec::encode_queue(row, flight, IdentifiersV3 { digests, packet_ids: session.packet_ids().collect() });
+    let identifiers = IdentifiersV3 { digests, packet_ids: session.packet_ids().collect() };
+    let value = codec::encode_queue(row, flight, identifiers, &session.ledger);
     let base = keys::queue(shard, session.id);
     session.rows.queue_parts = parts::put(changes, &base, value, session.rows.queue_parts);
 }

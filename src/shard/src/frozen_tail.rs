@@ -2,18 +2,18 @@
 //!
 //! Like a page it stays as it was, whatever is removed from the queue meanwhile: the queue's weights say what is left.
 
-use crate::effect::Entry;
 use crate::queue::Queue;
+use crate::stored_entry::StoredEntry;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Entries behind the pages of a queue, and before its tail.
 #[derive(Debug)]
 pub(crate) struct FrozenTail {
     /// Entries before `start`.
-    pub(crate) stragglers: BTreeMap<u64, Entry>,
+    pub(crate) stragglers: BTreeMap<u64, StoredEntry>,
     pub(crate) start: u64,
     /// The entries from `start` on; `None` where one was removed before the freeze.
-    pub(crate) entries: VecDeque<Option<Entry>>,
+    pub(crate) entries: VecDeque<Option<StoredEntry>>,
 }
 
 impl FrozenTail {
@@ -22,7 +22,7 @@ impl FrozenTail {
     }
 
     /// Takes the oldest entry.
-    pub(crate) fn pop(&mut self) -> Option<Entry> {
+    pub(crate) fn pop(&mut self) -> Option<StoredEntry> {
         if let Some((_, entry)) = self.stragglers.pop_first() {
             return Some(entry);
         }
@@ -30,7 +30,7 @@ impl FrozenTail {
     }
 
     /// The entries from `from` on that `queue` still has.
-    pub(crate) fn live_from<'a>(&'a self, queue: &'a Queue, from: u64) -> impl Iterator<Item = &'a Entry> {
+    pub(crate) fn live_from<'a>(&'a self, queue: &'a Queue, from: u64) -> impl Iterator<Item = &'a StoredEntry> {
         let first = self.stragglers.first_key_value().map_or(self.start, |(&first, _)| first);
         queue.live_from(from.max(first)).map_while(|(sequence, _)| match sequence.checked_sub(self.start) {
             Some(at) => self.entries.get(at as usize)?.as_ref(),

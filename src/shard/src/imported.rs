@@ -12,7 +12,7 @@ impl Shard {
     /// Leaves out the next `count` sequences of a queue, and so their packet identifiers.
     pub fn skip_sequences(&mut self, id: SessionId, count: u64) {
         let Some(session) = self.sessions.get_mut(&id).filter(|_| count > 0) else { return };
-        session.queue.skip(count);
+        session.skip_sequences(count, self.ledger.is_some());
         session.rows.queue_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
         self.applied += 1;

@@ -12,6 +12,7 @@ mod attach;
 mod batch_dedup;
 mod codec;
 mod compat;
+mod dead_letters;
 mod deadlines;
 mod delayed;
 mod dirty;
@@ -22,6 +23,7 @@ mod frozen_tail;
 mod imported;
 mod keys;
 mod large_messages;
+mod ledger;
 mod load;
 mod loaded;
 mod op;
@@ -38,6 +40,7 @@ mod session;
 mod sessions;
 mod shard;
 mod small_map;
+mod stored_entry;
 mod users;
 mod weight;
 
@@ -61,6 +64,9 @@ pub use shard::{RetainedMessage, Shard};
 /// Unstable: for Nightjar's own crates only. Any release may change these items.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::dead_letters::{DeadLetterInfo, DeadLetterTotals};
     pub use crate::effect::Effect;
+    pub use crate::ledger::{Account, Reason, ReasonCounts};
     pub use crate::op::Op;
+    pub use crate::stored_entry::{ArrivalTime, History, StoredEntry};
 }

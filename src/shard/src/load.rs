@@ -4,6 +4,7 @@ use crate::assignments::{Assignments, Holder};
 use crate::codec::{self, GroupV1, SubscriptionV1};
 use crate::deadlines::Deadline;
 use crate::keys::{self, Kind};
+use crate::ledger::QueueLedger;
 use crate::page::{self, PageRef};
 use crate::queue::Queue;
 use crate::queue_ops::GROUP_PREFIX;
@@ -151,7 +152,8 @@ impl Loader {
     }
 
     fn meta(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
-        let (meta, last_delayed) = codec::decode_meta(key, value)?;
+        let (meta, last_delayed, ledger) = codec::decode_meta(key, value)?;
+        self.shard.ledger = ledger;
         self.shard.delayed.last_number = last_delayed;
         self.shard.applied = meta.applied;
         self.shard.frozen_applied = meta.applied;
@@ -162,7 +164,7 @@ impl Loader {
 
     fn read_session(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
         let id = SessionId(keys::number(key, 3));
-        let (session_row, incarnation) = codec::decode_session_row(key, value)?;
+        let (session_row, incarnation, dead_letters) = codec::decode_session_row(key, value)?;
         if let Some(at) = session_row.will_due {
             self.shard.deadlines.set(at, Deadline::Will(id));
         }
@@ -172,6 +174,7 @@ impl Loader {
         let share = session_row.client_id.strip_prefix(GROUP_PREFIX).map(Arc::from);
         let assignments = share.is_some().then(Box::default);
         let another = match share {
+            _ if dead_letters.is_some() => None,
             Some(share) => self.shard.groups.insert(share, id),
             None => self.shard.by_client.insert(session_row.client_id.clone(), id),
         };
@@ -196,6 +199,8 @@ impl Loader {
             assignments,
             inbound: None,
             packet_ids: None,
+            ledger: QueueLedger::default(),
+            dead_letters: dead_letters.map(Box::new),
             rows: Rows { session_row_parts: self.parts, ..Rows::default() },
         };
         self.shard.sessions.insert(id, Box::new(session));
@@ -209,7 +214,7 @@ impl Loader {
 
     fn queue(&mut self, key: &[u8], value: &[u8]) -> Result<(), TablesError> {
         let parts = self.parts;
-        let (queue, flight, mut identifiers) = codec::decode_queue(key, value)?;
+        let (queue, flight, mut identifiers, ledger) = codec::decode_queue(key, value)?;
         if queue.head > queue.next {
             return Err(TablesError::corrupt(key, "the queue's head is past its end"));
         }
@@ -221,6 +226,7 @@ impl Loader {
         session.inbound = (!inbound.packet_ids.is_empty()).then(|| Box::new(inbound));
         let packet_ids = identifiers.packet_ids;
         session.packet_ids = (!packet_ids.is_empty()).then(|| Box::new(packet_ids.into_iter().collect()));
+        session.ledger = ledger;
         session.rows.queue_parts = parts;
         let id = session.id;
         self.gone.push((id, queue.gone));
@@ -292,6 +298,12 @@ impl Loader {
         for (id, gone) in &self.gone {
             let Some(session) = self.shard.sessions.get_mut(id) else { continue };
             session.queue.restore_gone(gone);
+            if session.dead_letters.is_some() {
+                if let Some(queue) = self.shard.sessions.remove(id) {
+                    self.shard.insert_dead_letter_queue(queue);
+                }
+                continue;
+            }
             self.shard.totals.messages += session.queue.len();
             self.shard.totals.bytes += session.queue.bytes();
             if session.assignments.is_some() {

@@ -6,6 +6,9 @@
 use crate::assignments::Holder;
 use crate::delayed::{DelayedId, DelayedMessage};
 use crate::large_messages::{MAX_COPIED, THRESHOLD};
+use crate::ledger::Reason;
+use crate::reserve::QueueKey;
+use crate::stored_entry::StoredEntry;
 use nightjar_base::{Overflow, SessionId, ShardId, Wall};
 use nightjar_dynsec::Command;
 use nightjar_mqtt::{Message, QoS, SubscriptionOptions};
@@ -368,6 +371,74 @@ pub enum Op {
         /// The messages.
         ids: Vec<DelayedId>,
     },
+    /// From here on, the shard records arrival times, counts undelivered messages, keeps the queues of expired sessions,
+    /// and never trims a backlog to a lowered limit. Requires cluster protocol 5, and must precede the operations below.
+    EnableLedger,
+    /// Records that the client has chosen the expiry interval of its session.
+    SetOwnExpiry {
+        /// The client identifier.
+        client_id: Arc<str>,
+        /// The connection's epoch.
+        epoch: u64,
+    },
+    /// Removes undelivered entries and counts them.
+    Discard {
+        /// The session, or the shared subscription's queue.
+        queue: SessionId,
+        /// The reason.
+        reason: Reason,
+        /// The entries.
+        sequences: Vec<u64>,
+    },
+    /// Makes dead letters of the entries that the queue still has.
+    SetAside {
+        /// The session, or the shared subscription's queue.
+        queue: SessionId,
+        /// The reason.
+        reason: Reason,
+        /// The entries, each prepared by [`StoredEntry::leaving`].
+        entries: Vec<StoredEntry>,
+        /// When.
+        now: Wall,
+    },
+    /// Like [`Op::End`], but the queue becomes a dead-letter queue.
+    Retire {
+        /// The session.
+        session: SessionId,
+        /// If set, the operation is ignored once another connection has attached.
+        epoch: Option<u64>,
+        /// The reason.
+        reason: Reason,
+        /// When.
+        now: Wall,
+    },
+    /// Like [`Op::EndGroup`], but the queue becomes a dead-letter queue.
+    RetireGroup {
+        /// The queue.
+        queue: SessionId,
+        /// The sequence of its next message at the time when it had no members.
+        next: u64,
+        /// When.
+        now: Wall,
+    },
+    /// Appends replayed dead letters to a queue, whatever its limits. Ignored if the session has ended.
+    Requeue {
+        /// Their dead-letter queue, if it is in this shard. The entries then move atomically.
+        source: Option<SessionId>,
+        /// The destination.
+        target: QueueKey,
+        /// The entries, with their sequences in the dead-letter queue.
+        entries: Vec<StoredEntry>,
+    },
+    /// Removes dead letters.
+    RemoveDeadLetters {
+        /// The dead-letter queue.
+        queue: SessionId,
+        /// The entries.
+        sequences: Vec<u64>,
+        /// How they are counted. `None` if they were replayed to another shard.
+        reason: Option<Reason>,
+    },
 }
 
 /// The parts of a publication that most do without.
@@ -415,6 +486,10 @@ impl Op {
                 PLAIN + copies(message, targets) + variants.sum::<usize>() + (details.groups.len() + 1) * 128
             }
             Self::Delay { delayed, .. } => PLAIN + delayed.message.size() + 64,
+            Self::SetAside { entries, .. } | Self::Requeue { entries, .. } => {
+                PLAIN + entries.iter().map(|entry| entry.message.size() + 256).sum::<usize>()
+            }
+            Self::Discard { sequences, .. } | Self::RemoveDeadLetters { sequences, .. } => PLAIN + sequences.len() * 8,
             Self::RemoveDelayed { ids } => PLAIN + ids.len() * 16,
             Self::Take { entries, .. } => PLAIN + entries.len() * 16,
             Self::SetPacketIds { packet_ids, .. } => PLAIN + packet_ids.len() * 16,

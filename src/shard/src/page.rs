@@ -4,11 +4,13 @@
 //! version u8 | record | record | …
 //! record: sequence - first u32 | weight u16 | message id u64, 0 inline | length u32 | body (bincode)
 //! ```
+//! In version 2, each body ends with the arrival time and the history.
 //! Numbers are little-endian. The head of a record is enough to rebuild a queue's weights and the messages' reference
 //! counts, and to skip entries.
 
 use crate::codec;
 use crate::effect::Entry;
+use crate::stored_entry::StoredEntry;
 use crate::weight::Weight;
 use nightjar_base::{TablesError, Wall, parts};
 use nightjar_mqtt::{Message, MessageStart, QoS};
@@ -16,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 const HEAD: usize = 18;
+const ARRIVAL_VERSION: u8 = 2;
 
 /// Where one page of entries lies; its row is in the tables (or among the frozen changes).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,7 +85,7 @@ pub(crate) type Packed = (PageRef, Vec<u8>);
 impl Packer {
     /// Adds an entry with a higher sequence than the last one. `large_message` is the id of its message if that has a
     /// row of its own, else 0. Returns the previous page if the entry did not fit into it.
-    pub(crate) fn add(&mut self, entry: &Entry, weight: Weight, large_message: u64) -> Option<Packed> {
+    pub(crate) fn add(&mut self, entry: &StoredEntry, weight: Weight, large_message: u64) -> Option<Packed> {
         let body = BodyOut {
             qos: entry.qos,
             retain: entry.retain,
@@ -92,10 +95,14 @@ impl Packer {
         };
         self.scratch.clear();
         codec::write(&body, &mut self.scratch);
-        let full = !self.bytes.is_empty() && self.bytes.len() + HEAD + self.scratch.len() > parts::LENGTH;
+        let version = if entry.arrived.is_some() || entry.history.is_some() { ARRIVAL_VERSION } else { codec::VERSION };
+        if version == ARRIVAL_VERSION {
+            codec::write(&(entry.arrived, &entry.history), &mut self.scratch);
+        }
+        let full = self.bytes.first() != Some(&version) || self.bytes.len() + HEAD + self.scratch.len() > parts::LENGTH;
         let before = if full { self.finish() } else { None };
         if self.bytes.is_empty() {
-            self.bytes.push(codec::VERSION);
+            self.bytes.push(version);
             self.first = entry.sequence;
         }
         let delta = u32::try_from(entry.sequence - self.first).expect("a page's entries lie within one window");
@@ -136,6 +143,7 @@ pub(crate) struct Record<'a> {
     /// The id of the message, if that has a row of its own, else 0.
     pub(crate) large_message: u64,
     body: &'a [u8],
+    version: u8,
 }
 
 /// The records of a page that begins at `first`.
@@ -144,12 +152,12 @@ pub(crate) fn records<'a>(
     first: u64,
     value: &'a [u8],
 ) -> Result<impl Iterator<Item = Result<Record<'a>, TablesError>>, TablesError> {
-    let mut rest = codec::strip_version(key, value)?;
+    let (version, mut rest) = codec::split_version(key, value, ARRIVAL_VERSION)?;
     Ok(std::iter::from_fn(move || {
         if rest.is_empty() {
             return None;
         }
-        let Some(record) = next_record(first, &mut rest) else {
+        let Some(record) = next_record(first, version, &mut rest) else {
             rest = &[];
             return Some(Err(TablesError::corrupt(key, "an entry is truncated")));
         };
@@ -157,7 +165,7 @@ pub(crate) fn records<'a>(
     }))
 }
 
-fn next_record<'a>(first: u64, rest: &mut &'a [u8]) -> Option<Record<'a>> {
+fn next_record<'a>(first: u64, version: u8, rest: &mut &'a [u8]) -> Option<Record<'a>> {
     let (delta, after) = rest.split_first_chunk::<4>()?;
     let (weight, after) = after.split_first_chunk::<2>()?;
     let (large_message, after) = after.split_first_chunk::<8>()?;
@@ -169,6 +177,7 @@ fn next_record<'a>(first: u64, rest: &mut &'a [u8]) -> Option<Record<'a>> {
         weight: Weight::from_bits(u16::from_le_bytes(*weight)),
         large_message: u64::from_le_bytes(*large_message),
         body,
+        version,
     })
 }
 
@@ -190,13 +199,16 @@ impl Record<'_> {
         &self,
         key: &[u8],
         message: impl FnOnce(u64) -> Result<Arc<Message>, TablesError>,
-    ) -> Result<Entry, TablesError> {
-        let body: BodyIn = codec::read(key, self.body)?;
+    ) -> Result<StoredEntry, TablesError> {
+        let (body, arrived, history): (BodyIn, _, _) = match self.version {
+            ARRIVAL_VERSION => codec::read(key, self.body)?,
+            _ => (codec::read(key, self.body)?, None, None),
+        };
         let message = match body.message {
             Some(inline) => Arc::new(inline),
             None => message(self.large_message)?,
         };
-        Ok(Entry {
+        let entry = Entry {
             sequence: self.sequence,
             message,
             qos: body.qos,
@@ -204,6 +216,7 @@ impl Record<'_> {
             identifiers: body.identifiers.map(Arc::from),
             share: body.share,
             pubrec_received: false,
-        })
+        };
+        Ok(StoredEntry { entry, arrived, history })
     }
 }

@@ -17,9 +17,9 @@
 //! After a PUBREC an entry leaves this space for the `received` set. Its message is never sent again [MQTT-4.3.3-6], so
 //! a client that stays away between PUBREC and PUBCOMP blocks nothing.
 
-use crate::effect::Entry;
 use crate::frozen_tail::FrozenTail;
 use crate::page::PageRef;
+use crate::stored_entry::StoredEntry;
 use crate::weight::Weight;
 use nightjar_base::Wall;
 use nightjar_mqtt::QoS;
@@ -41,7 +41,7 @@ struct InFlight {
 struct Straggler {
     weight: Weight,
     /// `None` once a freeze has taken it.
-    entry: Option<Entry>,
+    entry: Option<StoredEntry>,
 }
 
 /// An entry that has left a queue.
@@ -64,7 +64,7 @@ pub(crate) struct Queue {
     /// Entries before `head`.
     stragglers: BTreeMap<u64, Straggler>,
     /// The entries of `tail_start..next`; `None` where one was removed.
-    tail: VecDeque<Option<Entry>>,
+    tail: VecDeque<Option<StoredEntry>>,
     tail_start: u64,
     /// Bytes of the entries that no freeze has taken.
     unfrozen_bytes: u64,
@@ -269,6 +269,14 @@ impl Queue {
         }
     }
 
+    /// Clears the state that dead letters do not need: nothing is in flight, and nothing expires.
+    pub(crate) fn forget_deliveries(&mut self) {
+        self.in_flight = InFlight::default();
+        self.received.clear();
+        self.expiring.clear();
+        self.deadline = None;
+    }
+
     /// Moves waiting entries into the window, as far as it has room.
     fn fill_window(&mut self) {
         while self.free_window() > 0 {
@@ -361,7 +369,7 @@ impl Queue {
     }
 
     /// Adds an entry, which must carry the sequence `next`.
-    pub(crate) fn push(&mut self, entry: Entry, weight: Weight) {
+    pub(crate) fn push(&mut self, entry: StoredEntry, weight: Weight) {
         debug_assert_eq!(entry.sequence, self.next, "entries are numbered in order");
         if self.has_window() {
             self.in_flight.end = self.next + 1;
@@ -498,7 +506,7 @@ impl Queue {
     }
 
     /// The entries from `from` on that no freeze has taken.
-    pub(crate) fn tail_from(&self, from: u64) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn tail_from(&self, from: u64) -> impl Iterator<Item = &StoredEntry> {
         let stragglers = self.stragglers.range(from..).filter_map(|(_, straggler)| straggler.entry.as_ref());
         let skip = from.saturating_sub(self.tail_start).min(self.tail.len() as u64) as usize;
         stragglers.chain(self.tail.range(skip..).flatten())
@@ -547,7 +555,7 @@ impl Queue {
         self.weights.capacity() * size_of::<Weight>()
             + self.stragglers.len() * (size_of::<(u64, Straggler)>() + 8)
             + self.expiring.len() * (size_of::<(Wall, u64)>() + 8)
-            + self.tail.capacity() * size_of::<Option<Entry>>()
+            + self.tail.capacity() * size_of::<Option<StoredEntry>>()
             + self.pages.capacity() * size_of::<PageRef>()
             + self.received.capacity() * size_of::<u64>()
     }

@@ -8,13 +8,13 @@ use crate::apply::mark_dirty;
 use crate::assignments::Holder;
 use crate::deadlines::Deadline;
 use crate::effect::{DropReason, Effect, Entry, GroupEntry, TakeResult};
-use crate::freezer::Freezer;
-use crate::op::{GroupTarget, NEVER, PublishDetails, QueueLimits, Target};
+use crate::ledger::{self, Reason};
+use crate::op::{GroupTarget, PublishDetails, QueueLimits, Target};
 use crate::publication_dedup::PublicationKind;
-use crate::queue::{Queue, Released};
-use crate::session::{Rows, Session};
+use crate::queue::Released;
+use crate::session::Session;
 use crate::shard::{Shard, Totals};
-use crate::small_map::SmallMap;
+use crate::stored_entry::StoredEntry;
 use crate::weight::Weight;
 use nightjar_base::{Overflow, SessionId, ShardId, Wall};
 use nightjar_mqtt::{Message, QoS};
@@ -66,26 +66,20 @@ impl Shard {
 
     pub(crate) fn enqueue_one(&mut self, message: &Arc<Message>, target: Target, effects: &mut Vec<Effect>) {
         let Target { session: id, qos, retain, identifiers, share } = target;
-        let Some((session, freezer)) = self.sessions.get_unwritten(&id) else {
+        let Some(session) = self.sessions.get(&id) else {
             let message = Arc::clone(message);
             let entry =
                 Entry { sequence: u64::MAX, message, qos, retain, identifiers: None, share, pubrec_received: false };
             return effects.extend(orphaned(id, &entry));
         };
         let weight = Weight::of_entry(message, &identifiers);
-        if !make_room(session, freezer, weight, &mut self.totals, effects) {
+        let sequence = session.queue.next();
+        if !has_room(session, weight) && !self.make_room(id, weight, effects) {
             return;
         }
         let identifiers = (!identifiers.is_empty()).then(|| Arc::from(identifiers));
-        let entry = Entry {
-            sequence: session.queue.next(),
-            message: message.clone(),
-            qos,
-            retain,
-            identifiers,
-            share,
-            pubrec_received: false,
-        };
+        let entry =
+            Entry { sequence, message: message.clone(), qos, retain, identifiers, share, pubrec_received: false };
         self.push(id, entry.clone(), weight);
         effects.push(Effect::Queued { session: id, entry });
     }
@@ -102,10 +96,10 @@ impl Shard {
             mark_dirty(&mut self.dirty_sessions, session);
         }
         let weight = Weight::of_entry(message, &[]);
-        if holder.is_none() && !make_room(session, freezer, weight, &mut self.totals, effects) {
+        let sequence = session.queue.next();
+        if holder.is_none() && !has_room(session, weight) && !self.make_room(queue, weight, effects) {
             return;
         }
-        let sequence = session.queue.next();
         let (message, retain) = (message.clone(), message.retain);
         let entry = Entry { sequence, message, qos, retain, identifiers: None, share: None, pubrec_received: false };
         self.push(queue, entry.clone(), weight);
@@ -118,39 +112,67 @@ impl Shard {
         effects.push(Effect::QueuedForGroup(Box::new(GroupEntry { queue, share, entry, holder, incarnation })));
     }
 
-    fn group_queue(&mut self, share: &Arc<str>, limits: QueueLimits) -> SessionId {
+    pub(crate) fn group_queue(&mut self, share: &Arc<str>, limits: QueueLimits) -> SessionId {
         if let Some(&queue) = self.groups.get(share) {
             return queue;
         }
-        let id = SessionId(self.next_session);
-        self.next_session += 1;
-        let mut session = Session {
-            id,
-            client_id: format!("{GROUP_PREFIX}{share}").into(),
-            user: None,
-            epoch: 0,
-            attached: false,
-            incarnation: 0,
-            expiry: NEVER,
-            expires: None,
-            will: None,
-            will_due: None,
-            first_unsent: 0,
-            limits,
-            subscriptions: SmallMap::new(),
-            queue: Queue::new(),
-            assignments: Some(Box::default()),
-            inbound: None,
-            packet_ids: None,
-            rows: Rows { session_row_dirty: true, queue_dirty: true, ..Rows::default() },
-        };
+        let id = self.new_session_id();
+        let mut session = Session::new(id, format!("{GROUP_PREFIX}{share}").into(), limits);
+        session.assignments = Some(Box::default());
         mark_dirty(&mut self.dirty_sessions, &mut session);
         self.sessions.insert(id, Box::new(session));
         self.groups.insert(share.clone(), id);
         id
     }
 
+    /// Applies the policy of a full queue. Returns false if the new message must be dropped.
+    fn make_room(&mut self, id: SessionId, weight: Weight, effects: &mut Vec<Effect>) -> bool {
+        let Some(session) = self.sessions.get_mut(&id) else { return false };
+        let (limits, bytes) = (session.limits, weight.bytes());
+        let can_fit = limits.messages > 0 && bytes <= limits.bytes;
+        let (messages, waiting_bytes) = session.waiting();
+        let is_beyond = messages > limits.messages || waiting_bytes > limits.bytes;
+        let drops_oldest = match limits.policy {
+            // The publisher was admitted before the operation was submitted.
+            Overflow::Refuse if can_fit => return true,
+            Overflow::DropOldest => can_fit && !(is_beyond && session.ledger.is_over_limit),
+            Overflow::ReplaceOldest => can_fit && !is_beyond,
+            Overflow::DropNewest | Overflow::Refuse => false,
+        };
+        session.ledger.is_over_limit &= is_beyond;
+        mark_dirty(&mut self.dirty_sessions, session);
+        session.rows.queue_dirty = true;
+        loop {
+            let (messages, waiting_bytes) = session.waiting();
+            if limits.reached(messages, waiting_bytes, bytes).is_none() {
+                return true;
+            }
+            let reason = match (messages >= limits.messages, bytes > limits.bytes) {
+                (_, true) => DropReason::TooLarge,
+                (true, _) => DropReason::Messages,
+                _ => DropReason::Bytes,
+            };
+            let oldest = session.oldest_waiting().filter(|_| drops_oldest);
+            effects.push(Effect::Dropped { session: id, sequence: oldest, reason });
+            ledger::count(&mut self.ledger, session, Reason::QueueFull, 1);
+            let Some(oldest) = oldest else {
+                session.ledger.exceptions.iter_mut().for_each(|exceptions| exceptions.never_queued += 1);
+                return false;
+            };
+            release(session, oldest, &mut self.totals, false);
+            match &mut session.assignments {
+                Some(assignments) => assignments.pass(oldest),
+                None => session.queue.pass(oldest),
+            }
+        }
+    }
+
     fn push(&mut self, id: SessionId, entry: Entry, weight: Weight) {
+        let arrived = self.ledger.as_ref().and_then(|ledger| ledger.last_arrival);
+        self.push_stored(id, StoredEntry { entry, arrived, history: None }, weight);
+    }
+
+    pub(crate) fn push_stored(&mut self, id: SessionId, entry: StoredEntry, weight: Weight) {
         let Some((session, freezer)) = self.sessions.get_unwritten(&id) else { return };
         let expires = entry.message.expires;
         session.queue.push(entry, weight);
@@ -185,9 +207,9 @@ impl Shard {
 
     pub(crate) fn drop_expired(&mut self, id: SessionId, now: Wall, effects: &mut Vec<Effect>) {
         let Some(session) = self.sessions.get_mut(&id) else { return };
-        let expired = session.queue.expired(now);
-        for sequence in expired.into_iter().filter(|&sequence| session.is_waiting(sequence)).collect::<Vec<_>>() {
+        for sequence in session.expired_entries(now).collect::<Vec<_>>() {
             release(session, sequence, &mut self.totals, false);
+            ledger::count(&mut self.ledger, session, Reason::Expired, 1);
             effects.push(Effect::Dropped { session: id, sequence: Some(sequence), reason: DropReason::Expired });
         }
         session.rows.queue_dirty = true;
@@ -318,11 +340,10 @@ impl Shard {
         }
     }
 
-    pub(crate) fn end_group(&mut self, queue: SessionId, next: u64, effects: &mut Vec<Effect>) {
-        let is_over = |of: &Session| of.assignments.is_some() && of.queue.next() == next && of.held().next().is_none();
-        if self.session(queue).is_some_and(is_over) {
-            self.end(queue, effects);
-        }
+    /// Whether no message has arrived since `next`, and no member holds one.
+    pub(crate) fn is_idle_group(&self, queue: SessionId, next: u64) -> bool {
+        let is_idle = |of: &Session| of.assignments.is_some() && of.queue.next() == next && of.held().next().is_none();
+        self.session(queue).is_some_and(is_idle)
     }
 
     pub(crate) fn set_window(&mut self, client_id: &str, epoch: u64, window: u16) {
@@ -353,7 +374,7 @@ impl Shard {
     pub(crate) fn set_limits(&mut self, sessions: &[SessionId], limits: QueueLimits) {
         for id in sessions {
             let Some(session) = self.sessions.get_mut(id) else { continue };
-            session.limits = limits;
+            session.change_limits(limits, self.ledger.is_some());
             session.rows.session_row_dirty = true;
             mark_dirty(&mut self.dirty_sessions, session);
         }
@@ -372,7 +393,7 @@ pub(crate) fn share_of(session: &Session) -> Arc<str> {
 }
 
 /// Takes one entry out of a queue, and out of the sums; whether it was there.
-fn release(session: &mut Session, sequence: u64, totals: &mut Totals, received: bool) -> bool {
+pub(crate) fn release(session: &mut Session, sequence: u64, totals: &mut Totals, received: bool) -> bool {
     if !session.queue.is_live(sequence) {
         return false;
     }
@@ -392,46 +413,7 @@ fn release(session: &mut Session, sequence: u64, totals: &mut Totals, received: 
     true
 }
 
-/// Makes room for an entry of `weight`, by dropping the oldest waiting ones if that is the policy. Returns false if the
-/// new message must be dropped. If the policy is to refuse, the publisher was asked before, and there is always room.
-fn make_room(
-    session: &mut Session,
-    freezer: &mut Freezer,
-    weight: Weight,
-    totals: &mut Totals,
-    effects: &mut Vec<Effect>,
-) -> bool {
-    if session.queue.has_window() {
-        return true;
-    }
-    let (limits, bytes) = (session.limits, weight.bytes());
-    let promised = limits.policy == Overflow::Refuse;
-    let hopeless = limits.messages == 0 || bytes > limits.bytes;
-    let (messages, waiting_bytes) = session.waiting();
-    let is_beyond = messages > limits.messages || waiting_bytes > limits.bytes;
-    let drops_oldest = match limits.policy {
-        Overflow::DropOldest => !hopeless,
-        Overflow::ReplaceOldest => !hopeless && !is_beyond,
-        Overflow::DropNewest | Overflow::Refuse => false,
-    };
-    loop {
-        let (messages, waiting_bytes) = session.waiting();
-        if limits.reached(messages, waiting_bytes, bytes).is_none() || (promised && !hopeless) {
-            return true;
-        }
-        let reason = match (messages >= limits.messages, bytes > limits.bytes) {
-            (_, true) => DropReason::TooLarge,
-            (true, _) => DropReason::Messages,
-            _ => DropReason::Bytes,
-        };
-        let oldest = session.oldest_waiting().filter(|_| drops_oldest);
-        effects.push(Effect::Dropped { session: session.id, sequence: oldest, reason });
-        let Some(oldest) = oldest else { return false };
-        freezer.write_before_change(session);
-        release(session, oldest, totals, false);
-        match &mut session.assignments {
-            Some(assignments) => assignments.pass(oldest),
-            None => session.queue.pass(oldest),
-        }
-    }
+fn has_room(session: &Session, weight: Weight) -> bool {
+    let (messages, bytes) = session.waiting();
+    session.queue.has_window() || session.limits.reached(messages, bytes, weight.bytes()).is_none()
 }

@@ -8,30 +8,31 @@ use crate::page::{self, PageRef, Record};
 use crate::queue::Queue;
 use crate::rows::RowReader;
 use crate::session::Session;
+use crate::stored_entry::StoredEntry;
 use nightjar_base::{ShardId, TablesError, parts};
 use nightjar_mqtt::{Message, QoS};
 use std::iter::Peekable;
 use std::sync::Arc;
 
 /// Takes entries in order until a bound is reached.
-pub(crate) struct QueueReader<'a> {
+pub(crate) struct QueueReader<'a, T> {
     queue: &'a Queue,
     from: u64,
     position: u64,
     entries_left: usize,
     bytes_left: usize,
     empty: &'a Arc<Message>,
-    out: &'a mut Vec<Entry>,
+    out: &'a mut Vec<T>,
 }
 
-impl<'a> QueueReader<'a> {
+impl<'a, T: From<StoredEntry>> QueueReader<'a, T> {
     pub(crate) fn new(
         queue: &'a Queue,
         from: u64,
         max_entries: usize,
         max_bytes: usize,
         empty: &'a Arc<Message>,
-        out: &'a mut Vec<Entry>,
+        out: &'a mut Vec<T>,
     ) -> Self {
         Self { queue, from, position: from, entries_left: max_entries, bytes_left: max_bytes.max(1), empty, out }
     }
@@ -45,11 +46,11 @@ impl<'a> QueueReader<'a> {
         self.entries_left == 0 || self.bytes_left == 0
     }
 
-    fn take(&mut self, entry: Entry, size: usize) {
+    fn take(&mut self, entry: StoredEntry, size: usize) {
         self.position = entry.sequence + 1;
         self.entries_left -= 1;
         self.bytes_left = self.bytes_left.saturating_sub(size);
-        self.out.push(entry);
+        self.out.push(entry.into());
     }
 
     /// Takes the received sequences before `sequence`; whether there is room for more.
@@ -68,7 +69,7 @@ impl<'a> QueueReader<'a> {
                 share: None,
                 pubrec_received: true,
             };
-            self.take(entry, 0);
+            self.take(StoredEntry { entry, arrived: None, history: None }, 0);
         }
         !self.is_full()
     }
@@ -130,7 +131,7 @@ impl<'a> QueueReader<'a> {
 
 /// Reads the entries in pages. Returns whether there is room for more.
 pub(crate) fn take_pages(
-    queue_reader: &mut QueueReader<'_>,
+    queue_reader: &mut QueueReader<'_, impl From<StoredEntry>>,
     shard: ShardId,
     session: &Session,
     large_messages: &LargeMessages,

@@ -9,6 +9,7 @@ use crate::session::Session;
 use crate::shard::Shard;
 use nightjar_base::{Overflow, SessionId};
 use nightjar_mqtt::Message;
+use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -35,7 +36,7 @@ pub enum Quantity {
 }
 
 /// A queue in which places are reserved.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum QueueKey {
     /// A session's.
     Session(SessionId),

@@ -30,7 +30,10 @@ impl Shard {
     pub fn resume_copy(&mut self, copied: Wall, now: Wall) {
         self.delay_sessions(copied, now);
         for id in self.queue_ids() {
-            self.drop_expired(id, now, &mut Vec::new());
+            // The broker makes dead letters of the messages that have exceeded a bridge's `queue_age`.
+            if !self.session(id).is_some_and(|session| session.client_id.starts_with("$bridge/")) {
+                self.drop_expired(id, now, &mut Vec::new());
+            }
             let Some(session) = self.sessions.get_mut(&id) else { continue };
             // Those that were connected are detached at the start, as after a crash.
             session.incarnation = STANDALONE;
@@ -41,7 +44,7 @@ impl Shard {
                     // What expires and was only waiting then is not sent.
                     session.queue.record_empty_flight();
                     if session.queue.len() < LONG_QUEUE {
-                        session.queue.skip(SKIPPED_SEQUENCES);
+                        session.skip_sequences(SKIPPED_SEQUENCES, self.ledger.is_some());
                     }
                 }
             }

@@ -1,8 +1,10 @@
 //! A session's head: all of a session that stays in memory.
 
 use crate::assignments::{Assignments, Holder};
+use crate::dead_letters::DeadLetterInfo;
 use crate::dirty::Dirty;
-use crate::op::{FIRST_UNSENT_IS_EXACT, QueueLimits, Will};
+use crate::ledger::QueueLedger;
+use crate::op::{FIRST_UNSENT_IS_EXACT, NEVER, QueueLimits, STANDALONE, Will};
 use crate::queue::Queue;
 use crate::small_map::SmallMap;
 use nightjar_base::{SessionId, ShardId, Wall};
@@ -73,6 +75,9 @@ pub struct Session {
     /// The packet identifiers of entries that have another one than follows from their sequence.
     #[allow(clippy::box_collection, reason = "seldom there, and every session pays for it")]
     pub(crate) packet_ids: Option<Box<BTreeMap<u64, u16>>>,
+    pub(crate) ledger: QueueLedger,
+    /// Set if this is a dead-letter queue and no session.
+    pub(crate) dead_letters: Option<Box<DeadLetterInfo>>,
     pub(crate) rows: Rows,
 }
 
@@ -118,6 +123,32 @@ pub(crate) struct SubscriptionChanges {
 }
 
 impl Session {
+    /// An empty, detached session that never expires.
+    pub(crate) fn new(id: SessionId, client_id: Arc<str>, limits: QueueLimits) -> Self {
+        Self {
+            id,
+            client_id,
+            user: None,
+            epoch: 0,
+            attached: false,
+            incarnation: STANDALONE,
+            expiry: NEVER,
+            expires: None,
+            will: None,
+            will_due: None,
+            first_unsent: 0,
+            limits,
+            subscriptions: SmallMap::new(),
+            queue: Queue::new(),
+            assignments: None,
+            inbound: None,
+            packet_ids: None,
+            ledger: QueueLedger::default(),
+            dead_letters: None,
+            rows: Rows { session_row_dirty: true, queue_dirty: true, ..Rows::default() },
+        }
+    }
+
     /// The session's number.
     #[must_use]
     pub fn id(&self) -> SessionId {
@@ -371,6 +402,12 @@ impl Session {
         }
     }
 
+    /// The waiting entries that have expired at `now`.
+    #[doc(hidden)]
+    pub fn expired_entries(&self, now: Wall) -> impl Iterator<Item = u64> {
+        self.queue.expired(now).into_iter().filter(|&sequence| self.is_waiting(sequence))
+    }
+
     /// Whether a message in its queue may have expired at `now`.
     #[must_use]
     pub fn may_have_expired_messages(&self, now: Wall) -> bool {
@@ -395,7 +432,7 @@ impl Session {
     #[must_use]
     pub fn owes_will(&self, resumes: bool, now: Wall) -> bool {
         // A session that is resumed does not end, and any other ends now.
-        let expiry = if resumes { crate::NEVER } else { 0 };
+        let expiry = if resumes { NEVER } else { 0 };
         let is_due = |will: &Will| will.due_after(expiry) == 0 || self.will_due.is_some_and(|due| due <= now);
         self.will.as_deref().is_some_and(is_due)
     }

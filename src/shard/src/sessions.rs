@@ -3,7 +3,7 @@
 use crate::freezer::Freezer;
 use crate::session::Session;
 use nightjar_base::{SessionId, ShardId};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasherDefault, Hasher};
 
 /// Hashes session ids. We assign them ourselves, so no client can make them collide.
@@ -35,6 +35,8 @@ impl Hasher for IdHasher {
 #[derive(Debug)]
 pub(crate) struct Sessions {
     by_id: HashMap<SessionId, Box<Session>, BuildHasherDefault<IdHasher>>,
+    /// Kept apart, so that a late operation for an ended session cannot reach its dead letters.
+    pub(crate) dead_letters: BTreeMap<SessionId, Box<Session>>,
     pub(crate) freezer: Freezer,
     /// How many of them a connection has. Whoever attaches one that was there counts it.
     pub(crate) attached: usize,
@@ -42,7 +44,7 @@ pub(crate) struct Sessions {
 
 impl Sessions {
     pub(crate) fn new(shard: ShardId) -> Self {
-        Self { by_id: HashMap::default(), freezer: Freezer::new(shard), attached: 0 }
+        Self { by_id: HashMap::default(), dead_letters: BTreeMap::new(), freezer: Freezer::new(shard), attached: 0 }
     }
 
     pub(crate) fn get(&self, id: &SessionId) -> Option<&Session> {
@@ -59,6 +61,16 @@ impl Sessions {
     /// For what no row has, and for entries at the end of its queue: the session may still have to be written.
     pub(crate) fn get_unwritten(&mut self, id: &SessionId) -> Option<(&mut Session, &mut Freezer)> {
         Some((self.by_id.get_mut(id)?, &mut self.freezer))
+    }
+
+    /// A session or a dead-letter queue.
+    pub(crate) fn stored(&self, id: &SessionId) -> Option<&Session> {
+        self.by_id.get(id).or_else(|| self.dead_letters.get(id)).map(|session| &**session)
+    }
+
+    /// The same for a freeze.
+    pub(crate) fn stored_unwritten(&mut self, id: &SessionId) -> Option<(&mut Session, &mut Freezer)> {
+        Some((self.by_id.get_mut(id).or_else(|| self.dead_letters.get_mut(id))?, &mut self.freezer))
     }
 
     /// Takes a session from its connection of this `epoch`, if that still has it.

@@ -1,11 +1,13 @@
 //! The shard's state, and queries of it.
 
 use crate::batch_dedup::BatchDedup;
+use crate::dead_letters::{DeadLetterIndex, DeadLetterTotals};
 use crate::deadlines::{Deadline, Deadlines};
 use crate::delayed::DelayedStore;
 use crate::dirty::DirtyList;
 use crate::effect::{Due, Entry};
 use crate::freeze::{DeletedRows, Freezing};
+use crate::ledger::ShardLedger;
 use crate::publication_dedup::PublicationDedup;
 use crate::queue_reader;
 use crate::reserve::Reservations;
@@ -13,6 +15,7 @@ use crate::retained::{self, Found, RetainedAge, RetainedTopic};
 use crate::rows::RowReader;
 use crate::session::Session;
 use crate::sessions::Sessions;
+use crate::stored_entry::StoredEntry;
 use crate::users::Users;
 use nightjar_base::{FrozenRows, SessionId, ShardId, Tables, TablesError, Wall};
 use nightjar_dynsec::Directory;
@@ -85,6 +88,9 @@ pub struct Shard {
     pub(crate) generation: u64,
     pub(crate) reservations: Reservations,
     pub(crate) users: Users,
+    /// `None` until all nodes speak cluster protocol 5.
+    pub(crate) ledger: Option<ShardLedger>,
+    pub(crate) dead_letters: DeadLetterIndex,
     /// Replaces the message of an entry with a PUBREC.
     empty: Arc<Message>,
 }
@@ -118,6 +124,8 @@ impl Shard {
             generation: 0,
             reservations: Reservations::default(),
             users: Users::default(),
+            ledger: None,
+            dead_letters: DeadLetterIndex::default(),
             empty: Arc::new(Message::new("", &[], &[])),
         }
     }
@@ -178,7 +186,10 @@ impl Shard {
         const MESSAGE_HEADER_BYTES: u64 = 16;
         let Totals { subscriptions, messages, bytes, unfrozen_bytes } = self.totals;
         let (users, groups, roles) = self.directory().read().counts();
-        let sessions = self.sessions.len() as u64;
+        let dead: DeadLetterTotals = self.dead_letter_totals().into_iter().sum();
+        let messages = messages + dead.messages;
+        let bytes = bytes + dead.bytes;
+        let sessions = self.sessions.len() as u64 + dead.queues;
         // A session has two rows, and at least one more if it has messages.
         let rows = 2 * sessions
             + sessions.min(messages)
@@ -304,7 +315,27 @@ impl Shard {
         max_bytes: usize,
         out: &mut Vec<Entry>,
     ) -> Result<u64, TablesError> {
-        let Some(session) = self.sessions.get(&session) else { return Ok(from) };
+        if self.session(session).is_none() {
+            return Ok(from);
+        }
+        self.read_stored(tables, session, from, max_entries, max_bytes, out)
+    }
+
+    /// Like [`Self::read_queue`], but also for dead-letter queues, and optionally with arrival times.
+    ///
+    /// # Errors
+    /// When the tables cannot be read or are damaged.
+    #[doc(hidden)]
+    pub fn read_stored(
+        &self,
+        tables: &dyn Tables,
+        queue: SessionId,
+        from: u64,
+        max_entries: usize,
+        max_bytes: usize,
+        out: &mut Vec<impl From<StoredEntry>>,
+    ) -> Result<u64, TablesError> {
+        let Some(session) = self.sessions.stored(&queue) else { return Ok(from) };
         let mut queue_reader =
             queue_reader::QueueReader::new(&session.queue, from, max_entries, max_bytes, &self.empty, out);
         if !queue_reader::take_pages(

@@ -1,6 +1,7 @@
 //! The weight of a queue entry, in two bytes.
 
 use crate::reserve::bytes_of;
+use crate::stored_entry::StoredEntry;
 use nightjar_mqtt::Message;
 
 /// The bytes of an entry in 16 bits: an 11-bit mantissa and a 5-bit exponent, rounded up; 0 is "no entry".
@@ -26,6 +27,12 @@ impl Weight {
     /// The weight of a message that is sent with these subscription identifiers.
     pub(crate) fn of_entry(message: &Message, identifiers: &[u32]) -> Self {
         Self::of(bytes_of(message, identifiers.len()))
+    }
+
+    pub(crate) fn of_stored(entry: &StoredEntry) -> Self {
+        let identifiers = entry.identifiers.as_ref().map_or(0, |identifiers| identifiers.len());
+        let detail = entry.history.as_ref().map_or(0, |history| history.detail.len());
+        Self::of(bytes_of(&entry.message, identifiers) + detail as u64)
     }
 
     /// In bytes.

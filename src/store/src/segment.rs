@@ -12,7 +12,7 @@ pub(crate) const HEADER_BLOCK: usize = 12 << 10;
 /// The version of the records' content. Raise it for any change, so that an older program reports a newer directory
 /// instead of a damaged one. The operations of an optional feature are the exception, because a higher version would
 /// prevent a rollback for all other users.
-const CONTENT: u32 = 1;
+const CONTENT: u32 = 2;
 /// The formats of this program. A cluster node has the second: its journal contains the logs of all Raft groups, one for
 /// each shard and the control group's.
 const STANDALONE_FORMAT: u32 = 2 * CONTENT + 1;
@@ -292,11 +292,11 @@ mod tests {
     #[test]
     fn a_newer_format_is_not_reported_as_damage() {
         let (mut content, _) = segment(&[50], 1);
-        content[8] = 5;
+        content[8] = 7;
         assert!(matches!(check(&content), Err(StoreError::Corrupt { .. })));
         let crc = crc32fast::hash(&content[..HEADER_BYTES - 4]);
         content[HEADER_BYTES - 4..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
-        assert!(matches!(check(&content), Err(StoreError::NewerFormat { found: 5, known: 4, .. })));
+        assert!(matches!(check(&content), Err(StoreError::NewerFormat { found: 7, known: 6, .. })));
     }
 
     #[test]
@@ -310,7 +310,7 @@ mod tests {
         let operations = (0..).take_while(is_known).count();
         assert_eq!(
             (CONTENT, operations),
-            (1, 34),
+            (2, 42),
             "raise CONTENT, unless only an optional feature writes the operation"
         );
     }

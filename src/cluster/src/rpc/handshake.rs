@@ -7,7 +7,7 @@ use nightjar_telemetry::escape;
 use std::sync::Arc;
 
 /// The newest protocol version of this program: the requests between nodes and the operations that they replicate. It
-/// speaks the three versions before as well, so nodes can be upgraded one after the other. What a cluster speaks is
+/// speaks the four versions before as well, so nodes can be upgraded one after the other. What a cluster speaks is
 /// [`Control::protocol`](nightjar_control::Control::protocol), which is raised when the last node has the newer
 /// program.
 ///
@@ -18,9 +18,9 @@ use std::sync::Arc;
 ///   the new version. Existing formats keep all their fields: an older node accepts no more and no fewer.
 /// - An operation keeps its effect, since all replicas must do the same. For another effect, add another operation.
 /// - Snapshots carry rows to other nodes, so a row may have a new format only if a new operation wrote it.
-pub const PROTOCOL: u16 = 4;
+pub const PROTOCOL: u16 = 5;
 /// The number of versions before its newest one that a program speaks.
-const OLDER_VERSIONS: u16 = 3;
+const OLDER_VERSIONS: u16 = 4;
 /// The longest name and address of a node.
 const MAX_NAME_BYTES: usize = 256;
 

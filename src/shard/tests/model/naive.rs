@@ -353,6 +353,14 @@ impl Naive {
             }
             // They have tests of their own.
             Op::ChangeUsers { .. } | Op::Delay { .. } | Op::RemoveDelayed { .. } => {}
+            Op::EnableLedger
+            | Op::SetOwnExpiry { .. }
+            | Op::Discard { .. }
+            | Op::SetAside { .. }
+            | Op::Retire { .. }
+            | Op::RetireGroup { .. }
+            | Op::Requeue { .. }
+            | Op::RemoveDeadLetters { .. } => unreachable!("see rules/dead_letters.rs"),
             Op::AttachOwn { .. } => unreachable!("the model knows no owners: see rules/users.rs"),
             Op::DropExpired { session, now } => {
                 let Some(session) = self.sessions.get_mut(&session.0) else { return };

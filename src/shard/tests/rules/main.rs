@@ -4,6 +4,7 @@
 mod batches;
 mod bench;
 mod copies;
+mod dead_letters;
 mod delayed;
 mod format;
 mod incarnations;

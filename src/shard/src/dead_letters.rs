@@ -1,0 +1,253 @@
+//! Dead letters: messages that left their queue undelivered, and are kept for an operator.
+//!
+//! A dead-letter queue has one destination and one reason. It is stored like the queue of a session, so an ending session
+//! becomes one without copying its pages. Single messages travel in their operation, because applying reads no tables.
+
+use crate::apply::mark_dirty;
+use crate::effect::{Effect, GroupEntry};
+use crate::ledger::{self, Reason};
+use crate::op::{QueueLimits, STANDALONE};
+use crate::queue::Released;
+use crate::queue_ops::share_of;
+use crate::reserve::QueueKey;
+use crate::session::{Rows, Session};
+use crate::shard::Shard;
+use crate::stored_entry::StoredEntry;
+use crate::weight::Weight;
+use nightjar_base::{SessionId, Wall};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// A dead-letter queue accepts messages for this long, because the age limit applies to whole queues.
+const APPEND_WINDOW_MS: u64 = 3_600_000;
+
+/// What the messages of a dead-letter queue have in common, besides their destination. This is a stored format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeadLetterInfo {
+    /// Why they were not delivered.
+    pub reason: Reason,
+    /// When the first one became a dead letter.
+    pub since: Wall,
+    /// When the last one became a dead letter.
+    pub latest: Wall,
+}
+
+/// The size of a set of dead-letter queues.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DeadLetterTotals {
+    /// The number of queues.
+    pub queues: u64,
+    /// The number of messages.
+    pub messages: u64,
+    /// The size of the messages.
+    pub bytes: u64,
+}
+
+/// Finds dead-letter queues. A queue is taken out before it changes, and inserted again afterwards.
+#[derive(Debug, Default)]
+pub(crate) struct DeadLetterIndex {
+    by_destination: BTreeSet<(Arc<str>, Reason, SessionId)>,
+    /// Both arrays are indexed by [`Reason::needs_attention`].
+    by_age: [BTreeSet<(Wall, SessionId)>; 2],
+    totals: [DeadLetterTotals; 2],
+}
+
+impl DeadLetterIndex {
+    fn insert(&mut self, queue: &Session) {
+        let Some(info) = queue.dead_letter_info() else { return };
+        let class = usize::from(info.reason.needs_attention());
+        self.by_destination.insert((Arc::clone(&queue.client_id), info.reason, queue.id));
+        self.by_age[class].insert((info.latest, queue.id));
+        self.totals[class].queues += 1;
+        self.totals[class].messages += queue.queued();
+        self.totals[class].bytes += queue.queued_bytes();
+    }
+
+    fn remove(&mut self, queue: &Session) {
+        let Some(info) = queue.dead_letter_info() else { return };
+        let class = usize::from(info.reason.needs_attention());
+        self.by_destination.remove(&(Arc::clone(&queue.client_id), info.reason, queue.id));
+        self.by_age[class].remove(&(info.latest, queue.id));
+        self.totals[class].queues -= 1;
+        self.totals[class].messages -= queue.queued();
+        self.totals[class].bytes -= queue.queued_bytes();
+    }
+}
+
+impl std::iter::Sum for DeadLetterTotals {
+    fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
+        parts.fold(Self::default(), |sum, part| Self {
+            queues: sum.queues + part.queues,
+            messages: sum.messages + part.messages,
+            bytes: sum.bytes + part.bytes,
+        })
+    }
+}
+
+impl Session {
+    /// `Some` for a dead-letter queue, whose client ID is the original destination.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn dead_letter_info(&self) -> Option<DeadLetterInfo> {
+        self.dead_letters.as_deref().copied()
+    }
+}
+
+impl Shard {
+    /// The dead-letter queues from the ID `from` on, in the order of their IDs. None is empty.
+    #[doc(hidden)]
+    pub fn dead_letter_queues(&self, from: SessionId) -> impl DoubleEndedIterator<Item = &Session> {
+        self.sessions.dead_letters.range(from..).map(|(_, queue)| &**queue)
+    }
+
+    /// The dead-letter queues of one destination and reason, oldest first.
+    #[doc(hidden)]
+    pub fn dead_letters_for(
+        &self,
+        destination: &Arc<str>,
+        reason: Reason,
+    ) -> impl DoubleEndedIterator<Item = &Session> {
+        let key = |id| (Arc::clone(destination), reason, SessionId(id));
+        let found = self.dead_letters.by_destination.range(key(0)..=key(u64::MAX));
+        found.filter_map(|(.., id)| self.sessions.stored(id))
+    }
+
+    /// The dead-letter queues that need attention, or the others, oldest first.
+    #[doc(hidden)]
+    pub fn dead_letters_by_age(&self, needs_attention: bool) -> impl Iterator<Item = &Session> {
+        self.dead_letters.by_age[usize::from(needs_attention)].iter().filter_map(|(_, id)| self.sessions.stored(id))
+    }
+
+    /// The size of the routine dead letters, and of those that need attention.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn dead_letter_totals(&self) -> [DeadLetterTotals; 2] {
+        self.dead_letters.totals
+    }
+
+    /// Appends dead letters without removing them from any queue. Only an import may call this directly.
+    #[doc(hidden)]
+    pub fn add_dead_letters(
+        &mut self,
+        destination: Arc<str>,
+        user: Option<Arc<str>>,
+        reason: Reason,
+        entries: Vec<StoredEntry>,
+        now: Wall,
+    ) {
+        let is_open = |queue: &&Session| {
+            let is_recent = |info: DeadLetterInfo| info.since.0.abs_diff(now.0) < APPEND_WINDOW_MS;
+            queue.user == user && queue.dead_letter_info().is_some_and(is_recent)
+        };
+        let open = self.dead_letters_for(&destination, reason).next_back().filter(is_open).map(Session::id);
+        let mut queue = open.and_then(|id| self.take_dead_letter_queue(id)).unwrap_or_else(|| {
+            Box::new(Session { user, ..Session::new(self.new_session_id(), destination, QueueLimits::UNLIMITED) })
+        });
+        let info =
+            queue.dead_letters.get_or_insert_with(|| Box::new(DeadLetterInfo { reason, since: now, latest: now }));
+        info.latest = info.latest.max(now);
+        for mut stored in entries {
+            stored.entry.sequence = queue.queue.next();
+            let weight = Weight::of_stored(&stored);
+            self.totals.unfrozen_bytes += weight.bytes();
+            queue.queue.push(stored, weight);
+        }
+        self.save_dead_letter_queue(queue);
+    }
+
+    pub(crate) fn set_aside(&mut self, queue: SessionId, reason: Reason, mut entries: Vec<StoredEntry>, now: Wall) {
+        entries.retain(|entry| self.remove_undelivered(queue, entry.sequence, reason));
+        if let Some(session) = self.session(queue).filter(|_| !entries.is_empty()) {
+            self.add_dead_letters(share_of(session), session.user.clone(), reason, entries, now);
+        }
+    }
+
+    /// Turns the queue of a session that has ended into a dead-letter queue.
+    pub(crate) fn keep_as_dead_letters(&mut self, ended: Session, reason: Reason, now: Wall) {
+        self.deleted_rows.delete_memberships(&ended);
+        let Rows { dirty, session_row_parts, queue_parts, .. } = ended.rows;
+        let blank = Session::new(ended.id, share_of(&ended), QueueLimits::UNLIMITED);
+        self.save_dead_letter_queue(Box::new(Session {
+            user: ended.user,
+            queue: ended.queue,
+            dead_letters: Some(Box::new(DeadLetterInfo { reason, since: now, latest: now })),
+            rows: Rows { dirty, session_row_parts, queue_parts, ..Rows::default() },
+            ..blank
+        }));
+    }
+
+    /// Appends entries to a queue, whatever its limits. With a `source`, only the entries that it still has are moved.
+    pub(crate) fn requeue(
+        &mut self,
+        source: Option<SessionId>,
+        target: &QueueKey,
+        mut entries: Vec<StoredEntry>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let id = match target {
+            QueueKey::Session(id) if self.session(*id).is_none() => return,
+            QueueKey::Session(id) => *id,
+            // The next published message sets the limits.
+            QueueKey::Group(share) => self.group_queue(share, QueueLimits::UNLIMITED),
+        };
+        if let Some(source) = source {
+            let Some(mut queue) = self.take_dead_letter_queue(source) else { return };
+            entries.retain(|entry| self.release_dead_letter(&mut queue, entry.sequence));
+            self.save_dead_letter_queue(queue);
+        }
+        for mut stored in entries {
+            stored.entry.sequence = self.session(id).map_or(0, Session::next_sequence);
+            let entry = stored.entry.clone();
+            let weight = Weight::of_stored(&stored);
+            self.push_stored(id, stored, weight);
+            effects.push(match target {
+                QueueKey::Session(_) => Effect::Queued { session: id, entry },
+                QueueKey::Group(share) => {
+                    let share = Arc::clone(share);
+                    let queued = GroupEntry { queue: id, share, entry, holder: None, incarnation: STANDALONE };
+                    Effect::QueuedForGroup(Box::new(queued))
+                }
+            });
+        }
+    }
+
+    pub(crate) fn remove_dead_letters(&mut self, id: SessionId, sequences: &[u64], reason: Option<Reason>) {
+        let Some(mut queue) = self.take_dead_letter_queue(id) else { return };
+        let removed = sequences.iter().filter(|sequence| self.release_dead_letter(&mut queue, **sequence)).count();
+        if let Some(reason) = reason {
+            ledger::count(&mut self.ledger, &mut queue, reason, removed as u64);
+        }
+        self.save_dead_letter_queue(queue);
+    }
+
+    fn release_dead_letter(&mut self, queue: &mut Session, sequence: u64) -> bool {
+        let Some(Released { bytes, unfrozen }) = queue.queue.release(sequence) else { return false };
+        self.totals.unfrozen_bytes -= if unfrozen { bytes } else { 0 };
+        true
+    }
+
+    fn take_dead_letter_queue(&mut self, id: SessionId) -> Option<Box<Session>> {
+        let mut queue = self.sessions.dead_letters.remove(&id)?;
+        self.sessions.freezer.write_before_change(&mut queue);
+        self.dead_letters.remove(&queue);
+        Some(queue)
+    }
+
+    /// Stores a changed queue, or deletes it if it is empty.
+    fn save_dead_letter_queue(&mut self, mut queue: Box<Session>) {
+        if queue.queued() == 0 {
+            return self.deleted_rows.delete_session(&queue);
+        }
+        queue.rows.session_row_dirty = true;
+        queue.rows.queue_dirty = true;
+        mark_dirty(&mut self.dirty_sessions, &mut queue);
+        self.insert_dead_letter_queue(queue);
+    }
+
+    pub(crate) fn insert_dead_letter_queue(&mut self, mut queue: Box<Session>) {
+        queue.queue.forget_deliveries();
+        self.dead_letters.insert(&queue);
+        self.sessions.dead_letters.insert(queue.id, queue);
+    }
+}

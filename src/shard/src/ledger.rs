@@ -1,0 +1,218 @@
+//! Durable counts of the messages that queues did not deliver.
+//!
+//! Only the exceptions are counted. The other figures follow from a queue's sequence numbers, so a delivery costs nothing.
+
+use crate::apply::mark_dirty;
+use crate::op::QueueLimits;
+use crate::queue::FIRST_SEQUENCE;
+use crate::queue_ops::release;
+use crate::session::Session;
+use crate::shard::Shard;
+use crate::stored_entry::ArrivalTime;
+use nightjar_base::SessionId;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+macro_rules! reasons {
+    ($($(#[doc = $doc:literal])+ $variant:ident = $name:literal,)+) => {
+        /// Why a message left its queue undelivered. Variants are stored by position, so new ones go at the end.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        pub enum Reason {
+            $($(#[doc = $doc])+ $variant,)+
+        }
+
+        impl Reason {
+            /// All reasons.
+            pub const ALL: &[Self] = &[$(Self::$variant,)+];
+
+            /// The name in the API, in metrics and in exports.
+            #[must_use]
+            pub fn name(self) -> &'static str {
+                match self { $(Self::$variant => $name,)+ }
+            }
+        }
+    };
+}
+
+reasons! {
+    /// The receiver rejected the message, or kept failing on it.
+    Rejected = "rejected",
+    /// The subscriber was not authorized to receive the message.
+    Denied = "denied",
+    /// No rule of the bridge matched the message.
+    Unmatched = "unmatched",
+    /// The message was too large for the receiver.
+    TooLarge = "too_large",
+    /// The message exceeded the bridge's `queue_age`.
+    QueueAge = "queue_age",
+    /// An operator deleted the session or its user.
+    SessionDeleted = "session_deleted",
+    /// The broker's own expiry ended the session or the shared subscription.
+    SessionExpired = "session_expired",
+    /// The client returned as another user or with another mount point.
+    SessionReplaced = "session_replaced",
+    /// An operator removed the bridge.
+    BridgeRemoved = "bridge_removed",
+    /// The queue overflowed under a drop policy.
+    QueueFull = "queue_full",
+    /// The message's expiry interval passed.
+    Expired = "expired",
+    /// The client ended its session, by a clean start or its own expiry interval.
+    ClientRequest = "client_request",
+    /// A dead letter exceeded the age limit or the disk budget.
+    Evicted = "evicted",
+    /// An operator discarded a dead letter.
+    Erased = "erased",
+}
+
+impl Reason {
+    /// Whether messages are kept as dead letters for this reason. Otherwise they are only counted.
+    #[must_use]
+    pub fn keeps_message(self) -> bool {
+        !matches!(self, Self::QueueFull | Self::Expired | Self::ClientRequest | Self::Evicted | Self::Erased)
+    }
+
+    /// Whether dead letters with this reason raise an alert.
+    #[must_use]
+    pub fn needs_attention(self) -> bool {
+        !matches!(self, Self::SessionExpired | Self::QueueAge)
+    }
+
+    /// Parses the reason of a dead letter.
+    ///
+    /// # Errors
+    /// Lists the valid names.
+    pub fn of_dead_letter(name: &str) -> Result<Self, String> {
+        let valid = || Self::ALL.iter().copied().filter(|reason| reason.keeps_message());
+        valid().find(|reason| reason.name() == name).ok_or_else(|| {
+            format!("reason: expected one of {}", valid().map(Self::name).collect::<Vec<_>>().join(", "))
+        })
+    }
+}
+
+/// Numbers of messages by reason.
+pub type ReasonCounts = BTreeMap<Reason, u64>;
+
+/// The state that [`Op::EnableLedger`](crate::op::Op::EnableLedger) adds to a shard. This is a stored format.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct ShardLedger {
+    pub(crate) last_arrival: Option<ArrivalTime>,
+    /// Includes the queues that have ended.
+    pub(crate) undelivered: ReasonCounts,
+}
+
+/// The same for a queue. This is a stored format.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct QueueLedger {
+    /// Sequences that were skipped, or whose messages had left before counting began.
+    pub(crate) uncounted: u64,
+    pub(crate) exceptions: Option<Box<Exceptions>>,
+    /// The client chose its session expiry interval, so the expiry discards the queue.
+    pub(crate) has_own_expiry: bool,
+    /// The limits were lowered below the backlog, which must not be trimmed.
+    pub(crate) is_over_limit: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Exceptions {
+    undelivered: ReasonCounts,
+    /// The undelivered messages that never got a sequence.
+    pub(crate) never_queued: u64,
+}
+
+/// What has become of a queue's messages. `accepted` is the sum of the other fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Account {
+    /// Messages that were routed or replayed to the queue.
+    pub accepted: u64,
+    /// Messages that the receiver acknowledged, or that moved to another member of a shared subscription.
+    pub delivered: u64,
+    /// Messages that are waiting or in flight.
+    pub queued: u64,
+    /// Dead letters and discarded messages.
+    pub undelivered: ReasonCounts,
+}
+
+/// Counts messages that have left `session` undelivered. The caller marks the session as changed.
+pub(crate) fn count(ledger: &mut Option<ShardLedger>, session: &mut Session, reason: Reason, messages: u64) {
+    let Some(ledger) = ledger.as_mut().filter(|_| messages > 0) else { return };
+    *ledger.undelivered.entry(reason).or_default() += messages;
+    *session.ledger.exceptions.get_or_insert_default().undelivered.entry(reason).or_default() += messages;
+    session.rows.queue_dirty = true;
+}
+
+impl Session {
+    /// What has become of the queue's messages.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn account(&self) -> Account {
+        let Exceptions { undelivered, never_queued } = self.ledger.exceptions.as_deref().cloned().unwrap_or_default();
+        let accepted = (self.queue.next() - FIRST_SEQUENCE).saturating_sub(self.ledger.uncounted) + never_queued;
+        let queued = self.queue.len();
+        let delivered = accepted.saturating_sub(queued + undelivered.values().sum::<u64>());
+        Account { accepted, delivered, queued, undelivered }
+    }
+
+    pub(crate) fn change_limits(&mut self, limits: QueueLimits, has_ledger: bool) {
+        if has_ledger && self.limits != limits {
+            let is_over_limit = self.queue.len() > limits.messages || self.queue.bytes() > limits.bytes;
+            self.rows.queue_dirty |= std::mem::replace(&mut self.ledger.is_over_limit, is_over_limit) != is_over_limit;
+        }
+        self.limits = limits;
+    }
+
+    pub(crate) fn skip_sequences(&mut self, count: u64, has_ledger: bool) {
+        self.queue.skip(count);
+        self.ledger.uncounted += if has_ledger { count } else { 0 };
+    }
+}
+
+impl Shard {
+    /// Whether the shard records arrival times, dead letters and counts.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_ledger(&self) -> bool {
+        self.ledger.is_some()
+    }
+
+    /// The messages that any queue of the shard did not deliver.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn undelivered(&self) -> ReasonCounts {
+        self.ledger.as_ref().map(|ledger| ledger.undelivered.clone()).unwrap_or_default()
+    }
+
+    pub(crate) fn enable_ledger(&mut self) {
+        if self.ledger.is_some() {
+            return;
+        }
+        self.ledger = Some(ShardLedger::default());
+        let finished = |session: &Session| (session.id, session.queue.next() - FIRST_SEQUENCE - session.queue.len());
+        let mut used: Vec<_> = self.sessions.values().map(finished).filter(|(_, count)| *count > 0).collect();
+        used.sort_unstable();
+        for (id, count) in used {
+            let Some(session) = self.sessions.get_mut(&id) else { continue };
+            session.ledger.uncounted = count;
+            session.rows.queue_dirty = true;
+            mark_dirty(&mut self.dirty_sessions, session);
+        }
+    }
+
+    /// Removes an entry and counts it. Returns false if it has already left the queue.
+    pub(crate) fn remove_undelivered(&mut self, queue: SessionId, sequence: u64, reason: Reason) -> bool {
+        let Some(session) = self.sessions.get_mut(&queue) else { return false };
+        let was_queued = release(session, sequence, &mut self.totals, false);
+        count(&mut self.ledger, session, reason, was_queued.into());
+        session.rows.queue_dirty = true;
+        mark_dirty(&mut self.dirty_sessions, session);
+        was_queued
+    }
+
+    pub(crate) fn set_own_expiry(&mut self, client_id: &str, epoch: u64) {
+        let Some(id) = self.by_client.get(client_id) else { return };
+        let Some(session) = self.sessions.get_mut(id).filter(|session| session.epoch == epoch) else { return };
+        session.ledger.has_own_expiry = true;
+        session.rows.queue_dirty = true;
+        mark_dirty(&mut self.dirty_sessions, session);
+    }
+}

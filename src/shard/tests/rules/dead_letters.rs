@@ -1,0 +1,115 @@
+//! Dead letters, arrival times and counts.
+
+use crate::bench::{Attach, Bench, enqueue_to, subscribe, write};
+use nightjar_base::{SessionId, ShardId, Wall, fnv1a};
+use nightjar_shard::internal::{Op, Reason, StoredEntry};
+use nightjar_shard::{QueueKey, Session, Shard};
+
+fn with_ledger() -> (Bench, SessionId) {
+    let mut bench = Bench::new();
+    bench.apply(Op::EnableLedger);
+    let (session, _) = bench.attach(Attach::default());
+    (bench, session)
+}
+
+fn read(bench: &Bench, queue: SessionId) -> Vec<StoredEntry> {
+    let mut entries = Vec::new();
+    bench.shard.read_stored(&bench.tables, queue, 0, usize::MAX, usize::MAX, &mut entries).unwrap();
+    entries
+}
+
+fn enqueue_at(session: SessionId, payload: &[u8], time: u64) -> Op {
+    let mut op = enqueue_to(&[session], payload);
+    if let Op::Enqueue { now, .. } = &mut op {
+        *now = Wall(time);
+    }
+    op
+}
+
+fn retire(session: SessionId) -> Op {
+    Op::Retire { session, epoch: None, reason: Reason::SessionDeleted, now: Wall(1) }
+}
+
+fn describe(bench: &Bench) -> impl PartialEq + std::fmt::Debug + use<> {
+    let queues = bench.shard.sessions().chain(bench.shard.dead_letter_queues(SessionId(0)));
+    let queues: Vec<_> =
+        queues.map(|queue| (queue.id(), queue.dead_letter_info(), queue.account(), read(bench, queue.id()))).collect();
+    (queues, bench.shard.dead_letter_totals(), bench.shard.undelivered(), bench.shard.queued_bytes())
+}
+
+#[test]
+fn a_whole_queue_becomes_dead_letters_without_a_copy() {
+    let (mut bench, session) = with_ledger();
+    for _ in 0..1_000 {
+        bench.enqueue(session, &[0; 500]);
+    }
+    bench.checkpoint();
+    bench.apply(retire(session));
+    bench.enqueue(session, b"late");
+    assert_eq!(bench.checkpoint(), 3, "the meta row, the session row and the queue row");
+    bench.reload();
+    assert_eq!(
+        (read(&bench, session).len(), bench.shard.queued_messages(), bench.shard.session_count()),
+        (1_000, 0, 0)
+    );
+}
+
+#[test]
+fn arrival_times_are_distinct_and_follow_a_corrected_clock() {
+    let (mut bench, session) = with_ledger();
+    for time in [9_000, 9_000, 8_999, 9_001, 1_000] {
+        bench.apply(enqueue_at(session, b"", time));
+        bench.reload();
+    }
+    let times: Vec<u64> = read(&bench, session).iter().map(|entry| entry.arrived.unwrap().0.get()).collect();
+    assert_eq!(times, [9_000_000, 9_000_001, 9_000_002, 9_001_000, 1_000_000]);
+}
+
+#[test]
+fn the_state_does_not_depend_on_when_checkpoints_run() {
+    for seed in 0..40_u64 {
+        let (mut plain, mut session) = with_ledger();
+        let (mut frozen, _) = with_ledger();
+        let mut at_freeze = None;
+        for step in 0..150 {
+            let random = fnv1a(format!("{seed} {step} step").as_bytes()) >> 16;
+            let dead = plain.shard.dead_letter_queues(SessionId(0)).next().map_or(SessionId(0), Session::id);
+            let some = |queue| {
+                read(&plain, queue).into_iter().step_by(2).map(|entry| entry.leaving(queue, "why")).collect::<Vec<_>>()
+            };
+            let op = match random % 12 {
+                0 => retire(session),
+                1 | 2 => {
+                    Op::SetAside { queue: session, reason: Reason::Denied, entries: some(session), now: Wall(step) }
+                }
+                3 | 4 => Op::Requeue { source: Some(dead), target: QueueKey::Session(session), entries: some(dead) },
+                5 => Op::RemoveDeadLetters {
+                    queue: dead,
+                    sequences: some(dead).iter().map(|entry| entry.sequence).collect(),
+                    reason: Some(Reason::Erased),
+                },
+                6 => subscribe(session, "t", false),
+                _ => enqueue_at(session, &vec![1; random as usize % 6_000], step),
+            };
+            for bench in [&mut plain, &mut frozen] {
+                bench.apply(op.clone());
+                if matches!(op, Op::Retire { .. }) {
+                    session = bench.attach(Attach::default()).0;
+                }
+            }
+            let expected = at_freeze.get_or_insert_with(|| {
+                frozen.shard.begin_freeze();
+                describe(&plain)
+            });
+            if let Some(rows) = frozen.shard.continue_freeze(&frozen.tables, 4).unwrap() {
+                write(&mut frozen.tables, &rows.to_changes());
+                frozen.shard.thaw();
+                let running = std::mem::replace(&mut frozen.shard, Shard::load(ShardId(0), &frozen.tables).unwrap());
+                assert!(describe(&frozen) == *expected, "seed {seed}, step {step}: the checkpoint differs");
+                frozen.shard = running;
+                at_freeze = None;
+            }
+            assert!(describe(&frozen) == describe(&plain), "seed {seed}, step {step}");
+        }
+    }
+}
