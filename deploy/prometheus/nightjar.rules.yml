@@ -167,6 +167,30 @@ groups:
           summary: "Bridge {{ $labels.bridge }} in {{ $labels.job }} is not running on any node"
           description: "The assigned node may be down, or the bridge may be missing from its configuration."
           runbook: docs/alerts.md#bridge_nowhere
+      - alert: NightjarBridgeMissing
+        expr: max by (job) (nightjar_alerts{alert="bridge_missing"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A bridge has a queue but is not configured in {{ $labels.job }}"
+          description: "Restore, rename or remove the bridge."
+          runbook: docs/alerts.md#bridge_missing
+      - alert: NightjarQueueFilling
+        expr: max by (job) (nightjar_alerts{alert="queue_filling"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A queue is nearly full in {{ $labels.job }}"
+          description: "Check its consumer, or raise its limit."
+          runbook: docs/alerts.md#queue_filling
+      - alert: NightjarDeadLetters
+        expr: max by (job) (nightjar_alerts{alert="dead_letters"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Dead letters are waiting in {{ $labels.job }}"
+          description: "Fix the cause and replay them, or discard them."
+          runbook: docs/alerts.md#dead_letters
       - alert: NightjarBridgeRefused
         expr: >-
           nightjar_alert_subjects{alert="bridge_refused"} > 0

@@ -145,6 +145,10 @@ impl NodeApi for NodeShared {
         state.watcher.errors().chain(download).chain(config).collect()
     }
 
+    fn missing_bridges(&self) -> BTreeMap<String, u64> {
+        NodeShared::missing_bridges(self)
+    }
+
     fn secret_mismatches(&self) -> BTreeMap<String, String> {
         self.member.as_ref().map(|member| member.secret_mismatches()).unwrap_or_default()
     }

@@ -9,7 +9,14 @@ use nightjar_bridge::internal::BridgeConfig;
 use nightjar_cluster::Member;
 use nightjar_config::internal::{Config, Loaded};
 use nightjar_config::{BridgeOverrides, ConfigError, ConfigErrors, Durability, Origin, OverridesFile};
+use nightjar_platform::task;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
+
+/// How long a removal waits for the node that runs the bridge to stop it.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Stores the overrides of bridge settings. The place is chosen at the start, since the data folder cannot change
 /// later.
@@ -61,10 +68,38 @@ impl OverridesStore {
 impl NodeShared {
     /// Changes a bridge, stores the change and applies it. If any of that fails nothing has changed.
     pub(super) async fn change_bridge(&self, name: &str, change: BridgeChange) -> Result<(), BridgeChangeError> {
+        let removes = matches!(change, BridgeChange::Remove);
         match &self.member {
-            None => self.change_bridge_alone(name, change),
-            Some(member) => self.change_bridge_in_cluster(member, name, change).await,
+            _ if removes && self.missing_bridges().contains_key(name) => {}
+            None => self.change_bridge_alone(name, change)?,
+            Some(member) => self.change_bridge_in_cluster(member, name, change).await?,
         }
+        if removes {
+            // The owner would create the session again. If it does so after the timeout, an alert reports that.
+            let released = async {
+                while self.is_bridge_in_cluster(name) {
+                    task::sleep(RELEASE_POLL_INTERVAL).await;
+                }
+            };
+            let _ = task::timeout(RELEASE_TIMEOUT, released).await;
+            self.bridges.purge(name).await;
+        }
+        Ok(())
+    }
+
+    fn is_bridge_in_cluster(&self, name: &str) -> bool {
+        self.member.as_ref().is_some_and(|member| member.has_bridge(name))
+    }
+
+    /// The names and queue lengths of the bridges that have a session, but that no node has configured.
+    pub(super) fn missing_bridges(&self) -> BTreeMap<String, u64> {
+        let mut missing = self.bridges.unconfigured();
+        // A starting node has not passed its configuration to the bridges yet.
+        missing.retain(|name, _| {
+            !self.is_bridge_in_cluster(name)
+                && self.state.lock().loaded.config.bridges.iter().all(|bridge| bridge.name != *name)
+        });
+        missing
     }
 
     async fn change_bridge_in_cluster(
@@ -119,9 +154,12 @@ impl NodeShared {
     fn change_bridge_alone(&self, name: &str, change: BridgeChange) -> Result<(), BridgeChangeError> {
         // The lock is held to the end, so changes and reloads run one after the other.
         let mut state = self.state.lock();
+        let removed = matches!(change, BridgeChange::Remove).then(|| name.to_owned());
         let (new, loaded) = self.prepare_bridge_change(&state, name, change)?;
-        let changes =
-            self.apply_config(&mut state, loaded, |state| state.overrides.write(new)).map_err(change_error)?.changes;
+        let changes = self
+            .apply_config(&mut state, loaded, removed.as_slice(), |state| state.overrides.write(new))
+            .map_err(change_error)?
+            .changes;
         // An added or removed bridge is reported as its table.
         let (table, prefix) = (format!("bridges.{name}"), format!("bridges.{name}."));
         // The whole configuration was read again, so edits of the config file since the last reload are applied too.

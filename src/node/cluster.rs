@@ -236,7 +236,7 @@ pub(super) async fn prepare_bridges(
     });
     let names: BTreeSet<String> = bridges.iter().map(|plan| plan.bridge.name.clone()).collect();
     let handle = Handle::new(Arc::clone(&shared.broker));
-    shared.bridges.reconfigure(bridges)?;
+    shared.bridges.reconfigure(bridges, &[])?;
     member.want_bridges(names.clone());
     let started = shared.clock.tick();
     let has_session = |name: &String| handle.has_session(&format!("{BRIDGE_PREFIX}{name}"));

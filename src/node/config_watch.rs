@@ -196,7 +196,7 @@ impl NodeShared {
             }
             state.overrides.write(overrides)
         };
-        self.apply_config(state, loaded, commit).map(Some)
+        self.apply_config(state, loaded, &[], commit).map(Some)
     }
 
     /// The files that the configuration on disk names, as far as it can be read.

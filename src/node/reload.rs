@@ -96,7 +96,7 @@ impl NodeShared {
     fn try_reload(&self) -> Result<ReloadOutcome, ReloadError> {
         let mut state = self.state.lock();
         let (loaded, overrides) = self.read_config(&state)?;
-        self.apply_config(&mut state, loaded, |state| state.overrides.write(overrides))
+        self.apply_config(&mut state, loaded, &[], |state| state.overrides.write(overrides))
     }
 
     /// Reads the configuration, and returns it with the bridge overrides that it includes.
@@ -110,6 +110,7 @@ impl NodeShared {
         &self,
         state: &mut State,
         loaded: Loaded,
+        removed_bridges: &[String],
         save_overrides: impl FnOnce(&mut State) -> Result<(), ReloadError>,
     ) -> Result<ReloadOutcome, ReloadError> {
         if !state.listeners.are_open() {
@@ -146,7 +147,7 @@ impl NodeShared {
         self.local_listener.reload(&loaded.config);
         new.apply(&self.broker);
         self.broker.drop_revoked();
-        if let Err(error) = self.bridges.reconfigure(bridges) {
+        if let Err(error) = self.bridges.reconfigure(bridges, removed_bridges) {
             tracing::error!(%error, "cannot start a bridge");
         }
         if let Some(member) = &self.member {

@@ -275,6 +275,7 @@ impl Described {
 fn example_of(path: &str) -> String {
     let names = [
         ("{client_id}", "a"),
+        ("{queue}", "a"),
         ("{topic}", "t%2Fr"),
         ("{id}", "1-1-0"),
         ("{bridge}", "hub"),
@@ -316,6 +317,9 @@ const CHANGE: &str = r##"
     200 DELETE /api/v1/retained?filter=t/%23
     200 DELETE /api/v1/delayed?filter=other/%23
     422 DELETE /api/v1/delayed
+    422 DELETE /api/v1/dead-letters
+    200 POST /api/v1/dead-letters/replay?all=true
+    200 DELETE /api/v1/dead-letters?reason=denied
     404 DELETE /api/v1/delayed/1-1-0
     204 DELETE /api/v1/clients/p
     404 DELETE /api/v1/clients/nobody

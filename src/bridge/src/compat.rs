@@ -67,7 +67,8 @@ impl Bridges {
     /// # Errors
     /// When a thread for a new bridge cannot be started.
     pub fn replace(&self, configs: Vec<BridgeConfig>) -> io::Result<()> {
-        self.reconfigure(configs.into_iter().map(BridgeConfig::into_internal).collect())
+        let all: Vec<String> = self.inspect_all().into_iter().map(|bridge| bridge.config.bridge.name).collect();
+        self.reconfigure(configs.into_iter().map(BridgeConfig::into_internal).collect(), &all)
     }
 
     /// Like [`Self::replace`], for the start of the node: returns when every bridge has its session, so that no message

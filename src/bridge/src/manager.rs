@@ -4,10 +4,12 @@
 use super::internal::BridgeConfig;
 use super::status::{BridgeActivity, BridgeState, BridgeStatus};
 use super::{BridgeHost, Counts};
+use crate::mqtt::MqttRemote;
 use crate::queue::{self, Node, Queue, client_id, session_settings};
 use crate::task::{BridgeCommand, BridgeTask, StartupGuard};
 use nightjar_base::{Wall, millis};
-use nightjar_broker::{BridgeQueue, Handle, Listener, LoopDrops};
+use nightjar_broker::{BRIDGE_PREFIX, BridgeQueue, Handle, Listener, LoopDrops, bridge_state_topic};
+use nightjar_mqtt::{Message, QoS};
 use nightjar_platform::clock::Clock;
 use nightjar_platform::task;
 use parking_lot::Mutex;
@@ -94,15 +96,15 @@ impl Bridges {
         Self { node: Node { host, handle, clock, ways: Arc::default() }, state: Mutex::default() }
     }
 
-    /// Replaces all bridges: starts new ones, reconfigures changed ones, and removes those that `configs` does not
-    /// name, with their queues.
+    /// Replaces all bridges: starts new ones, reconfigures changed ones, and stops those that `configs` does not name.
+    /// Those keep their sessions, unless they are in `removed`.
     ///
     /// # Errors
     /// When a thread for a new bridge cannot be started.
     #[doc(hidden)]
-    pub fn reconfigure(&self, configs: Vec<BridgeConfig>) -> io::Result<()> {
+    pub fn reconfigure(&self, configs: Vec<BridgeConfig>, removed: &[String]) -> io::Result<()> {
         let (startup_guard, _) = sync_channel(1);
-        self.replace_guarded(configs, &startup_guard)
+        self.replace_guarded(configs, removed, &startup_guard)
     }
 
     /// Like [`Self::reconfigure`], for the start of the node: returns when every bridge has its session, so that no message
@@ -113,32 +115,45 @@ impl Bridges {
     #[doc(hidden)]
     pub fn start_all(&self, configs: Vec<BridgeConfig>) -> io::Result<()> {
         let (startup_guard, all_started) = sync_channel(1);
-        self.replace_guarded(configs, &startup_guard)?;
+        self.replace_guarded(configs, &[], &startup_guard)?;
         drop(startup_guard);
         // Returns when all guards are dropped; no bridge ever sends anything.
         let _ = all_started.recv_timeout(PREPARE_TIMEOUT);
         Ok(())
     }
 
-    fn replace_guarded(&self, configs: Vec<BridgeConfig>, startup_guard: &StartupGuard) -> io::Result<()> {
-        let loop_window = configs.iter().filter_map(|plan| plan.bridge.loop_window).max();
-        let max_hops = configs.iter().map(|plan| plan.bridge.max_hops).max().unwrap_or_default();
-        self.node.handle.guard_loops(configs.len(), loop_window.map_or(0, millis), max_hops);
+    fn replace_guarded(
+        &self,
+        configs: Vec<BridgeConfig>,
+        removed: &[String],
+        startup_guard: &StartupGuard,
+    ) -> io::Result<()> {
+        let to_brokers = || configs.iter().map(|config| &config.bridge).filter(|bridge| bridge.sink.is_none());
+        let loop_window = to_brokers().filter_map(|bridge| bridge.loop_window).max();
+        let max_hops = to_brokers().map(|bridge| bridge.max_hops).max().unwrap_or_default();
+        self.node.handle.guard_loops(to_brokers().count(), loop_window.map_or(0, millis), max_hops);
         for config in &configs {
             let session = session_settings(config, &config.limits, false, false);
             self.node.handle.expect_session(&session, config.bridge.sink.is_some());
         }
         let mut state = self.state.lock();
         let named = |name: &String| configs.iter().any(|plan| plan.bridge.name == *name);
-        let removed: Vec<String> = state.bridges.keys().filter(|name| !named(name)).cloned().collect();
-        for name in removed {
+        let missing: Vec<String> = state.bridges.keys().filter(|name| !named(name)).cloned().collect();
+        for name in missing {
             if let Some(one) = state.bridges.remove(&name) {
-                match self.node.handle.bridge_queue(&client_id(&name)).messages {
-                    0 => tracing::info!(bridge = name, "bridge removed"),
-                    queued => tracing::warn!(bridge = name, queued, "bridge removed before its queue was drained"),
-                }
+                let queued = self.node.handle.bridge_queue(&client_id(&name)).messages;
                 // In a cluster another node may still run the bridge and need its session.
-                let command = if state.assigned.is_some() { BridgeCommand::Stop } else { BridgeCommand::Remove };
+                let command = if state.assigned.is_none() && removed.contains(&name) {
+                    tracing::info!(bridge = name, queued, "bridge removed");
+                    BridgeCommand::Remove
+                } else {
+                    tracing::warn!(
+                        bridge = name,
+                        queued,
+                        "the bridge is no longer configured: its queue is kept until it is removed"
+                    );
+                    BridgeCommand::Stop
+                };
                 state.stopping.retain(|_, over| !over.is_closed());
                 state.stopping.insert(name, one.finished);
                 // Fails only if the thread has ended.
@@ -231,6 +246,39 @@ impl Bridges {
         // A bridge that is not in this map has stopped already, or never ran here.
         let finished = |name: &String| state.stopping.get(name).cloned().unwrap_or_else(|| mpsc::channel(1).0);
         Ok(release.into_iter().map(|name| (name.clone(), finished(&name))).collect())
+    }
+
+    /// The names and queue lengths of the bridges that have a session, but are not configured on this node.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn unconfigured(&self) -> BTreeMap<String, u64> {
+        let handle = &self.node.handle;
+        let describe = |id: &Arc<str>| {
+            let name = id.strip_prefix(BRIDGE_PREFIX).filter(|name| !self.state.lock().bridges.contains_key(*name))?;
+            Some((name.to_owned(), handle.bridge_queue(id).messages))
+        };
+        handle.bridge_sessions().iter().filter_map(describe).collect()
+    }
+
+    /// Deletes the session and the saved state of a bridge that is not configured. Its messages become dead letters.
+    #[doc(hidden)]
+    pub async fn purge(&self, name: &str) {
+        let stopping = self.state.lock().stopping.get(name).cloned();
+        if let Some(stopping) = stopping {
+            let _ = task::timeout(STOP_TIMEOUT, stopping.closed()).await;
+        }
+        if self.state.lock().bridges.contains_key(name) {
+            return;
+        }
+        let handle = &self.node.handle;
+        for topic in MqttRemote::note_topics(name).into_iter().chain([bridge_state_topic(name)]) {
+            if handle.retained_payload(&topic).is_some() {
+                let mut deletion = Message::new(&topic, &[], &[]);
+                (deletion.qos, deletion.retain) = (QoS::AtLeastOnce, true);
+                handle.publish(deletion).await;
+            }
+        }
+        handle.end_session(&client_id(name)).await;
     }
 
     /// The state of all bridges, by name.

@@ -95,7 +95,7 @@ impl Queue {
         Some(session)
     }
 
-    /// Deletes the session and the state topic.
+    /// Deletes the session and the state topic. The queued messages become dead letters.
     pub(crate) async fn remove(&self) {
         self.node.handle.end_session(&self.client_id).await;
         self.retain(&self.state_topic(), b"").await;
@@ -136,14 +136,14 @@ impl Queue {
 
     /// Logs that the remote will never accept a message, and publishes the message under the `dead_letter` prefix if
     /// there is one. After an error, the caller must leave the message in the queue.
-    pub(crate) async fn dead_letter(&mut self, why: &str, message: Option<&Message>) -> Result<(), String> {
+    pub(crate) async fn announce_dead_letter(&mut self, why: &str, message: Option<&Message>) -> Result<(), String> {
         if let Some(held_back) = self.log_throttle.admit(self.node.clock.tick()) {
             let (bridge, topic) = (&self.config.bridge.name, escape(message.map_or("?", Message::topic)));
             tracing::warn!(bridge, %topic, why, held_back, "the remote permanently rejects this message: it becomes a dead letter");
         }
         let (Some(prefix), Some(message)) = (&self.config.bridge.dead_letter, message) else { return Ok(()) };
         let topic = format!("{prefix}{}", message.topic());
-        // A rejected dead letter is dropped, or it would circulate.
+        // A rejected copy is not published again, or it would circulate.
         if message.topic().starts_with(prefix.as_str()) || topic.len() > 65_535 {
             return Ok(());
         }

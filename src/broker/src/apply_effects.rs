@@ -58,8 +58,14 @@ impl EffectApplier {
     fn queued(&mut self, shard: ShardId, session: SessionId, entry: &Entry, now: Wall) {
         let now = self.broker.time.now_for(entry.message.expires, now);
         let Some(subscriber) = self.subscriber(shard, session) else { return };
+        if let Some(policy) = subscriber.bridge_queue_policy() {
+            policy.queued.notify_one();
+        }
         let offered = subscriber.client().as_ref().map(|client| offer_live(client, entry, now));
         let client = if offered == Some(OfferResult::Taken) { subscriber.client().clone() } else { None };
+        if let Some(OfferResult::Undeliverable(reason)) = offered {
+            self.broker.undelivered.add((shard, session), entry.sequence, reason);
+        }
         if offered == Some(OfferResult::Done) {
             let sequences = vec![entry.sequence];
             self.done.push((shard, Op::RemoveEntries { session, sequences }));
@@ -180,7 +186,7 @@ fn offer_live(client: &Arc<ClientHandle>, entry: &Entry, now: Wall) -> OfferResu
     let offered = state.offer_entry(entry, now);
     match offered {
         OfferResult::Later | OfferResult::Taken => state.lagging = true,
-        OfferResult::Sent | OfferResult::Done => client.schedule(&mut state),
+        OfferResult::Sent | OfferResult::Done | OfferResult::Undeliverable(_) => client.schedule(&mut state),
     }
     offered
 }
@@ -228,6 +234,10 @@ impl EffectHandler for EffectApplier {
                 }
                 Effect::Attached { session, client_id, incarnation, epoch, present } => {
                     let client_id = &client_id;
+                    if nightjar_policy::is_bridge(client_id) {
+                        // Routes depend on the overflow policy, which the attachment may have changed.
+                        self.broker.routes.changed();
+                    }
                     if incarnation != self.broker.cluster.incarnation() {
                         self.broker.incidents.connected_elsewhere(client_id);
                     }

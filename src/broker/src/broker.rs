@@ -8,6 +8,7 @@ use crate::apply_effects::EffectApplier;
 use crate::cluster::Cluster;
 use crate::cluster::api::ClusterHandle;
 use crate::connection::unfinished::UnfinishedPackets;
+use crate::dead_letters::set_aside::Undelivered;
 use crate::drain::Drain;
 use crate::event_topics::EventPublisher;
 use crate::events::Events;
@@ -83,6 +84,7 @@ pub struct Broker {
     pub(crate) delayed: DelayedMessages,
     pub(crate) loops: LoopDetection,
     pub(crate) expected_bridges: ExpectedBridges,
+    pub(crate) undelivered: Undelivered,
     pub(crate) replaced_shards: ReplacedShards,
     pub(crate) backlog_reader: Arc<BacklogReader>,
 
@@ -140,6 +142,7 @@ impl Broker {
             delayed: DelayedMessages::default(),
             loops: LoopDetection::new(first_epoch),
             expected_bridges: ExpectedBridges::default(),
+            undelivered: Undelivered::default(),
             replaced_shards: ReplacedShards::default(),
             backlog_reader: Arc::default(),
             counters: CounterRegistry::default(),

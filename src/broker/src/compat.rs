@@ -5,8 +5,11 @@
 
 use crate::{BridgeSession, Broker, Handle, Limits, Listener, Worker};
 use nightjar_config::Config;
+use nightjar_flow::sequence_of;
+use nightjar_mqtt::Message;
 use nightjar_store::EffectHandler;
 use nightjar_transport::Acceptor;
+use std::collections::HashMap;
 use std::sync::Arc;
 
 impl Limits {
@@ -55,5 +58,37 @@ impl Worker {
     /// Accepts connections of `listener` on this thread, until it is closed or the broker stops.
     pub fn accept(&self, acceptor: Acceptor, listener: Arc<Listener>) {
         self.accept_until(acceptor, listener, std::future::pending());
+    }
+}
+
+impl Handle {
+    /// The sequences of unacknowledged messages that a bridge has received in this order, all at or after `from`. A
+    /// message that has left the queue meanwhile has none.
+    ///
+    /// Each packet identifier is resolved against the next entry of the queue. The head would not do: an overflow can
+    /// leave a gap of any size behind the messages in flight.
+    #[must_use]
+    pub fn bridge_sequences(&self, client_id: &str, mut from: u64, packet_ids: &[u16]) -> Vec<Option<u64>> {
+        self.of_session(client_id, |session| {
+            let renamed: HashMap<u64, u16> = session.packet_ids().collect();
+            let sequence = |&packet_id: &u16| {
+                let next = session.entries_from(from).next()?;
+                let regular = sequence_of(packet_id, next).filter(|sequence| !renamed.contains_key(sequence));
+                let others = renamed.iter().filter(|(_, id)| **id == packet_id).map(|(sequence, _)| *sequence);
+                // The identifier of a dropped message points almost a full cycle ahead.
+                let is_near = |sequence: &u64| (next..next + u64::from(u16::MAX / 2)).contains(sequence);
+                let found = others.chain(regular).filter(is_near).min()?;
+                session.entries_from(found).next().filter(|live| *live == found)?;
+                from = found + 1;
+                Some(found)
+            };
+            packet_ids.iter().map(sequence).collect()
+        })
+    }
+
+    /// Like [`Self::bridge_message`], for the message with this sequence.
+    #[must_use]
+    pub fn bridge_message_at(&self, client_id: &str, sequence: u64) -> Option<Message> {
+        self.read_entry(client_id, |_| Some(sequence)).as_ref().map(crate::session::bridge::as_queued)
     }
 }

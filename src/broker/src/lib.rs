@@ -30,6 +30,7 @@
 //! | `groups` | shared subscriptions: which member gets a message |
 //! | `publish` | one message to all recipients, if there is room |
 //! | `backlog_reader` | the threads that read queues and retained messages for clients that are behind |
+//! | `consumer`, `dead_letters` | reads queues for code in this process; stores, replays and evicts dead letters |
 //! | `session` | takeover, wills, expiry, recovery, the sessions of bridges |
 //! | `sys`, `presence` | publish `$SYS`, and which clients are connected |
 //! | `event_topics` | publishes client events under `$events` |
@@ -49,6 +50,8 @@ mod cluster;
 mod compat;
 mod connect;
 mod connection;
+mod consumer;
+mod dead_letters;
 mod deliver;
 mod disconnect;
 mod drain;
@@ -119,6 +122,17 @@ pub use nightjar_policy::{
     BRIDGE_PREFIX, bridge_of, bridge_session_topic, bridge_state_topic, bridge_subscriptions_topic, bridge_values_topic,
 };
 pub use nightjar_proposals::{Forwarded, Publication};
+
+/// Unstable: for Nightjar's own crates only. Any release may change these items.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::consumer::{Consumer, Start};
+    pub use crate::dead_letters::replay::{Replay, ReplayOutcome};
+    pub use crate::dead_letters::scan::{Cursor, DeadLetterId, DeadLetterQueue, Selection};
+    pub use crate::inspect::accounts::{DeadLetterSummary, FillingQueue};
+    pub use crate::inspect::retained::preview;
+    pub use nightjar_shard::internal::{Account, Reason, ReasonCounts, StoredEntry};
+}
 
 #[cfg(test)]
 mod tests {

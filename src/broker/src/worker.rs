@@ -50,6 +50,7 @@ impl Worker {
                 async move { broker.cluster.deferred_detaches.run(&broker.store).await }
             });
             task::spawn(expiry::run(Arc::clone(broker)));
+            crate::dead_letters::spawn_tasks(broker);
             task::spawn(crate::dynsec::follow::run(Arc::clone(broker)));
             task::spawn(event_topics::run(Arc::clone(broker)));
             if let Some(interval) = sys_interval {

@@ -1,6 +1,7 @@
 //! `nightjar ctl bridge`: bridges to other brokers, seen and changed.
 
 use super::client::NOT_FOUND;
+use super::dead_letters::bridge_destination;
 use super::{AdminSession, table};
 use crate::cli::Failure;
 use clap::Subcommand;
@@ -102,7 +103,14 @@ pub(super) enum Bridge {
         /// The bridge name
         name: String,
     },
-    /// Remove a bridge and discard its queued messages
+    /// Move the backlog of a bridge that you have renamed in the configuration
+    Rename {
+        /// The old name
+        old: String,
+        /// The new name
+        new: String,
+    },
+    /// Remove a bridge. Its queued messages become dead letters
     Remove {
         /// The bridge name
         name: String,
@@ -151,6 +159,7 @@ impl AdminSession {
             Bridge::Pause { name } => self.change_bridge(Method::POST, &name, "/pause", None),
             Bridge::Resume { name } => self.change_bridge(Method::POST, &name, "/resume", None),
             Bridge::Drain { name } => self.change_bridge(Method::POST, &name, "/drain", None),
+            Bridge::Rename { old, new } => self.rename_bridge(&old, &new),
             Bridge::Remove { name, yes } => self.remove_bridge(&name, yes),
             Bridge::Map { name, topic } => self.map_topic(&name, &topic),
         }
@@ -203,16 +212,40 @@ impl AdminSession {
     }
 
     fn remove_bridge(&self, name: &str, yes: bool) -> Result<(), Failure> {
-        let waiting = self.call_bridge(Method::GET, name, "", None)?["queue"]["messages"].as_u64().unwrap_or(0);
+        let waiting = match self.queue_length(&bridge_destination(name)) {
+            Some(waiting) => waiting,
+            None => self.call_bridge(Method::GET, name, "", None)?["queue"]["messages"].as_u64().unwrap_or(0),
+        };
         if waiting > 0 && !yes {
             let text = format!(
-                "the backlog would be lost (messages: {waiting}): use `drain` to forward it first, or --yes to discard it"
+                "the bridge has a backlog (messages: {waiting}): use `drain` to forward it first, or --yes to make it dead letters"
             );
             return Err(Failure::Answered { code: 1, text });
         }
-        let done =
-            if waiting > 0 { format!("removed; the backlog is lost (messages: {waiting})") } else { "removed".into() };
-        self.delete(&bridge_path(name), &done)
+        let answer = self.call_bridge(Method::DELETE, name, "", None)?;
+        self.print(&answer, |_| super::with_backlog("removed", waiting) + "\n")
+    }
+
+    /// The backlog passes through the dead letters, so an interrupted command loses nothing and can be repeated.
+    fn rename_bridge(&self, old: &str, new: &str) -> Result<(), Failure> {
+        let bridges = self.node_items("/api/v1/bridges", true)?;
+        let is_configured = |name: &str| bridges.as_array().into_iter().flatten().any(|bridge| bridge["name"] == name);
+        if is_configured(old) || !is_configured(new) {
+            let text = format!(
+                "rename [bridges.{old}] to [bridges.{new}] in the configuration and reload first. \
+                 For a bridge that was added at run time, add {new} and remove {old} first"
+            );
+            return Err(Failure::Answered { code: 1, text });
+        }
+        let from = bridge_destination(old);
+        let mut parameters = vec![("destination", Some(from.clone())), ("reason", Some("bridge_removed".to_owned()))];
+        let removed = self.client.call(Method::GET, &super::query("/api/v1/dead-letters", &parameters), None)?;
+        // For an unknown name, this reports the error.
+        if self.queue_length(&from).is_some() || removed["items"][0].is_null() {
+            self.call_bridge(Method::DELETE, old, "", None)?;
+        }
+        parameters.extend([("to", Some(bridge_destination(new))), ("skip_received", Some("true".to_owned()))]);
+        self.replay_dead_letters(&parameters)
     }
 }
 

@@ -6,6 +6,7 @@ mod bridge_owner;
 pub(super) mod client;
 mod clients;
 mod cluster;
+mod dead_letters;
 mod delayed;
 mod prompt;
 mod scope;
@@ -164,6 +165,16 @@ enum Command {
     Retained {
         #[command(subcommand)]
         command: Option<Retained>,
+    },
+    /// Show how many messages a queue has accepted, delivered and lost
+    Queue {
+        /// A client ID, '$bridge/NAME' or '$share/GROUP/FILTER'
+        name: String,
+    },
+    /// List, export, replay or discard messages that could not be delivered
+    DeadLetters {
+        #[command(subcommand)]
+        command: Option<dead_letters::DeadLetters>,
     },
     /// List or cancel delayed messages
     Delayed {
@@ -434,6 +445,8 @@ fn execute(session: &AdminSession, command: Command) -> Result<(), Failure> {
         Command::Retained { command } => {
             session.retained(command.unwrap_or_else(|| Retained::List { filter: "#".to_owned() }))
         }
+        Command::Queue { name } => session.show(&queue_path(&name)),
+        Command::DeadLetters { command } => session.dead_letters(command),
         Command::Delayed { command } => session.delayed(command.unwrap_or(delayed::Delayed::List { filter: None })),
         Command::Listeners { all } => session.listeners(all),
         Command::Bridge { command } => session.bridge(command.unwrap_or(bridge::Bridge::List { all: false })),
@@ -526,6 +539,19 @@ fn query(path: &str, parameters: &[(&str, Option<String>)]) -> String {
     if set.is_empty() { path.to_owned() } else { format!("{path}?{}", set.join("&")) }
 }
 
+fn queue_path(name: &str) -> String {
+    format!("/api/v1/queues/{}", percent_encode(name))
+}
+
+/// The confirmation of a command that has ended a queue.
+fn with_backlog(done: &str, messages: u64) -> String {
+    if messages == 0 {
+        done.to_owned()
+    } else {
+        format!("{done}; the backlog is kept as dead letters (messages: {messages})")
+    }
+}
+
 /// Says on the standard error which nodes are not in an answer. It is a failure if the answer has to be `whole`.
 fn tell_missing(answer: &Value, whole: bool) -> Result<(), Failure> {
     let without =
@@ -557,6 +583,11 @@ impl AdminSession {
     fn delete(&self, path: &str, done: &str) -> Result<(), Failure> {
         let answer = self.client.call(Method::DELETE, path, None)?;
         self.print(&answer, |_| format!("{done}\n"))
+    }
+
+    /// `None` if there is no such queue, or the broker is too old to say.
+    fn queue_length(&self, name: &str) -> Option<u64> {
+        self.client.call(Method::GET, &queue_path(name), None).ok()?["queued"].as_u64()
     }
 
     /// Prints a list, from all its pages.
@@ -633,7 +664,8 @@ impl AdminSession {
             ),
             Sessions::Show { client } => self.show(&format!("/api/v1/sessions/{}", percent_encode(&client))),
             Sessions::Delete { client } => {
-                self.delete(&format!("/api/v1/sessions/{}", percent_encode(&client)), "deleted")
+                let done = with_backlog("deleted", self.queue_length(&client).unwrap_or_default());
+                self.delete(&format!("/api/v1/sessions/{}", percent_encode(&client)), &done)
             }
         }
     }

@@ -30,6 +30,8 @@ impl Scope {
             }
             Command::Sessions { .. }
             | Command::Retained { .. }
+            | Command::DeadLetters { .. }
+            | Command::Queue { .. }
             | Command::Delayed { .. }
             | Command::User { .. }
             | Command::Group { .. }

@@ -7,6 +7,7 @@ use super::remote::Remote;
 use super::sections::Described;
 use super::sink::{self, Sink};
 use super::sink_address::{BridgeAddresses, SinkAddress};
+use crate::Overflow;
 use crate::value::network::{Hidden, Secret, Texts, UserName};
 use crate::value::{
     Count, FilePath, Flag, KeepAlive, Or, OrUnlimited, Plain, RawValue, Sha256, Size, Span, ValueType, Word, quote,
@@ -81,12 +82,28 @@ impl From<QueueOverflow> for nightjar_base::Overflow {
     }
 }
 
+/// The setting `queue_overflow` of a bridge. `None` is the default.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BridgeOverflow(pub Option<Overflow>);
+
+impl BridgeOverflow {
+    /// The policy, given that of sessions. Only `refuse` is inherited, because released bridges ignore `drop_newest`.
+    #[must_use]
+    pub fn resolve(self, of_sessions: Overflow) -> Overflow {
+        self.0.unwrap_or(if of_sessions == Overflow::Refuse { Overflow::Refuse } else { Overflow::DropOldest })
+    }
+}
+
 const MODE: Word<Mode> = Word(&[("running", Mode::Running), ("paused", Mode::Paused), ("draining", Mode::Draining)]);
 const START: Word<Start> = Word(&[("automatic", Start::Automatic), ("lazy", Start::Lazy), ("once", Start::Once)]);
 const VERSION: Word<Version> =
     Word(&[("auto", Version::Auto), ("3.1", Version::V31), ("3.1.1", Version::V311), ("5", Version::V5)]);
-const OVERFLOW: Word<QueueOverflow> =
-    Word(&[("drop_oldest", QueueOverflow::DropOldest), ("drop_newest", QueueOverflow::DropNewest)]);
+const OVERFLOW: Word<BridgeOverflow> = Word(&[
+    ("default", BridgeOverflow(None)),
+    ("drop_oldest", BridgeOverflow(Some(Overflow::DropOldest))),
+    ("drop_newest", BridgeOverflow(Some(Overflow::DropNewest))),
+    ("refuse", BridgeOverflow(Some(Overflow::Refuse))),
+]);
 
 macro_rules! bridge {
     ($( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $default:expr, $kind:expr; )+) => {
@@ -227,15 +244,18 @@ bridge! {
     outgoing_retain: bool = true, Flag;
     /// User whose access rules apply to the bridge on the local broker. With `"none"`, the bridge is unrestricted.
     local_user: Option<String> = None, Or("none", Plain);
-    /// Maximum number of messages queued on disk for the remote broker. `"default"` uses `session.queue_messages`.
+    /// Maximum number of messages queued on disk for the remote broker. `"default"` uses `session.queue_messages` if
+    /// you have changed that, and otherwise [depends on the memory](bridges.md#queue-size).
     queue_messages: Option<u64> = None, Or("default", OrUnlimited(u64::MAX, Count(1..=u64::MAX - 1)));
-    /// Maximum size of the bridge's queue. `"default"` uses `session.queue_bytes`.
+    /// Maximum size of the bridge's queue. `"default"` uses `session.queue_bytes` if you have changed that, and
+    /// otherwise a tenth of the disk, but at least 1 GiB.
     queue_bytes: Option<u64> = None, Or("default", OrUnlimited(u64::MAX, Size(1 << 10..=1 << 50)));
-    /// Maximum time that a message stays in the queue. Older messages are dropped.
+    /// Maximum time that a message stays in the queue. Older messages become dead letters.
     queue_age: Option<Duration> = None, Or("unlimited", Span(SECOND, MAX_EXPIRY));
-    /// Selects which message is dropped when the queue is full. The broker counts and logs dropped messages.
-    queue_overflow: QueueOverflow = QueueOverflow::DropOldest, OVERFLOW;
-    /// Queues QoS 0 messages in addition to QoS 1 and 2 messages. For sinks, the default is `true`.
+    /// Policy for a full queue, with the values of `session.queue_overflow`. `"default"` is `"refuse"` if sessions have
+    /// that policy, and otherwise `"drop_oldest"`.
+    queue_overflow: BridgeOverflow = BridgeOverflow(None), OVERFLOW;
+    /// Queues QoS 0 messages too, and forwards them with QoS 1. For sinks, the default is `true`.
     queue_qos0: bool = false, Flag;
     /// Maximum number of unacknowledged QoS 1 and 2 messages sent to the remote broker. The remote broker's Receive
     /// Maximum applies if it is lower. For sinks, the default is 2000.
@@ -271,8 +291,8 @@ bridge! {
     max_topic_length: usize = 65_535, OrUnlimited(65_535, Count(1..=65_534));
     /// Maximum number of topic filters per SUBSCRIBE packet sent to the remote broker.
     max_filters: usize = 100, Count(1..=10_000);
-    /// Dead-letter topic prefix. Messages that the remote broker can never accept are counted, logged and published
-    /// locally under this prefix. With `"drop"`, they are only counted and logged.
+    /// Dead-letter topic prefix. A copy of each message that the remote rejects is published locally under this prefix.
+    /// With `"drop"`, no copy is published. The broker [stores dead letters](dead-letters.md) in both cases.
     dead_letter: Option<String> = None, Or("drop", crate::value::TopicPrefix);
     /// Time window for detecting looped messages by topic and payload. This stops loops through brokers that drop user
     /// properties, such as MQTT 3 brokers. Detection starts only after messages have arrived by several paths. With

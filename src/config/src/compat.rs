@@ -168,7 +168,13 @@ impl Config {
 fn lost_settings(loaded: &internal::Loaded, kept: &internal::Config) -> Vec<ConfigError> {
     const PROBLEM: &str =
         "config::Config cannot hold this value: use Builder::config_file, or node::load and node::run";
-    let Changes { applied, needs_restart, fixed } = loaded.config.changes(kept);
+    let mut config = loaded.config.clone();
+    // This released value converts to the default. It must not be an error.
+    let drop_oldest = internal::BridgeOverflow(Some(crate::Overflow::DropOldest));
+    for bridge in config.bridges.iter_mut().filter(|bridge| bridge.queue_overflow == drop_oldest) {
+        bridge.queue_overflow = internal::BridgeOverflow(None);
+    }
+    let Changes { applied, needs_restart, fixed } = config.changes(kept);
     let error = |key: String| {
         let origin = loaded.origins.get(&key)?.clone();
         Some(ConfigError { origin: Some(origin), key, problem: PROBLEM.to_owned() })

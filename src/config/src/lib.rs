@@ -66,7 +66,7 @@ pub use topics::{ClientEventFormat, ControlCharacters, SharedStrategy, TopicPoli
 #[doc(hidden)]
 pub mod internal {
     pub use crate::access_sections::{Access, Admin, Auth};
-    pub use crate::bridge::Bridge;
+    pub use crate::bridge::{Bridge, BridgeOverflow};
     pub use crate::cluster::Cluster;
     pub use crate::limits::Limits;
     pub use crate::listener::Listener;

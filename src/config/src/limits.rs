@@ -106,6 +106,12 @@ section! {
         /// reason code 0x97, and MQTT 3 publishers are disconnected. With `"0B"`, messages instead remain
         /// unacknowledged until space is available.
         disk_mark: u64 = 0, Size(0..=1 << 50);
+        /// Time after which a [dead letter](dead-letters.md) is deleted.
+        dead_letter_age: Option<Duration> = Some(Duration::from_secs(14 * 86_400)),
+            Or("unlimited", Span(Duration::from_secs(1), Duration::from_secs(3_650 * 86_400)));
+        /// Disk budget of all dead letters. `"auto"` is a fifth of the disk, or 64 MiB with
+        /// `store.durability = "memory"`.
+        dead_letter_bytes: Option<u64> = None, Or("auto", Size(0..=1 << 50));
         /// Maximum number of session takeovers per client ID per minute. Further attempts are temporarily rejected.
         /// This slows the reconnect loop of two devices that share a client ID.
         takeovers_per_minute: u64 = 600, Count(1..=1_000_000);

@@ -84,3 +84,11 @@ pub fn bytes_read_since_last_call() -> Option<usize> {
     })?;
     Some(usize::try_from(total.saturating_sub(PREVIOUS_TOTAL.replace(total))).unwrap_or(usize::MAX))
 }
+
+/// The size of the file system that holds `path`, or that would hold it once it is created.
+#[doc(hidden)]
+#[must_use]
+pub fn capacity(path: &Path) -> Option<u64> {
+    let space = std::path::absolute(path).ok()?.ancestors().find_map(|path| rustix::fs::statvfs(path).ok())?;
+    Some(space.f_blocks.saturating_mul(space.f_frsize))
+}

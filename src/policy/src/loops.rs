@@ -67,13 +67,22 @@ pub struct Quality {
     retain: bool,
     /// It is retained, and its QoS is known to be the publisher's.
     has_own_qos: bool,
+    /// No MQTT bridge forwards it from here, so it cannot circulate.
+    ends_here: bool,
 }
 
 impl Quality {
+    /// Records whether an MQTT bridge forwards the copy from this broker.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn forwarded(self, is_forwarded: bool) -> Self {
+        Self { ends_here: !is_forwarded, ..self }
+    }
+
     /// That of a copy with this QoS and retain flag.
     #[must_use]
     pub const fn new(qos: QoS, retain: bool) -> Self {
-        Self { is_acknowledged: !matches!(qos, QoS::AtMostOnce), retain, has_own_qos: false }
+        Self { is_acknowledged: !matches!(qos, QoS::AtMostOnce), retain, has_own_qos: false, ends_here: false }
     }
 
     /// The same for a copy with this stamp.
@@ -315,7 +324,7 @@ impl LoopGuard {
         let is_same_source = content.last_by.replace(by) == Some(by);
         if is_dropped {
             self.looping_topics.insert(topic(), ());
-        } else if !stamped && by != PublisherKind::Client && is_same_source {
+        } else if !stamped && by != PublisherKind::Client && is_same_source && !quality.ends_here {
             // Many messages that circle make the lap longer.
             let is_looping = self.evidence.is_valid(now) && self.looping_topics.get(topic()).is_some();
             let longest = if is_looping { window } else { max_lap };

@@ -76,6 +76,9 @@ pub struct WriteError {
     pub rejection: Option<Rejection>,
     /// How long the server asks the sink to wait.
     pub retry_after: Option<Duration>,
+    /// The server has responded with this error, so the writer remains usable.
+    #[doc(hidden)]
+    pub is_response: bool,
 }
 
 /// What is known about a rejected batch.
@@ -94,7 +97,7 @@ impl WriteError {
     /// An error after which the batch must be retried.
     #[must_use]
     pub fn retry(why: impl Into<String>) -> Self {
-        Self { why: why.into(), rejection: None, retry_after: None }
+        Self { why: why.into(), rejection: None, retry_after: None, is_response: false }
     }
 }
 

@@ -23,22 +23,49 @@ pub struct Origin {
     pub stamp: Option<Stamp>,
     /// Distinguishes messages that have neither a sequence nor a stamp.
     pub nonce: u64,
+    /// The arrival time in microseconds, which replaces the stamp in the ID. Messages of older releases have none.
+    #[doc(hidden)]
+    pub arrived: Option<u64>,
+    /// The first session and sequence of a replayed dead letter, which determine its ID.
+    #[doc(hidden)]
+    pub first_position: Option<(u64, u64)>,
 }
 
 impl Origin {
     /// An origin with a nonce of 0.
     #[must_use]
     pub fn new(queue: (u64, u64), sequence: Option<u64>, stamp: Option<Stamp>) -> Self {
-        Self { queue, sequence, stamp, nonce: 0 }
+        Self { queue, sequence, stamp, nonce: 0, arrived: None, first_position: None }
+    }
+
+    /// The stamp, if the ID depends on it.
+    pub(crate) fn identifying_stamp(&self) -> Option<Stamp> {
+        self.stamp.filter(|_| self.arrived.is_none())
+    }
+
+    fn position(&self) -> (u64, u64) {
+        self.first_position.unwrap_or((self.queue.1, self.sequence.unwrap_or(0)))
+    }
+
+    fn time_ns(&self, now: Wall) -> Option<u64> {
+        let stamped = |stamp: Stamp| arrival_ns(&stamp, now);
+        let Some(micros) = self.arrived else { return self.stamp.and_then(stamped) };
+        // The sequence keeps messages apart even if the clocks of the nodes differ.
+        let arrived = micros.saturating_mul(1_000).saturating_add(self.position().1 % 1_000);
+        // A backlog from another Nightjar broker keeps its times, unless they are in the future.
+        let published = self.stamp.filter(|stamp| stamp.hops > 0).and_then(stamped);
+        Some(published.map_or(arrived, |published| published.min(arrived)))
     }
 
     /// The idempotency ID of `message`. It does not depend on the bridge's settings.
     #[must_use]
     pub fn id(&self, message: &Message) -> String {
-        let (node, number) = self.stamp.map_or((0, 0), |stamp| (stamp.node, stamp.number));
-        let (sequence, topic) = (self.sequence.unwrap_or(0), fnv1a(message.topic_bytes()));
+        let (node, number) =
+            self.identifying_stamp().map_or((0, self.arrived.unwrap_or(0)), |stamp| (stamp.node, stamp.number));
+        let (session, sequence) = self.position();
+        let topic = fnv1a(message.topic_bytes());
         let mut hash = Context::new(&SHA256);
-        for part in [self.queue.0, self.queue.1, sequence, node, number, self.nonce, topic] {
+        for part in [self.queue.0, session, sequence, node, number, self.nonce, topic] {
             hash.update(&part.to_be_bytes());
         }
         hash.update(message.payload());
@@ -63,10 +90,10 @@ pub struct Record {
 }
 
 impl Record {
-    /// Creates a record. Its time is `now` only if the stamp has none.
+    /// Creates a record. Its time is `now` only if the origin has none.
     #[must_use]
     pub fn new(message: Message, topic: String, origin: Origin, now: Wall) -> Self {
-        let time_ns = origin.stamp.and_then(|stamp| arrival_ns(&stamp, now));
+        let time_ns = origin.time_ns(now);
         Self { message, topic, origin, time_ns: time_ns.unwrap_or(now.0.saturating_mul(1_000_000)), encoded: None }
     }
 

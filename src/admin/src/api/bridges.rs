@@ -1,5 +1,6 @@
 //! Bridges: status, topic mapping and configuration changes.
 
+use crate::api::queues::QueueAccount;
 use crate::api::sorting::NodesQuery;
 use crate::http::caller::Caller;
 use crate::http::response::{ApiError, ApiResult, Json, Query};
@@ -10,9 +11,10 @@ use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use nightjar_broker::BRIDGE_PREFIX;
 use nightjar_mqtt::topic;
 use nightjar_platform::task;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,9 +69,20 @@ pub(crate) async fn bridges(
     Ok(Json(found.into_values().collect::<Vec<_>>()).into_response())
 }
 
+/// The status of a bridge with its message counts.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct BridgeDetail {
+    #[serde(flatten)]
+    status: BridgeStatus,
+    /// What has become of the outgoing messages. `null` until the bridge has a queue.
+    account: Option<QueueAccount>,
+}
+
 /// Returns the status of one bridge.
-pub(crate) async fn bridge(State(state): State<Arc<AdminState>>, Path(name): Path<String>) -> ApiResult<BridgeStatus> {
-    state.node.bridge(&name).map(Json).ok_or_else(|| BridgeChangeError::Unknown.into())
+pub(crate) async fn bridge(State(state): State<Arc<AdminState>>, Path(name): Path<String>) -> ApiResult<BridgeDetail> {
+    let status = state.node.bridge(&name).ok_or(BridgeChangeError::Unknown)?;
+    Ok(Json(BridgeDetail { status, account: QueueAccount::of(&state, &format!("{BRIDGE_PREFIX}{name}")) }))
 }
 
 /// Shows how a bridge's rules map a topic.
@@ -131,7 +144,7 @@ pub(crate) async fn set(
     apply_change(&state, caller, &name, &summary, BridgeChange::Set(settings)).await
 }
 
-/// Removes a bridge with its queue. A bridge of the config file stays removed until it is reset.
+/// Removes a bridge. A bridge of the config file stays removed until it is reset.
 pub(crate) async fn remove(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,

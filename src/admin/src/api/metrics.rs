@@ -8,6 +8,7 @@ use crate::diagnostics::alerts::{Alert, KINDS};
 use crate::model::{BRIDGE_STATES, BridgeRule, BridgeStatus, Carried, ListenerStatus};
 use nightjar_backup::BackupStatus;
 use nightjar_broker::inspect::Snapshot;
+use nightjar_broker::internal::{DeadLetterSummary, Reason};
 use nightjar_broker::{DropReason, Totals};
 use nightjar_cluster::Status;
 use nightjar_store::{DiskUsage, Health, Latency};
@@ -70,6 +71,7 @@ pub(crate) struct MetricSources {
     pub(crate) alerts: Vec<Alert>,
     pub(crate) users: Summary,
     pub(crate) delayed_messages: u64,
+    pub(crate) dead_letters: DeadLetterSummary,
 }
 
 /// The values of a metric.
@@ -243,6 +245,10 @@ metrics! {
     "nightjar_retained_bytes" Gauge "bytes" "" "Total size of retained messages." |f| number(f.snapshot.retained.bytes);
     "nightjar_queue_messages" Gauge "" "" "Messages in the queues of persistent sessions." |f| number(f.snapshot.queued.messages);
     "nightjar_queue_bytes" Gauge "bytes" "" "Total size of the messages in the queues of persistent sessions." |f| number(f.snapshot.queued.bytes);
+    "nightjar_queue_undelivered_total" Counter "" "reason" "Messages that left a stored queue undelivered, and deleted dead letters, by [reason](dead-letters.md#reasons). The counts survive restarts, and are the same on all nodes."
+        |f| each(Reason::ALL.iter().map(|reason| (reason.name(), f.dead_letters.undelivered.get(reason).copied().unwrap_or_default())));
+    "nightjar_dead_letter_messages" Gauge "" "" "Stored dead letters." |f| number(f.dead_letters.totals.messages);
+    "nightjar_dead_letter_bytes" Gauge "bytes" "" "Total size of the stored dead letters." |f| number(f.dead_letters.totals.bytes);
 
     "nightjar_dynsec_users" Gauge "" "" "Users in [dynamic security](dynamic-security.md)." |f| size(f.users.users);
     "nightjar_dynsec_groups" Gauge "" "" "Groups in dynamic security." |f| size(f.users.groups);

@@ -45,6 +45,7 @@ pub(crate) async fn metrics(State(state): State<Arc<AdminState>>, headers: Heade
         backup: state.node.backup_status(),
         users: Summary::of(&state.handle),
         delayed_messages: state.handle.delayed_count(),
+        dead_letters: state.handle.dead_letter_summary(),
     };
     let mut registry = Registry::default();
     registry.register_collector(Box::new(sources));

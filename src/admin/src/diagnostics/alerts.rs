@@ -58,11 +58,14 @@ kinds! {
     Warning "node_drained" "a node is drained";
     Warning "bridge_down" "a bridge is not connected";
     Warning "bridge_nowhere" "a bridge is not running on any node";
+    Warning "bridge_missing" "a bridge has a queue but is not configured";
     Warning "bridge_refused" "a bridge is not forwarding all messages";
     Warning "publishers_held_back" "storage is applying backpressure to publishers";
     Warning "memory_high" "memory use is near or above the high watermark";
     Warning "queue_full" "a queue is full or was full recently";
+    Warning "queue_filling" "a queue is nearly full";
     Warning "messages_dropped" "messages for a client were dropped";
+    Warning "dead_letters" "undelivered messages are waiting for an operator";
     Warning "client_refused" "a client was rejected repeatedly";
     Warning "client_taken_over" "two clients use the same client ID";
     Warning "foreign_prefix" "a client uses a topic prefix of another broker";

@@ -5,11 +5,13 @@
 //! | `alerts` | the kinds of alerts, and the headline |
 //! | `trends` | whether a counter is still rising, and since when a bridge is down |
 //! | `node_alerts`, `cluster_alerts` | the alerts of one node, and of all nodes together |
+//! | `queue_alerts` | dead letters, nearly full queues, and queues without their bridge |
 //! | `explain` | merges the nodes' findings about a subject, and selects the verdict |
 
 pub(crate) mod alerts;
 pub(crate) mod cluster_alerts;
 pub(crate) mod explain;
 pub(crate) mod node_alerts;
+pub(crate) mod queue_alerts;
 mod topic_alerts;
 pub(crate) mod trends;

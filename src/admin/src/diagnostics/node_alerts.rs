@@ -1,6 +1,7 @@
 //! The alerts that a node detects locally, as a pure function from [`Facts`] to [`Alert`]s.
 
 use crate::diagnostics::alerts::{Alert, alert, sort, word};
+use crate::diagnostics::queue_alerts::{self, QueueFacts};
 use crate::diagnostics::topic_alerts;
 use crate::diagnostics::trends::Trends;
 use crate::model::{BridgeStatus, Concern, ListenerStatus, Validity};
@@ -56,6 +57,7 @@ pub(crate) struct Facts {
     pub(crate) secret_mismatches: BTreeMap<String, String>,
     /// When and why the most recent scheduled backup failed.
     pub(crate) failed_backup: Option<(Time, String)>,
+    pub(crate) queues: QueueFacts,
     pub(crate) foreign_prefixes: Vec<PrefixNotice>,
     pub(crate) control_character_publishers: Vec<Notice>,
 }
@@ -71,6 +73,7 @@ pub(crate) fn alerts(facts: &Facts) -> Vec<Alert> {
     topic_alerts::control_characters(facts, &mut own);
     let mut found: Vec<Alert> = own.into_iter().map(|alert| alert.at_node(facts.node.as_deref())).collect();
     found.extend(facts.full_limits.iter().filter(|limit| limit.is_of_cluster).map(limit));
+    found.extend(queue_alerts::alerts(&facts.queues));
     if let Some(status) = &facts.cluster {
         nodes(status, &mut found);
         shards(status, &mut found);
@@ -348,6 +351,9 @@ fn bridges(facts: &Facts, found: &mut Vec<Alert>) {
                 .push(alert.of_bridge(&bridge.name).since(trends.and_then(|of| of.down_since).unwrap_or(bridge.since)));
         }
         let mut wrongs = Vec::new();
+        if bridge.suspect.is_some() && bridge.is_connected() {
+            wrongs.extend(bridge.last_error.as_deref().map(|error| plain(error).to_string()));
+        }
         if let Some(filter) = bridge.refused_filters.first().filter(|_| bridge.is_connected()) {
             wrongs.push(format!("the remote broker rejected the subscription to {}", named(filter)));
         }
@@ -423,6 +429,7 @@ mod tests {
             credential_errors: BTreeMap::new(),
             secret_mismatches: BTreeMap::new(),
             failed_backup: None,
+            queues: QueueFacts::default(),
             foreign_prefixes: Vec::new(),
             control_character_publishers: Vec::new(),
         }

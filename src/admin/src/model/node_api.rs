@@ -119,6 +119,12 @@ pub trait NodeApi: Send + Sync {
         BTreeMap::new()
     }
 
+    /// The names and queue lengths of the bridges that have a queue, but that no node has configured.
+    #[doc(hidden)]
+    fn missing_bridges(&self) -> BTreeMap<String, u64> {
+        BTreeMap::new()
+    }
+
     /// The addresses of the nodes that cannot be reached because of the cluster secret, each with the cause and the fix.
     fn secret_mismatches(&self) -> BTreeMap<String, String> {
         BTreeMap::new()

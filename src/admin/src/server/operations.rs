@@ -16,8 +16,9 @@
 //! adds the responses common to all operations, such as 401. After a change, run `make openapi`.
 
 use crate::api::{
-    alerts, backup, bridges, clients, cluster, counts, delayed, explain, health, history, login, node, nodes,
-    openmetrics, publish, retained, status, store, subscriptions, topic_history, topic_tree, topics, trace, users,
+    alerts, backup, bridges, clients, cluster, counts, dead_letters, delayed, explain, health, history, login, node,
+    nodes, openmetrics, publish, queues, retained, status, store, subscriptions, topic_history, topic_tree, topics,
+    trace, users,
 };
 use crate::state::AdminState;
 use axum::Router;
@@ -191,9 +192,45 @@ operations! {
         }
         /// Deletes a session permanently. A connected client is disconnected.
         delete end_session = clients::end_session {
-            204 => "The session was deleted, including its queue and subscriptions.",
+            204 => "The session was deleted. Its queued messages are dead letters.",
             404 => NO_SESSION,
             409 => "The session belongs to a bridge. Remove the bridge instead.",
+        }
+    }
+    "/api/v1/queues/{queue}" in sessions {
+        /// Returns what has become of the messages of a session, a bridge or a shared subscription.
+        get queue = queues::account {
+            200 => "The message counts.",
+            404 => "No stored queue has this name.",
+        }
+    }
+    "/api/v1/dead-letters" in sessions {
+        /// Lists the dead letters, grouped into queues by destination, reason and hour.
+        get dead_letters = dead_letters::list {
+            200 => "A page of dead-letter queues.",
+            422 => "A condition is invalid.",
+        }
+        /// Deletes the selected dead letters permanently.
+        delete discard_dead_letters = dead_letters::discard {
+            200 => "The number of deleted messages.",
+            422 => "A condition is invalid, or there is none.",
+            503 => LOST_TOUCH,
+        }
+    }
+    "/api/v1/dead-letters/messages" in sessions {
+        /// Lists the selected dead letters.
+        get dead_letter_messages = dead_letters::messages {
+            200 => "A page of messages. A short or empty page can still have a `next`.",
+            422 => "A condition is invalid.",
+            503 => "The messages cannot be read.",
+        }
+    }
+    "/api/v1/dead-letters/replay" in sessions {
+        /// Returns the selected dead letters to their original destinations, or to another one.
+        post replay_dead_letters = dead_letters::replay {
+            200 => "The number of queued messages, and of those that remain dead letters.",
+            422 => "A condition is invalid, or there is none.",
+            503 => LOST_TOUCH,
         }
     }
     "/api/v1/subscriptions" in subscriptions {
@@ -328,7 +365,7 @@ operations! {
         }
         /// Removes a bridge. A bridge from the configuration file stays removed until its settings are reset.
         delete remove = bridges::remove {
-            204 => "The bridge and its queued messages were removed.",
+            204 => "The bridge was removed. Its queued messages are dead letters.",
             404 => NO_BRIDGE,
             409 => CHANGE_REFUSED,
             422 => BAD_BRIDGE,
@@ -693,6 +730,7 @@ pub(crate) mod meanings {
         ("client_id", "The client ID."),
         ("topic", "The topic, with `/` written as `%2F`."),
         ("id", "The ID of the delayed message, from the list."),
+        ("queue", "A client ID, `$bridge/NAME` or `$share/GROUP/FILTER`, with `/` written as `%2F`."),
         ("bridge", "The name of the bridge."),
         ("setting", "The key of the setting, such as `keep_alive`."),
         ("node", "The ID, name or address of the node."),

@@ -3,6 +3,7 @@
 use crate::diagnostics::alerts::{Alert, headline};
 use crate::diagnostics::cluster_alerts::{self, Report, Troubled};
 use crate::diagnostics::node_alerts::{self, Facts};
+use crate::diagnostics::queue_alerts::QueueFacts;
 use crate::model::Missing;
 use crate::state::AdminState;
 use crate::state::alert_cache::PeerReports;
@@ -102,6 +103,11 @@ impl AdminState {
             secret_mismatches: self.node.secret_mismatches(),
             trends: self.alerts.lock().trends.clone(),
             failed_backup: backup.failed_at.map(|at| (at, backup.error.unwrap_or_default())),
+            queues: QueueFacts {
+                dead_letters: self.handle.dead_letter_summary(),
+                filling: self.handle.filling_queue(),
+                missing_bridges: self.node.missing_bridges(),
+            },
             foreign_prefixes: self.handle.foreign_prefixes(),
             control_character_publishers: self.handle.control_character_publishers(),
         }

@@ -11,6 +11,7 @@ use nightjar_base::{SessionId, ShardId, Wall};
 use nightjar_broker::BRIDGE_PREFIX;
 use nightjar_flow::packet_id;
 use nightjar_mqtt::QoS;
+use nightjar_shard::internal::StoredEntry;
 use nightjar_shard::{DelayedMessage, Entry, Holder, NEVER, RetainedMessage, Session, Shard, TablesError};
 use nightjar_store::{Contents, Damage};
 use std::collections::HashMap;
@@ -46,12 +47,19 @@ pub fn export(
     out: &mut dyn Write,
     progress: &mut dyn FnMut(u64, u64),
 ) -> io::Result<Exported> {
-    let messages = |shard: &Shard| (shard.retained_count() + shard.delayed_count()) as u64 + shard.queued_messages();
+    let messages = |shard: &Shard| {
+        (shard.retained_count() + shard.delayed_count()) as u64 + shard.queued_messages() + dead_letter_count(shard)
+    };
     let all = contents.shards().iter().map(messages).sum();
     let progress = &mut |done| progress(done, all);
     let (selector, exported) = (Selector::new(selection), Exported::default());
     let mut exporter = Exporter { contents, selector, out, progress, exported };
-    let (format, version) = (FORMAT, env!("CARGO_PKG_VERSION").to_owned());
+    let has_backlog = |session: &&Session| session.client_id().starts_with(BRIDGE_PREFIX) && session.queued() > 0;
+    let needs_newest = |shard: &Shard| {
+        shard.has_ledger() && (dead_letter_count(shard) > 0 || shard.sessions_where(has_backlog).next().is_some())
+    };
+    let format = if contents.shards().iter().any(needs_newest) { FORMAT } else { 1 };
+    let version = env!("CARGO_PKG_VERSION").to_owned();
     exporter.write(&Line::Export(Head { format, version, exported_at: Moment(now) }))?;
     contents.damage().iter().try_for_each(|damage| exporter.write_damage(damage))?;
     contents.shards().iter().try_for_each(|shard| exporter.write_retained(shard))?;
@@ -62,6 +70,9 @@ pub fn export(
         shard.groups().try_for_each(|(share, queue)| exporter.write_group(shard, share, queue))?;
     }
     contents.shards().iter().filter(|_| selection.is_all()).try_for_each(|shard| exporter.write_delayed(shard))?;
+    for shard in contents.shards() {
+        shard.dead_letter_queues(SessionId(0)).try_for_each(|queue| exporter.write_dead_letters(shard, queue))?;
+    }
     for stray in contents.strays().iter().filter(|_| selection.is_all()) {
         let (shard, session) = stray.session;
         let lost_session = Some(format!("{session} of shard {shard}"));
@@ -90,7 +101,7 @@ impl Exporter<'_> {
             Line::Retained(_) => counts.retained += 1,
             Line::Session(_) => counts.sessions += 1,
             Line::Subscription(_) => counts.subscriptions += 1,
-            Line::Queued(_) | Line::Delayed(_) => counts.queued += 1,
+            Line::Queued(_) | Line::Delayed(_) | Line::DeadLetter(_) => counts.queued += 1,
             Line::Damage(_) => counts.damaged += 1,
             Line::Export(_) | Line::Group(_) | Line::End(_) => {}
         }
@@ -138,6 +149,22 @@ impl Exporter<'_> {
         Ok(())
     }
 
+    fn write_dead_letters(&mut self, shard: &Shard, queue: &Session) -> io::Result<()> {
+        if !self.selector.takes_client(queue.client_id()) {
+            return Ok(());
+        }
+        self.write_queue(shard, queue, &|entry| {
+            Some(MessageLine {
+                client_id: Some(queue.client_id().to_string()),
+                user: queue.user().map(ToString::to_string),
+                reason: Some(queue.dead_letter_info()?.reason.name().to_owned()),
+                arrived_us: entry.arrived,
+                history: entry.history.clone().or_else(|| entry.clone().leaving(queue.id(), "").history),
+                ..queued_line(entry, entry.qos)
+            })
+        })
+    }
+
     fn write_session(&mut self, shard: &Shard, session: &Session) -> io::Result<()> {
         let client_id = session.client_id();
         if !outlives_connection(session) || !self.selector.takes_client(client_id) {
@@ -179,6 +206,7 @@ impl Exporter<'_> {
                 client_id: Some(client_id.to_string()),
                 state,
                 packet_id,
+                arrived_us: entry.arrived.filter(|_| is_bridge),
                 ..queued_line(entry, entry.qos)
             })
         })
@@ -220,23 +248,24 @@ impl Exporter<'_> {
         &mut self,
         shard: &Shard,
         session: &Session,
-        line_of: &dyn Fn(&Entry) -> Option<MessageLine>,
+        line_of: &dyn Fn(&StoredEntry) -> Option<MessageLine>,
     ) -> io::Result<()> {
+        let kind = if session.dead_letter_info().is_some() { Line::DeadLetter } else { Line::Queued };
         let (mut from, end) = (0, session.next_sequence());
         while from < end {
             let mut entries = Vec::new();
             let tables = self.contents.tables();
-            let read = shard.read_queue(tables, session.id(), from, PAGE, PAGE_BYTES, &mut entries);
+            let read = shard.read_stored(tables, session.id(), from, PAGE, PAGE_BYTES, &mut entries);
             let read = read.or_else(|_| {
                 entries.clear();
-                shard.read_queue(tables, session.id(), from, 1, 1, &mut entries)
+                shard.read_stored(tables, session.id(), from, 1, 1, &mut entries)
             });
             let next = read.or_else(|error| {
                 self.write_unreadable(&format!("a message for {}", session.client_id()), &error)?;
                 let unreadable = session.entries_from(from).next().unwrap_or(end);
                 Ok::<_, io::Error>(unreadable + 1)
             })?;
-            entries.iter().filter_map(line_of).try_for_each(|line| self.write(&Line::Queued(line)))?;
+            entries.iter().filter_map(line_of).try_for_each(|line| self.write(&kind(line)))?;
             // A queue always goes on behind what was read.
             from = next.max(from + 1);
         }
@@ -257,4 +286,8 @@ fn queued_line(entry: &Entry, qos: QoS) -> MessageLine {
         subscription_identifiers: entry.identifiers.iter().flat_map(|ids| ids.iter().copied()).collect(),
         ..line
     }
+}
+
+fn dead_letter_count(shard: &Shard) -> u64 {
+    shard.dead_letter_totals().iter().map(|totals| totals.messages).sum()
 }

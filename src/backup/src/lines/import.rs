@@ -11,10 +11,10 @@ use nightjar_broker::{BRIDGE_PREFIX, Limits};
 use nightjar_config::internal::{Config, Mqtt};
 use nightjar_flow::sequence_of;
 use nightjar_mqtt::Message;
-use nightjar_shard::internal::Op;
+use nightjar_shard::internal::{Op, Reason, StoredEntry};
 use nightjar_shard::{
-    DelayedMessage, GroupTarget, Holder, NEVER, PublishDetails, QueueLimits, STANDALONE, Session, Shard, Subscription,
-    Target,
+    DelayedMessage, Entry, GroupTarget, Holder, NEVER, PublishDetails, QueueKey, QueueLimits, STANDALONE, Session,
+    Shard, Subscription,
 };
 use nightjar_store::{Restoration, StoreError};
 use std::collections::{HashMap, HashSet};
@@ -136,6 +136,7 @@ impl Importer {
                 None => self.enqueue(line),
             },
             Line::Delayed(line) => self.delay(line),
+            Line::DeadLetter(line) => self.add_dead_letter(line),
             Line::Export(_) | Line::Damage(_) | Line::End(_) => Ok(()),
         }
     }
@@ -172,6 +173,31 @@ impl Importer {
         let (due, client_id) = (line.publish_at.map_or(self.now, |at| at.0), line.client_id.as_deref().map(Arc::from));
         let delayed = Arc::new(DelayedMessage::new(Arc::new(message), due, client_id));
         apply(self.state.shard_of(&line.topic), Op::Delay { delayed, publication: None });
+        Ok(())
+    }
+
+    /// The entry of a line. Its queue assigns the sequence.
+    fn entry(&mut self, line: &MessageLine) -> Result<StoredEntry, String> {
+        let identifiers = Some(&line.subscription_identifiers[..]).filter(|all| !all.is_empty()).map(Arc::from);
+        let entry = Entry {
+            sequence: 0,
+            message: Arc::new(self.message(line)?),
+            qos: qos(line.qos)?,
+            retain: line.retain,
+            identifiers,
+            share: None,
+            pubrec_received: false,
+        };
+        Ok(StoredEntry { entry, arrived: line.arrived_us, history: line.history.clone() })
+    }
+
+    fn add_dead_letter(&mut self, line: &MessageLine) -> Result<(), String> {
+        let entries = vec![self.entry(line)?];
+        let reason = Reason::of_dead_letter(line.reason.as_deref().unwrap_or_default())?;
+        let destination = line.client_id.as_deref().unwrap_or_default();
+        let shard = self.state.shard_of(destination);
+        apply(shard, Op::EnableLedger);
+        shard.add_dead_letters(destination.into(), line.user.as_deref().map(Arc::from), reason, entries, self.now);
         Ok(())
     }
 
@@ -241,15 +267,14 @@ impl Importer {
 
     fn enqueue(&mut self, line: &MessageLine) -> Result<(), String> {
         let place = self.session(line.client_id.as_deref().unwrap_or_default())?;
-        let (message, session) = (Arc::new(self.message(line)?), place.1);
+        let (entry, session) = (self.entry(line)?, place.1);
         let filling = self.queues.get_mut(&place).expect("`session` has noted it");
         let shard = &mut self.state.shards()[usize::from(place.0.0)];
         let packet_id = if line.state.is_some() { line.packet_id } else { filling.next_packet_id.take() };
         let sequence = skip_to(shard, session, packet_id);
         filling.note(sequence, line.state);
-        let (retain, identifiers) = (line.retain, line.subscription_identifiers.clone());
-        let targets = vec![Target { session, qos: qos(line.qos)?, retain, identifiers, share: None }];
-        apply(shard, Op::Enqueue { message, targets, now: self.now });
+        apply(shard, Op::EnableLedger);
+        apply(shard, Op::Requeue { source: None, target: QueueKey::Session(session), entries: vec![entry] });
         if line.state == Some(DeliveryState::Received) {
             apply(shard, Op::PubrecReceived { session, sequences: vec![sequence] });
         }

@@ -7,11 +7,12 @@ use nightjar_base::Wall;
 use nightjar_mqtt::property::{Forwarded, forwarded_in};
 use nightjar_mqtt::{MAX_PACKET_SIZE, Message, QoS, RetainHandling, SubscriptionOptions, topic};
 use nightjar_shard::Will;
+use nightjar_shard::internal::{ArrivalTime, History};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The format of this version; a newer one is refused.
-pub(crate) const FORMAT: u32 = 1;
+/// The newest format. Exports without dead letters or messages for bridges have format 1, which older releases can read.
+pub(crate) const FORMAT: u32 = 2;
 /// The longest string of MQTT.
 const MAX_TEXT_BYTES: usize = 65_535;
 /// The highest subscription identifier.
@@ -35,6 +36,8 @@ pub(crate) enum Line {
     Queued(MessageLine),
     /// A delayed message that is not published yet.
     Delayed(MessageLine),
+    /// A dead letter. Its `client_id` is the original destination.
+    DeadLetter(MessageLine),
     /// Something that could not be read.
     Damage(DamageLine),
     /// The last line.
@@ -146,6 +149,18 @@ pub(crate) struct MessageLine {
     pub(crate) retain: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) retained_at: Option<Moment>,
+    /// The arrival time of a dead letter or a message for a bridge, in microseconds since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) arrived_us: Option<ArrivalTime>,
+    /// Where a dead letter was first queued, and the last error.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) history: Option<Box<History>>,
+    /// Why it is a dead letter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) reason: Option<String>,
+    /// The owner of a dead letter's destination.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) user: Option<String>,
     /// When a delayed message is due.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) publish_at: Option<Moment>,

@@ -9,6 +9,7 @@ use crate::{Counts, Selection};
 use nightjar_broker::Limits;
 use nightjar_mqtt::topic;
 use nightjar_platform::access;
+use nightjar_shard::internal::Reason;
 use serde_json::error::Category;
 use serde_json::{Map, Value, json};
 use std::fs::File;
@@ -64,7 +65,7 @@ pub(crate) fn check(
             Line::Session(_) => counts.sessions += 1,
             Line::Subscription(_) => counts.subscriptions += 1,
             Line::Group(_) => {}
-            Line::Queued(_) | Line::Delayed(_) => counts.queued += 1,
+            Line::Queued(_) | Line::Delayed(_) | Line::DeadLetter(_) => counts.queued += 1,
             Line::Retained(message) => {
                 counts.retained += 1;
                 retained(&message.topic);
@@ -94,8 +95,9 @@ pub(crate) fn is_selected(line: &Line, selector: &mut Selector<'_>) -> bool {
         Line::Retained(message) => selector.takes_topic(&message.topic),
         Line::Session(session) => selector.takes_client(&session.client_id),
         Line::Subscription(subscription) => selector.takes_client(&subscription.client_id),
-        Line::Queued(MessageLine { client_id: Some(client_id), .. }) => selector.takes_client(client_id),
-        Line::Queued(_) | Line::Group(_) | Line::Delayed(_) => selector.takes_all(),
+        Line::Queued(MessageLine { client_id: Some(client_id), .. })
+        | Line::DeadLetter(MessageLine { client_id: Some(client_id), .. }) => selector.takes_client(client_id),
+        Line::Queued(_) | Line::Group(_) | Line::Delayed(_) | Line::DeadLetter(_) => selector.takes_all(),
         Line::Export(_) | Line::Damage(_) | Line::End(_) => false,
     }
 }
@@ -130,13 +132,18 @@ fn check_line(line: &Line) -> Result<(), String> {
         Line::Group(group) => check_share(&group.share),
         Line::Queued(message) => check_queued(message),
         Line::Delayed(message) => message.message().map(drop),
+        Line::DeadLetter(message) => {
+            check_text("client_id", message.client_id.as_deref().ok_or("client_id: expected the destination")?)?;
+            Reason::of_dead_letter(message.reason.as_deref().unwrap_or_default())?;
+            message.message().map(drop)
+        }
     }
 }
 
 /// Rejects the topics and filters that the broker would reject from an MQTT client.
 fn check_limits(line: &Line, limits: &Limits) -> Result<(), String> {
     let (topic, filter) = match line {
-        Line::Retained(message) | Line::Queued(message) | Line::Delayed(message) => {
+        Line::Retained(message) | Line::Queued(message) | Line::Delayed(message) | Line::DeadLetter(message) => {
             (Some(&message.topic), message.share.as_ref())
         }
         Line::Session(session) => (session.will.as_ref().map(|will| &will.topic), None),

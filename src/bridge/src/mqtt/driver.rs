@@ -8,6 +8,7 @@ use crate::mqtt::link::{Action, BrokerIdentity, End, Link, LocalBroker, Note, No
 use crate::mqtt::splice::LocalLimits;
 use crate::queue::{Node, Queue};
 use crate::task::{BridgeCommand, Commands};
+use nightjar_broker::internal::Start;
 use nightjar_broker::{
     BridgeQueue, BridgeSessionState, Listener, OtherWay, RetainedValue, bridge_session_topic,
     bridge_subscriptions_topic, bridge_values_topic,
@@ -88,6 +89,11 @@ impl MqttRemote {
         for topic in Note::all().map(|note| topic_of(queue, note)).filter(|topic| queue.retained(topic).is_some()) {
             queue.retain(&topic, b"").await;
         }
+    }
+
+    /// The topics on which the bridge `name` may have saved its state.
+    pub(crate) fn note_topics(name: &str) -> Vec<String> {
+        Note::all().map(|note| note_topic(name, note)).collect()
     }
 
     /// Runs one connection.
@@ -253,6 +259,27 @@ impl MqttRemote {
         let _ = self.perform(queue, &mut Sockets::default()).await;
     }
 
+    /// Stores the dead letters at the front of the actions with one sync, and then acknowledges them.
+    async fn store_dead_letters(&mut self, queue: &mut Queue) -> Result<(), String> {
+        let mut letters = Vec::new();
+        let mut finished = Vec::new();
+        while let Some(Action::DeadLetter { packet_id, qos, why, message }) =
+            self.link.io.actions.pop_front_if(|action| matches!(action, Action::DeadLetter { .. }))
+        {
+            if why.is_rejection() {
+                queue.announce_dead_letter(&why.describe(), message.as_ref()).await?;
+            }
+            if qos > nightjar_mqtt::QoS::AtMostOnce {
+                let entry = queue.node.handle.bridge_entry(&queue.client_id, packet_id);
+                letters.extend(entry.map(|entry| (entry, why.stored(), why.describe())));
+            }
+            finished.push((packet_id, qos));
+        }
+        queue.node.handle.set_aside(&queue.client_id, letters).await?;
+        finished.into_iter().for_each(|(packet_id, qos)| self.link.dead_letter_stored(packet_id, qos));
+        Ok(())
+    }
+
     /// Performs the pending actions. After an error, the remaining ones stay pending.
     async fn perform(&mut self, queue: &mut Queue, sockets: &mut Sockets) -> Result<(), End> {
         let handle = queue.node.handle.clone();
@@ -272,13 +299,13 @@ impl MqttRemote {
                     queue.set_state(state);
                     queue.publish_state(true).await;
                 }
-                Action::DeadLetter { packet_id, qos, why, message } => {
-                    if let Err(error) = queue.dead_letter(&why.describe(), message.as_ref()).await {
+                Action::DeadLetter { .. } => {
+                    self.link.io.actions.push_front(action);
+                    if let Err(error) = self.store_dead_letters(queue).await {
                         // The others stay in the queue too, which keeps their order.
                         self.link.io.actions.retain(|action| !matches!(action, Action::DeadLetter { .. }));
                         return Err(End::Lost(error));
                     }
-                    self.link.dead_letter_stored(packet_id, qos);
                 }
                 Action::ResendRetained { topic, qos, older } => {
                     handle.send_retained_again(&queue.client_id, &topic, qos, older);
@@ -322,7 +349,10 @@ async fn writable(connection: Option<&MqttConnection>) -> io::Result<()> {
 
 /// Notes are retained messages, so they are durable, and another cluster node that takes over the bridge has them.
 fn topic_of(queue: &Queue, note: Note) -> String {
-    let name = &queue.config.bridge.name;
+    note_topic(&queue.config.bridge.name, note)
+}
+
+fn note_topic(name: &str, note: Note) -> String {
     match note {
         Note::Session => bridge_session_topic(name),
         Note::Subscriptions => bridge_subscriptions_topic(name),
@@ -338,6 +368,11 @@ struct ThisBroker {
 }
 
 impl LocalBroker for ThisBroker {
+    fn queued_topics(&self, from: u64) -> Vec<(u64, u64)> {
+        let page = self.node.handle.browse(&self.client_id, Start::Sequence(from), usize::MAX).unwrap_or_default();
+        page.iter().map(|entry| (entry.sequence, nightjar_base::fnv1a(entry.message.topic_bytes()))).collect()
+    }
+
     fn identity(&self) -> BrokerIdentity {
         let handle = &self.node.handle;
         BrokerIdentity {

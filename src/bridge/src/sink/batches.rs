@@ -7,7 +7,7 @@
 //! the queue while later messages are tried, and becomes a dead letter once the endpoint accepts one of them.
 
 use nightjar_base::fnv1a;
-use nightjar_mqtt::QoS;
+use nightjar_broker::internal::StoredEntry;
 use nightjar_sink::{Record, Rejection};
 use std::collections::VecDeque;
 
@@ -18,16 +18,19 @@ const SPARE_BYTES: usize = 4 << 20;
 #[derive(Debug)]
 pub(super) struct Item {
     pub(super) record: Record,
-    pub(super) packet_id: u16,
+    /// `None` if it has bypassed the queue.
+    pub(super) entry: Option<StoredEntry>,
     /// The index of its topic rule.
     pub(super) rule: usize,
     /// Whether it is held after an ambiguous rejection.
     pub(super) may_hold: bool,
+    /// The sink has accepted a later message, so any error response now makes it a dead letter.
+    pub(super) is_last_attempt: bool,
 }
 
 impl Item {
-    pub(super) fn qos(&self) -> QoS {
-        self.record.message.qos
+    pub(super) fn sequence(&self) -> Option<u64> {
+        self.record.origin.sequence
     }
 
     fn memory(&self) -> usize {
@@ -57,6 +60,8 @@ pub(super) struct Batches {
     max_bytes: usize,
     /// Held messages with the reasons for their rejection, in order.
     held: Vec<(Item, String)>,
+    /// How many of them have failed with an error that blames no message.
+    failed: usize,
     dead: VecDeque<DeadLetter>,
     /// The number of messages and their memory, including batches in flight.
     count: usize,
@@ -66,7 +71,7 @@ pub(super) struct Batches {
 impl Batches {
     pub(super) fn new(lanes: usize, max_messages: usize, max_bytes: usize) -> Self {
         let lanes = (0..lanes).map(|_| Lane::default()).collect();
-        Self { lanes, max_messages, max_bytes, held: Vec::new(), dead: VecDeque::new(), count: 0, memory: 0 }
+        Self { lanes, max_messages, max_bytes, held: Vec::new(), failed: 0, dead: VecDeque::new(), count: 0, memory: 0 }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -96,7 +101,7 @@ impl Batches {
     /// Takes a batch from the idle lane with the oldest message.
     pub(super) fn next(&mut self, is_idle: impl Fn(usize) -> bool) -> Option<(usize, Vec<Item>)> {
         let ready = self.lanes.iter_mut().enumerate().filter(|(index, lane)| is_idle(*index) && !lane.items.is_empty());
-        let (index, lane) = ready.min_by_key(|(_, lane)| lane.items.front().map(|item| item.record.time_ns))?;
+        let (index, lane) = ready.min_by_key(|(_, lane)| lane.items.front().map(Item::sequence))?;
         let size = lane.sizes.pop().unwrap_or_else(|| {
             let mut bytes = 0;
             let fits = |item: &&Item| {
@@ -122,15 +127,51 @@ impl Batches {
     }
 
     fn release_held(&mut self) {
-        if self.held.len() == 1 {
+        let has_failures = std::mem::take(&mut self.failed) > 0;
+        if self.held.len() == 1 && !has_failures {
             return self.give_up_held();
         }
         // The endpoint may have rejected everything until just now, so each of these gets a last attempt.
         while let Some((item, _)) = self.held.pop() {
             let lane = self.lane_of(&item);
-            lane.items.push_front(Item { may_hold: false, ..item });
+            lane.items.push_front(Item { may_hold: false, is_last_attempt: has_failures, ..item });
             lane.sizes.push(1);
         }
+        if has_failures {
+            self.lanes.iter_mut().for_each(|lane| lane.items.make_contiguous().sort_by_key(Item::sequence));
+        }
+    }
+
+    /// Records that a batch keeps failing, although the error blames no message. Returns how many messages have failed
+    /// alone since the last success.
+    pub(super) fn failed(&mut self, lane: usize, mut batch: Vec<Item>, why: String) -> usize {
+        let is_alone = batch.len() == 1;
+        let Some(item) = batch.pop_if(|item| is_alone && !item.is_last_attempt) else {
+            self.rejected(lane, batch, Rejection::Invalid, why);
+            return self.failed;
+        };
+        let topic = item.record.topic.clone();
+        self.held.push((item, why.clone()));
+        // Another topic is the better test, and trying it first cannot reorder this topic.
+        if self.lanes.iter().flat_map(|lane| &lane.items).any(|item| item.record.topic != topic) {
+            let (same, others): (VecDeque<_>, _) =
+                self.lanes[lane].items.drain(..).partition(|item| item.record.topic == topic);
+            self.held.extend(same.into_iter().map(|item| (item, why.clone())));
+            self.lanes[lane].sizes = vec![1; others.len().min(1)];
+            self.lanes[lane].items = others;
+        }
+        self.failed += 1;
+        self.failed
+    }
+
+    /// Whether a search for failing messages is unfinished, or `batch` is its last step.
+    pub(super) fn is_searching(&self, batch: &[Item]) -> bool {
+        self.failed > 0 || batch.iter().any(|item| item.is_last_attempt)
+    }
+
+    /// The last error, if messages have failed and no other message is left to try.
+    pub(super) fn only_failed(&self) -> Option<&str> {
+        self.only_held().filter(|_| self.failed > 0).map(|(_, why)| why)
     }
 
     /// Records that the sink has rejected a batch of `lane`.
@@ -183,35 +224,44 @@ mod tests {
     use nightjar_mqtt::Message;
     use nightjar_sink::Origin;
 
-    fn filled(count: u16, max_bytes: usize) -> Batches {
+    fn filled(count: u64, max_bytes: usize) -> Batches {
         let mut batches = Batches::new(1, 8, max_bytes);
-        for packet_id in 0..count {
-            let record =
-                Record::new(Message::new("t", &[], &[0; 98]), "t".into(), Origin::new((0, 0), None, None), Wall(0));
-            batches.push(Item { record, packet_id, rule: 0, may_hold: true }, Ok(()));
+        for sequence in 0..count {
+            let record = Record::new(
+                Message::new("t", &[], &[0; 98]),
+                "t".into(),
+                Origin::new((0, 0), Some(sequence), None),
+                Wall(0),
+            );
+            batches.push(Item { record, entry: None, rule: 0, may_hold: true, is_last_attempt: false }, Ok(()));
         }
         batches
     }
 
     /// Writes all batches. Returns the stored messages and the dead letters.
-    fn write(batches: &mut Batches, mut rejects: impl FnMut(u16) -> bool) -> (Vec<u16>, Vec<u16>) {
+    fn write(batches: &mut Batches, mut rejects: impl FnMut(u64) -> bool) -> (Vec<u64>, Vec<u64>) {
         let mut stored = Vec::new();
         while let Some((lane, batch)) = batches.next(|_| true) {
-            if batch.iter().any(|item| rejects(item.packet_id)) {
+            if batch.iter().any(|item| rejects(item.sequence().unwrap_or_default())) {
                 batches.rejected(lane, batch, Rejection::Ambiguous, String::new());
             } else {
-                stored.extend(batch.iter().map(|item| item.packet_id));
+                stored.extend(batch.iter().map(|item| item.sequence().unwrap_or_default()));
                 batches.accepted(&batch);
             }
         }
-        (stored, std::iter::from_fn(|| batches.next_dead_letter()).map(|letter| letter.item.packet_id).collect())
+        (
+            stored,
+            std::iter::from_fn(|| batches.next_dead_letter())
+                .map(|letter| letter.item.sequence().unwrap_or_default())
+                .collect(),
+        )
     }
 
     #[test]
     fn any_set_of_bad_messages_is_isolated_and_the_rest_keeps_its_order() {
         for bad in 0..1 << 10 {
             let mut batches = filled(11, 1 << 20);
-            let is_bad = |id: u16| bad & (1 << id) != 0;
+            let is_bad = |id: u64| bad & (1 << id) != 0;
             assert_eq!(write(&mut batches, is_bad), (0..11).partition(|id| !is_bad(*id)));
             assert_eq!((batches.len(), batches.memory), (0, 0));
         }

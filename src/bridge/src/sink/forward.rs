@@ -11,6 +11,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use nightjar_base::{Tick, millis};
+use nightjar_broker::internal::Reason;
 use nightjar_broker::{RateLimit, Rates};
 use nightjar_config::{Mode, Start};
 use nightjar_platform::task;
@@ -23,6 +24,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long held messages wait for a later message that shows whether the endpoint works.
 const HOLD_MS: u64 = 2_000;
+/// How long the search for failing messages continues after it has begun or has found one.
+const SEARCH_MS: u64 = 10_000;
 /// A rate limit allows a burst of a second's worth divided by this.
 const BURST_DIVISOR: u64 = 10;
 
@@ -52,6 +55,8 @@ pub(super) struct Forwarder<'a> {
     connected_at: Option<Tick>,
     last_activity: Tick,
     held_since: Option<Tick>,
+    /// Until then, an error response does not end the connection.
+    search_until: Tick,
 }
 
 impl<'a> Forwarder<'a> {
@@ -84,6 +89,7 @@ impl<'a> Forwarder<'a> {
             connected_at: None,
             last_activity: now,
             held_since: None,
+            search_until: now,
         }
     }
 
@@ -107,7 +113,11 @@ impl<'a> Forwarder<'a> {
     async fn forward(&mut self, mut commands: Commands) -> Result<(), String> {
         let mut poll = task::interval(POLL_INTERVAL);
         loop {
-            self.read()?;
+            self.read().await?;
+            if let Some(why) = self.batches.only_failed() {
+                self.remote.is_failing = true;
+                return Err(why.to_owned());
+            }
             // A later batch moves the sink's progress past a dead letter, so the dead letter is stored first.
             self.store_dead_letters().await?;
             self.start_writes();
@@ -116,7 +126,7 @@ impl<'a> Forwarder<'a> {
             if self.connected_at.is_none() && !self.remote.is_failing {
                 self.report_connected().await;
             }
-            let (now, has_room) = (self.now(), self.batches.has_room());
+            let (now, has_room) = (self.now(), self.room() > 0);
             let lost = self.connection.lost.as_mut();
             tokio::select! {
                 biased;
@@ -135,11 +145,18 @@ impl<'a> Forwarder<'a> {
         }
     }
 
-    fn read(&mut self) -> Result<(), String> {
-        if !self.batches.has_room() {
+    /// How many more messages may be read.
+    fn room(&self) -> usize {
+        let window = usize::from(self.queue.config.bridge.max_inflight);
+        if self.batches.has_room() { window.saturating_sub(self.batches.len()) } else { 0 }
+    }
+
+    async fn read(&mut self) -> Result<(), String> {
+        let room = self.room();
+        if room == 0 {
             return Ok(());
         }
-        for mut item in self.reader.read(self.queue)? {
+        for mut item in self.reader.read(self.queue, room).await? {
             let encoded = self.remote.sink.encode(&mut item.record);
             self.batches.push(item, encoded);
         }
@@ -147,13 +164,19 @@ impl<'a> Forwarder<'a> {
     }
 
     async fn store_dead_letters(&mut self) -> Result<(), String> {
+        let mut letters = Vec::new();
         while let Some(DeadLetter { item, why, is_too_large }) = self.batches.next_dead_letter() {
-            self.queue.dead_letter(&why, Some(&item.record.message)).await?;
+            self.queue.announce_dead_letter(&why, Some(&item.record.message)).await?;
             let counts = self.queue.status.counts();
-            (if is_too_large { &counts.too_large } else { &counts.refused }).add(1);
-            self.acknowledge(&item);
+            let (count, reason) =
+                if is_too_large { (&counts.too_large, Reason::TooLarge) } else { (&counts.refused, Reason::Rejected) };
+            count.add(1);
+            if item.is_last_attempt {
+                self.search_until = self.now().plus_millis(SEARCH_MS);
+            }
+            letters.extend(item.entry.map(|entry| (entry, reason, why)));
         }
-        Ok(())
+        if letters.is_empty() { Ok(()) } else { self.queue.node.handle.set_aside(&self.queue.client_id, letters).await }
     }
 
     fn start_writes(&mut self) {
@@ -186,8 +209,7 @@ impl<'a> Forwarder<'a> {
         match result {
             Ok(()) if is_probe => self.batches.probed(lane, batch),
             Ok(()) => {
-                batch.iter().for_each(|item| self.acknowledge(item));
-                let acknowledged = batch.iter().filter(|item| item.packet_id != 0).count();
+                let acknowledged = self.reader.acknowledge(&batch);
                 self.queue.status.counts().acknowledged.add(acknowledged as u64);
                 self.batches.accepted(&batch);
                 (self.remote.is_failing, self.remote.is_rejecting) = (false, false);
@@ -195,6 +217,12 @@ impl<'a> Forwarder<'a> {
             }
             Err(WriteError { why, rejection: Some(rejection), .. }) => {
                 self.batches.rejected(lane, batch, rejection, why)
+            }
+            Err(WriteError { why, is_response: true, retry_after: None, .. }) if self.suspects(&batch) => {
+                if self.batches.failed(lane, batch, why.clone()) >= self.remote.failures.max_attempts() {
+                    self.remote.is_failing = true;
+                    return Err(why);
+                }
             }
             Err(WriteError { why, retry_after, .. }) => {
                 let hint = &mut self.remote.retry_hint;
@@ -208,8 +236,16 @@ impl<'a> Forwarder<'a> {
         Ok(())
     }
 
-    fn acknowledge(&mut self, item: &Item) {
-        self.reader.acknowledge(item.packet_id, item.qos());
+    /// Records an error response. Returns whether a message of the batch may be its cause.
+    fn suspects(&mut self, batch: &[Item]) -> bool {
+        let now = self.now();
+        if self.batches.is_searching(batch) {
+            return true;
+        }
+        if now >= self.search_until && self.remote.failures.record(batch.first().and_then(Item::sequence), now) {
+            self.search_until = now.plus_millis(SEARCH_MS);
+        }
+        now < self.search_until
     }
 
     /// Samples the queue. Returns whether the bridge has no reason to stay connected.

@@ -4,9 +4,11 @@
 //! | --- | --- |
 //! | `reader` | Reads and acknowledges the local session, and skips what the sink has stored already |
 //! | `batches` | Forms batches, and isolates rejected messages, without I/O |
+//! | `failures` | Decides when repeated errors may be the fault of one message |
 //! | `forward` | The event loop of one connection |
 
 mod batches;
+mod failures;
 mod forward;
 mod reader;
 
@@ -37,13 +39,14 @@ pub(crate) struct SinkRemote {
     is_failing: bool,
     /// The sink has rejected a message, and has accepted none since.
     is_rejecting: bool,
+    failures: failures::Failures,
     retry_hint: RetryHint,
 }
 
 impl SinkRemote {
     pub(crate) fn new(bridge: &Bridge, settings: &nightjar_config::Sink) -> Self {
         let (sink, retry_hint) = (Sink::for_bridge(bridge, settings), RetryHint::default());
-        Self { sink, is_failing: false, is_rejecting: false, retry_hint }
+        Self { sink, is_failing: false, is_rejecting: false, failures: failures::Failures::default(), retry_hint }
     }
 
     pub(crate) fn retry_hint(&self) -> RetryHint {

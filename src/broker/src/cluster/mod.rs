@@ -320,6 +320,12 @@ impl Cluster {
         self.speaks(SINCE)
     }
 
+    /// Whether all nodes of a cluster know dead letters and arrival times.
+    pub(crate) fn knows_dead_letters(&self) -> bool {
+        const SINCE: u16 = 5;
+        self.speaks(SINCE)
+    }
+
     /// Whether all nodes speak `version` of the cluster's protocol.
     fn speaks(&self, version: u16) -> bool {
         self.others.as_ref().is_none_or(|others| others.protocol() >= version)

@@ -18,7 +18,7 @@ use nightjar_diagnostics::Cause;
 use nightjar_mqtt::{Connect, ReasonCode};
 use nightjar_platform::task;
 use nightjar_policy::Rights;
-use nightjar_shard::internal::Op;
+use nightjar_shard::internal::{Op, Reason};
 use nightjar_shard::{PublicationId, Session, Shard, SubscriptionState, Will};
 use nightjar_telemetry::escape;
 use nightjar_transport::{Socket, TlsInfo};
@@ -184,6 +184,12 @@ async fn try_session(
             return Err(LEFT);
         }
     }
+    let has_ledger = (expiry > 0 || existing.is_some()) && crate::dead_letters::enable(broker, shard, &mut ops);
+    // The owner of the old session has not asked for its end.
+    if let Some(session) = existing.filter(|_| has_ledger && (another || clean_start != connect.clean_start)) {
+        let epoch = broker.store.lock(shard).session(session).map(Session::epoch);
+        ops.push((shard, Op::Retire { session, epoch, reason: Reason::SessionReplaced, now: broker.clock.now() }));
+    }
     // In a cluster every connection is attached, so that there is one of each client.
     if broker.cluster.is_standalone() && !is_kept && !resumes {
         if let Some(session) = existing {
@@ -215,6 +221,9 @@ async fn try_session(
     if broker.cluster.has_group_queues() && (expiry > 0 || resumes) {
         let (client_id, window) = (Arc::clone(client_id), limits.window(connect));
         ops.push((shard, Op::SetWindow { client_id, epoch, window }));
+    }
+    if has_ledger && expiry > 0 && expiry == connect.properties.session_expiry {
+        ops.push((shard, Op::SetOwnExpiry { client_id: Arc::clone(client_id), epoch }));
     }
     let expected = broker.cluster.pending_attaches.expect(epoch);
     let position = broker.store.submit_ops(&mut ops, None);

@@ -104,6 +104,8 @@ pub(crate) struct Connection {
     unconfirmed_ids: Option<Box<HashSet<u16>>>,
     /// Whether it is a bridge, of our own or of another broker; and whether it set the bridge flag in CONNECT.
     is_bridge_connection: bool,
+    /// A bridge that may drop a refused message. Only the outgoing half of a Nightjar bridge is known to keep it.
+    drops_refused: bool,
     has_bridge_flag: bool,
     /// The last read brought so many packets that other connections go first.
     yield_next: bool,

@@ -7,7 +7,7 @@ use crate::disconnect::DisconnectCause;
 use crate::loops::{LoopVerdict, Sender};
 use crate::message::MessageView;
 use crate::outbound::client::CloseReason;
-use crate::outbound::send_state::{AckReason, PendingAck};
+use crate::outbound::send_state::{AckReason, PendingAck, SendState};
 use crate::publish::{Outcome, admission, delayed};
 use crate::routes::route::Route;
 use crate::topic_names::{Delay, DelayError};
@@ -18,7 +18,7 @@ use nightjar_flow::{Acked, Arrival, SharedMessage};
 use nightjar_mqtt::{
     Disconnect, Frame, Packet, PacketType, PublishRef, QoS, ReasonCode, Version, decode, decode_publish, disallowed,
 };
-use nightjar_shard::internal::Op;
+use nightjar_shard::internal::{Op, Reason};
 use std::sync::Arc;
 
 impl Connection {
@@ -49,6 +49,9 @@ impl Connection {
             _ => {}
         }
         match decode(frame, self.client.version)? {
+            Packet::PubAck(ack) if ack.reason.is_error() => {
+                self.rejected(results, |state| state.out.puback(ack.packet_id))
+            }
             Packet::PubAck(ack) => self.acked(results, |state| state.out.puback(ack.packet_id)),
             Packet::PubRec(ack) => self.pubrec(results, ack.packet_id, ack.reason),
             Packet::PubRel(ack) => self.pubrel(results, ack.packet_id),
@@ -153,9 +156,9 @@ impl Connection {
             self.note_published(&route, publish, results.now);
         }
         if let Some(limit) = reason.limit
-            && self.client.version != Version::V5
+            && (self.client.version != Version::V5 || (self.drops_refused && limit.is_of_one_queue()))
         {
-            // Before v5 an acknowledgement can only accept a message.
+            // Without an acknowledgement, the sender keeps the message. Before MQTT 5 there is no other way to refuse it.
             return Err(DisconnectCause::LimitReached(limit));
         }
         // A message that arrived here before is acknowledged when it is durable, as it was then.
@@ -337,12 +340,7 @@ impl Connection {
                 source.publication = Some(publication);
             }
             source.queued_jobs = self.queued_jobs.all();
-            let admitted = if self.is_bridge_connection {
-                admission::admit_bridged(broker, &mut source, route)
-            } else {
-                admission::admit(broker, &source, route)
-            };
-            match admitted {
+            match admission::admit(broker, &source, route) {
                 Err(limit) => Outcome::Refused(limit),
                 Ok(admitted) if source.updates_retained() => match admission::admit_retained(broker, &source) {
                     Ok(()) => {
@@ -442,12 +440,38 @@ impl Connection {
         Ok(self.inbound.check_quota(pending + here, self.client.info.ingress.strict)?)
     }
 
-    /// PUBACK, PUBCOMP, or a PUBREC that refuses the message.
+    /// Handles PUBACK or PUBCOMP.
     fn acked(
         &mut self,
         results: &mut ReadResults,
-        ack: impl FnOnce(&mut crate::outbound::send_state::SendState) -> Acked,
+        ack: impl FnOnce(&mut SendState) -> Acked,
     ) -> Result<(), DisconnectCause> {
+        let acked = self.complete(ack);
+        self.record_ack(results, acked)
+    }
+
+    /// Handles a PUBACK or PUBREC with an error. Our bridges store their dead letters before they send one.
+    #[cold]
+    fn rejected(
+        &mut self,
+        results: &mut ReadResults,
+        ack: impl FnOnce(&mut SendState) -> Acked,
+    ) -> Result<(), DisconnectCause> {
+        let session =
+            self.binding.filter(|binding| binding.queue && !nightjar_policy::is_bridge(&self.client.client_id));
+        let (queue, sequence) = match (self.complete(ack), session) {
+            (Acked::Complete(sequence), Some(binding)) => ((binding.shard, binding.session), sequence),
+            (Acked::CompleteShared(SharedMessage { queue, sequence }), _) => (queue, sequence),
+            (acked, _) => return self.record_ack(results, acked),
+        };
+        self.broker.undelivered.add(queue, sequence, Reason::Rejected);
+        results.window_opened = true;
+        Ok(())
+    }
+
+    /// Frees a message's place in the window.
+    #[inline]
+    fn complete(&self, ack: impl FnOnce(&mut SendState) -> Acked) -> Acked {
         let (acked, was_full) = {
             let mut state = self.client.lock();
             let acked = ack(&mut state);
@@ -459,12 +483,12 @@ impl Connection {
         if was_full {
             groups::note_room(&self.client);
         }
-        self.record_ack(results, acked)
+        acked
     }
 
     fn pubrec(&mut self, results: &mut ReadResults, packet_id: u16, reason: ReasonCode) -> Result<(), DisconnectCause> {
         if reason.is_error() {
-            return self.acked(results, |state| state.out.pubrec_refused(packet_id));
+            return self.rejected(results, |state| state.out.pubrec_refused(packet_id));
         }
         let mut state = self.client.lock();
         let acked = state.out.pubrec(packet_id);

@@ -89,6 +89,9 @@ fn send_page(
         match state.offer_entry(entry, broker.time.now_for(entry.message.expires, now)) {
             OfferResult::Sent => {}
             OfferResult::Done => done.push(entry.sequence),
+            OfferResult::Undeliverable(reason) => {
+                broker.undelivered.add((shard, session), entry.sequence, reason);
+            }
             OfferResult::Later => {
                 whole = false;
                 break;

@@ -13,7 +13,7 @@ use nightjar_base::{Position, SessionId, ShardId};
 use nightjar_flow::SharedMessage;
 use nightjar_mqtt::SubscriptionOptions;
 use nightjar_shard::Holder;
-use nightjar_shard::internal::Op;
+use nightjar_shard::internal::{Op, Reason};
 use nightjar_store::Waiter;
 use std::sync::Arc;
 
@@ -48,6 +48,9 @@ pub(crate) fn send(
         HeldOutcome::Sent => {}
         // An earlier connection was sent it: it stays with the session, for the next one.
         HeldOutcome::Returned if message.begun => {}
+        HeldOutcome::Expired => {
+            broker.undelivered.add(queue, sequence, Reason::Expired);
+        }
         HeldOutcome::Done => ops.push((shard, Op::RemoveEntries { session, sequences: vec![sequence] })),
         HeldOutcome::Returned if message.holder.session.is_some() => {
             let group = broker.groups.open(share, shard);

@@ -90,6 +90,9 @@ pub(crate) fn to_subscriber(
             queue_for(broker, source, receiver, session, options, queued);
             return true;
         }
+        if nightjar_policy::is_bridge(&subscriber.client_id) {
+            broker.expected_bridges.count_missed_qos0(&subscriber.client_id);
+        }
         return false;
     };
     queued.skip_live

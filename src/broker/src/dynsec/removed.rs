@@ -9,7 +9,7 @@ use nightjar_base::{SessionId, ShardId};
 use nightjar_dynsec::{Command, Id};
 use nightjar_platform::task;
 use nightjar_policy::is_bridge;
-use nightjar_shard::internal::Op;
+use nightjar_shard::internal::{Op, Reason};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -57,7 +57,7 @@ async fn end_sessions_of_removed(broker: &Broker) -> bool {
     let mut ops = Vec::new();
     for (shard, session) in sessions.into_iter().flat_map(|(_, sessions)| sessions) {
         groups::redistribute_queue(broker, shard, session, true).await;
-        ops.push((shard, Op::End { session }));
+        crate::dead_letters::end_session(broker, (shard, session), Reason::SessionDeleted, &mut ops);
     }
     let incarnation = broker.cluster.incarnation();
     if !ops.is_empty() {

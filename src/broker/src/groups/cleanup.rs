@@ -54,7 +54,12 @@ pub(crate) async fn sweep(broker: &Broker) {
         let is_unused =
             found.messages == 0 && !found.is_held && members.is_none_or(|members| persistent_members(&members) == 0);
         if is_unused || is_abandoned {
-            ops.push((found.shard, Op::EndGroup { queue: found.queue, next: found.next }));
+            let Found { shard, queue, next, .. } = found;
+            let op = match broker.store.lock(shard).has_ledger() {
+                true => Op::RetireGroup { queue, next, now: broker.clock.now() },
+                false => Op::EndGroup { queue, next },
+            };
+            ops.push((shard, op));
         }
         if !ops.is_empty() {
             broker.store.submit_ops(&mut ops, None);

@@ -15,9 +15,9 @@ use crate::outbound::local_group::roster::{Candidate, Roster};
 use crate::outbound::local_group::{GroupMembers, LocalGroup, Member, Round, Waiting, persistent_members};
 use crate::outbound::send_state::{DeliveryOptions, HeldMessage, Readiness, SendState};
 use crate::outbound::{flush, lanes};
-use nightjar_base::{SessionId, ShardId};
+use nightjar_base::SessionId;
 use nightjar_mqtt::{Message, QoS};
-use nightjar_shard::internal::Op;
+use nightjar_shard::internal::Reason;
 use nightjar_shard::{Entry, Session};
 use std::cell::Cell;
 use std::convert::identity;
@@ -207,7 +207,7 @@ fn begin_round(broker: &Broker, group: &Arc<LocalGroup>, members: &GroupMembers,
         (round.roster.epoch(), round.transits.given_back, ready.len() == MAX_MEMBERS_TRIED);
     drop(round);
     let mut ops = Vec::new();
-    let search = find_messages(broker, group, members, &mut ready, may_read_disk, &mut ops);
+    let search = find_messages(broker, group, members, &mut ready, may_read_disk);
     let mut round = group.round.lock();
     (round.unknown, round.takes_qos0) = (0, false);
     let mut unasked = None;
@@ -285,7 +285,6 @@ fn find_messages(
     members: &GroupMembers,
     ready: &mut [ReadyMember<'_>],
     may_read_disk: bool,
-    ops: &mut Vec<(ShardId, Op)>,
 ) -> Search {
     let wanted = ready.iter().map(|member| member.room).sum::<usize>().min(PAGE_ENTRIES);
     let (mut given, mut passed, mut turn, mut queue) = (0, 0, 0, SessionId(0));
@@ -349,8 +348,13 @@ fn find_messages(
             } else {
                 passed += 1;
                 if is_too_large && is_too_large_for_all(broker, group, members, &entry.message) {
-                    broker.incidents.dropped_for_share(&group.share, DropReason::TooLarge, entry.message.topic_bytes());
-                    ops.push((group.shard, Op::RemoveEntries { session: queue, sequences: vec![entry.sequence] }));
+                    if broker.undelivered.add((group.shard, queue), entry.sequence, Reason::TooLarge) {
+                        broker.incidents.dropped_for_share(
+                            &group.share,
+                            DropReason::TooLarge,
+                            entry.message.topic_bytes(),
+                        );
+                    }
                 } else if is_too_large {
                     let mut round = group.round.lock();
                     round.largest_passed = round.largest_passed.max(entry.message.size());

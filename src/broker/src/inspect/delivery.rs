@@ -119,7 +119,7 @@ fn check_access(subscriber: &Subscriber, name: &str) -> Check {
 fn check_connection(client: &ClientHandle, queue: Option<Queue>, qos: QoS, checks: &mut Vec<Check>) {
     let (stats, is_slow, is_lagging) = {
         let state = client.lock();
-        (state.send_stats(), state.is_slow(), state.session.is_some() && state.lagging)
+        (state.send_stats(), state.is_slow(), state.is_behind())
     };
     checks.push(Check::Outbox { bytes: stats.outbox_bytes, is_slow });
     if qos > QoS::AtMostOnce {

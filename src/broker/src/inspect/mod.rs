@@ -15,12 +15,14 @@
 //! | `findings` | facts about a client, user, address or topic |
 //! | `events`, `receivers` | parts of `findings`: past incidents; the publishers and subscribers of a topic |
 //! | `queues` | queue lengths, and queues and limits that are full |
+//! | `accounts` | what has become of queued messages, and queues that are nearly full |
 //! | `troubles` | clients that are repeatedly refused or lose messages |
 //! | `compat` | released API that the product no longer uses |
 //! | `topics` | topics with current traffic |
 //! | `topic_tree` | retained and live topics by level, and the recent messages of a topic |
 //! | `page`, `order`, `search` | pages of lists, their order, and free-text search |
 
+pub(crate) mod accounts;
 mod clients;
 mod compat;
 mod delayed;
@@ -32,7 +34,7 @@ mod order;
 mod page;
 mod queues;
 mod receivers;
-mod retained;
+pub(crate) mod retained;
 mod search;
 mod sessions;
 mod status;

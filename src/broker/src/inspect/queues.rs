@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 /// Sessions that are looked at under one lock.
 const AT_A_TIME: usize = 512;
-/// Full queues in the store at which the search ends.
+/// The maximum number of full stored queues that are reported.
 const ENOUGH: usize = 4_096;
 
 /// A queue that is at its limit.
@@ -111,9 +111,11 @@ impl Handle {
     #[must_use]
     pub fn full_queues(&self) -> Vec<FullQueue> {
         let mut found = Vec::new();
-        for shard in (0..self.broker.store.shard_count()).map(ShardId) {
-            self.add_stored_queues(shard, &mut found);
-        }
+        self.for_each_stored_queue(|name, queue| {
+            if found.len() < ENOUGH {
+                found.extend(if_full(name, stored_queue(queue)));
+            }
+        });
         self.collect_drops();
         let mut losers = Vec::new();
         self.broker.incidents.for_each_tally(|name, tally| {
@@ -127,22 +129,16 @@ impl Handle {
         found
     }
 
-    fn add_stored_queues(&self, shard: ShardId, found: &mut Vec<FullQueue>) {
-        {
-            let store = self.broker.store.lock(shard);
-            if store.queued_messages() == 0 {
-                return;
+    /// Visits the queues of all shards that have messages.
+    pub(super) fn for_each_stored_queue(&self, mut visit: impl FnMut(&Arc<str>, &Session)) {
+        let store = &self.broker.store;
+        for shard in (0..store.shard_count()).map(ShardId).filter(|shard| store.lock(*shard).queued_messages() > 0) {
+            store.lock(shard).groups().for_each(|(share, queue)| visit(share, queue));
+            let all: Vec<SessionId> = self.broker.routes.of_shard(shard).keys().copied().collect();
+            for ids in all.chunks(AT_A_TIME) {
+                let state = store.lock(shard);
+                ids.iter().filter_map(|id| state.session(*id)).for_each(|session| visit(session.client_id(), session));
             }
-            found.extend(store.groups().filter_map(|(share, queue)| if_full(share, stored_queue(queue))));
-        }
-        let all: Vec<SessionId> = self.broker.routes.of_shard(shard).keys().copied().collect();
-        for some in all.chunks(AT_A_TIME) {
-            if found.len() >= ENOUGH {
-                return;
-            }
-            let store = self.broker.store.lock(shard);
-            let sessions = some.iter().filter_map(|id| store.session(*id));
-            found.extend(sessions.filter_map(|session| if_full(session.client_id(), stored_queue(session))));
         }
     }
 

@@ -329,7 +329,8 @@ impl RetainedDetail {
 }
 
 /// The beginning of a payload, if it is text.
-pub(super) fn preview(payload: &[u8]) -> Option<String> {
+#[must_use]
+pub fn preview(payload: &[u8]) -> Option<String> {
     let begin = &payload[..payload.len().min(PREVIEW)];
     text_of(begin, begin.len() == payload.len())
 }

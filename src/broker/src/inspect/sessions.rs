@@ -9,7 +9,7 @@ use crate::outbound::subscriber::Subscriber;
 use crate::session::previous;
 use nightjar_auth::shown_user;
 use nightjar_base::ClientId;
-use nightjar_shard::internal::Op;
+use nightjar_shard::internal::Reason;
 use nightjar_shard::{NEVER, Will};
 use serde::Serialize;
 use std::sync::Arc;
@@ -212,8 +212,8 @@ impl Handle {
         })
     }
 
-    /// Ends a session with its queue and its subscriptions, for good; a connection of its client ends too. False if
-    /// there is none. Returns when that is durable.
+    /// Ends a session and its connection, and returns when that is durable. The queued messages become dead letters.
+    /// Returns false if there is no such session.
     pub async fn end_session(&self, client_id: &str) -> bool {
         let broker = &*self.broker;
         let client_id: ClientId = client_id.into();
@@ -228,7 +228,9 @@ impl Handle {
         let Some(session) = broker.store.lock(shard).session_id_by_client(&client_id) else { return false };
         let mut ops = Vec::new();
         while !previous::finish(broker, shard, session, false, &mut ops).await {}
-        ops.push((shard, Op::End { session }));
+        let reason =
+            if nightjar_policy::is_bridge(&client_id) { Reason::BridgeRemoved } else { Reason::SessionDeleted };
+        crate::dead_letters::end_session(broker, (shard, session), reason, &mut ops);
         let position = broker.store.submit_ops(&mut ops, None);
         crate::outbound::flush::flush();
         broker.store.wait(position).await;

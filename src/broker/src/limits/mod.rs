@@ -5,6 +5,7 @@ pub(crate) mod half_sent;
 pub(crate) mod overload;
 pub(crate) mod quotas;
 pub(crate) mod reached;
+mod storage;
 
 use crate::limits::quotas::RateLimit;
 use nightjar_base::millis;
@@ -93,6 +94,9 @@ pub struct Limits {
     pub(crate) memory_mark: u64,
     /// Free bytes of the disk below which no more messages are stored.
     pub(crate) disk_mark: u64,
+    pub(crate) dead_letters: storage::DeadLetterLimits,
+    /// A `Consumer` reads the queue, so the connection gets only messages that bypass it.
+    pub(crate) has_consumer: bool,
     pub(crate) takeovers_per_minute: u64,
 }
 
@@ -150,15 +154,11 @@ impl Limits {
     #[doc(hidden)]
     pub fn for_bridge(config: &Config, bridge: &nightjar_config::internal::Bridge) -> Self {
         let node = Self::of_node(config);
-        let queue = QueueLimits {
-            messages: bridge.queue_messages.unwrap_or(node.queue.messages),
-            bytes: bridge.queue_bytes.unwrap_or(node.queue.bytes),
-            policy: bridge.queue_overflow.into(),
-        };
         // A sink quotes topics itself. A remote broker may disconnect for a control character, as mosquitto does.
         let escapes = bridge.sink.is_none() && node.control_characters != ControlCharacters::Allow;
         Self {
-            queue,
+            queue: storage::bridge_queue(config, bridge),
+            has_consumer: bridge.sink.is_some(),
             control_characters: if escapes { ControlCharacters::Escape } else { ControlCharacters::Allow },
             receive_maximum: u16::MAX,
             max_inflight: bridge.max_inflight,
@@ -348,6 +348,8 @@ impl Limits {
                 .memory_mark
                 .map_or_else(|| memory::available_bytes() / 5 * 4, |mark| mark.min(memory::ADDRESSABLE_BYTES)),
             disk_mark: limits.disk_mark,
+            dead_letters: storage::DeadLetterLimits::new(config),
+            has_consumer: false,
             takeovers_per_minute: limits.takeovers_per_minute,
         }
     }

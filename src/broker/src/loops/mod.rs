@@ -295,7 +295,9 @@ pub(crate) fn retained_for_bridge(broker: &Broker, message: &Arc<Message>, at: W
 
 /// A message from inside (a will, an operator's), stamped if bridges may carry it away.
 pub(crate) fn stamped(broker: &Broker, message: &Arc<Message>) -> Arc<Message> {
-    if broker.loops.bridge_count() == 0 || is_reserved_topic(message.topic()) {
+    // Sinks take their times from stamps until all nodes record arrival times.
+    let is_for_sink = || !broker.cluster.knows_dead_letters() && !broker.expected_bridges.is_empty();
+    if (broker.loops.bridge_count() == 0 && !is_for_sink()) || is_reserved_topic(message.topic()) {
         return Arc::clone(message);
     }
     with_new_stamp(broker, message)
@@ -356,7 +358,8 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &PublishRef<'_>
         }
         None => false,
     };
-    let counts = from.is_bridge_connection || route.has_bridge_receiver;
+    let counts = from.is_bridge_connection || route.is_forwarded;
+    let quality = quality.forwarded(route.is_forwarded);
     if known || (counts && loops.is_known(content, (by, stamp.as_ref()), (quality, publish.dup), now)) {
         stats::dropped(DropReason::Loop);
         loops.count_drop(&from.subscriber.client_id, topic, now);

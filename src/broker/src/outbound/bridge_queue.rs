@@ -2,13 +2,14 @@
 
 use crate::outbound::subscriber::Subscriber;
 use nightjar_base::{ClientId, Wall};
-use nightjar_mqtt::property::append_user;
-use nightjar_mqtt::{Message, QoS, SubscriptionOptions, topic};
+use nightjar_mqtt::property::{Forwarded, append_user, forwarded_in};
+use nightjar_mqtt::{Message, QoS, SubscriptionOptions, topic, without_user};
 use nightjar_policy::{is_bridge, overlaps};
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use tokio::sync::Notify;
 
 /// How the queue of a bridge differs from others.
 #[derive(Debug, Default)]
@@ -20,17 +21,18 @@ pub(crate) struct BridgeQueuePolicy {
     is_sink: AtomicBool,
     /// Messages that were dropped because it was full.
     overflowed: AtomicU64,
+    /// Wakes the consumer of a sink.
+    pub(crate) queued: Notify,
 }
 
 impl BridgeQueuePolicy {
+    /// Whether QoS 0 messages are queued. They get QoS 1, or they would leave the queue before the remote has them.
     pub(crate) fn keeps_qos0(&self) -> bool {
         self.qos0.load(Ordering::Relaxed)
     }
 
-    /// Whether QoS 0 messages are queued with QoS 1. They would otherwise leave the queue when a sink reads them, before
-    /// its remote has committed them.
-    pub(crate) fn upgrades_qos0(&self) -> bool {
-        self.keeps_qos0() && self.is_sink.load(Ordering::Relaxed)
+    pub(crate) fn is_sink(&self) -> bool {
+        self.is_sink.load(Ordering::Relaxed)
     }
 
     /// When a message that is queued at `now` is too old.
@@ -105,6 +107,19 @@ pub(crate) fn with_queue_age(message: &Arc<Message>, too_old: Wall) -> Arc<Messa
     Arc::new(queued)
 }
 
+/// Undoes [`with_queue_age`]. Returns `None` if the message has its own expiry time.
+pub(crate) fn without_queue_age(message: &Message) -> Option<Arc<Message>> {
+    let own = forwarded_in(message.properties()).find_map(|property| match property {
+        Forwarded::User(ORIGINAL_EXPIRY_PROPERTY, own) => Some(own),
+        _ => None,
+    })?;
+    let mut properties = Vec::new();
+    without_user(message.properties(), ORIGINAL_EXPIRY_PROPERTY, &mut properties);
+    let mut original = Message::new(message.topic(), &properties, message.payload());
+    (original.qos, original.retain, original.expires) = (message.qos, message.retain, own.parse().ok().map(Wall));
+    Some(Arc::new(original))
+}
+
 /// The settings from which a [`BridgeQueuePolicy`] is set.
 pub(crate) struct ExpectedBridge {
     pub(crate) max_age: u64,
@@ -114,15 +129,35 @@ pub(crate) struct ExpectedBridge {
 
 /// This broker's bridges, by the client IDs of their sessions.
 #[derive(Default)]
-pub(crate) struct ExpectedBridges(Mutex<HashMap<ClientId, ExpectedBridge>>);
+pub(crate) struct ExpectedBridges {
+    configured: Mutex<HashMap<ClientId, ExpectedBridge>>,
+    /// The bridges that have had a session, even if they are not configured, with the QoS 0 messages that each has missed.
+    sessions: Mutex<BTreeMap<ClientId, u64>>,
+}
 
 impl ExpectedBridges {
     pub(crate) fn expect(&self, client_id: ClientId, bridge: ExpectedBridge) {
-        self.0.lock().insert(client_id, bridge);
+        self.configured.lock().insert(client_id, bridge);
+    }
+
+    pub(crate) fn with_sessions(&self) -> Vec<ClientId> {
+        self.sessions.lock().keys().cloned().collect()
+    }
+
+    pub(crate) fn count_missed_qos0(&self, client_id: &ClientId) {
+        *self.sessions.lock().entry(Arc::clone(client_id)).or_default() += 1;
+    }
+
+    pub(crate) fn missed_qos0(&self, client_id: &str) -> u64 {
+        self.sessions.lock().get(client_id).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.configured.lock().is_empty()
     }
 
     pub(crate) fn any_keeps_qos0(&self) -> bool {
-        self.0.lock().values().any(|bridge| bridge.queue_qos0)
+        self.configured.lock().values().any(|bridge| bridge.queue_qos0)
     }
 
     /// Sets the queue policy of a subscriber that is one of these bridges.
@@ -130,7 +165,8 @@ impl ExpectedBridges {
         if !is_bridge(&subscriber.client_id) {
             return;
         }
-        if let Some(bridge) = self.0.lock().get(&subscriber.client_id) {
+        self.sessions.lock().entry(Arc::clone(&subscriber.client_id)).or_default();
+        if let Some(bridge) = self.configured.lock().get(&subscriber.client_id) {
             subscriber.set_bridge_queue_policy(bridge.max_age, bridge.queue_qos0);
             subscriber.bridge_queue_policy_or_default().is_sink.store(bridge.is_sink, Ordering::Relaxed);
         }

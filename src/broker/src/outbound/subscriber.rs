@@ -122,6 +122,10 @@ impl Subscriber {
         self.bridge_queue.get().map(|bridge_queue| &**bridge_queue)
     }
 
+    pub(crate) fn is_sink(&self) -> bool {
+        self.bridge_queue_policy().is_some_and(BridgeQueuePolicy::is_sink)
+    }
+
     pub(crate) fn bridge_queue_policy_or_default(&self) -> &BridgeQueuePolicy {
         self.bridge_queue.get_or_init(Box::default)
     }
@@ -197,10 +201,10 @@ impl Subscriber {
     }
 
     /// The QoS of a copy that would be sent at `qos`. A retained message is a state that is not published again, so our
-    /// own bridges always acknowledge it. A sink acknowledges every message that it queues.
+    /// own bridges always acknowledge it. A bridge also acknowledges every message that it queues.
     #[inline]
     pub(crate) fn copy_qos(&self, qos: QoS, retain: bool) -> QoS {
-        let is_upgraded = self.bridge_queue_policy().is_some_and(|policy| retain || policy.upgrades_qos0());
+        let is_upgraded = self.bridge_queue_policy().is_some_and(|policy| retain || policy.keeps_qos0());
         if is_upgraded { qos.max(QoS::AtLeastOnce) } else { qos }
     }
 

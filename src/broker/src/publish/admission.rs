@@ -59,22 +59,6 @@ pub(crate) fn admit(broker: &Broker, source: &MessageView<'_>, route: &Route) ->
     try_admit(broker, source, route).inspect_err(|limit| limit.count_message())
 }
 
-/// The same for a message that a bridge has brought. Its publisher is at another broker and cannot be told, and
-/// other messages follow behind it: a full queue is skipped.
-pub(crate) fn admit_bridged(
-    broker: &Broker,
-    source: &mut MessageView<'_>,
-    route: &Route,
-) -> Result<Admitted, LimitReached> {
-    match try_admit(broker, source, route) {
-        Err(limit) if limit.is_of_one_queue() => {
-            source.skip_full_queues = true;
-            admit(broker, source, route)
-        }
-        admitted => admitted.inspect_err(|limit| limit.count_message()),
-    }
-}
-
 /// Whether a client repeats a QoS 2 message that some shard of the cluster has taken. No limit refuses it any more: that would
 /// end its exchange, and if the client did not hear of it, the next repetition would be delivered as a new message.
 pub(super) fn was_accepted(broker: &Broker, source: &MessageView<'_>) -> bool {

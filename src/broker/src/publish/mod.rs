@@ -17,6 +17,7 @@ use crate::groups::affinity;
 use crate::limits::reached::LimitReached;
 use crate::message::MessageView;
 use crate::outbound::send_state::AckReason;
+use crate::outbound::subscriber::Subscriber;
 use crate::publish::admission::Admitted;
 use crate::routes::route::Route;
 use crate::sys_topics::is_reserved_topic;
@@ -24,10 +25,10 @@ use crate::topic_policies::TopicOptions;
 use crate::{Broker, deliver, groups};
 use nightjar_base::{ShardId, Wall};
 use nightjar_mqtt::{QoS, ReasonCode};
-use nightjar_policy::Policy;
+use nightjar_policy::{Policy, is_bridge};
 use nightjar_proposals::Publication;
 use nightjar_shard::internal::Op;
-use nightjar_shard::{QueueKey, QueueOwner};
+use nightjar_shard::{Overflow, QueueKey, QueueOwner};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -76,8 +77,12 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
     broker.loops.reverse_bridges.keep_one_way(&mut plan, topic, publisher);
     let limits = broker.limits.load();
     let has_bridge_receiver = plan.receivers.iter().any(|receiver| receiver.handle.is_bridge_connection());
+    let is_forwarded =
+        plan.receivers.iter().any(|receiver| receiver.handle.is_bridge_connection() && !receiver.handle.is_sink());
     let has_queues = broker.cluster.has_group_queues();
     let group_queues = plan.groups.iter().map(|group| groups::queue_limits(broker, &group.share)).collect();
+    let may_refuse = has_queues
+        && (limits.may_refuse() || plan.receivers.iter().any(|receiver| is_refusing_bridge(broker, &receiver.handle)));
     let name: Arc<str> = topic.into();
     Route {
         version,
@@ -98,10 +103,18 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
         queue_qos0: limits.queue_qos0,
         may_reserve: has_queues,
         has_digests: broker.cluster.knows_identifiers(),
-        may_refuse: has_queues && limits.may_refuse(),
+        may_refuse,
         has_bridge_receiver,
+        is_forwarded,
         remote_routes: broker.cluster.remote_routes(topic),
     }
+}
+
+/// Reads the policy from the session, because this node's configuration may lack the bridge.
+fn is_refusing_bridge(broker: &Broker, subscriber: &Subscriber) -> bool {
+    subscriber.session.filter(|_| is_bridge(&subscriber.client_id)).is_some_and(|(shard, id)| {
+        broker.store.lock(shard).session(id).is_some_and(|session| session.limits().policy == Overflow::Refuse)
+    })
 }
 
 /// Routes one message: delivers live copies, and appends the operations for queues to `ops`.

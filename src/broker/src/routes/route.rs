@@ -62,6 +62,8 @@ pub(crate) struct Route {
     pub(crate) may_refuse: bool,
     /// Whether a bridge is among the recipients.
     pub(crate) has_bridge_receiver: bool,
+    /// Whether an MQTT bridge may forward the messages. Sinks cannot cause a loop.
+    pub(crate) is_forwarded: bool,
     /// Other nodes with transient subscribers, if there are any.
     pub(crate) remote_routes: Option<Box<RemoteRoutes>>,
 }
@@ -241,6 +243,7 @@ mod tests {
             has_digests: false,
             may_refuse: false,
             has_bridge_receiver: false,
+            is_forwarded: false,
             remote_routes: None,
         })
     }

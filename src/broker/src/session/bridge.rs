@@ -1,6 +1,7 @@
 //! The session of a bridge. It is persistent, exists before the remote is ever reached, and has a queue with its own
 //! limits.
 
+use crate::consumer::Start;
 use crate::loops::with_stamp;
 use crate::outbound::bridge_queue::ExpectedBridge;
 use crate::outbound::flush;
@@ -14,7 +15,7 @@ use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_flow::sequence_of;
 use nightjar_mqtt::{Message, QoS, RetainHandling, SubscriptionOptions};
 use nightjar_policy::{Published, Stamp};
-use nightjar_shard::internal::Op;
+use nightjar_shard::internal::{Op, StoredEntry};
 use nightjar_shard::{NEVER, QueueLimits, Session, Subscription, Target};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -110,7 +111,10 @@ impl Handle {
             // The configuration says whose it is.
             takes_foreign: true,
         };
-        let position = broker.store.submit_ops(&mut vec![(shard, takeover::attach_op(broker, attach))], None);
+        let mut ops = Vec::new();
+        crate::dead_letters::enable(broker, shard, &mut ops);
+        ops.push((shard, takeover::attach_op(broker, attach)));
+        let position = broker.store.submit_ops(&mut ops, None);
         broker.store.wait(position).await;
         let Some(id) = broker.store.lock(shard).session_id_by_client(&client_id) else {
             return BridgeSessionState::default();
@@ -134,7 +138,6 @@ impl Handle {
     }
 
     /// Announces a bridge of this broker, which may run on another node. Its session gets the queue policy of `wanted`.
-    /// With `queue_qos0`, a sink's session gets QoS 0 messages with QoS 1.
     #[doc(hidden)]
     pub fn expect_session(&self, wanted: &BridgeSession, is_sink: bool) {
         let client_id: ClientId = wanted.client_id.as_str().into();
@@ -195,6 +198,27 @@ impl Handle {
     /// read from disk.
     #[must_use]
     pub fn bridge_message(&self, client_id: &str, packet_id: u16) -> Option<Message> {
+        self.bridge_entry(client_id, packet_id).as_ref().map(as_queued)
+    }
+
+    /// The client IDs of all stored bridge sessions, including those of bridges that are not configured.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn bridge_sessions(&self) -> Vec<ClientId> {
+        self.broker.expected_bridges.with_sessions().into_iter().filter(|id| self.has_session(id)).collect()
+    }
+
+    /// The QoS 0 messages that this process did not queue while the bridge was disconnected.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn missed_qos0(&self, client_id: &str) -> u64 {
+        self.broker.expected_bridges.missed_qos0(client_id)
+    }
+
+    /// Like [`Self::bridge_message`], but returns the whole entry.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn bridge_entry(&self, client_id: &str, packet_id: u16) -> Option<StoredEntry> {
         self.read_entry(client_id, |session| {
             let (head, renamed) = (session.first_unfinished(), session.packet_ids().collect::<HashMap<u64, u16>>());
             let has_id = |sequence: &u64| {
@@ -207,55 +231,19 @@ impl Handle {
         })
     }
 
-    /// Like [`Self::bridge_message`], for the message with this sequence.
-    #[must_use]
-    pub fn bridge_message_at(&self, client_id: &str, sequence: u64) -> Option<Message> {
-        self.read_entry(client_id, |_| Some(sequence))
-    }
-
     /// The number of a bridge's session. A session that is deleted and created again gets another number.
     #[must_use]
     pub fn bridge_session_id(&self, client_id: &str) -> Option<SessionId> {
         self.of_session(client_id, |session| Some(session.id()))
     }
 
-    /// The sequences of unacknowledged messages that a bridge has received in this order, all at or after `from`. A
-    /// message that has left the queue meanwhile has none.
-    ///
-    /// Each packet identifier is resolved against the next entry of the queue. The head would not do: an overflow can
-    /// leave a gap of any size behind the messages in flight.
-    #[must_use]
-    pub fn bridge_sequences(&self, client_id: &str, mut from: u64, packet_ids: &[u16]) -> Vec<Option<u64>> {
-        self.of_session(client_id, |session| {
-            let renamed: HashMap<u64, u16> = session.packet_ids().collect();
-            let sequence = |&packet_id: &u16| {
-                let next = session.entries_from(from).next()?;
-                let regular = sequence_of(packet_id, next).filter(|sequence| !renamed.contains_key(sequence));
-                let others = renamed.iter().filter(|(_, id)| **id == packet_id).map(|(sequence, _)| *sequence);
-                // The identifier of a dropped message points almost a full cycle ahead.
-                let is_near = |sequence: &u64| (next..next + u64::from(u16::MAX / 2)).contains(sequence);
-                let found = others.chain(regular).filter(is_near).min()?;
-                session.entries_from(found).next().filter(|live| *live == found)?;
-                from = found + 1;
-                Some(found)
-            };
-            packet_ids.iter().map(sequence).collect()
-        })
-    }
-
-    fn read_entry(&self, client_id: &str, sequence: impl Fn(&Session) -> Option<u64>) -> Option<Message> {
-        let store = &self.broker.store;
-        let read = store.read(store.shard_of(client_id), |shard, tables| {
-            let Some(session) = shard.session_by_client(client_id) else { return Ok(None) };
-            let Some(sequence) = sequence(session) else { return Ok(None) };
-            let mut found = Vec::new();
-            shard.read_queue(tables, session.id(), sequence, 1, 1, &mut found)?;
-            Ok(found.pop().filter(|entry| entry.sequence == sequence && !entry.pubrec_received))
-        });
-        let entry = read.ok()??;
-        let mut message = Message::clone(&entry.message);
-        (message.qos, message.retain) = (entry.qos, entry.retain);
-        Some(message)
+    pub(crate) fn read_entry(
+        &self,
+        client_id: &str,
+        sequence: impl Fn(&Session) -> Option<u64>,
+    ) -> Option<StoredEntry> {
+        let sequence = self.of_session(client_id, sequence)?;
+        self.browse(client_id, Start::Sequence(sequence), 1).ok()?.pop().filter(|entry| entry.sequence == sequence)
     }
 
     /// The payload that is retained on `topic`, and since when.
@@ -322,7 +310,7 @@ impl Handle {
     }
 
     /// Applies `look` to the session of `client_id`; the default if there is none.
-    fn of_session<T: Default>(&self, client_id: &str, look: impl FnOnce(&Session) -> T) -> T {
+    pub(crate) fn of_session<T: Default>(&self, client_id: &str, look: impl FnOnce(&Session) -> T) -> T {
         let store = &self.broker.store;
         store.lock(store.shard_of(client_id)).session_by_client(client_id).map(look).unwrap_or_default()
     }
@@ -362,10 +350,23 @@ fn resubscribe(
     if !subscriptions.is_empty() {
         ops.push((shard, Op::Subscribe { session, subscriptions, now: broker.clock.now() }));
     }
+    if subscriber.is_sink() {
+        // A sink stores only new messages, so its replays of retained messages are finished at once.
+        let finish =
+            |filter: &str| Op::QueueRetained { session, filter: filter.into(), entries: Vec::new(), after: None };
+        ops.extend(wanted.iter().map(|(filter, _)| (shard, finish(filter))));
+    }
     let removed: Vec<Arc<str>> = known.into_keys().collect();
     removed.iter().for_each(|filter| routes::remove(broker, subscriber, filter));
     if !removed.is_empty() {
         ops.push((shard, Op::Unsubscribe { session, filters: removed }));
     }
     ops
+}
+
+/// The message of an entry, with the QoS and retain flag of its delivery.
+pub(crate) fn as_queued(entry: &StoredEntry) -> Message {
+    let mut message = Message::clone(&entry.message);
+    (message.qos, message.retain) = (entry.qos, entry.retain);
+    message
 }

@@ -9,7 +9,8 @@ use crate::time::steps::ClockSteps;
 use crate::{Broker, groups, stats};
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_platform::task;
-use nightjar_shard::internal::Op;
+use nightjar_policy::is_bridge;
+use nightjar_shard::internal::{Op, Reason};
 use nightjar_shard::{Due, Session};
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -154,6 +155,9 @@ async fn run_due(broker: &Broker, shard: ShardId, due: Due, mut permit: Option<O
         Due::Expired { session, client_id, expires } => expire(broker, shard, session, &client_id, expires).await,
         Due::Messages { session } if broker.cluster.has_group_queues() => {
             let now = broker.time.steps().expired_before();
+            if report_expired_of_bridge(broker, shard, session, now) {
+                return;
+            }
             let position = broker.store.submit_ops(&mut vec![(shard, Op::DropExpired { session, now })], None);
             broker.store.wait(position).await;
         }
@@ -162,6 +166,19 @@ async fn run_due(broker: &Broker, shard: ShardId, due: Due, mut permit: Option<O
             broker.store.submit_ops(&mut vec![(shard, Op::RemoveRetained { topic, index })], None);
         }
     }
+}
+
+/// Returns false unless the session is a bridge's. Its expired messages must be read, because those that have exceeded
+/// `queue_age` become dead letters.
+fn report_expired_of_bridge(broker: &Broker, shard: ShardId, id: SessionId, now: Wall) -> bool {
+    let state = broker.store.lock(shard);
+    let Some(session) = state.session(id).filter(|session| is_bridge(session.client_id())) else { return false };
+    for sequence in session.expired_entries(now) {
+        if broker.undelivered.add((shard, id), sequence, Reason::Expired) {
+            stats::dropped(crate::drop_reason::DropReason::Expired);
+        }
+    }
+    true
 }
 
 /// Ends a session that has expired, unless its client has come back. Messages of shared subscriptions in its queue
@@ -247,6 +264,33 @@ pub(crate) mod tests {
             Due::Messages { session } => format!("messages of {session}"),
         };
         due.into_iter().map(told).collect()
+    }
+
+    #[test]
+    fn a_queue_is_browsed_from_a_sequence_or_a_time() {
+        use crate::consumer::Start;
+        let folder = tempfile::tempdir().unwrap();
+        let (broker, _) = broker(folder.path());
+        leave(&broker, "reader", 600);
+        let handle = crate::Handle::new(Arc::clone(&broker));
+        let (shard, session) = handle.queue_id("reader").unwrap();
+        let target = nightjar_shard::Target {
+            session,
+            qos: nightjar_mqtt::QoS::AtLeastOnce,
+            retain: false,
+            identifiers: Vec::new(),
+            share: None,
+        };
+        let enqueue = |time| Op::Enqueue {
+            message: Arc::new(Message::new("t", &[], &[])),
+            targets: vec![target.clone()],
+            now: Wall(time),
+        };
+        let ops = [Op::EnableLedger, enqueue(10), enqueue(20), enqueue(30)];
+        broker.store.apply_ops_blocking(&mut ops.map(|op| (shard, op)).into()).unwrap();
+        let starts = [Start::Sequence(3), Start::Time(Wall(20)), Start::Time(Wall(31)), Start::Time(Wall(0))];
+        assert_eq!(starts.map(|start| handle.browse("reader", start, 9).unwrap().len()), [1, 2, 0, 3]);
+        broker.store.clone().stop();
     }
 
     #[test]

@@ -16,6 +16,7 @@ pub(crate) async fn finish(
     resumes: bool,
     ops: &mut Vec<(ShardId, Op)>,
 ) -> bool {
+    broker.undelivered.settle((shard, session)).await;
     if !resumes {
         groups::redistribute_queue(broker, shard, session, true).await;
     }

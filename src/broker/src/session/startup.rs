@@ -4,6 +4,7 @@ use crate::session::expiry::MAX_EXPIRING;
 use crate::session::stored;
 use crate::{Broker, groups};
 use nightjar_base::{SessionId, ShardId};
+use nightjar_policy::is_bridge;
 use nightjar_shard::internal::Op;
 use nightjar_shard::{STANDALONE, Session};
 
@@ -20,6 +21,11 @@ pub(crate) async fn recover(broker: &Broker) {
         };
         // In a cluster others may have connections.
         let attached = |session: &&Session| session.attached() && session.incarnation() == STANDALONE;
+        let mut ops = Vec::new();
+        if broker.cluster.is_standalone() && crate::dead_letters::enable(broker, shard, &mut ops) && !ops.is_empty() {
+            // Later operations follow it in the journal, so the start need not wait.
+            broker.store.submit_ops(&mut ops, None);
+        }
         let mut ops: Vec<_> = {
             let store = broker.store.lock(shard);
             let mut ops: Vec<_> = store.sessions_where(attached).map(detach).collect();
@@ -75,7 +81,7 @@ async fn update_queues(broker: &Broker, shard: ShardId) {
 /// would get those of QoS 2 that it may have been sent.
 async fn drop_expired(broker: &Broker, shard: ShardId) {
     let now = broker.time.steps().expired_before();
-    let has_some = |session: &&Session| session.may_have_expired_messages(now);
+    let has_some = |session: &&Session| session.may_have_expired_messages(now) && !is_bridge(session.client_id());
     let queues: Vec<_> = broker.store.lock(shard).sessions_where(has_some).map(|of| (of.id(), of.queued())).collect();
     let (mut queues, mut ops) = (queues.into_iter().peekable(), Vec::new());
     while queues.peek().is_some() {

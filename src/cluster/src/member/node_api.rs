@@ -89,6 +89,13 @@ impl Member {
         bridge_assignment::subscribe(self)
     }
 
+    /// Whether any node has this bridge in its configuration, or still runs it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_bridge(&self, name: &str) -> bool {
+        self.control.lock().bridge(name).is_some()
+    }
+
     /// Whether this process runs the bridge, or has not yet reported that it stopped. `None` without a lease: another
     /// node may run it by then.
     #[must_use]

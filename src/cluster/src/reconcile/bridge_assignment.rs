@@ -9,9 +9,8 @@ use crate::control_group;
 use crate::member::Member;
 use crate::operator::commands;
 use crate::operator::commands::CommandError;
-use nightjar_broker::{BRIDGE_PREFIX, ClusterHandle as _, Handle};
+use nightjar_broker::ClusterHandle as _;
 use nightjar_control::{Bridge, BridgeOverrides, ControlOp};
-use nightjar_platform::task;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -66,15 +65,6 @@ pub(crate) fn bridge_stopped(member: &Member, name: String) {
     member.nodes_changed.notify_one();
 }
 
-/// Ends the local session of a released bridge that no node has in its configuration any more.
-fn release_unassigned_bridge(member: &Member, name: &str) {
-    // The control group may not know this node's configuration yet.
-    let is_wanted = member.bridges.configured.lock().contains(name) || member.control.lock().bridge(name).is_some();
-    let Some(broker) = member.broker().filter(|_| !is_wanted) else { return };
-    let (handle, client_id) = (Handle::new(Arc::clone(broker)), format!("{BRIDGE_PREFIX}{name}"));
-    task::spawn(async move { handle.end_session(&client_id).await });
-}
-
 /// See [`Member::bridge_overrides`].
 pub(crate) fn bridge_overrides(member: &Member) -> BridgeOverrides {
     member.control.lock().overlay().clone()
@@ -118,12 +108,7 @@ pub(crate) fn apply(member: &Member) {
 /// Reports the bridges in this node's configuration and those that it has stopped.
 pub(crate) async fn publish(member: &Member) {
     for op in bridge_ops(member) {
-        let is_committed = control_group::commit(member, &op).await;
-        if let ControlOp::BridgeReleased { name, .. } = op
-            && is_committed
-        {
-            release_unassigned_bridge(member, &name);
-        }
+        control_group::commit(member, &op).await;
     }
 }
 

@@ -221,6 +221,18 @@ impl Cluster {
     }
 }
 
+impl From<QueueOverflow> for internal::BridgeOverflow {
+    fn from(policy: QueueOverflow) -> Self {
+        Self(Some(if policy == QueueOverflow::DropNewest { Overflow::DropNewest } else { Overflow::DropOldest }))
+    }
+}
+
+impl From<internal::BridgeOverflow> for QueueOverflow {
+    fn from(policy: internal::BridgeOverflow) -> Self {
+        if policy.0 == Some(Overflow::DropNewest) { Self::DropNewest } else { Self::DropOldest }
+    }
+}
+
 #[cfg(test)]
 #[allow(unreachable_pub)]
 mod tests {

@@ -15,7 +15,7 @@ pub(super) fn describe(error: Error) -> String {
 /// Only errors that a row has caused reject a batch. With any other error, the sink waits and loses nothing.
 pub(super) fn classify(error: Error, is_table: bool) -> WriteError {
     let rejection = error.as_db_error().and_then(|error| rejection(error, is_table));
-    WriteError { why: describe(error), rejection, retry_after: None }
+    WriteError { is_response: error.as_db_error().is_some(), why: describe(error), rejection, retry_after: None }
 }
 
 fn rejection(error: &DbError, is_table: bool) -> Option<Rejection> {

@@ -39,10 +39,13 @@ impl Progress {
         origin.sequence.is_some_and(|sequence| sequence <= self.upto) && stamp_number(origin) <= self.newest_stamp
     }
 
-    /// The progress after `batch`. A message without a stamp cannot mark it, because its ID may recur.
+    /// The progress after `batch`. A message without a time or stamp cannot mark it, because its ID may recur.
     pub(super) fn after(&self, batch: &[&Record]) -> Self {
         let newest_stamp = batch.iter().map(|record| stamp_number(&record.origin)).fold(self.newest_stamp, u64::max);
-        let mark = |record: &&Record| Some((record.origin.stamp.and(record.origin.sequence)?, record.id()));
+        let mark = |record: &&Record| {
+            let Origin { sequence, stamp, arrived, .. } = record.origin;
+            Some((sequence.filter(|_| stamp.is_some() || arrived.is_some())?, record.id()))
+        };
         let (upto, message_id) =
             batch.iter().rev().find_map(mark).unwrap_or_else(|| (self.upto, self.message_id.clone()));
         Self { upto, message_id, newest_stamp }
@@ -50,7 +53,7 @@ impl Progress {
 }
 
 fn stamp_number(origin: &Origin) -> u64 {
-    origin.stamp.map_or(0, |stamp| stamp.number >> 1)
+    origin.identifying_stamp().map_or(0, |stamp| stamp.number >> 1)
 }
 
 /// The row of one bridge of one broker or cluster.

@@ -119,6 +119,8 @@ pub(crate) trait LocalBroker: Send + Sync {
     /// The queued message with this packet identifier.
     fn message(&self, packet_id: u16) -> Option<Message>;
 
+    /// The sequences and topic hashes of one page of queued messages, from the sequence `from` on.
+    fn queued_topics(&self, from: u64) -> Vec<(u64, u64)>;
     /// The packet identifiers of incoming QoS 2 messages that await PUBREL.
     fn unreleased(&self) -> Vec<u16>;
 

@@ -59,6 +59,8 @@ pub(super) struct Relay {
     oldest: Oldest,
     /// The status names a paced message as the suspect.
     names_paced: bool,
+    /// The status says that the remote rejects every message.
+    reports_rejections: bool,
     /// 0 if keep alive is off.
     keep_alive_ms: u64,
     sent_at: Tick,
@@ -96,6 +98,7 @@ impl Relay {
             inflow: Inflow::new(now),
             oldest: Oldest::default(),
             names_paced: false,
+            reports_rejections: false,
             keep_alive_ms: u64::from(keep_alive) * 1_000,
             sent_at: now,
             traffic_at: now,
@@ -198,7 +201,7 @@ impl Relay {
                 SpliceEvent::Outdated { topic, stamp } => cx.resend_retained(topic, stamp, io),
                 SpliceEvent::DeadLetter { packet_id, qos, why, message } => {
                     let message = message.or_else(|| cx.broker.message(packet_id));
-                    if let Some(message) = &message {
+                    if let Some(message) = message.as_ref().filter(|_| why.is_rejection()) {
                         self.splice.record_dead_letter(message);
                     }
                     io.actions.push_back(Action::DeadLetter { packet_id, qos, why, message });
@@ -278,6 +281,7 @@ impl Relay {
         cx.status.record_queue(&queue, now);
         cx.status.update(|status| status.in_flight = self.splice.in_flight());
         self.report_paced(cx);
+        self.check_rejections(cx, io);
         self.inflow.check(now);
         self.check_keep_alive(cx, io)?;
         self.maintain_values(cx, io);
@@ -298,6 +302,31 @@ impl Relay {
             return Err(End::Idle);
         }
         Ok(())
+    }
+
+    /// Retries rejected messages, or gives them up.
+    fn check_rejections(&mut self, cx: &Context, io: &mut Io) {
+        let is_idle = self.splice.in_flight() == 0;
+        let rejections = &mut self.splice.rejections;
+        if !rejections.is_waiting() && std::mem::take(&mut self.reports_rejections) {
+            cx.status.update(|status| status.suspect = None);
+        }
+        if !is_idle || !rejections.is_stalled() {
+            return;
+        }
+        rejections.look_ahead(cx.broker.queued_topics(rejections.searched_until));
+        if let Some((packet_id, reason)) = rejections.poll(cx.now.tick, millis(cx.config.bridge.retry_cap)) {
+            let error =
+                format!("the remote rejects every message, so they stay queued (check its access rules): {reason}");
+            if !std::mem::replace(&mut self.reports_rejections, true) {
+                tracing::warn!(bridge = cx.config.bridge.name, "{error}");
+            }
+            cx.status.set_error(&error, cx.now.wall);
+            let suspect = cx.suspect(packet_id, ISOLATION_THRESHOLD);
+            cx.status.update(|status| status.suspect = Some(suspect));
+        }
+        self.splice.collect_rejected();
+        self.handle_events(cx, io);
     }
 
     /// Names the message that the remote keeps refusing on this connection, until its topic flows again.

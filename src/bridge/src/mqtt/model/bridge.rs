@@ -42,6 +42,10 @@ impl LocalBroker for View {
     }
 
     // The link reads a message only to report or retry a refusal, and the model's brokers refuse none.
+    fn queued_topics(&self, _from: u64) -> Vec<(u64, u64)> {
+        Vec::new()
+    }
+
     fn message(&self, _packet_id: u16) -> Option<Message> {
         None
     }
@@ -317,6 +321,9 @@ impl Bridge {
                 Action::ResendRetained { topic, older, .. } => {
                     time.tell(format_args!("bridge {} resends its value on {topic}", self.name()));
                     here.send_again(&self.own, topic, older, time);
+                }
+                Action::DeadLetter { packet_id, qos, why, .. } if !why.is_rejection() => {
+                    self.link.dead_letter_stored(packet_id, qos)
                 }
                 Action::RecordRoundTrip(round_trip) => here.record_round_trip(round_trip, time),
                 // The model does not restart the process.

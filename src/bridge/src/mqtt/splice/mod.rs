@@ -22,6 +22,7 @@ mod overlap;
 mod pacer;
 mod rate_limit;
 mod refusals;
+mod rejections;
 mod trial;
 
 use self::ack_order::AckOrder;
@@ -41,6 +42,7 @@ pub(super) use crate::mqtt::splice::trial::Trial;
 use crate::ways::OwnWay;
 use nightjar_base::{Tick, Wall};
 use nightjar_broker::OtherWay;
+use nightjar_broker::internal::Reason;
 use nightjar_mqtt::{
     DecodeError, Disconnect, Message, Packet, PacketType, PublishRef, QoS, ReasonCode, SubAck, Version, decode,
     decode_publish_from_server, encode_ack, frame,
@@ -146,11 +148,29 @@ pub(crate) enum DeadLetterReason {
     Refused(ReasonCode),
     /// The remote has repeatedly closed the connection at it.
     ClosedAt,
+    /// No rule matches it any more.
+    Unmatched,
+    /// It expired while it waited for a retry.
+    Expired,
 }
 
 impl DeadLetterReason {
+    pub(super) fn stored(self) -> Reason {
+        match self {
+            Self::TooLarge => Reason::TooLarge,
+            Self::Refused(_) | Self::ClosedAt => Reason::Rejected,
+            Self::Unmatched => Reason::Unmatched,
+            Self::Expired => Reason::Expired,
+        }
+    }
+
+    pub(super) fn is_rejection(self) -> bool {
+        !matches!(self, Self::Unmatched | Self::Expired)
+    }
+
     pub(super) fn describe(self) -> String {
         match self {
+            Self::Unmatched | Self::Expired => String::new(),
             Self::TooLarge => "the packet or its topic is larger than the remote accepts".to_owned(),
             Self::Refused(reason) => format!("the remote refused it: {reason}"),
             Self::ClosedAt => "the remote closed the connection repeatedly after receiving this message".to_owned(),
@@ -219,6 +239,7 @@ pub(super) struct Splice {
     ack_order: AckOrder,
     pub(super) forwarding: Forwarding,
     pub(super) pacer: Pacer,
+    pub(super) rejections: rejections::Rejections,
     pub(super) read_back: ReadBack,
     /// Whether the remote takes others than the suspect.
     pub(super) trial: Option<Trial>,
@@ -305,6 +326,7 @@ impl Splice {
             ack_order: AckOrder::default(),
             forwarding: Forwarding::Both,
             pacer: Pacer::default(),
+            rejections: rejections::Rejections::default(),
             read_back: ReadBack::default(),
             trial: None,
             way: OwnWay::default(),

@@ -1,5 +1,6 @@
 //! From this broker to the remote.
 
+use super::rejections::Held;
 use crate::mqtt::memory::{OUT_ONLY, hash_topic, hash_value};
 use crate::mqtt::splice::pacer::Outgoing;
 use crate::mqtt::splice::refusals::Answer;
@@ -34,6 +35,24 @@ impl Splice {
         self.release_given_up(publish, out);
     }
 
+    /// Sets a message aside without sending it. A copy of a retained message needs no dead letter.
+    fn skip(&mut self, publish: &PublishRef<'_>, name: &str, why: DeadLetterReason, out: &mut Buffers) {
+        if publish.qos == QoS::AtMostOnce || publish.properties.identifiers > 0 {
+            return self.leave_out(publish, out);
+        }
+        self.dead_letter(publish, name, why);
+        self.release_given_up(publish, out);
+    }
+
+    /// Makes dead letters of the rejected messages that are to blame.
+    pub(crate) fn collect_rejected(&mut self) {
+        for Held { message, qos, reason } in self.rejections.dead.drain(..) {
+            self.counts.refused.add(1);
+            let why = DeadLetterReason::Refused(reason.unwrap_or(ReasonCode::UnspecifiedError));
+            self.events.push(SpliceEvent::DeadLetter { packet_id: message.packet_id, qos, why, message: None });
+        }
+    }
+
     /// Hashes of the topic, by its names at the remote and here, and of the value of a retained message.
     pub(crate) fn value(&self, names: (&str, &str), payload: &[u8]) -> (u64, u32) {
         let comes_in = |rule: &TopicRule| rule.carries(Direction::In) && topic::matches(rule.remote_filter(), names.0);
@@ -65,7 +84,7 @@ impl Splice {
         let Some((number, renamed)) = self.rules.map(Direction::Out, &name) else {
             // It was queued for a rule that was deleted since.
             self.counts.unmatched.add(1);
-            self.leave_out(&publish, out);
+            self.skip(&publish, &name, DeadLetterReason::Unmatched, out);
             return Ok(());
         };
         let retain = publish.retain && self.remote.retain && !self.rules.rules()[number].drops_retain();
@@ -89,7 +108,9 @@ impl Splice {
         self.last_order += 1;
         let message =
             Outgoing { packet_id: publish.packet_id, topic: fnv1a(publish.topic), order: self.last_order, retain };
-        if publish.qos == QoS::AtMostOnce || !self.pacer.holds(message, self.now) {
+        if publish.qos == QoS::AtMostOnce
+            || !(self.rejections.defers(message, publish.qos) || self.pacer.holds(message, self.now))
+        {
             self.send(&publish, message, (number, &name, &renamed), out);
         }
         Ok(())
@@ -98,13 +119,16 @@ impl Splice {
     /// Takes a message that the pacer has held and that may be sent now.
     #[inline]
     pub(crate) fn next_paced(&mut self) -> Option<Outgoing> {
-        self.next_paced_at().filter(|at| *at <= self.now).and_then(|_| self.pacer.next(self.now))
+        self.next_paced_at()
+            .filter(|at| *at <= self.now)
+            .and_then(|_| self.rejections.due.pop_front().or_else(|| self.pacer.next(self.now)))
     }
 
     /// When [`Self::next_paced`] returns a message.
     #[inline]
     pub(crate) fn next_paced_at(&self) -> Option<Tick> {
-        let at = self.pacer.next_at().filter(|_| !self.is_opening && !self.is_finishing)?;
+        let at = if self.rejections.due.is_empty() { self.pacer.next_at() } else { Some(self.now) };
+        let at = at.filter(|_| !self.is_opening && !self.is_finishing)?;
         Some(self.rate_limit.wait_until(at).unwrap_or(at))
     }
 
@@ -129,7 +153,7 @@ impl Splice {
         let (before, in_flight) = (out.remote.len(), self.in_flight());
         match self.rules.map(Direction::Out, stored.topic()).filter(|_| !stored.is_expired(self.wall)) {
             Some((number, renamed)) => self.send(&publish, message, (number, stored.topic(), &renamed), out),
-            None => self.leave_out(&publish, out),
+            None => self.skip(&publish, stored.topic(), DeadLetterReason::Expired, out),
         }
         self.rate_limit.record_sent(out.remote.len() - before, self.now);
         if self.in_flight() == in_flight {
@@ -309,14 +333,17 @@ impl Splice {
         }
         let kind = if self.downgraded_ids.remove(&packet_id) { PacketType::PubRec } else { kind };
         let qos = if kind == PacketType::PubRec { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
+        if let Some(Sent { message, .. }) = sent {
+            let held = Held { message, qos, reason: Some(reason) };
+            match reason.is_error() {
+                false => self.rejections.accepted(message),
+                // These connections end only when their messages are finished.
+                true if self.trial.is_some() || self.leaving.is_some() => self.rejections.dead.push(held),
+                true => self.rejections.rejected(held, self.now),
+            }
+            self.collect_rejected();
+        }
         if reason.is_error() {
-            self.counts.refused.add(1);
-            self.events.push(SpliceEvent::DeadLetter {
-                packet_id,
-                qos,
-                why: DeadLetterReason::Refused(reason),
-                message: None,
-            });
             return;
         }
         self.counts.acknowledged.add(1);

@@ -249,6 +249,9 @@ fn messages_that_cannot_be_sent_become_dead_letters() {
     assert_eq!((local, remote), (vec![], vec!["PUBLISH 3 q1 b".to_owned()]));
     let refused = ack(PacketType::PubAck, 3, ReasonCode::NotAuthorized);
     pass(&mut splice, false, &refused);
+    assert_eq!(splice.events.len(), 2, "the remote may be at fault");
+    pass(&mut splice, true, &publish(V5, "c", QoS::AtLeastOnce, 4, b""));
+    pass(&mut splice, false, &ack(PacketType::PubAck, 4, ReasonCode::Success));
     let events = std::mem::take(&mut splice.events);
     let [large, deep, refused] = &events[..] else { panic!("{events:?}") };
     assert!(matches!(
@@ -382,9 +385,10 @@ fn a_temporary_refusal_here_is_not_acknowledged_to_the_remote() {
 }
 
 #[test]
-fn messages_without_a_rule_are_acknowledged_and_dropped() {
+fn messages_without_a_rule_are_not_forwarded() {
     let mut splice = splice(&["x out 2"], remote(V5));
-    assert_eq!(pass(&mut splice, true, &publish(V5, "a", QoS::AtLeastOnce, 3, b"")).0, ["PUBACK 3"]);
+    assert_eq!(pass(&mut splice, true, &publish(V5, "a", QoS::AtLeastOnce, 3, b"")), (vec![], vec![]));
+    assert!(matches!(splice.events.pop(), Some(SpliceEvent::DeadLetter { why: DeadLetterReason::Unmatched, .. })));
     assert_eq!(pass(&mut splice, false, &publish(V5, "a", QoS::ExactlyOnce, 4, b"")).1, ["PUBREC 4"]);
     assert_eq!(pass(&mut splice, false, &ack(PacketType::PubRel, 4, ReasonCode::Success)).0, ["PUBREL 4"]);
     let unknown = ack(PacketType::PubComp, 4, ReasonCode::PacketIdentifierNotFound);

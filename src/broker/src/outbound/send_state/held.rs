@@ -42,8 +42,10 @@ pub(crate) struct LeftMessage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HeldOutcome {
     Sent,
-    /// Finished without an acknowledgement of the client.
+    /// Sent with QoS 0, so no acknowledgement follows.
     Done,
+    /// Expired before it was sent.
+    Expired,
     /// It is for another member.
     Returned,
     /// An earlier connection was sent it, and it is too large for this one [MQTT-3.1.2-24].
@@ -238,7 +240,7 @@ impl SendState {
             if expired {
                 self.dropped(DropReason::Expired, entry.message.topic_bytes());
                 self.out.cancel_shared(packet_id);
-                return HeldOutcome::Done;
+                return HeldOutcome::Expired;
             }
             // Its rights have changed since it was chosen.
             if !self.may_receive(entry.message.topic_bytes()) {

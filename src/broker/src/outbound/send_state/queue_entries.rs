@@ -9,7 +9,7 @@ use nightjar_base::{Position, Wall};
 use nightjar_flow::Offer;
 use nightjar_mqtt::QoS;
 use nightjar_shard::Entry;
-use nightjar_shard::internal::Op;
+use nightjar_shard::internal::{Op, Reason};
 use std::sync::Arc;
 
 /// What the next entry waits for.
@@ -32,7 +32,7 @@ impl SendState {
             Some(Blocked::Window) => self.out.has_room(),
             Some(Blocked::Renamed(_) | Blocked::Identifier) => false,
         };
-        may && !self.is_slow()
+        may && !self.is_slow() && !self.limits.has_consumer
     }
 
     /// How many entries to read: one more than the window takes, since that one may be of QoS 0.
@@ -52,6 +52,29 @@ impl SendState {
         if self.blocked_by == Some(Blocked::Identifier) {
             self.blocked_by = None;
         }
+    }
+
+    fn is_denied(&self, entry: &Entry) -> bool {
+        self.rights.as_ref().is_some_and(|rights| !rights.allows(entry))
+    }
+
+    /// Checks expiry and permissions, and counts a failure. A message whose delivery has begun does not expire.
+    #[inline]
+    pub(crate) fn obstacle(&mut self, entry: &Entry, has_begun: bool, now: Wall) -> Option<Reason> {
+        let (counter, reason) = if !has_begun && entry.message.is_expired(now) {
+            (DropReason::Expired, Reason::Expired)
+        } else if self.is_denied(entry) {
+            (DropReason::Denied, Reason::Denied)
+        } else {
+            return None;
+        };
+        self.dropped(counter, entry.message.topic_bytes());
+        Some(reason)
+    }
+
+    /// Whether queued messages are waiting for this connection.
+    pub(crate) fn is_behind(&self) -> bool {
+        self.session.is_some() && self.lagging && !self.limits.has_consumer
     }
 
     /// Offers the next entry of the persistent session's queue.
@@ -79,21 +102,14 @@ impl SendState {
         if !self.may_read_queue() {
             return OfferResult::Later;
         }
-        let expired = !begun && entry.message.is_expired(now);
-        if expired {
-            self.dropped(DropReason::Expired, entry.message.topic_bytes());
+        // A client that is being disconnected keeps its queue: it may have its permissions back when it returns.
+        if self.close.is_some() && self.is_denied(entry) {
+            return OfferResult::Later;
         }
-        let denied = !expired && self.rights.as_ref().is_some_and(|of| !of.allows(entry));
-        if denied {
-            // A client that is being put out keeps its queue: it may have its rights back when it returns.
-            if self.close.is_some() {
-                return OfferResult::Later;
-            }
-            self.dropped(DropReason::Denied, entry.message.topic_bytes());
-        }
-        if expired || denied || !self.fits(&source.parts(), &options) {
+        let obstacle = self.obstacle(entry, begun, now);
+        if let Some(reason) = obstacle.or_else(|| (!self.fits(&source.parts(), &options)).then_some(Reason::TooLarge)) {
             self.out.skip_to(entry.sequence + 1);
-            return OfferResult::Done;
+            return OfferResult::Undeliverable(reason);
         }
         if entry.qos == QoS::AtMostOnce {
             self.out.skip_to(entry.sequence + 1);

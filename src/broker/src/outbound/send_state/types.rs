@@ -3,6 +3,7 @@
 use crate::limits::reached::LimitReached;
 use crate::topic_names::DelayError;
 use nightjar_mqtt::{Message, PacketType, QoS, ReasonCode};
+use nightjar_shard::internal::Reason;
 use std::sync::Arc;
 
 /// The reason code of an acknowledgement, and the limit or invalid delay that has caused a refusal.
@@ -79,8 +80,10 @@ pub(crate) enum OfferResult {
     Later,
     /// Its packet identifier is in use: [`rename_next`](crate::outbound::send_state::queue_entries::rename_next), and offer it again.
     Taken,
-    /// Finished without an acknowledgement of the client (expired, too large, QoS 0).
+    /// Sent with QoS 0, so no acknowledgement follows.
     Done,
+    /// Skipped. The caller must report the entry, so that it leaves the queue.
+    Undeliverable(Reason),
 }
 
 /// Whether a thread reads the backlog of a connection. Only one does at a time.

@@ -1,0 +1,276 @@
+//! Endpoints to list, read, replay and discard dead letters.
+
+use crate::http::caller::Caller;
+use crate::http::response::{ApiError, ApiResult, Json, PageQuery, Query, encode_text};
+use crate::state::AdminState;
+use axum::Extension;
+use axum::extract::State;
+use axum::http::{StatusCode, Uri};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use nightjar_broker::inspect::{Page, Time};
+use nightjar_broker::internal::{self, Cursor, Reason, Replay, ReplayOutcome, Selection, StoredEntry};
+use nightjar_mqtt::topic;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// After this many milliseconds, a response has a `next` with which to continue.
+const TIME_LIMIT_MS: u64 = 2_000;
+/// A page of messages ends when its payloads have reached this size.
+const PAGE_BYTES: usize = 1 << 20;
+
+/// Selects the dead letters that meet all given conditions.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct SelectionQuery {
+    /// The ID of a dead-letter queue or of one message.
+    id: Option<String>,
+    /// The original destination: a client ID, `$bridge/NAME` or `$share/GROUP/FILTER`.
+    destination: Option<String>,
+    /// The reason, such as `rejected`.
+    reason: Option<String>,
+    /// A topic filter. The list of queues ignores it.
+    filter: Option<String>,
+    /// Must be `true` to replay or discard without any condition.
+    all: Option<bool>,
+}
+
+impl SelectionQuery {
+    fn parse(self, needs_condition: bool) -> Result<Selection, ApiError> {
+        let id = self.id.map(|id| id.parse()).transpose();
+        let id = id.map_err(|_| ApiError::invalid("id: expected an ID from the list, such as 0-7 or 0-7-1"))?;
+        let reason = self.reason.as_deref().map(Reason::of_dead_letter).transpose().map_err(ApiError::invalid)?;
+        self.filter
+            .as_deref()
+            .map_or(Ok(()), topic::validate_filter)
+            .map_err(|error| ApiError::invalid(format!("filter: {error}")))?;
+        let selection = Selection { id, destination: self.destination, reason, filter: self.filter };
+        if needs_condition && selection == Selection::default() && self.all != Some(true) {
+            return Err(ApiError::invalid("expected id, destination, reason, filter or all=true"));
+        }
+        Ok(selection)
+    }
+}
+
+/// What a page of messages contains.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct PayloadQuery {
+    /// Whether to include the whole payloads.
+    payloads: Option<bool>,
+}
+
+/// Where a replay goes.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct ReplayQuery {
+    /// A destination to use instead of the original one.
+    to: Option<String>,
+    /// Whether to keep the messages that arrived while the destination was already subscribed to their topics.
+    skip_received: Option<bool>,
+}
+
+/// Dead letters with the same destination and reason.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct DeadLetterQueue {
+    /// The ID that selects these messages.
+    id: String,
+    /// The original destination.
+    destination: String,
+    /// Why the messages were not delivered.
+    reason: &'static str,
+    /// The number of messages.
+    messages: u64,
+    /// Their size, in bytes.
+    bytes: u64,
+    /// When the first one became a dead letter.
+    since: Time,
+    /// When the last one became a dead letter.
+    latest: Time,
+}
+
+/// A message that was not delivered.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct DeadLetter {
+    /// The ID that selects this message.
+    id: String,
+    /// The original destination.
+    destination: String,
+    /// Why the message was not delivered.
+    reason: &'static str,
+    /// The receiver's error. `null` if there is none.
+    detail: Option<String>,
+    /// When the message reached the broker. `null` if an older release queued it.
+    arrived_at: Option<Time>,
+    /// The topic, including any mount point.
+    topic: String,
+    /// The QoS level: 0, 1 or 2.
+    qos: u8,
+    /// Whether the message had the retain flag.
+    retain: bool,
+    /// The payload size, in bytes.
+    bytes: usize,
+    /// Up to the first 120 bytes of the payload. `null` if they are not text.
+    payload_preview: Option<String>,
+    /// The payload in Base64. `null` without `payloads=true`.
+    payload_base64: Option<String>,
+}
+
+impl DeadLetter {
+    fn new(queue: &internal::DeadLetterQueue, entry: &StoredEntry, has_payload: bool) -> Self {
+        let payload = entry.message.payload();
+        Self {
+            id: queue.id.of_message(entry.sequence).to_string(),
+            destination: queue.destination.to_string(),
+            reason: queue.info.reason.name(),
+            detail: entry.history.as_ref().map(|history| history.detail.clone()).filter(|detail| !detail.is_empty()),
+            arrived_at: entry.arrived.map(|arrived| Time(arrived.wall())),
+            topic: entry.message.topic().to_owned(),
+            qos: entry.qos as u8,
+            retain: entry.retain,
+            bytes: payload.len(),
+            payload_preview: internal::preview(payload),
+            payload_base64: has_payload.then(|| STANDARD.encode(payload)),
+        }
+    }
+}
+
+/// The result of a replay.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct Replayed {
+    /// The number of messages that were queued.
+    replayed: u64,
+    /// The number of messages that remain dead letters, by cause.
+    kept: BTreeMap<&'static str, u64>,
+    /// If the request reached its time limit, the `cursor` with which to repeat it. Otherwise `null`.
+    next: Option<String>,
+}
+
+/// The result of discarding dead letters.
+#[derive(Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct Discarded {
+    /// The number of deleted messages.
+    discarded: u64,
+    /// If the request reached its time limit, the `cursor` with which to repeat it. Otherwise `null`.
+    next: Option<String>,
+}
+
+fn decode_cursor(page: &PageQuery) -> Result<Cursor, ApiError> {
+    let parsed = page.cursor()?.map_or(Ok(Cursor::default()), |text| serde_json::from_str(&text));
+    parsed.map_err(|_| ApiError::invalid("cursor: expected the value of next from the previous response"))
+}
+
+fn encode_cursor(cursor: Cursor) -> Option<String> {
+    serde_json::to_string(&cursor).ok().map(encode_text)
+}
+
+fn unavailable(why: String) -> ApiError {
+    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, why)
+}
+
+/// Returns a function that says whether the request has reached its time limit.
+fn timer(state: &AdminState) -> impl Fn() -> bool {
+    let begun = state.handle.totals().0;
+    move || state.handle.totals().0.since(begun) > TIME_LIMIT_MS
+}
+
+/// Lists the dead-letter queues.
+pub(crate) async fn list(
+    State(state): State<Arc<AdminState>>,
+    Query(query): Query<SelectionQuery>,
+    Query(page): Query<PageQuery>,
+) -> ApiResult<Page<DeadLetterQueue>> {
+    let selection = query.parse(false)?;
+    let mut cursor = decode_cursor(&page)?;
+    let mut items = Vec::new();
+    while let Some(queue) = state.handle.seek_dead_letters(&selection, &mut cursor) {
+        if items.len() >= page.limit() {
+            return Ok(Json(Page { items, next: encode_cursor(cursor) }));
+        }
+        items.push(DeadLetterQueue {
+            id: queue.id.to_string(),
+            destination: queue.destination.to_string(),
+            reason: queue.info.reason.name(),
+            messages: queue.messages,
+            bytes: queue.bytes,
+            since: Time(queue.info.since),
+            latest: Time(queue.info.latest),
+        });
+        cursor.finish_queue();
+    }
+    Ok(Json(Page { items, next: None }))
+}
+
+/// Lists dead letters.
+pub(crate) async fn messages(
+    State(state): State<Arc<AdminState>>,
+    Query(query): Query<SelectionQuery>,
+    Query(PayloadQuery { payloads }): Query<PayloadQuery>,
+    Query(page): Query<PageQuery>,
+) -> ApiResult<Page<DeadLetter>> {
+    let selection = query.parse(false)?;
+    let mut cursor = decode_cursor(&page)?;
+    let is_late = timer(&state);
+    let mut items = Vec::new();
+    let mut bytes = 0;
+    while items.len() < page.limit() && bytes < PAGE_BYTES && !is_late() {
+        let read = state.handle.read_dead_letters(&selection, &mut cursor, page.limit() - items.len()).await;
+        let Some((queue, entries)) = read.map_err(unavailable)? else { break };
+        bytes += entries.iter().map(|entry| entry.message.size()).sum::<usize>();
+        items.extend(entries.iter().map(|entry| DeadLetter::new(&queue, entry, payloads == Some(true))));
+    }
+    let next = state.handle.seek_dead_letters(&selection, &mut cursor).and_then(|_| encode_cursor(cursor));
+    Ok(Json(Page { items, next }))
+}
+
+/// Returns dead letters to a queue.
+pub(crate) async fn replay(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    Query(query): Query<SelectionQuery>,
+    Query(ReplayQuery { to, skip_received }): Query<ReplayQuery>,
+    Query(page): Query<PageQuery>,
+    uri: Uri,
+) -> ApiResult<Replayed> {
+    let replay = Replay { selection: query.parse(true)?, to, skips_received: skip_received == Some(true) };
+    let mut cursor = decode_cursor(&page)?;
+    caller.audit("replay dead letters", uri.query().unwrap_or_default());
+    state.handle.catch_up().await.map_err(unavailable)?;
+    let is_late = timer(&state);
+    let mut outcome = ReplayOutcome::default();
+    let mut next = None;
+    while next.is_none()
+        && state.handle.replay_dead_letters(&replay, &mut cursor, &mut outcome).await.map_err(unavailable)?
+    {
+        next = encode_cursor(cursor).filter(|_| is_late());
+    }
+    Ok(Json(Replayed { replayed: outcome.replayed, kept: outcome.kept, next }))
+}
+
+/// Deletes dead letters permanently.
+pub(crate) async fn discard(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    Query(query): Query<SelectionQuery>,
+    Query(page): Query<PageQuery>,
+    uri: Uri,
+) -> ApiResult<Discarded> {
+    let selection = query.parse(true)?;
+    let mut cursor = decode_cursor(&page)?;
+    caller.audit("discard dead letters", uri.query().unwrap_or_default());
+    state.handle.catch_up().await.map_err(unavailable)?;
+    let is_late = timer(&state);
+    let mut result = Discarded { discarded: 0, next: None };
+    while result.next.is_none()
+        && let Some(count) = state.handle.erase_dead_letters(&selection, &mut cursor).await.map_err(unavailable)?
+    {
+        result.discarded += count;
+        result.next = encode_cursor(cursor).filter(|_| is_late());
+    }
+    Ok(Json(result))
+}

@@ -1,0 +1,68 @@
+//! Alerts about stored messages that will be lost unless an operator acts. All nodes of a cluster report the same.
+
+use crate::diagnostics::alerts::{Alert, alert, word};
+use nightjar_broker::BRIDGE_PREFIX;
+use nightjar_broker::inspect::Time;
+use nightjar_broker::internal::{DeadLetterSummary, FillingQueue};
+use nightjar_diagnostics::{messages, named, queue_settings};
+use std::collections::BTreeMap;
+
+/// The inputs of these alerts.
+#[derive(Debug, Default)]
+pub(crate) struct QueueFacts {
+    pub(crate) dead_letters: DeadLetterSummary,
+    pub(crate) filling: Option<FillingQueue>,
+    /// Queue lengths by name.
+    pub(crate) missing_bridges: BTreeMap<String, u64>,
+}
+
+pub(super) fn alerts(facts: &QueueFacts) -> impl Iterator<Item = Alert> {
+    let bridges = facts.missing_bridges.iter().map(|(name, queued)| missing_bridge(name, *queued));
+    bridges.chain(dead_letters(&facts.dead_letters)).chain(facts.filling.as_ref().map(filling))
+}
+
+fn missing_bridge(name: &str, queued: u64) -> Alert {
+    let text = format!("The bridge {} is no longer configured, and has {} queued.", named(name), messages(queued));
+    let next = format!(
+        "Restore its configuration. If you have renamed it, run nightjar ctl bridge rename {0} NEW_NAME. \
+         Otherwise run nightjar ctl bridge remove {0}.",
+        word(name)
+    );
+    alert("bridge_missing", text, next)
+        .subject(name)
+        .command(format!("nightjar ctl queue {}", word(&format!("{BRIDGE_PREFIX}{name}"))))
+        .link("#/config")
+}
+
+fn dead_letters(summary: &DeadLetterSummary) -> Option<Alert> {
+    let oldest = summary.oldest_unhandled.as_ref()?;
+    let text = format!(
+        "{} could not be delivered. The oldest dead letter is for {} ({}).",
+        messages(summary.unhandled),
+        named(&oldest.destination),
+        oldest.info.reason.name()
+    );
+    let alert = alert("dead_letters", text, "Fix the cause and replay the dead letters, or discard them.");
+    Some(alert.command("nightjar ctl dead-letters list").link("#/dead-letters").since(Time(oldest.info.since)))
+}
+
+fn filling(queue: &FillingQueue) -> Alert {
+    let mut text = format!("The queue of {} is {}% full.", named(&queue.name), (queue.fraction * 100.0).floor());
+    if let Some(seconds) = queue.seconds_left {
+        let left = match seconds {
+            0..120 => "less than 2 minutes".to_owned(),
+            120..7_200 => format!("about {} minutes", seconds / 60),
+            _ => format!("about {} hours", seconds / 3_600),
+        };
+        text += &format!(" Without deliveries, it will be full in {left}.");
+    }
+    if queue.others > 0 {
+        text += &format!(" Other nearly full queues: {}.", queue.others);
+    }
+    let settings = queue_settings(&queue.name, true);
+    let next = format!("Check whether the consumer is offline or too slow, or raise the limit ({settings}).");
+    alert("queue_filling", text, next)
+        .subject(&queue.name)
+        .command(format!("nightjar ctl queue -- {}", word(&queue.name)))
+        .link("#/sessions?sort=queued&order=desc")
+}

@@ -1,0 +1,139 @@
+//! Decides whether a rejected message or the remote is at fault, without I/O.
+//!
+//! A rejected message is held: it stays unacknowledged in the queue. It becomes a dead letter when the remote accepts another
+//! message. If the remote rejects them all, the bridge waits, and retries them in order on the same connection.
+
+use super::pacer::Outgoing;
+use nightjar_base::Tick;
+use nightjar_mqtt::{QoS, ReasonCode};
+use std::collections::{HashSet, VecDeque};
+
+/// How long held messages wait for a message that the remote accepts.
+const HOLD_MS: u64 = 1_000;
+/// How many topics each set remembers.
+const MAX_TOPICS: usize = 65_536;
+
+/// A held message.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Held {
+    pub(super) message: Outgoing,
+    pub(super) qos: QoS,
+    /// `None` if it waits behind older messages of its topic, and has not been sent.
+    pub(super) reason: Option<ReasonCode>,
+}
+
+/// The rejections on one connection.
+#[derive(Debug, Default)]
+pub(crate) struct Rejections {
+    held: Vec<Held>,
+    /// The messages to send again.
+    pub(super) due: VecDeque<Outgoing>,
+    /// The messages that are to blame.
+    pub(super) dead: Vec<Held>,
+    /// Another rejection of these packet identifiers is final.
+    last_attempts: HashSet<u16>,
+    /// The topics that were rejected since the last success.
+    failing: HashSet<u64>,
+    /// The topics that were rejected while others succeeded. Their messages are not held.
+    denied: HashSet<u64>,
+    /// The rejections since the last success.
+    count: u32,
+    retry_at: Option<Tick>,
+    /// The delay between retries. It is 0 until the remote is blamed.
+    delay_ms: u64,
+    /// The queue has an untried topic behind the failing ones, which must not block it.
+    is_skipping: bool,
+    /// The sequence up to which the queue was searched for such a topic.
+    pub(crate) searched_until: u64,
+}
+
+fn remember(topics: &mut HashSet<u64>, topic: u64) -> bool {
+    if topics.len() >= MAX_TOPICS {
+        topics.clear();
+    }
+    topics.insert(topic)
+}
+
+impl Rejections {
+    /// Whether the bridge is waiting for the remote to accept messages again.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.delay_ms > 0
+    }
+
+    /// Holds a new message if it would overtake held ones.
+    pub(super) fn defers(&mut self, message: Outgoing, qos: QoS) -> bool {
+        let defers = self.is_waiting() && !self.held.is_empty() && self.failing.contains(&message.topic);
+        self.held.extend(defers.then_some(Held { message, qos, reason: None }));
+        defers
+    }
+
+    pub(super) fn rejected(&mut self, held: Held, now: Tick) {
+        let Outgoing { packet_id, topic, .. } = held.message;
+        if self.last_attempts.remove(&packet_id) || self.denied.contains(&topic) {
+            return self.dead.push(held);
+        }
+        self.count = self.count.saturating_add(1);
+        self.is_skipping &= !remember(&mut self.failing, topic);
+        if self.is_skipping {
+            return self.dead.push(held);
+        }
+        self.held.push(held);
+        self.retry_at.get_or_insert(now.plus_millis(self.delay_ms.max(HOLD_MS)));
+    }
+
+    pub(super) fn accepted(&mut self, message: Outgoing) {
+        if self.count == 0 && self.denied.is_empty() && self.last_attempts.is_empty() {
+            return;
+        }
+        if self.is_waiting() {
+            // The remote may have recovered just now.
+            self.last_attempts.extend(self.held.iter().map(|held| held.message.packet_id));
+            self.retry();
+        } else {
+            for held in &self.held {
+                remember(&mut self.denied, held.message.topic);
+            }
+            self.dead.append(&mut self.held);
+        }
+        self.last_attempts.remove(&message.packet_id);
+        self.denied.remove(&message.topic);
+        self.failing.clear();
+        (self.count, self.retry_at, self.delay_ms, self.is_skipping, self.searched_until) = (0, None, 0, false, 0);
+    }
+
+    fn retry(&mut self) {
+        self.held.sort_by_key(|held| held.message.order);
+        self.due.extend(self.held.drain(..).map(|held| held.message));
+        self.retry_at = None;
+    }
+
+    /// Examines queued messages, given as sequences and topic hashes. Stops holding if one has an untried topic.
+    pub(crate) fn look_ahead(&mut self, queued: Vec<(u64, u64)>) {
+        for (sequence, topic) in queued {
+            self.searched_until = sequence + 1;
+            if !self.failing.contains(&topic) && !self.denied.contains(&topic) {
+                self.is_skipping = true;
+                return self.retry();
+            }
+        }
+    }
+
+    /// Whether only held messages remain, provided that none is in flight.
+    pub(crate) fn is_stalled(&self) -> bool {
+        !self.held.is_empty() && self.due.is_empty()
+    }
+
+    /// Acts on stalled messages when their time has come. If it retries them, it returns the first one's packet
+    /// identifier and reason code.
+    pub(crate) fn poll(&mut self, now: Tick, max_delay_ms: u64) -> Option<(u16, ReasonCode)> {
+        self.retry_at.take_if(|at| *at <= now)?;
+        if self.count == 1 {
+            self.dead.append(&mut self.held);
+            return None;
+        }
+        let first = self.held.iter().find_map(|held| Some((held.message.packet_id, held.reason?)));
+        self.delay_ms = (2 * self.delay_ms).min(max_delay_ms).max(HOLD_MS);
+        self.retry();
+        first
+    }
+}

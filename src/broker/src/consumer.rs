@@ -1,0 +1,177 @@
+//! Reads stored queues for code in this process, with sequences and arrival times.
+
+use crate::outbound::client::ClientHandle;
+use crate::outbound::flush;
+use crate::outbound::subscriber::Subscriber;
+use crate::{Broker, Handle};
+use nightjar_base::{Overflow, SessionId, ShardId, Wall};
+use nightjar_shard::internal::{Op, StoredEntry};
+use nightjar_shard::{Session, Shard};
+use std::sync::Arc;
+
+pub(crate) const PAGE_ENTRIES: usize = 1_024;
+const PAGE_BYTES: usize = 1 << 20;
+
+pub(crate) type QueueId = (ShardId, SessionId);
+
+/// Where a read begins.
+#[derive(Clone, Copy, Debug)]
+pub enum Start {
+    /// At the first message with at least this sequence.
+    Sequence(u64),
+    /// At the first message that arrived at or after this time. The search assumes that times increase, which replayed
+    /// messages and corrected clocks violate.
+    Time(Wall),
+}
+
+/// Reads up to `limit` messages of any queue. Also returns the sequence from which to continue.
+pub(crate) async fn read_page(
+    broker: &Broker,
+    queue: QueueId,
+    from: u64,
+    limit: usize,
+) -> Result<(Vec<StoredEntry>, u64), String> {
+    let read = broker.store.read_in_task(queue.0, move |shard, tables| {
+        let mut page: Vec<StoredEntry> = Vec::new();
+        let first = shard.session(queue.1).and_then(|session| session.entries_from(from).next()).unwrap_or(from);
+        let end = shard.read_stored(tables, queue.1, first, limit.min(PAGE_ENTRIES), PAGE_BYTES, &mut page)?;
+        page.retain(|entry| !entry.pubrec_received);
+        Ok((page, end))
+    });
+    read.await.map_err(|error| format!("cannot read queued messages: {error}"))
+}
+
+/// The queue of a client or a shared subscription.
+pub(crate) fn queue_by_name<'a>(shard: &'a Shard, name: &str) -> Option<&'a Session> {
+    shard.group(name).or_else(|| shard.session_by_client(name))
+}
+
+/// Consumes the queue of a sink's session. It depends on the session's connection for ownership and permissions.
+pub struct Consumer {
+    broker: Arc<Broker>,
+    subscriber: Arc<Subscriber>,
+    client: Arc<ClientHandle>,
+    queue: QueueId,
+    next: u64,
+}
+
+impl Consumer {
+    /// The number of the session.
+    #[must_use]
+    pub fn session(&self) -> SessionId {
+        self.queue.1
+    }
+
+    fn has_unread(&self) -> bool {
+        self.broker
+            .store
+            .lock(self.queue.0)
+            .session(self.queue.1)
+            .is_some_and(|session| session.next_sequence() > self.next)
+    }
+
+    /// Waits until [`Self::read`] may have messages. The caller must also poll, because a regained lease wakes nobody.
+    pub async fn ready(&self) {
+        if !(self.broker.cluster.may_acknowledge() && self.has_unread()) {
+            self.subscriber.bridge_queue_policy_or_default().queued.notified().await;
+        }
+    }
+
+    /// Returns up to `limit` unread messages, without waiting for new ones. Expired and denied messages are skipped.
+    ///
+    /// # Errors
+    /// When the connection has lost the session, or the queue cannot be read.
+    pub async fn read(&mut self, limit: usize) -> Result<Vec<StoredEntry>, String> {
+        if limit == 0 || !self.broker.cluster.may_acknowledge() {
+            return Ok(Vec::new());
+        }
+        let (mut page, end) = read_page(&self.broker, self.queue, self.next, limit).await?;
+        let mut state = self.client.lock();
+        if state.is_over() || state.close.is_some() {
+            return Err("the local broker has closed the bridge's connection".to_owned());
+        }
+        self.next = end;
+        let now = self.broker.clock.now();
+        page.retain(|entry| {
+            let obstacle = state.obstacle(entry, false, self.broker.time.now_for(entry.message.expires, now));
+            obstacle.map(|reason| self.broker.undelivered.add(self.queue, entry.sequence, reason)).is_none()
+        });
+        state.sent += page.len() as u64;
+        crate::stats::add(|stats| &stats.publish_sent, page.len() as u64);
+        crate::stats::add(
+            |stats| &stats.publish_bytes_sent,
+            page.iter().map(|entry| entry.message.payload().len() as u64).sum(),
+        );
+        Ok(page)
+    }
+
+    /// Removes delivered messages. They are read again if the process dies before that is durable.
+    pub fn acknowledge(&self, sequences: Vec<u64>) {
+        if sequences.is_empty() {
+            return;
+        }
+        let (shard, session) = self.queue;
+        let store = &self.broker.store;
+        let refuses = store.lock(shard).session(session).is_some_and(|queue| queue.limits().policy == Overflow::Refuse);
+        let mut ops = vec![(shard, Op::RemoveEntries { session, sequences })];
+        // Until the removal is applied, the messages take up room in the queue.
+        if refuses || self.has_unread() || self.broker.limits.load().may_refuse() {
+            store.submit_ops_unsynced(&mut ops);
+        } else {
+            store.submit_ops_deferred(&mut ops);
+        }
+        flush::flush();
+    }
+}
+
+impl Handle {
+    /// A consumer for the session of a sink, if that is connected to this node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn consumer(&self, client_id: &str) -> Option<Consumer> {
+        let queue = self.queue_id(client_id)?;
+        let subscriber = self.broker.routes.subscriber(queue.0, queue.1)?;
+        let client = subscriber.client().clone()?;
+        Some(Consumer { broker: Arc::clone(&self.broker), subscriber, client, queue, next: 0 })
+    }
+
+    pub(crate) fn queue_id(&self, name: &str) -> Option<QueueId> {
+        let shard = self.broker.store.shard_of(name);
+        queue_by_name(&self.broker.store.lock(shard), name).map(|queue| (shard, queue.id()))
+    }
+
+    /// Reads up to `limit` messages of a client or shared subscription without consuming them. It may wait for the disk.
+    ///
+    /// # Errors
+    /// When the queue cannot be read.
+    #[doc(hidden)]
+    pub fn browse(&self, name: &str, start: Start, limit: usize) -> Result<Vec<StoredEntry>, String> {
+        let from = match start {
+            Start::Sequence(sequence) => sequence,
+            Start::Time(time) => self.find_time(name, time)?,
+        };
+        let read = self.broker.store.read(self.broker.store.shard_of(name), |shard, tables| {
+            let mut page: Vec<StoredEntry> = Vec::new();
+            if let Some(queue) = queue_by_name(shard, name)
+                && let Some(first) = queue.entries_from(from).next()
+            {
+                shard.read_stored(tables, queue.id(), first, limit, PAGE_BYTES, &mut page)?;
+            }
+            page.retain(|entry| !entry.pubrec_received);
+            Ok(page)
+        });
+        read.map_err(|error| format!("cannot read queued messages: {error}"))
+    }
+
+    fn find_time(&self, name: &str, time: Wall) -> Result<u64, String> {
+        let (mut low, mut high) = (0, u64::MAX);
+        while low < high {
+            let middle = u64::midpoint(low, high);
+            match self.browse(name, Start::Sequence(middle), 1)?.pop() {
+                Some(entry) if entry.arrived.is_none_or(|arrived| arrived.wall() < time) => low = entry.sequence + 1,
+                _ => high = middle,
+            }
+        }
+        Ok(low)
+    }
+}

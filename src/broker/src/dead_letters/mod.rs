@@ -1,0 +1,69 @@
+//! Dead letters. The shards store them, and `docs/dead-letters.md` describes their behaviour.
+//!
+//! | Module | Responsibility |
+//! | --- | --- |
+//! | `set_aside` | Takes undeliverable messages out of their queues |
+//! | `scan` | Selects and reads dead letters |
+//! | `replay` | Returns dead letters to a queue |
+//! | `retention` | Evicts and erases dead letters |
+
+pub(crate) mod replay;
+mod retention;
+pub(crate) mod scan;
+pub(crate) mod set_aside;
+
+use crate::Broker;
+use crate::consumer::QueueId;
+use crate::outbound::flush;
+use nightjar_base::ShardId;
+use nightjar_platform::task;
+use nightjar_shard::internal::{Op, Reason};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The interval of the background checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const NO_QUORUM: &str = "this node has lost contact with its cluster: repeat the command on another node";
+
+pub(crate) fn spawn_tasks(broker: &Arc<Broker>) {
+    task::spawn(set_aside::run(Arc::clone(broker)));
+    task::spawn(retention::run(Arc::clone(broker)));
+    task::spawn(replay::return_unmatched(Arc::clone(broker)));
+}
+
+/// Returns whether the shard can keep dead letters. If it needs an operation for that, appends it to `ops`.
+pub(crate) fn enable(broker: &Broker, shard: ShardId, ops: &mut Vec<(ShardId, Op)>) -> bool {
+    if broker.store.lock(shard).has_ledger() {
+        return true;
+    }
+    let is_known = broker.cluster.knows_dead_letters();
+    ops.extend(is_known.then_some((shard, Op::EnableLedger)));
+    is_known
+}
+
+/// Appends the operations that end a session and keep its messages.
+pub(crate) fn end_session(broker: &Broker, queue: QueueId, reason: Reason, ops: &mut Vec<(ShardId, Op)>) {
+    let (shard, session) = queue;
+    let op = match enable(broker, shard, ops) {
+        true => Op::Retire { session, epoch: None, reason, now: broker.clock.now() },
+        false => Op::End { session },
+    };
+    ops.push((shard, op));
+}
+
+pub(crate) fn shards(broker: &Broker) -> impl Iterator<Item = ShardId> + use<> {
+    (0..broker.store.shard_count()).map(ShardId)
+}
+
+/// Submits operations and waits until they are durable.
+async fn commit(broker: &Broker, mut ops: Vec<(ShardId, Op)>) -> Result<(), String> {
+    if ops.is_empty() {
+        return Ok(());
+    }
+    let incarnation = broker.cluster.leased_incarnation().await.ok_or(NO_QUORUM)?;
+    let position = broker.store.submit_ops(&mut ops, None);
+    flush::flush();
+    broker.store.wait(position).await;
+    // The operations of a fenced process are dropped.
+    if incarnation == broker.cluster.incarnation() { Ok(()) } else { Err(NO_QUORUM.to_owned()) }
+}

@@ -1,0 +1,249 @@
+//! Returns dead letters to the queue of one destination. They are never published again.
+
+use super::scan::{Cursor, DeadLetterQueue, Selection};
+use super::{CHECK_INTERVAL, commit, enable};
+use crate::consumer::PAGE_ENTRIES;
+use crate::outbound::bridge_queue::without_queue_age;
+use crate::outbound::subscriber::Subscriber;
+use crate::{Broker, Handle, groups};
+use nightjar_base::{ShardId, Wall};
+use nightjar_mqtt::{QoS, topic};
+use nightjar_platform::task;
+use nightjar_policy::is_bridge;
+use nightjar_shard::internal::{Op, Reason, StoredEntry};
+use nightjar_shard::{QueueKey, QueueLimits, Session, SubscriptionState, bytes_in_queue};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// How long other nodes may need to route to a new subscription.
+const ROUTING_DELAY_MS: u64 = 2_000;
+const QUEUE_FULL: &str = "queue_full";
+const NO_DESTINATION: &str = "no_destination";
+
+/// A request to replay dead letters.
+#[derive(Clone, Debug, Default)]
+pub struct Replay {
+    /// The messages.
+    pub selection: Selection,
+    /// The destination, if it is not the original one.
+    pub to: Option<String>,
+    /// Skips the messages that arrived while the destination was already subscribed.
+    pub skips_received: bool,
+}
+
+/// What a replay has done so far.
+#[derive(Clone, Debug, Default)]
+pub struct ReplayOutcome {
+    /// The number of queued messages.
+    pub replayed: u64,
+    /// The number of messages that remain dead letters, by cause.
+    pub kept: BTreeMap<&'static str, u64>,
+    /// These destinations get no further messages, which preserves the order.
+    full: BTreeSet<String>,
+}
+
+/// The queue that a page of dead letters goes to.
+struct Target {
+    shard: ShardId,
+    key: QueueKey,
+    /// The session's subscriber, or the members of the shared subscription.
+    receivers: Vec<Arc<Subscriber>>,
+    subscriptions: Vec<(Arc<str>, SubscriptionState)>,
+    limits: QueueLimits,
+    /// The number and size of the queued messages.
+    used: (u64, u64),
+}
+
+fn matches(filter: &str, entry: &StoredEntry) -> bool {
+    topic::parse_filter(filter).is_ok_and(|parsed| topic::matches(parsed.filter, entry.message.topic()))
+}
+
+impl Target {
+    fn find(broker: &Broker, source: &DeadLetterQueue, to: Option<&str>) -> Result<Self, &'static str> {
+        let name = to.unwrap_or(&source.destination);
+        let shard = broker.store.shard_of(name);
+        if topic::is_shared(name) {
+            let members = broker.routes.members_of(name).ok_or(NO_DESTINATION)?;
+            let used = broker.store.lock(shard).group(name).map_or((0, 0), Session::waiting);
+            let receivers = members.members.iter().map(|member| Arc::clone(&member.handle)).collect();
+            let limits = groups::room_in_store(broker, Some(&members));
+            return Ok(Self {
+                shard,
+                key: QueueKey::Group(name.into()),
+                receivers,
+                subscriptions: Vec::new(),
+                limits,
+                used,
+            });
+        }
+        let state = broker.store.lock(shard);
+        let session = state.session_by_client(name).filter(|session| session.expiry() > 0).ok_or(NO_DESTINATION)?;
+        if to.is_none() && !is_bridge(name) && source.user.is_some() && session.user() != source.user.as_ref() {
+            return Err("other_user");
+        }
+        let subscriptions =
+            session.subscriptions().map(|(filter, state)| (Arc::clone(filter), state.clone())).collect();
+        let (id, limits, used) = (session.id(), *session.limits(), (session.queued(), session.queued_bytes()));
+        drop(state);
+        let receivers = broker.routes.subscriber(shard, id).into_iter().collect();
+        Ok(Self { shard, key: QueueKey::Session(id), receivers, subscriptions, limits, used })
+    }
+
+    /// Authorizes an entry and applies the subscription's options. Returns since when a session is subscribed to its topic.
+    fn authorize(&self, stored: &mut StoredEntry) -> Result<Option<Wall>, &'static str> {
+        let mut matching: Vec<_> = self.subscriptions.iter().filter(|(filter, _)| matches(filter, stored)).collect();
+        let is_for_group = matches!(&self.key, QueueKey::Group(share) if matches(share, stored));
+        if matching.is_empty() && !is_for_group {
+            return Err("not_subscribed");
+        }
+        let receiver =
+            self.receivers.iter().find(|receiver| receiver.is_for(stored.message.topic())).ok_or("denied")?;
+        let entry = &mut stored.entry;
+        if is_for_group {
+            entry.qos = entry.qos.max(QoS::AtLeastOnce);
+            entry.identifiers = None;
+            return Ok(None);
+        }
+        matching.retain(|(filter, _)| !receiver.mutes(filter));
+        let granted = matching.iter().map(|(_, state)| state.options.qos).max().ok_or("denied")?;
+        entry.qos = receiver.copy_qos(entry.qos.min(granted), true);
+        let identifiers: Arc<[u32]> = matching.iter().filter_map(|(_, state)| state.options.identifier).collect();
+        entry.identifiers = (!identifiers.is_empty()).then_some(identifiers);
+        Ok(matching.iter().map(|(_, state)| state.replay_requested_at).min())
+    }
+
+    fn reserve(&mut self, entry: &StoredEntry) -> bool {
+        let bytes =
+            bytes_in_queue(entry.message.topic_bytes().len(), 0, entry.message.properties_and_payload().len(), 0);
+        let has_room = self.limits.reached(self.used.0, self.used.1, bytes).is_none();
+        self.used = (self.used.0 + 1, self.used.1 + bytes);
+        has_room
+    }
+
+    /// Moves the entries. Returns false if the session has ended meanwhile.
+    async fn take(self, broker: &Broker, from: &DeadLetterQueue, entries: Vec<StoredEntry>) -> Result<bool, String> {
+        let sequences = entries.iter().map(|entry| entry.sequence).collect();
+        let source = (self.shard == from.id.shard).then_some(from.id.queue);
+        let mut ops = Vec::new();
+        if !enable(broker, self.shard, &mut ops) {
+            return Err("a node runs an older release: finish the upgrade before you replay dead letters".to_owned());
+        }
+        ops.push((self.shard, Op::Requeue { source, target: self.key.clone(), entries }));
+        commit(broker, ops).await?;
+        if matches!(self.key, QueueKey::Session(id) if broker.store.lock(self.shard).session(id).is_none()) {
+            return Ok(false);
+        }
+        if source.is_none() {
+            commit(
+                broker,
+                vec![(from.id.shard, Op::RemoveDeadLetters { queue: from.id.queue, sequences, reason: None })],
+            )
+            .await?;
+        }
+        Ok(true)
+    }
+}
+
+impl Handle {
+    /// Replays the next page of dead letters, durably. Returns false at the end.
+    ///
+    /// # Errors
+    /// When the messages cannot be read, or this node has lost contact with its cluster.
+    #[doc(hidden)]
+    pub async fn replay_dead_letters(
+        &self,
+        replay: &Replay,
+        cursor: &mut Cursor,
+        outcome: &mut ReplayOutcome,
+    ) -> Result<bool, String> {
+        let Some((source, page)) = self.read_dead_letters(&replay.selection, cursor, PAGE_ENTRIES).await? else {
+            return Ok(false);
+        };
+        let name = replay.to.as_deref().unwrap_or(&source.destination);
+        let delay = if self.broker.cluster.is_standalone() { 0 } else { ROUTING_DELAY_MS };
+        let mut target = Target::find(&self.broker, &source, replay.to.as_deref());
+        let mut admit = |stored: StoredEntry| {
+            let target = target.as_mut().map_err(|cause| *cause)?;
+            let mut stored = stored.leaving(source.id.queue, "");
+            let times = target.authorize(&mut stored)?.zip(stored.arrived);
+            if replay.skips_received
+                && times.is_some_and(|(subscribed, arrived)| arrived.wall().0 > subscribed.0 + delay)
+            {
+                return Err("already_received");
+            }
+            if outcome.full.contains(name) || !target.reserve(&stored) {
+                outcome.full.insert(name.to_owned());
+                return Err(QUEUE_FULL);
+            }
+            // With the retain flag, an old value would replace the current one at a bridge's remote.
+            stored.entry.retain = false;
+            stored.entry.message = without_queue_age(&stored.message).unwrap_or(stored.entry.message);
+            Ok(stored)
+        };
+        let mut entries = Vec::new();
+        for stored in page {
+            match admit(stored) {
+                Ok(entry) => entries.push(entry),
+                Err(cause) => *outcome.kept.entry(cause).or_default() += 1,
+            }
+        }
+        let count = entries.len() as u64;
+        if let Ok(target) = target
+            && count > 0
+        {
+            match target.take(&self.broker, &source, entries).await? {
+                true => outcome.replayed += count,
+                false => *outcome.kept.entry(NO_DESTINATION).or_default() += count,
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// Replays the unmatched messages of a bridge whenever its subscriptions have changed. The shard's leader does this.
+pub(super) async fn return_unmatched(broker: Arc<Broker>) {
+    let handle = Handle::new(Arc::clone(&broker));
+    let mut tried = BTreeMap::new();
+    loop {
+        task::sleep(CHECK_INTERVAL).await;
+        for client_id in broker.expected_bridges.with_sessions() {
+            let Some(rules) = rules_with_unmatched(&broker, &client_id) else {
+                tried.remove(&client_id);
+                continue;
+            };
+            if tried.get(&client_id) != Some(&rules) && replay_unmatched(&handle, &client_id).await {
+                tried.insert(client_id, rules);
+            }
+        }
+    }
+}
+
+/// The filters of a bridge and their creation times, if this node should replay its unmatched messages.
+fn rules_with_unmatched(broker: &Broker, client_id: &Arc<str>) -> Option<Vec<(Arc<str>, Wall)>> {
+    let shard = Some(broker.store.shard_of(client_id)).filter(|shard| broker.cluster.leads(*shard))?;
+    let state = broker.store.lock(shard);
+    state.dead_letters_for(client_id, Reason::Unmatched).next()?;
+    let subscriptions = state.session_by_client(client_id)?.subscriptions();
+    Some(subscriptions.map(|(filter, state)| (Arc::clone(filter), state.replay_requested_at)).collect())
+}
+
+/// Returns false if the replay must be repeated.
+async fn replay_unmatched(handle: &Handle, client_id: &str) -> bool {
+    let selection =
+        Selection { destination: Some(client_id.to_owned()), reason: Some(Reason::Unmatched), ..Selection::default() };
+    let replay = Replay { selection, ..Replay::default() };
+    let mut cursor = Cursor::default();
+    let mut outcome = ReplayOutcome::default();
+    let mut has_more = Ok(true);
+    while has_more == Ok(true) && outcome.full.is_empty() {
+        has_more = handle.replay_dead_letters(&replay, &mut cursor, &mut outcome).await;
+    }
+    if outcome.replayed > 0 {
+        tracing::info!(
+            client = client_id,
+            messages = outcome.replayed,
+            "dead letters match a rule again and were queued"
+        );
+    }
+    has_more == Ok(false)
+}

@@ -1,0 +1,124 @@
+//! Deletes dead letters: by age, by the disk budget, before the disk fills, and on request.
+
+use super::scan::{Cursor, DeadLetterQueue, Selection};
+use super::{CHECK_INTERVAL, commit, enable, shards};
+use crate::consumer::PAGE_ENTRIES;
+use crate::{Broker, Handle};
+use nightjar_base::ShardId;
+use nightjar_platform::task;
+use nightjar_shard::internal::{DeadLetterTotals, Op, Reason};
+use std::sync::Arc;
+
+/// Each queue counts this much towards the budget, because it also needs rows and memory.
+const QUEUE_BYTES: u64 = 16 << 10;
+/// The queues of each shard and class, and the messages, that one commit evicts at most.
+const QUEUES_PER_STEP: usize = 256;
+const MESSAGES_PER_STEP: u64 = 65_536;
+
+pub(super) async fn run(broker: Arc<Broker>) {
+    // The size after the last check. A lowered budget only stops growth beyond it.
+    let mut previous = used_bytes(&broker);
+    loop {
+        task::sleep(CHECK_INTERVAL).await;
+        if !broker.cluster.may_acknowledge() {
+            previous = used_bytes(&broker);
+            continue;
+        }
+        let mut ops = Vec::new();
+        for shard in shards(&broker).filter(|shard| broker.cluster.leads(*shard)) {
+            enable(&broker, shard, &mut ops);
+        }
+        // After a failure, the next check tries again.
+        let _ = commit(&broker, ops).await;
+        previous = enforce_limits(&broker, previous).await;
+    }
+}
+
+fn used_bytes(broker: &Broker) -> u64 {
+    let totals: DeadLetterTotals = shards(broker).flat_map(|shard| broker.store.lock(shard).dead_letter_totals()).sum();
+    totals.bytes + totals.queues * QUEUE_BYTES
+}
+
+/// Returns the size that remains. One node applies the budget and the age limit, but each node guards its own disk.
+async fn enforce_limits(broker: &Broker, previous: u64) -> u64 {
+    let used = used_bytes(broker);
+    if used == 0 {
+        return 0;
+    }
+    let limits = broker.limits.load().dead_letters;
+    let is_responsible = broker.cluster.leads(ShardId(0));
+    let mut allowed = if is_responsible { limits.bytes.max(previous) } else { u64::MAX };
+    if let Some(free) = broker.store.free_space().filter(|free| *free < limits.min_free_bytes) {
+        allowed = allowed.min(used.saturating_sub(limits.min_free_bytes - free));
+    }
+    let now = broker.time.steps().expired_before();
+    let oldest_kept = limits.age_ms.filter(|_| is_responsible).map_or(0, |age| now.0.saturating_sub(age));
+    loop {
+        let used = used_bytes(broker);
+        let ops = plan_eviction(broker, used.saturating_sub(allowed), oldest_kept);
+        if ops.is_empty() || commit(broker, ops).await.is_err() {
+            return used;
+        }
+    }
+}
+
+/// Evicts `excess` bytes, and the queues from before `oldest_kept`. Routine dead letters go first, then the oldest.
+fn plan_eviction(broker: &Broker, mut excess: u64, oldest_kept: u64) -> Vec<(ShardId, Op)> {
+    let mut candidates = Vec::new();
+    for shard in shards(broker) {
+        let state = broker.store.lock(shard);
+        for needs_attention in [false, true] {
+            let queues =
+                state.dead_letters_by_age(needs_attention).filter_map(|queue| DeadLetterQueue::new(shard, queue));
+            candidates.extend(
+                queues.take(QUEUES_PER_STEP).take_while(|queue| excess > 0 || queue.info.latest.0 < oldest_kept),
+            );
+        }
+    }
+    candidates.sort_by_key(|queue| {
+        (queue.info.latest.0 >= oldest_kept, queue.info.reason.needs_attention(), queue.info.latest)
+    });
+    let mut ops = Vec::new();
+    let mut messages = 0;
+    for queue in candidates.into_iter().take(QUEUES_PER_STEP) {
+        let average = (queue.bytes / queue.messages.max(1)).max(1);
+        let wanted = if queue.info.latest.0 < oldest_kept { queue.messages } else { excess.div_ceil(average) };
+        let count = wanted.min(queue.messages).min(MESSAGES_PER_STEP - messages);
+        let state = broker.store.lock(queue.id.shard);
+        let stored = state.dead_letter_queues(queue.id.queue).next().filter(|found| found.id() == queue.id.queue);
+        let Some(stored) = stored.filter(|_| count > 0) else { break };
+        let sequences = stored.entries_from(0).take(count as usize).collect();
+        ops.push((
+            queue.id.shard,
+            Op::RemoveDeadLetters { queue: queue.id.queue, sequences, reason: Some(Reason::Evicted) },
+        ));
+        messages += count;
+        excess = excess.saturating_sub(count * average + if count == queue.messages { QUEUE_BYTES } else { 0 });
+    }
+    if messages > 0 {
+        tracing::warn!(
+            messages,
+            "evicting dead letters: they exceed limits.dead_letter_age or limits.dead_letter_bytes, or the disk is nearly full"
+        );
+    }
+    ops
+}
+
+impl Handle {
+    /// Erases the next page of dead letters, durably. Returns their number, or `None` at the end.
+    ///
+    /// # Errors
+    /// When the messages cannot be read, or this node has lost contact with its cluster.
+    #[doc(hidden)]
+    pub async fn erase_dead_letters(&self, selection: &Selection, cursor: &mut Cursor) -> Result<Option<u64>, String> {
+        let Some((source, page)) = self.read_dead_letters(selection, cursor, PAGE_ENTRIES).await? else {
+            return Ok(None);
+        };
+        if !page.is_empty() {
+            let sequences = page.iter().map(|entry| entry.sequence).collect();
+            let op = Op::RemoveDeadLetters { queue: source.id.queue, sequences, reason: Some(Reason::Erased) };
+            commit(&self.broker, vec![(source.id.shard, op)]).await?;
+        }
+        Ok(Some(page.len() as u64))
+    }
+}

@@ -1,0 +1,183 @@
+//! Selects dead letters, and reads them a page at a time.
+
+use super::{NO_QUORUM, shards};
+use crate::Handle;
+use crate::consumer::read_page;
+use nightjar_base::{SessionId, ShardId};
+use nightjar_mqtt::topic;
+use nightjar_shard::Session;
+use nightjar_shard::internal::{DeadLetterInfo, Reason, StoredEntry};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+
+/// Identifies a dead-letter queue, or one of its messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DeadLetterId {
+    pub(super) shard: ShardId,
+    pub(super) queue: SessionId,
+    sequence: Option<u64>,
+}
+
+impl DeadLetterId {
+    /// The ID of a message in this queue.
+    #[must_use]
+    pub fn of_message(self, sequence: u64) -> Self {
+        Self { sequence: Some(sequence), ..self }
+    }
+}
+
+impl fmt::Display for DeadLetterId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.shard.0, self.queue.0)?;
+        self.sequence.map_or(Ok(()), |sequence| write!(f, "-{sequence}"))
+    }
+}
+
+impl FromStr for DeadLetterId {
+    type Err = std::num::ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let mut parts = text.splitn(3, '-');
+        let shard = ShardId(parts.next().unwrap_or_default().parse()?);
+        let queue = SessionId(parts.next().unwrap_or_default().parse()?);
+        Ok(Self { shard, queue, sequence: parts.next().map(str::parse).transpose()? })
+    }
+}
+
+/// The dead letters that meet all given conditions.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Selection {
+    /// One queue or message.
+    pub id: Option<DeadLetterId>,
+    /// The original destination.
+    pub destination: Option<String>,
+    /// The reason.
+    pub reason: Option<Reason>,
+    /// A topic filter.
+    pub filter: Option<String>,
+}
+
+impl Selection {
+    fn has_queue(&self, queue: &DeadLetterQueue) -> bool {
+        self.id.is_none_or(|id| DeadLetterId { sequence: None, ..id } == queue.id)
+            && self.destination.as_deref().is_none_or(|destination| *destination == *queue.destination)
+            && self.reason.is_none_or(|reason| reason == queue.info.reason)
+    }
+}
+
+/// The position of a scan. It fixes the end of each shard and queue on entering it, because a replay would otherwise never
+/// finish if its messages keep failing.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct Cursor {
+    shard: u16,
+    last_queue: Option<u64>,
+    queue: u64,
+    sequences: Option<(u64, u64)>,
+}
+
+impl Cursor {
+    /// Skips the rest of the current queue.
+    pub fn finish_queue(&mut self) {
+        self.queue = self.queue.saturating_add(1);
+        self.sequences = None;
+    }
+}
+
+/// Dead letters with the same destination and reason.
+#[derive(Clone, Debug)]
+pub struct DeadLetterQueue {
+    /// The queue's ID.
+    pub id: DeadLetterId,
+    /// A client ID, `$bridge/NAME` or a shared subscription.
+    pub destination: Arc<str>,
+    /// The owner of the destination's session.
+    pub user: Option<Arc<str>>,
+    /// The reason and the times.
+    pub info: DeadLetterInfo,
+    /// The number of messages.
+    pub messages: u64,
+    /// Their size.
+    pub bytes: u64,
+    end: u64,
+}
+
+impl DeadLetterQueue {
+    pub(crate) fn new(shard: ShardId, queue: &Session) -> Option<Self> {
+        Some(Self {
+            id: DeadLetterId { shard, queue: queue.id(), sequence: None },
+            destination: Arc::clone(queue.client_id()),
+            user: queue.user().cloned(),
+            info: queue.dead_letter_info()?,
+            messages: queue.queued(),
+            bytes: queue.queued_bytes(),
+            end: queue.next_sequence(),
+        })
+    }
+}
+
+impl Handle {
+    /// Waits until this node has applied everything that the cluster has committed.
+    ///
+    /// # Errors
+    /// When this node has lost contact with its cluster.
+    #[doc(hidden)]
+    pub async fn catch_up(&self) -> Result<(), String> {
+        for shard in shards(&self.broker) {
+            if !self.broker.cluster.read_barrier(shard).await {
+                return Err(NO_QUORUM.to_owned());
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves the cursor to the next selected queue, unless it is in one. The topic filter is ignored.
+    #[doc(hidden)]
+    pub fn seek_dead_letters(&self, selection: &Selection, cursor: &mut Cursor) -> Option<DeadLetterQueue> {
+        while cursor.shard < self.broker.store.shard_count() {
+            let shard = self.broker.store.lock(ShardId(cursor.shard));
+            let queues = || shard.dead_letter_queues(SessionId(cursor.queue));
+            let last = *cursor.last_queue.get_or_insert_with(|| queues().next_back().map_or(0, |queue| queue.id().0));
+            let found = queues()
+                .take_while(|queue| queue.id().0 <= last)
+                .filter_map(|queue| DeadLetterQueue::new(shard.id(), queue))
+                .find(|queue| selection.has_queue(queue));
+            if let Some(queue) = found {
+                if std::mem::replace(&mut cursor.queue, queue.id.queue.0) != queue.id.queue.0 {
+                    cursor.sequences = None;
+                }
+                return Some(queue);
+            }
+            *cursor = Cursor { shard: cursor.shard + 1, ..Cursor::default() };
+        }
+        None
+    }
+
+    /// Examines up to `limit` dead letters of one queue, and returns the selected ones. Returns `None` at the end.
+    ///
+    /// # Errors
+    /// When the messages cannot be read.
+    #[doc(hidden)]
+    pub async fn read_dead_letters(
+        &self,
+        selection: &Selection,
+        cursor: &mut Cursor,
+        limit: usize,
+    ) -> Result<Option<(DeadLetterQueue, Vec<StoredEntry>)>, String> {
+        let Some(queue) = self.seek_dead_letters(selection, cursor) else { return Ok(None) };
+        let single = selection.id.and_then(|id| id.sequence).map(|sequence| (sequence, sequence.saturating_add(1)));
+        let (from, end) = cursor.sequences.or(single).unwrap_or((0, queue.end));
+        let (mut page, next) = read_page(&self.broker, (queue.id.shard, queue.id.queue), from, limit).await?;
+        cursor.sequences = Some((next, end));
+        if next >= end || next <= from {
+            cursor.finish_queue();
+        }
+        let matches = |entry: &StoredEntry| {
+            selection.filter.as_ref().is_none_or(|filter| topic::matches(filter, entry.message.topic()))
+        };
+        page.retain(|entry| entry.sequence < end && matches(entry));
+        nightjar_platform::task::yield_now().await;
+        Ok(Some((queue, page)))
+    }
+}

@@ -1,0 +1,92 @@
+//! What has become of queued messages, and the queues that are nearly full.
+
+use crate::Handle;
+use crate::consumer::{Start, queue_by_name};
+use crate::dead_letters::scan::DeadLetterQueue;
+use crate::dead_letters::shards;
+use crate::inspect::queues::stored_queue;
+use nightjar_shard::Session;
+use nightjar_shard::internal::{Account, DeadLetterTotals, ReasonCounts};
+use std::sync::Arc;
+
+/// A queue is reported from this fraction of its limit on.
+const NEARLY_FULL: f64 = 0.8;
+
+/// The dead letters of the whole broker.
+#[derive(Clone, Debug, Default)]
+pub struct DeadLetterSummary {
+    /// The size of all dead letters.
+    pub totals: DeadLetterTotals,
+    /// The number of messages that need attention.
+    pub unhandled: u64,
+    /// The oldest queue with such messages.
+    pub oldest_unhandled: Option<DeadLetterQueue>,
+    /// All messages that have ever left a queue undelivered.
+    pub undelivered: ReasonCounts,
+}
+
+/// The fullest of the queues that are nearly full.
+#[derive(Clone, Debug)]
+pub struct FillingQueue {
+    /// A client ID, `$bridge/NAME` or a shared subscription.
+    pub name: String,
+    /// The used fraction of the closer limit.
+    pub fraction: f64,
+    /// When the queue will be full if nothing is delivered, at the average rate since its oldest message.
+    pub seconds_left: Option<u64>,
+    /// The number of other queues that are nearly full.
+    pub others: usize,
+}
+
+impl Handle {
+    /// What has become of the messages of a client, bridge or shared subscription.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn account(&self, name: &str) -> Option<Account> {
+        queue_by_name(&self.broker.store.lock(self.broker.store.shard_of(name)), name).map(Session::account)
+    }
+
+    /// The dead letters of the whole broker.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn dead_letter_summary(&self) -> DeadLetterSummary {
+        let mut summary = DeadLetterSummary::default();
+        for id in shards(&self.broker) {
+            let shard = self.broker.store.lock(id);
+            let [routine, unhandled] = shard.dead_letter_totals();
+            summary.totals = [summary.totals, routine, unhandled].into_iter().sum();
+            summary.unhandled += unhandled.messages;
+            let oldest = shard.dead_letters_by_age(true).next().and_then(|queue| DeadLetterQueue::new(id, queue));
+            summary.oldest_unhandled =
+                summary.oldest_unhandled.into_iter().chain(oldest).min_by_key(|queue| queue.info.since);
+            for (reason, count) in shard.undelivered() {
+                *summary.undelivered.entry(reason).or_default() += count;
+            }
+        }
+        summary
+    }
+
+    /// The fullest stored queue that is nearly full. Full queues have their own alert.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn filling_queue(&self) -> Option<FillingQueue> {
+        let mut fullest: Option<(f64, Arc<str>)> = None;
+        let mut count = 0;
+        self.for_each_stored_queue(|name, queue| {
+            let (messages, bytes) = queue.waiting();
+            let limits = queue.limits();
+            let fraction = (messages as f64 / limits.messages as f64).max(bytes as f64 / limits.bytes as f64);
+            if fraction >= NEARLY_FULL && !stored_queue(queue).is_full {
+                count += 1;
+                if fullest.as_ref().is_none_or(|(most, first)| (fraction, first) > (*most, name)) {
+                    fullest = Some((fraction, Arc::clone(name)));
+                }
+            }
+        });
+        let (fraction, name) = fullest?;
+        let oldest = self.browse(&name, Start::Sequence(0), 1).ok().and_then(|mut page| page.pop()?.arrived);
+        let age = oldest.map(|arrived| arrived.wall().seconds_until(self.broker.clock.now()));
+        let seconds_left = age.map(|age| (age as f64 * (1.0 - fraction) / fraction) as u64);
+        Some(FillingQueue { name: name.to_string(), fraction, seconds_left, others: count - 1 })
+    }
+}

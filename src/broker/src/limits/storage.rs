@@ -1,0 +1,59 @@
+//! The default limits that depend on the size of the disk.
+
+use nightjar_config::Durability;
+use nightjar_config::internal::{Bridge, Config, Session};
+use nightjar_platform::{disk, memory};
+use nightjar_shard::QueueLimits;
+
+/// A bridge's queue gets a tenth of the disk. Dead letters get twice that, so that a full queue fits.
+const BRIDGE_DIVISOR: u64 = 10;
+const DEAD_LETTER_DIVISOR: u64 = 5;
+const DEAD_LETTER_BYTES_IN_MEMORY: u64 = 64 << 20;
+/// The host's memory per queued message. An entry needs up to 4 bytes, and about 40 more if it expires.
+const MEMORY_PER_MESSAGE: u64 = 32;
+const MEMORY_PER_EXPIRING_MESSAGE: u64 = 512;
+const MAX_EVICTION_MARGIN: u64 = 512 << 20;
+
+fn disk_bytes(config: &Config) -> Option<u64> {
+    disk::capacity(&config.node.data).filter(|_| config.store.durability != Durability::Memory)
+}
+
+pub(super) fn bridge_queue(config: &Config, bridge: &Bridge) -> QueueLimits {
+    let (session, defaults) = (&config.session, Session::default());
+    let (mut messages, mut bytes) = (session.queue_messages, session.queue_bytes);
+    if let Some(disk) = disk_bytes(config) {
+        if messages == defaults.queue_messages {
+            let each = if bridge.queue_age.is_some() { MEMORY_PER_EXPIRING_MESSAGE } else { MEMORY_PER_MESSAGE };
+            messages = messages.max(memory::available_bytes() / each);
+        }
+        if bytes == defaults.queue_bytes {
+            bytes = bytes.max(disk / BRIDGE_DIVISOR);
+        }
+    }
+    QueueLimits {
+        messages: bridge.queue_messages.unwrap_or(messages),
+        bytes: bridge.queue_bytes.unwrap_or(bytes),
+        policy: bridge.queue_overflow.resolve(session.queue_overflow).into(),
+    }
+}
+
+/// When dead letters are evicted.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct DeadLetterLimits {
+    pub(crate) age_ms: Option<u64>,
+    pub(crate) bytes: u64,
+    /// Eviction begins at this much free space, well before publishers are refused.
+    pub(crate) min_free_bytes: u64,
+}
+
+impl DeadLetterLimits {
+    pub(super) fn new(config: &Config) -> Self {
+        let disk = disk_bytes(config);
+        let default_bytes = disk.map_or(DEAD_LETTER_BYTES_IN_MEMORY, |disk| disk / DEAD_LETTER_DIVISOR);
+        Self {
+            age_ms: config.limits.dead_letter_age.map(nightjar_base::millis),
+            bytes: config.limits.dead_letter_bytes.unwrap_or(default_bytes),
+            min_free_bytes: disk.map_or(0, |disk| config.limits.disk_mark + (disk / 10).min(MAX_EVICTION_MARGIN)),
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! `nightjar ctl dead-letters`: lists, exports, replays and discards dead letters.
+
+use super::{AdminSession, query, table};
+use crate::cli::{Failure, print};
+use clap::{Args, Subcommand};
+use hyper::Method;
+use nightjar_broker::BRIDGE_PREFIX;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+
+const PATH: &str = "/api/v1/dead-letters";
+const QUEUE_COLUMNS: &[(&str, &str)] = &[
+    ("ID", "/id"),
+    ("DESTINATION", "/destination"),
+    ("REASON", "/reason"),
+    ("MESSAGES", "/messages"),
+    ("BYTES", "/bytes"),
+    ("SINCE", "/since"),
+];
+const MESSAGE_COLUMNS: &[(&str, &str)] = &[
+    ("ID", "/id"),
+    ("ARRIVED", "/arrived_at"),
+    ("TOPIC", "/topic"),
+    ("REASON", "/reason"),
+    ("PAYLOAD", "/payload_preview"),
+    ("DETAIL", "/detail"),
+];
+
+type Parameters = Vec<(&'static str, Option<String>)>;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum DeadLetters {
+    /// Count the dead letters by destination and reason (the default command)
+    List(Queues),
+    /// Show the messages and their errors
+    Show {
+        #[command(flatten)]
+        selection: Selection,
+        /// The maximum number of messages
+        #[arg(long, default_value_t = 50)]
+        limit: usize,
+    },
+    /// Print the messages with their payloads, one JSON object per line
+    Export(Selection),
+    /// Return the messages to their original destination, or to another one
+    Replay {
+        #[command(flatten)]
+        selection: Selection,
+        /// Replay to this client ID or shared subscription
+        #[arg(long, value_name = "DESTINATION")]
+        to: Option<String>,
+        /// Replay to this bridge
+        #[arg(long, value_name = "NAME", conflicts_with = "to")]
+        to_bridge: Option<String>,
+    },
+    /// Delete the messages permanently
+    Discard(Selection),
+}
+
+#[derive(Debug, Default, Args)]
+pub(super) struct Queues {
+    /// An ID from `list` or `show`
+    id: Option<String>,
+    /// Only messages for this client ID or shared subscription
+    #[arg(long)]
+    destination: Option<String>,
+    /// Only messages for this bridge
+    #[arg(long, value_name = "NAME", conflicts_with = "destination")]
+    bridge: Option<String>,
+    /// Only messages with this reason, such as rejected
+    #[arg(long)]
+    reason: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Selection {
+    #[command(flatten)]
+    queues: Queues,
+    /// Only messages that match this topic filter
+    #[arg(long)]
+    filter: Option<String>,
+    /// All dead letters
+    #[arg(long)]
+    all: bool,
+}
+
+pub(super) fn bridge_destination(name: &str) -> String {
+    format!("{BRIDGE_PREFIX}{name}")
+}
+
+impl Queues {
+    fn parameters(self) -> Parameters {
+        vec![
+            ("id", self.id),
+            ("destination", self.bridge.as_deref().map(bridge_destination).or(self.destination)),
+            ("reason", self.reason),
+        ]
+    }
+}
+
+impl Selection {
+    fn parameters(self) -> Parameters {
+        [self.queues.parameters(), vec![("filter", self.filter), ("all", self.all.then(|| "true".to_owned()))]].concat()
+    }
+
+    /// The same for a command that changes the messages, which must not select all of them by accident.
+    fn explicit_parameters(self) -> Result<Parameters, Failure> {
+        let parameters = self.parameters();
+        if parameters.iter().all(|(_, value)| value.is_none()) {
+            return Err(Failure::Input(
+                "select the dead letters with an ID, --destination, --bridge, --reason, --filter or --all".into(),
+            ));
+        }
+        Ok(parameters)
+    }
+}
+
+fn advice(cause: &str) -> &str {
+    match cause {
+        "no_destination" => "the destination has no persistent session: create it first, or use --to or --to-bridge",
+        "not_subscribed" => "the destination has no subscription or bridge rule for their topics",
+        "denied" => "the destination is not authorized to receive them",
+        "other_user" => "the client ID now belongs to another user: name it with --to if that is intended",
+        "queue_full" => "the destination's queue is full: repeat the command when it has room",
+        "already_received" => "they arrived while both bridges were subscribed, so the new bridge has them too",
+        other => other,
+    }
+}
+
+impl AdminSession {
+    pub(super) fn dead_letters(&self, command: Option<DeadLetters>) -> Result<(), Failure> {
+        match command.unwrap_or_else(|| DeadLetters::List(Queues::default())) {
+            DeadLetters::List(queues) => self.list(&query(PATH, &queues.parameters()), QUEUE_COLUMNS),
+            DeadLetters::Show { selection, limit } => self.show_dead_letters(&selection.parameters(), limit),
+            DeadLetters::Export(selection) => {
+                let mut parameters = selection.parameters();
+                parameters.extend([("payloads", Some("true".to_owned())), ("limit", Some("1000".to_owned()))]);
+                self.for_each_response(&Method::GET, "/messages", &parameters, |page| {
+                    page["items"].as_array().into_iter().flatten().try_for_each(|item| print(&format!("{item}\n")))?;
+                    Ok(true)
+                })
+            }
+            DeadLetters::Replay { selection, to, to_bridge } => {
+                let mut parameters = selection.explicit_parameters()?;
+                parameters.push(("to", to_bridge.as_deref().map(bridge_destination).or(to)));
+                self.replay_dead_letters(&parameters)
+            }
+            DeadLetters::Discard(selection) => {
+                let mut discarded = 0;
+                self.for_each_response(&Method::DELETE, "", &selection.explicit_parameters()?, |answer| {
+                    discarded += answer["discarded"].as_u64().unwrap_or_default();
+                    Ok(true)
+                })?;
+                self.print(&json!({"discarded": discarded}), |_| format!("{discarded} discarded\n"))
+            }
+        }
+    }
+
+    fn show_dead_letters(&self, parameters: &Parameters, limit: usize) -> Result<(), Failure> {
+        let mut items = Vec::new();
+        self.for_each_response(&Method::GET, "/messages", parameters, |page| {
+            items.extend(page["items"].as_array().into_iter().flatten().cloned());
+            Ok(items.len() <= limit)
+        })?;
+        let more = if items.len() > limit { "There are more messages: raise --limit, or use export.\n" } else { "" };
+        items.truncate(limit);
+        self.print(&json!(items), |_| match &items[..] {
+            [only] => table::lines(only) + more,
+            _ => table::table(MESSAGE_COLUMNS, &items) + more,
+        })
+    }
+
+    /// Fails if a message that the destination needs remains a dead letter.
+    pub(super) fn replay_dead_letters(&self, parameters: &Parameters) -> Result<(), Failure> {
+        let mut replayed = 0;
+        let mut kept: BTreeMap<String, u64> = BTreeMap::new();
+        self.for_each_response(&Method::POST, "/replay", parameters, |answer| {
+            replayed += answer["replayed"].as_u64().unwrap_or_default();
+            for (cause, count) in answer["kept"].as_object().into_iter().flatten() {
+                *kept.entry(cause.clone()).or_default() += count.as_u64().unwrap_or_default();
+            }
+            Ok(true)
+        })?;
+        let lines: Vec<String> =
+            kept.iter().map(|(cause, count)| format!("{count} kept as dead letters: {}\n", advice(cause))).collect();
+        self.print(&json!({"replayed": replayed, "kept": kept}), |_| {
+            format!("{replayed} replayed\n{}", lines.concat())
+        })?;
+        if kept.keys().any(|cause| cause != "already_received") {
+            return Err(Failure::Answered { code: 1, text: "some dead letters were not replayed".to_owned() });
+        }
+        Ok(())
+    }
+
+    /// Repeats a request with each cursor, while `handle` returns true.
+    fn for_each_response(
+        &self,
+        method: &Method,
+        suffix: &str,
+        parameters: &Parameters,
+        mut handle: impl FnMut(&Value) -> Result<bool, Failure>,
+    ) -> Result<(), Failure> {
+        let mut cursor = None;
+        loop {
+            let path = query(&format!("{PATH}{suffix}"), &[&parameters[..], &[("cursor", cursor)]].concat());
+            let answer = self.client.call(method.clone(), &path, None)?;
+            cursor = answer["next"].as_str().map(str::to_owned);
+            if !handle(&answer)? || cursor.is_none() {
+                return Ok(());
+            }
+        }
+    }
+}

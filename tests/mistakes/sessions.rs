@@ -1,0 +1,167 @@
+//! Dead letters of clients and shared subscriptions.
+
+use crate::site::{ALLOW, DENY, Site, expect_numbers, reader, total};
+use crate::support::broker::{free_port, program};
+use crate::support::{Connect, Random, ms, prop, seed};
+use serde_json::json;
+use std::process::{Command, Stdio};
+
+fn with_backlog(tables: &str, count: u64) -> Site {
+    let site = Site::start(&[tables]);
+    site.subscribe(&reader());
+    site.publish("t/n", 0..count);
+    site
+}
+
+#[test]
+fn a_denied_backlog_survives_a_kill_and_is_authorized_again_on_replay() {
+    let mut site = with_backlog("", 50);
+    site.reload("", DENY);
+    site.connect(&reader()).expect_nothing();
+    site.wait_dead("denied", 50);
+    site.crash();
+    site.wait_alert("dead_letters", true);
+    assert_eq!(site.ctl("dead-letters replay --all"), json!({"replayed": 0, "kept": {"denied": 50}}));
+    site.reload("", ALLOW);
+    site.subscribe(&Connect::v5("bystander").persistent());
+    assert_eq!(site.ctl("dead-letters replay --all")["replayed"], 50);
+    let mut client = site.connect(&reader());
+    expect_numbers(&mut client, 0..50);
+    let account = json!({"accepted": 100, "delivered": 50, "queued": 0, "dead": {"denied": 50}, "discarded": {}});
+    site.wait("queue reader", |found| *found == account);
+    assert_eq!(site.ctl("queue bystander")["accepted"], 0);
+    site.wait_alert("dead_letters", false);
+}
+
+#[test]
+fn only_the_brokers_own_expiry_keeps_the_queue() {
+    let site = Site::start(&["[session]\nexpiry_v3 = '1s'\n"]);
+    let clients = [reader(), Connect::v5("own").persistent().expiry(1)].map(|connect| {
+        let mut client = site.connect(&connect.manual());
+        client.subscribe("t/#", 1);
+        client
+    });
+    site.publish("t/n", 0..5);
+    drop(clients);
+    site.wait("sessions list", |sessions| *sessions == json!([]));
+    site.wait_dead("session_expired", 5);
+    assert_eq!(site.ctl("dead-letters list")[0]["destination"], "reader");
+    site.wait_alert("dead_letters", false);
+}
+
+#[test]
+fn a_changed_mount_point_keeps_the_backlog_away_from_the_new_tenant() {
+    let port = free_port();
+    let site = with_backlog(&format!("[listeners.tenant]\naddress = '127.0.0.1:{port}'\nmount_point = 'a/'\n"), 5);
+    reader().try_open(port, crate::TIMEOUT).unwrap().subscribe("#", 1);
+    site.wait_dead("session_replaced", 5);
+    assert_eq!(site.ctl("dead-letters replay --all")["kept"], json!({"not_subscribed": 5}));
+    site.subscribe(&reader());
+    assert_eq!(site.ctl("dead-letters replay --all")["replayed"], 5);
+    expect_numbers(&mut site.connect(&reader()), 0..5);
+}
+
+#[test]
+fn dead_letters_survive_a_backup_and_an_export_and_can_go_to_another_destination() {
+    let mut site = with_backlog("", 5);
+    site.ctl("sessions delete reader");
+    let arrived = site.ctl("dead-letters show")[0]["arrived_at"].take();
+    assert!(arrived.is_string());
+    let [backup, export, data] =
+        [site.cluster[0].scratch().join("backup"), site.cluster[0].scratch().join("export"), site.cluster[0].data()]
+            .map(|path| path.display().to_string());
+    site.ctl(&format!("backup {backup}"));
+    site.cluster.terminate(0);
+    let run = |arguments: &[&str]| {
+        let output = Command::new(program()).args(arguments).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        output.stdout
+    };
+    std::fs::write(&export, run(&["store", "export", "--backup", &backup])).unwrap();
+    std::fs::remove_dir_all(&data).unwrap();
+    run(&["store", "import", &export, "--data", &data, "--set", "store.shards=2"]);
+    site.cluster.start_again(0);
+    assert_eq!(site.ctl("dead-letters show")[0]["arrived_at"], arrived);
+    assert_eq!(site.ctl("dead-letters replay --all")["kept"], json!({"no_destination": 5}));
+    // Some of these queues are in the other shard.
+    for (number, name) in (0..).zip(["a", "b", "c", "$share/g/t/#"]) {
+        let mut client = site.connect(&Connect::v5(name.trim_start_matches('$')).persistent());
+        client.subscribe(if name.len() > 1 { name } else { "t/#" }, 1);
+        let id = site.ctl("dead-letters show")[0]["id"].as_str().unwrap().to_owned();
+        assert_eq!(site.ctl(&format!("dead-letters replay {id} --to {name}"))["replayed"], 1);
+        expect_numbers(&mut client, number..number + 1);
+    }
+    assert!(site.ctl("dead-letters discard").is_null());
+    assert_eq!(site.ctl("dead-letters discard --all")["discarded"], 1);
+}
+
+#[test]
+fn lowered_limits_stop_growth_and_trim_nothing() {
+    let mut site = with_backlog("[session]\nqueue_messages = 100\n", 90);
+    site.wait_alert("queue_filling", true);
+    site.reload("[session]\nqueue_messages = 2\n", ALLOW);
+    site.publish("t/n", 90..93);
+    site.crash();
+    assert_eq!(site.ctl("queue reader")["discarded"], json!({"queue_full": 3}));
+    expect_numbers(&mut site.connect(&reader()), 0..90);
+}
+
+#[test]
+fn dead_letters_are_evicted_by_budget_by_age_and_before_the_disk_is_full() {
+    for (limit, range) in [
+        ("dead_letter_bytes = '20KiB'", 1..100),
+        ("dead_letter_age = '1s'", 0..1),
+        ("disk_low_watermark = '1000TiB'", 0..1),
+    ] {
+        let mut site = with_backlog("", 200);
+        site.reload(&format!("[limits]\n{limit}\n"), ALLOW);
+        site.cluster.ctl(0, &["sessions", "delete", "reader"]);
+        site.wait("dead-letters list", |queues| total(queues).is_some_and(|count| range.contains(&count)));
+    }
+}
+
+#[test]
+fn a_hash_strategy_passes_on_what_a_member_cannot_receive() {
+    let site = Site::start(&["[mqtt]\nshared_strategy = 'hash_topic'\n"; 3]);
+    let mut small = site.connect(&Connect::v5("small").persistent().prop(prop::maximum_packet_size(200)));
+    let mut other = site.cluster.connect_client(1, &Connect::v5("other").persistent());
+    small.subscribe("$share/g/t/#", 1);
+    other.subscribe("$share/g/t/#", 1);
+    let mut publisher = site.cluster[2].v5("publisher");
+    for number in 0..12 {
+        let payload = format!("{number:300}");
+        publisher.publish(&format!("t/{number}"), &payload, 1);
+        other.expect_payload(payload);
+    }
+}
+
+/// `NIGHTJAR_DEAD_LETTER_KILLS` sets the number of kills.
+#[test]
+fn kills_during_dead_lettering_and_replay_neither_lose_nor_duplicate() {
+    const COUNT: u64 = 5_000;
+    let kills = std::env::var("NIGHTJAR_DEAD_LETTER_KILLS").map_or(6, |kills| kills.parse().unwrap());
+    let mut random = Random(seed());
+    let mut site = with_backlog("", COUNT);
+    for round in 0..kills {
+        let is_replay = round % 2 == 1;
+        site.reload("", if is_replay { ALLOW } else { DENY });
+        let _client = (!is_replay).then(|| site.connect(&reader()));
+        let mut command = site.cluster[0].ctl_command(&["dead-letters", "replay", "--all"]);
+        let replay = is_replay.then(|| command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+        std::thread::sleep(ms(random.below(120)));
+        site.cluster.kill(0);
+        if let Some(mut replay) = replay {
+            replay.wait().unwrap();
+        }
+        site.cluster.start_again(0);
+        let dead = total(&site.ctl("dead-letters list")).unwrap();
+        println!("round {round}: {dead} dead letters");
+        assert_eq!(site.ctl("queue reader")["queued"], COUNT - dead);
+    }
+    site.reload("", ALLOW);
+    site.ctl("dead-letters replay --all");
+    let mut client = site.connect(&reader());
+    let mut numbers: Vec<u64> = (0..COUNT).map(|_| client.expect_publish().text().parse().unwrap()).collect();
+    numbers.sort_unstable();
+    assert!(numbers.into_iter().eq(0..COUNT));
+}

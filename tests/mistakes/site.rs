@@ -1,0 +1,124 @@
+//! One node or a cluster, with a configuration and access rules that a test can replace.
+
+use crate::TIMEOUT;
+use crate::cluster::Cluster;
+use crate::support::{Client, Connect, Publish, burst, ms, wait_until};
+use serde_json::Value;
+use std::ops::Range;
+
+pub(crate) const ALLOW: &str = "allow everyone to all on #\n";
+pub(crate) const DENY: &str = "deny client reader to receive on t/#\nallow everyone to all on #\n";
+
+pub(crate) struct Site {
+    pub(crate) cluster: Cluster,
+}
+
+/// A bridge `out` for `t/#` that retries quickly.
+pub(crate) fn bridge(address: &str) -> String {
+    format!("[bridges.out]\naddress = '{address}'\ntopics = ['t/# out 1']\nretry_base = '100ms'\nretry_cap = '300ms'\n")
+}
+
+/// The persistent client `reader`, whose expiry interval is the broker's.
+pub(crate) fn reader() -> Connect {
+    Connect::v311("reader").persistent()
+}
+
+#[track_caller]
+pub(crate) fn expect_numbers(client: &mut Client, numbers: Range<u64>) {
+    for number in numbers {
+        client.expect_payload(number.to_string());
+    }
+}
+
+impl Site {
+    /// Starts one node for each piece of configuration.
+    pub(crate) fn start(tables: &[&str]) -> Self {
+        let mut site = Self { cluster: Cluster::prepare_with(tables.len(), &["store.shards=2"]) };
+        for (node, tables) in tables.iter().enumerate() {
+            site.write(node, tables, ALLOW);
+        }
+        if tables.len() > 1 {
+            return Self { cluster: site.cluster.all() };
+        }
+        site.cluster.start_again(0);
+        site
+    }
+
+    fn write(&mut self, node: usize, tables: &str, rules: &str) {
+        if self.cluster.count() == 1 {
+            self.cluster.configure_alone(node);
+        } else {
+            self.cluster.configure(node);
+        }
+        self.cluster[node].write("rules", rules);
+        self.cluster.append_config(
+            node,
+            &format!("[access]\nrules = {:?}\n{tables}", self.cluster[node].scratch().join("rules")),
+        );
+    }
+
+    pub(crate) fn reload(&mut self, tables: &str, rules: &str) {
+        for node in 0..self.cluster.count() {
+            self.write(node, tables, rules);
+            self.cluster.ctl(node, &["reload"]);
+        }
+    }
+
+    /// Kills every node, and starts them again.
+    pub(crate) fn crash(&mut self) {
+        (0..self.cluster.count()).for_each(|node| self.cluster.kill(node));
+        self.cluster.launch_all();
+        self.cluster.wait_all();
+    }
+
+    pub(crate) fn connect(&self, connect: &Connect) -> Client {
+        self.cluster.connect_client(0, connect)
+    }
+
+    /// Leaves a session that is subscribed to `t/#`.
+    pub(crate) fn subscribe(&self, connect: &Connect) {
+        let mut client = self.connect(connect);
+        assert_eq!(client.subscribe("t/#", 1), 1);
+        client.disconnect();
+    }
+
+    /// Publishes through the last node.
+    pub(crate) fn publish(&self, topic: &str, numbers: Range<u64>) {
+        let mut client = self.cluster.connect_client(self.cluster.count() - 1, &Connect::v5("publisher"));
+        assert_eq!(burst::publish_all(&mut client, numbers.map(|number| Publish::new(topic, number.to_string()))), 0);
+    }
+
+    /// The JSON output of a `ctl` command, even if it fails.
+    pub(crate) fn ctl(&self, command: &str) -> Value {
+        let arguments: Vec<&str> = std::iter::once("--json").chain(command.split(' ')).collect();
+        serde_json::from_slice(&self.cluster[0].ctl_command(&arguments).output().unwrap().stdout).unwrap_or_default()
+    }
+
+    #[track_caller]
+    pub(crate) fn wait(&self, command: &str, condition: impl Fn(&Value) -> bool) {
+        wait_until(command, TIMEOUT, || {
+            let holds = condition(&self.ctl(command));
+            if !holds {
+                std::thread::sleep(ms(50));
+            }
+            holds
+        });
+    }
+
+    #[track_caller]
+    pub(crate) fn wait_dead(&self, reason: &str, count: u64) {
+        self.wait(&format!("dead-letters list --reason {reason}"), |queues| total(queues) == Some(count));
+    }
+
+    #[track_caller]
+    pub(crate) fn wait_alert(&self, kind: &str, is_active: bool) {
+        self.wait("alerts", |alerts| {
+            !alerts.is_null() && alerts.to_string().contains(&format!("\"kind\":\"{kind}\"")) == is_active
+        });
+    }
+}
+
+/// The number of messages in a list of dead-letter queues.
+pub(crate) fn total(queues: &Value) -> Option<u64> {
+    queues.as_array()?.iter().map(|queue| queue["messages"].as_u64()).sum()
+}
