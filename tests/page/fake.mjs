@@ -5,6 +5,7 @@ import { readFileSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { connect } from 'node:net';
 import { fileURLToPath } from 'node:url';
+import { deadLetterAnswer, makeDeadLetters } from './fake-dead-letters.mjs';
 
 const FOLDER = new URL('../../src/admin/src/page/', import.meta.url);
 const KINDS = { html: 'text/html; charset=utf-8', css: 'text/css; charset=utf-8', js: 'text/javascript; charset=utf-8', svg: 'image/svg+xml' };
@@ -73,7 +74,7 @@ function makeBridges() {
 
 /** The server; `state` may be changed while it runs. `broker` is the port of a WebSocket listener. */
 export function fake(broker, many = 120) {
-  const state = { clients: makeClients(many), bridges: makeBridges(), retained: makeRetained(), mode: 'good', level: 'info', drops: 120, refusals: 0, gone: false };
+  const state = { clients: makeClients(many), bridges: makeBridges(), retained: makeRetained(), deadLetters: makeDeadLetters(ODD), scope: 'full', mode: 'good', level: 'info', drops: 120, refusals: 0, gone: false };
 
   const CHECKS = {
     good: [['journal', true, 'written 12 ms ago'], ['disk', true, '61 GB free'], ['listeners', true, '3 open'], ['loops', true, '2 of 2 responding']],
@@ -231,12 +232,14 @@ export function fake(broker, many = 120) {
       [found.mode, found.state] = { pause: ['paused', 'paused'], resume: ['running', 'connected'], drain: ['draining', 'draining'] }[what];
       if (!found.changed.includes('mode')) found.changed.push('mode');
     }
-    return found;
+    const queued = found.queue.messages;
+    return { ...found, account: { accepted: 81_207 + queued, delivered: 81_203, queued, dead: { too_large: 4 }, discarded: {}, missed_qos0: 0 } };
   }
 
   /** The answer to one question, as a value. */
   function answer(method, parts, query, body) {
     const [what] = parts;
+    if (what === 'dead-letters') return deadLetterAnswer(state, method, parts[1], query, paged);
     const id = query.get('name') ?? parts[1];
     const isFound = (c) => c.client_id.includes(query.get('search') || '');
     switch (`${method} ${what}${id === undefined ? '' : '/:id'}`) {
@@ -249,6 +252,7 @@ export function fake(broker, many = 120) {
       case 'GET disconnected-clients': return paged(state.clients.filter(isFound).slice(0, 12).map(disconnected), query);
       case 'GET topic-tree': return query.get('search') ? { items: [], next: null, missing: [] } : levels(query.get('under'));
       case 'GET topic-history/:id': return topicHistory(query);
+      case 'GET users/:id': return { username: id, roles: [], groups: [], connections: [] };
       case 'GET listeners': return listeners();
       case 'GET bridges':
         for (const b of state.bridges) if (b.state === 'connected') b.rules[0].sent.messages += 37;
@@ -256,7 +260,7 @@ export function fake(broker, many = 120) {
       case 'GET bridges/:id': case 'POST bridges/:id': case 'DELETE bridges/:id': return bridgeAnswer(method, parts, query);
       case 'GET clients': return paged(state.clients.filter((c) => isFound(c) && (!query.get('user') || c.user === query.get('user'))), query);
       case 'GET clients/:id': return find(id) ? client(find(id)) : none;
-      case 'GET sessions': return paged(state.clients.filter((c) => !c.clean_start && isFound(c)).map(session), query);
+      case 'GET sessions': return paged(state.clients.filter((c) => !c.clean_start && (isFound(c) || c.user?.includes(query.get('search')))).map(session), query);
       case 'GET sessions/:id': return none;
       case 'DELETE clients/:id': case 'DELETE sessions/:id':
         state.clients = state.clients.filter((c) => c.client_id !== id);
@@ -320,7 +324,7 @@ export function fake(broker, many = 120) {
     const body = text ? JSON.parse(text) : {};
     if (parts[0] === 'login') {
       if (request.method === 'DELETE') return send(204, 'text/plain', '', { 'Set-Cookie': 'nightjar=; Max-Age=0; Path=/' });
-      if (request.method === 'GET') return json(200, { scope: 'full' });
+      if (request.method === 'GET') return json(200, { scope: state.scope });
       return body.token === TOKEN ? json(200, {}, { 'Set-Cookie': 'nightjar=ok; HttpOnly; SameSite=Strict; Path=/' }) : json(401, { error: 'invalid token' });
     }
     if (!/nightjar=ok/.test(request.headers.cookie || '')) return json(401, { error: 'authentication required' });

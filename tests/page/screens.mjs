@@ -27,6 +27,7 @@ const SCREENS = [
   ['subscriptions', '#/subscriptions', 'plant/0/+/temperature'], ['retained', '#/retained', 'plant/0/temperature'],
   ['message', `#/retained/${id(ODD.markup)}`, '21.5'], ['bridges', '#/bridges', 'night-shift'],
   ['bridge', '#/bridges/hub', 'refused: not authorized'], ['bridge-connected', '#/bridges/cloud', 'MQTT 5'],
+  ['dead-letters', '#/dead-letters', 'pump-2'], ['dead-letter-queue', '#/dead-letters/0-1', 'lost/2'],
   ['console', '#/console', 'Publish'], ['trace', '#/trace', 'Address'],
   ['config', '#/config', 'durability'], ['nowhere', '#/nowhere', 'Page not found'],
 ];
@@ -243,6 +244,7 @@ async function bridgesScreen() {
   await page.getByRole('button', { name: 'Map' }).click();
   await page.getByText('plant7/sensors/7').waitFor();
   await page.getByText('no matching rule').waitFor();
+  await page.getByText('Too large: 4').waitFor();
   await picture('bridge-mapped');
   const ask = async (button, answer) => {
     await page.getByRole('button', { name: button, exact: true }).click();
@@ -269,6 +271,61 @@ async function bridgesScreen() {
   await ask('Pause', 'Pause');
   await page.locator('.mistakes').getByText('is set on the command line').waitFor();
   await picture('bridge-mistakes');
+}
+
+/** Clicks a button, expects `text` in its confirmation, and answers it. */
+async function confirmed(button, text, answer = button) {
+  await page.locator('main').getByRole('button', { name: button, exact: true }).click();
+  await page.getByRole('dialog').getByText(text).waitFor();
+  await page.getByRole('dialog').getByRole('button', { name: answer, exact: true }).click();
+}
+
+async function deadLettersScreen() {
+  await visit(page, '#/alerts');
+  await page.getByRole('link', { name: 'Dead letters', exact: true }).click();
+  await page.getByRole('button', { name: 'Next' }).click();
+  await row('pump-54').waitFor();
+  await page.getByRole('button', { name: 'Previous' }).click();
+  await page.getByRole('link', { name: ODD.markup }).click();
+  await row('(binary)').waitFor();
+  await wellFormed(page, 'a dead-letter queue with markup in its names');
+  await page.getByRole('button', { name: 'Next' }).click();
+  await row('lost/59').waitFor();
+
+  state.keptCause = (letter) => ({ 'lost/2': 'denied', 'lost/30': 'queue_full', 'lost/59': 'queue_full' })[letter.topic];
+  await confirmed('Replay', 'Replay 60 messages');
+  await page.getByText(/Replayed 57 messages\. Kept 1 message: .*not authorized.* Kept 2 messages: .*is full/).waitFor();
+  equal('a replay goes to the original destination', state.replayedTo, null);
+  await page.getByLabel('Replay to').fill(ODD.path);
+  await confirmed('Replay', ODD.path);
+  await page.getByText('Replayed 3 messages.', { exact: true }).waitFor();
+  equal('a replay goes to the named destination', state.replayedTo, ODD.path);
+
+  await visit(page, '#/dead-letters/0-2');
+  await page.getByText('pump-2').waitFor();
+  await confirmed('Discard', '60 messages will be permanently deleted', 'Cancel');
+  await confirmed('Discard', '60 messages will be permanently deleted');
+  await page.getByText('Discarded 60 messages.').waitFor();
+  await page.getByText('No messages found.').waitFor();
+  await visit(page, '#/dead-letters?destination=pump-2');
+  await page.getByText('No dead letters found.').waitFor();
+
+  state.scope = 'read';
+  await visit(page, '#/dead-letters/0-1');
+  await page.reload();
+  await page.locator('#read-only').waitFor();
+  await row('lost/49').waitFor();
+  equal('a read-only user is offered no changes', await page.getByRole('button', { name: /Replay|Discard/ }).count(), 0);
+  state.scope = 'full';
+  await page.reload();
+}
+
+async function deletionsKeepMessages() {
+  const { client_id: client, user } = state.clients.find((c) => c.queued && c.user && !c.clean_start);
+  for (const [hash, button, number] of [[`#/clients/${id(client)}`, 'Delete session', '1,204'], ['#/bridges/hub', 'Remove', '120,331'], [`#/users/${user}`, 'Delete', '1,204']]) {
+    await visit(page, hash);
+    await confirmed(button, `${number} queued messages will be kept as dead letters.`, 'Cancel');
+  }
 }
 
 async function traceAndConfig() {
@@ -330,7 +387,7 @@ try {
   await picture('login');
   await wellFormed(page, 'the login');
   await login(page, base, TOKEN);
-  const parts = [everyScreen, headlines, explained, liveTopics, clientsScreen, oneClient, retainedScreen, bridgesScreen, traceAndConfig, troubles];
+  const parts = [everyScreen, headlines, explained, liveTopics, clientsScreen, oneClient, retainedScreen, bridgesScreen, deadLettersScreen, deletionsKeepMessages, traceAndConfig, troubles];
   for (const part of parts) if (!process.env.PARTS || process.env.PARTS.split(',').includes(part.name)) await part();
   check(`nothing went wrong beside:\n${wrong.join('\n')}`, wrong.length === 0);
   check('no markup of a client was read', (await page.title()) !== 'hacked');

@@ -39,6 +39,7 @@ pub const ASSETS: &[Asset] = &[
     asset!(SCRIPT, "config.js"),
     asset!(SCRIPT, "console.js"),
     asset!(SCRIPT, "csv.js"),
+    asset!(SCRIPT, "dead-letters.js"),
     asset!(SCRIPT, "devices.js"),
     asset!(SCRIPT, "format.js"),
     asset!(SCRIPT, "history.js"),

@@ -7,6 +7,7 @@ import { bridge, bridges } from './bridges.js';
 import { client } from './client.js';
 import { config } from './config.js';
 import { console_ } from './console.js';
+import { deadLetterQueue, deadLetters } from './dead-letters.js';
 import { disconnected } from './devices.js';
 import { visible } from './format.js';
 import { clients, sessions, subscriptions } from './lists.js';
@@ -36,6 +37,7 @@ const SCREENS = [
   ['Diagnose', 'explain', 'Explain', explain],
   ['Diagnose', 'trace', 'Trace', trace],
   ['Diagnose', 'alerts', 'Alert history', alertHistory],
+  ['Diagnose', 'dead-letters', 'Dead letters', deadLetters, deadLetterQueue],
   ['Broker', 'nodes', 'Nodes', nodes, node],
   ['Broker', 'bridges', 'Bridges', bridges, bridge],
   ['Broker', 'config', 'Config', config],

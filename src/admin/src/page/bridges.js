@@ -2,7 +2,7 @@
 
 import { api, segment } from './api.js';
 import { ago, bytes, count, duration, fullTime, perSecond, visible, words } from './format.js';
-import { inBrowser, list } from './lists.js';
+import { inBrowser, keptAsDeadLetters, list } from './lists.js';
 import { confirm, facts, field, h, name, outcome, panel, run, say, table } from './ui.js';
 
 const STATES = {
@@ -108,14 +108,15 @@ const ACTIONS = {
   pause: ['Pause this bridge? It disconnects and queues outbound messages until you resume it.', 'Pause', 'Paused.'],
   resume: ['Resume this bridge?', 'Resume', 'Resumed.'],
   drain: ['Drain this bridge? It stops accepting messages, forwards its backlog and then disconnects.', 'Drain', 'Draining.'],
-  remove: ['Remove this bridge? Its queued messages will be deleted.', 'Remove', 'Removed.'],
+  remove: ['Remove this bridge?', 'Remove', 'Removed.'],
   reset: ['Undo all runtime changes to this bridge? The settings in the configuration file will apply again.', 'Undo changes', 'Changes undone.'],
 };
 
 /** Does one of the actions after a question. */
-async function act(kind, bridge, button, result, mistakes) {
+async function act(kind, bridge, queued, button, result, mistakes) {
   const [question, action, done] = ACTIONS[kind];
-  if (!(await confirm(question, action, bridge))) return false;
+  const lost = kind === 'remove' ? keptAsDeadLetters(queued) : null;
+  if (!(await confirm(question, action, bridge, { lost }))) return false;
   return run(button, result, async () => {
     mistakes.replaceChildren();
     const path = `bridges/${segment(bridge)}`;
@@ -173,18 +174,36 @@ function showBridge(bridge, connection, queue, losses) {
   ]);
 }
 
+/** What has become of the messages that the queue accepted, as labels and values. */
+function accountFacts(account) {
+  const byReason = (counts) => Object.entries(counts).map(([why, number]) => `${words(why)}: ${count(number)}`).join('; ') || '0';
+  return [
+    ['Accepted', count(account.accepted)],
+    ['Delivered', count(account.delivered)],
+    ['Queued', count(account.queued)],
+    ['Became dead letters', byReason(account.dead)],
+    ['Discarded', byReason(account.discarded)],
+    ['QoS 0 missed on this node', count(account.missed_qos0)],
+  ];
+}
+
 export function bridge(root, id) {
+  let queued = 0;
   const result = outcome();
   const mistakes = h('ul', { class: 'mistakes' });
   const state = h('span', { class: 'state' });
   const buttons = Object.fromEntries(Object.entries(ACTIONS).map(([kind, [, action]]) => {
     const button = h('button', { type: 'button', class: kind === 'remove' ? 'danger' : '', hidden: true }, action);
-    button.addEventListener('click', async () => { if (await act(kind, id, button, result, mistakes)) refresh().catch(() => {}); });
+    button.addEventListener('click', async () => { if (await act(kind, id, queued, button, result, mistakes)) refresh().catch(() => {}); });
     return [kind, button];
   }));
   const connection = facts();
   const queue = facts();
   const losses = facts();
+  const counts = facts();
+  const countsPanel = panel('Outbound message counts', counts.element,
+    h('a', { href: `#/dead-letters?${new URLSearchParams({ destination: `$bridge/${id}` })}` }, 'Show dead letters'));
+  countsPanel.hidden = true;
   const rules = table('Rules', [
     { title: 'No.', number: true, value: (row) => row.number },
     { title: 'Rule', value: (row) => ({ name: row.line }) },
@@ -196,7 +215,7 @@ export function bridge(root, id) {
   const known = h('div', { class: 'stack' },
     h('div', { class: 'columns' }, panel('Connection', connection.element),
       h('div', { class: 'stack' }, panel('Outbound queue', queue.element), panel('Not forwarded', losses.element))),
-    panel('Rules', rules.element), mapper(id));
+    countsPanel, panel('Rules', rules.element), mapper(id));
   const unknown = h('p', { class: 'panel empty', hidden: true }, 'Bridge not found.');
   root.append(
     h('p', { class: 'path' }, h('a', { href: '#/bridges' }, 'Bridges'), ' / ', state),
@@ -216,6 +235,11 @@ export function bridge(root, id) {
     buttons.reset.hidden = found.changed.length === 0;
     showBridge(found, connection, queue, losses);
     rules.update(found.rules.map((rule, i) => ({ ...rule, number: i + 1 })));
+    queued = found.queue.messages;
+    // The bridge may be configured only on another node.
+    const { account } = await api(`bridges/${segment(id)}`).catch((error) => (error.status === 404 ? {} : Promise.reject(error)));
+    countsPanel.hidden = !account;
+    if (account) counts.update(accountFacts(account));
   }
 
   return { title: visible(id), refresh };

@@ -155,6 +155,11 @@ export function list(root, { title, note = '', path = '', filters, columns, key,
 
 const messages = (n) => (n === 1 ? '1 queued message' : `${count(n)} queued messages`);
 
+/** Says what becomes of the `n` messages of a queue that is deleted. */
+export function keptAsDeadLetters(n) {
+  return n ? `${messages(n)} will be kept as ${n === 1 ? 'a dead letter' : 'dead letters'}.` : 'No messages are queued.';
+}
+
 /** A button that disconnects a client after a question. `its` is what is known of the client. */
 export async function kick(id, its, button, result) {
   const will = its?.will ? ' Its last will message will be published.' : '';
@@ -171,7 +176,7 @@ export async function kick(id, its, button, result) {
 /** A button that deletes a session after a question. */
 export async function endSession(id, its, button, result) {
   const subscriptions = its?.subscriptions === 1 ? '1 subscription' : `${count(its?.subscriptions || 0)} subscriptions`;
-  const lost = `${messages(its?.queued || 0)} and ${subscriptions} will be permanently deleted.`;
+  const lost = `${subscriptions} will be permanently deleted. ${keptAsDeadLetters(its?.queued)}`;
   if (!(await confirm('Delete this session?', 'Delete', id, { lost }))) return false;
   return run(button, result, async () => {
     await api(item('sessions', id), { method: 'DELETE' });

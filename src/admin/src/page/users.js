@@ -2,7 +2,7 @@
 
 import { api, segment } from './api.js';
 import { count, visible, visibleName } from './format.js';
-import { inBrowser, list } from './lists.js';
+import { inBrowser, keptAsDeadLetters, list } from './lists.js';
 import { confirm, facts, field, h, outcome, panel, run, table } from './ui.js';
 
 const KINDS = {
@@ -69,9 +69,19 @@ function listOutcome() {
   return result;
 }
 
+/** Says what becomes of the sessions of a deleted user. Omits the count if one request cannot list them all. */
+async function sessionLoss(user) {
+  const page = await api('sessions', { parameters: { search: user, limit: 1000 } }).catch(() => null);
+  const kept = !page || page.next ? 'Their queued messages will be kept as dead letters.'
+    : keptAsDeadLetters(page.items.filter((session) => session.user === user).reduce((sum, session) => sum + session.queued, 0));
+  return `The sessions of this user will be deleted. ${kept}`;
+}
+
 /** Deletes an object after confirmation. Returns whether it was deleted. */
 async function remove(kind, name, button, result) {
-  if (!(await confirm(`Delete this ${kind}? Affected clients will be disconnected.`, 'Delete', name))) return false;
+  let lost;
+  if (kind === 'user' && !(await run(button, result, async () => { lost = await sessionLoss(name); }))) return false;
+  if (!(await confirm(`Delete this ${kind}? Affected clients will be disconnected.`, 'Delete', name, { lost }))) return false;
   return run(button, result, async () => {
     deletion = await send({ command: KINDS[kind].remove, [KINDS[kind].title]: name });
   });
