@@ -356,6 +356,12 @@ impl LoopGuard {
         is_dropped
     }
 
+    /// Forgets a message that was refused, so that its next attempt is not a duplicate.
+    #[doc(hidden)]
+    pub fn forget_refused(&mut self, stamp: &Stamp, topic: &str) {
+        self.stamps.forget(stamp, topic);
+    }
+
     /// Records that a loop was detected in another way.
     pub fn confirm_loop(&mut self, now: Tick) {
         self.evidence.confirm(now);

@@ -145,6 +145,9 @@ impl Connection {
         if reason.code.is_error() {
             let topic = if reason.delay_error.is_some() { &route.sent_topic } else { &route.topic };
             self.log_refused("PUBLISH", topic, reason);
+            if self.is_bridge_connection && reason.limit.is_some() {
+                loops::forget_refused(&self.broker, publish, &route.topic);
+            }
             self.leave_to_other_node(reason)?;
             if let Some(error) = reason.delay_error
                 && self.client.version != Version::V5

@@ -390,3 +390,11 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &PublishRef<'_>
     let is_outdated = loops.guard.lock().is_outdated(topic, published, stored);
     if is_outdated && carried.is_some() { LoopVerdict::Outdated(properties) } else { LoopVerdict::Stamped(properties) }
 }
+
+/// Undoes [`check`] for a message that a limit has refused. The bridge will send it again.
+#[cold]
+pub(crate) fn forget_refused(broker: &Broker, publish: &PublishRef<'_>, topic: &str) {
+    if let Some(stamp) = publish.properties.user(STAMP_PROPERTY).and_then(|text| text.parse().ok()) {
+        broker.loops.guard.lock().forget_refused(&stamp, topic);
+    }
+}

@@ -89,10 +89,19 @@ impl SeenStamps {
         Self { hasher: RandomState::new(), best, recent, kept, ranges: RecentMap::new(KEPT_TOPICS) }
     }
 
+    /// The hashes of a message's origin and topic, and of the message itself.
+    fn hashes(&self, stamp: &Stamp, topic: &str) -> (u64, u64) {
+        let source = self.hasher.hash_one((stamp.node, topic));
+        (source, self.hasher.hash_one((source, stamp.number, stamp.payload_hash)))
+    }
+
+    pub(super) fn forget(&mut self, stamp: &Stamp, topic: &str) {
+        self.best.remove(&self.hashes(stamp, topic).1);
+    }
+
     /// Whether this message has come before by another way, no worse. If not, it is seen from now on.
     pub(super) fn is_duplicate(&mut self, stamp: &Stamp, topic: &str, way: Way, quality: Quality) -> bool {
-        let source = self.hasher.hash_one((stamp.node, topic));
-        let key = self.hasher.hash_one((source, stamp.number, stamp.payload_hash));
+        let (source, key) = self.hashes(stamp, topic);
         let copy = Taken { way, hops: stamp.hops, quality };
         match self.best.get(&key) {
             Some(first) if first.quality.covers(quality) => return !first.may_be_repeated_as(copy),
