@@ -26,6 +26,8 @@ pub(super) struct Item {
     pub(super) may_hold: bool,
     /// The sink has accepted a later message, so any error response now makes it a dead letter.
     pub(super) is_last_attempt: bool,
+    /// It has failed alone during a search.
+    pub(super) has_failed: bool,
 }
 
 impl Item {
@@ -116,6 +118,10 @@ impl Batches {
     /// Records that the sink has committed a batch, which also shows that the endpoint works.
     pub(super) fn accepted(&mut self, batch: &[Item]) {
         batch.iter().for_each(|item| self.forget(item));
+        if batch.iter().any(|item| item.is_last_attempt) {
+            // Its topic works, so the other messages are no longer suspects.
+            self.lanes.iter_mut().flat_map(|lane| &mut lane.items).for_each(|item| item.is_last_attempt = false);
+        }
         self.release_held();
     }
 
@@ -151,7 +157,7 @@ impl Batches {
             return self.failed;
         };
         let topic = item.record.topic.clone();
-        self.held.push((item, why.clone()));
+        self.held.push((Item { has_failed: true, ..item }, why.clone()));
         // Another topic is the better test, and trying it first cannot reorder this topic.
         if self.lanes.iter().flat_map(|lane| &lane.items).any(|item| item.record.topic != topic) {
             let (same, others): (VecDeque<_>, _) =
@@ -233,7 +239,10 @@ mod tests {
                 Origin::new((0, 0), Some(sequence), None),
                 Wall(0),
             );
-            batches.push(Item { record, entry: None, rule: 0, may_hold: true, is_last_attempt: false }, Ok(()));
+            batches.push(
+                Item { record, entry: None, rule: 0, may_hold: true, is_last_attempt: false, has_failed: false },
+                Ok(()),
+            );
         }
         batches
     }

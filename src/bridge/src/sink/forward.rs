@@ -211,6 +211,10 @@ impl<'a> Forwarder<'a> {
             Ok(()) => {
                 let acknowledged = self.reader.acknowledge(&batch);
                 self.queue.status.counts().acknowledged.add(acknowledged as u64);
+                if batch.iter().any(|item| item.has_failed) {
+                    // The endpoint was at fault.
+                    self.search_until = self.last_activity;
+                }
                 self.batches.accepted(&batch);
                 (self.remote.is_failing, self.remote.is_rejecting) = (false, false);
                 self.remote.retry_hint.has_progressed = true;

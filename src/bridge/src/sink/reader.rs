@@ -151,7 +151,7 @@ fn item(queue: &Queue, source: &Message, entry: Option<&StoredEntry>, origin: Or
         && bridge.sink.as_ref().is_some_and(|sink| sink.hold_rejected)
         && !bridge.dead_letter.as_ref().is_some_and(|prefix| name.starts_with(prefix.as_str()));
     let record = Record::new(message, topic, origin, queue.node.clock.now());
-    Some(Item { record, entry: entry.cloned(), rule, may_hold, is_last_attempt: false })
+    Some(Item { record, entry: entry.cloned(), rule, may_hold, is_last_attempt: false, has_failed: false })
 }
 
 fn origin(queue_id: (u64, u64), entry: &StoredEntry) -> Origin {
