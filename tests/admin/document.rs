@@ -317,6 +317,7 @@ const CHANGE: &str = r##"
     200 DELETE /api/v1/retained?filter=t/%23
     200 DELETE /api/v1/delayed?filter=other/%23
     422 DELETE /api/v1/delayed
+    409 POST /api/v1/bridges/hub/move?to=other
     422 DELETE /api/v1/dead-letters
     200 POST /api/v1/dead-letters/replay?all=true
     200 DELETE /api/v1/dead-letters?reason=denied

@@ -342,8 +342,7 @@ fn a_bridge_that_is_removed_ends_its_session_before_mqtt_5_too() {
     let remote = Broker::start();
     let broker = bridged(&hub(remote.port(), r##"["t/# both 1"]"##, "version = \"3.1.1\"\nclient_id = \"gone\"\n"));
     wait_state(&broker, "1");
-    broker.configure(&config(""));
-    broker.reload();
+    assert!(broker.ctl_command(&["bridge", "remove", "hub"]).status().unwrap().success());
     remote.wait_log(&["connected client=\"gone\"", "clean=true"]);
     assert!(!Connect::v311("gone").clean(false).open(&remote).session_present);
 }

@@ -130,8 +130,7 @@ fn a_bridge_that_is_removed_leaves_nothing() {
     let remote = Broker::start();
     let broker = bridged(&hub(remote.port(), r##"["a/# both 1"]"##, "client_id = \"theirs\"\n"));
     wait_state(&broker, "1");
-    broker.configure(&config(""));
-    broker.reload();
+    assert!(broker.ctl_command(&["bridge", "remove", "hub"]).status().unwrap().success());
     wait_until("its state is gone", WAIT_TIMEOUT, || {
         let mut late_subscriber = subscriber(broker.port(), "late", &["$SYS/broker/connection/hub/state"]);
         matches!(late_subscriber.read_packet(ABSENCE_TIME), super::support::Read::Timeout)

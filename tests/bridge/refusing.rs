@@ -488,9 +488,9 @@ fn limits_of_clients_and_other_settings_do_not_concern_a_bridge() {
 }
 
 #[test]
-fn a_full_queue_of_one_client_does_not_hold_up_a_bridge() {
+fn a_full_queue_with_a_drop_policy_does_not_hold_up_a_bridge() {
     let remote = Broker::start();
-    let lines = "[session]\nqueue_overflow = \"refuse\"\nqueue_messages = 1\n";
+    let lines = "[session]\nqueue_overflow = \"drop_newest\"\nqueue_messages = 1\n";
     let table = hub(remote.port(), r##"["a/# in 1"]"##, "");
     let broker = Broker::configured(&config(&format!("{lines}{table}")), &[]);
     wait_state(&broker, "1");

@@ -71,6 +71,7 @@ fn dead_letters_survive_a_backup_and_an_export_and_can_go_to_another_destination
         [site.cluster[0].scratch().join("backup"), site.cluster[0].scratch().join("export"), site.cluster[0].data()]
             .map(|path| path.display().to_string());
     site.ctl(&format!("backup {backup}"));
+    assert_eq!(site.ctl("dead-letters discard --all")["discarded"], 5);
     site.cluster.terminate(0);
     let run = |arguments: &[&str]| {
         let output = Command::new(program()).args(arguments).output().unwrap();
@@ -78,8 +79,7 @@ fn dead_letters_survive_a_backup_and_an_export_and_can_go_to_another_destination
         output.stdout
     };
     std::fs::write(&export, run(&["store", "export", "--backup", &backup])).unwrap();
-    std::fs::remove_dir_all(&data).unwrap();
-    run(&["store", "import", &export, "--data", &data, "--set", "store.shards=2"]);
+    run(&["store", "import", &export, "--data", &data]);
     site.cluster.start_again(0);
     assert_eq!(site.ctl("dead-letters show")[0]["arrived_at"], arrived);
     assert_eq!(site.ctl("dead-letters replay --all")["kept"], json!({"no_destination": 5}));

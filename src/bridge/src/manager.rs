@@ -144,7 +144,10 @@ impl Bridges {
                 let queued = self.node.handle.bridge_queue(&client_id(&name)).messages;
                 // In a cluster another node may still run the bridge and need its session.
                 let command = if state.assigned.is_none() && removed.contains(&name) {
-                    tracing::info!(bridge = name, queued, "bridge removed");
+                    match queued {
+                        0 => tracing::info!(bridge = name, "bridge removed"),
+                        _ => tracing::warn!(bridge = name, queued, "bridge removed before its queue was drained"),
+                    }
                     BridgeCommand::Remove
                 } else {
                     tracing::warn!(

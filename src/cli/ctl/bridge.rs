@@ -1,7 +1,7 @@
 //! `nightjar ctl bridge`: bridges to other brokers, seen and changed.
 
 use super::client::NOT_FOUND;
-use super::dead_letters::bridge_destination;
+use super::dead_letters::{REPLAY_PATH, bridge_destination};
 use super::{AdminSession, table};
 use crate::cli::Failure;
 use clap::Subcommand;
@@ -212,21 +212,22 @@ impl AdminSession {
     }
 
     fn remove_bridge(&self, name: &str, yes: bool) -> Result<(), Failure> {
-        let waiting = match self.queue_length(&bridge_destination(name)) {
-            Some(waiting) => waiting,
-            None => self.call_bridge(Method::GET, name, "", None)?["queue"]["messages"].as_u64().unwrap_or(0),
+        let (waiting, fate) = match self.queue_length(&bridge_destination(name)) {
+            Some(waiting) => (waiting, "kept as dead letters"),
+            None => (self.call_bridge(Method::GET, name, "", None)?["queue"]["messages"].as_u64().unwrap_or(0), "lost"),
         };
         if waiting > 0 && !yes {
-            let text = format!(
-                "the bridge has a backlog (messages: {waiting}): use `drain` to forward it first, or --yes to make it dead letters"
-            );
+            let text =
+                format!("the backlog would be {fate} (messages: {waiting}): use `drain` to forward it first, or --yes");
             return Err(Failure::Answered { code: 1, text });
         }
         let answer = self.call_bridge(Method::DELETE, name, "", None)?;
-        self.print(&answer, |_| super::with_backlog("removed", waiting) + "\n")
+        let backlog =
+            if waiting > 0 { format!("; the backlog is {fate} (messages: {waiting})") } else { String::new() };
+        self.print(&answer, |_| format!("removed{backlog}\n"))
     }
 
-    /// The backlog passes through the dead letters, so an interrupted command loses nothing and can be repeated.
+    /// The old queue is removed last, so an interrupted command loses nothing and can be repeated.
     fn rename_bridge(&self, old: &str, new: &str) -> Result<(), Failure> {
         let bridges = self.node_items("/api/v1/bridges", true)?;
         let is_configured = |name: &str| bridges.as_array().into_iter().flatten().any(|bridge| bridge["name"] == name);
@@ -240,12 +241,12 @@ impl AdminSession {
         let from = bridge_destination(old);
         let mut parameters = vec![("destination", Some(from.clone())), ("reason", Some("bridge_removed".to_owned()))];
         let removed = self.client.call(Method::GET, &super::query("/api/v1/dead-letters", &parameters), None)?;
-        // For an unknown name, this reports the error.
         if self.queue_length(&from).is_some() || removed["items"][0].is_null() {
-            self.call_bridge(Method::DELETE, old, "", None)?;
+            self.move_messages(&(bridge_path(old) + "/move"), &vec![("to", Some(new.to_owned()))])?;
+            return self.call_bridge(Method::DELETE, old, "", None).map(drop);
         }
         parameters.extend([("to", Some(bridge_destination(new))), ("skip_received", Some("true".to_owned()))]);
-        self.replay_dead_letters(&parameters)
+        self.move_messages(REPLAY_PATH, &parameters)
     }
 }
 

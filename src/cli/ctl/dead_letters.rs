@@ -9,6 +9,8 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
 const PATH: &str = "/api/v1/dead-letters";
+const MESSAGES_PATH: &str = "/api/v1/dead-letters/messages";
+pub(super) const REPLAY_PATH: &str = "/api/v1/dead-letters/replay";
 const QUEUE_COLUMNS: &[(&str, &str)] = &[
     ("ID", "/id"),
     ("DESTINATION", "/destination"),
@@ -122,7 +124,9 @@ fn advice(cause: &str) -> &str {
         "denied" => "the destination is not authorized to receive them",
         "other_user" => "the client ID now belongs to another user: name it with --to if that is intended",
         "queue_full" => "the destination's queue is full: repeat the command when it has room",
-        "already_received" => "they arrived while both bridges were subscribed, so the new bridge has them too",
+        "already_received" => {
+            "they arrived while both bridges were subscribed, so the new bridge has them too; discard them from the dead letters"
+        }
         other => other,
     }
 }
@@ -135,7 +139,7 @@ impl AdminSession {
             DeadLetters::Export(selection) => {
                 let mut parameters = selection.parameters();
                 parameters.extend([("payloads", Some("true".to_owned())), ("limit", Some("1000".to_owned()))]);
-                self.for_each_response(&Method::GET, "/messages", &parameters, |page| {
+                self.for_each_response(&Method::GET, MESSAGES_PATH, &parameters, |page| {
                     page["items"].as_array().into_iter().flatten().try_for_each(|item| print(&format!("{item}\n")))?;
                     Ok(true)
                 })
@@ -143,11 +147,11 @@ impl AdminSession {
             DeadLetters::Replay { selection, to, to_bridge } => {
                 let mut parameters = selection.explicit_parameters()?;
                 parameters.push(("to", to_bridge.as_deref().map(bridge_destination).or(to)));
-                self.replay_dead_letters(&parameters)
+                self.move_messages(REPLAY_PATH, &parameters)
             }
             DeadLetters::Discard(selection) => {
                 let mut discarded = 0;
-                self.for_each_response(&Method::DELETE, "", &selection.explicit_parameters()?, |answer| {
+                self.for_each_response(&Method::DELETE, PATH, &selection.explicit_parameters()?, |answer| {
                     discarded += answer["discarded"].as_u64().unwrap_or_default();
                     Ok(true)
                 })?;
@@ -158,7 +162,7 @@ impl AdminSession {
 
     fn show_dead_letters(&self, parameters: &Parameters, limit: usize) -> Result<(), Failure> {
         let mut items = Vec::new();
-        self.for_each_response(&Method::GET, "/messages", parameters, |page| {
+        self.for_each_response(&Method::GET, MESSAGES_PATH, parameters, |page| {
             items.extend(page["items"].as_array().into_iter().flatten().cloned());
             Ok(items.len() <= limit)
         })?;
@@ -170,11 +174,11 @@ impl AdminSession {
         })
     }
 
-    /// Fails if a message that the destination needs remains a dead letter.
-    pub(super) fn replay_dead_letters(&self, parameters: &Parameters) -> Result<(), Failure> {
+    /// Fails if a message that the destination needs is not moved.
+    pub(super) fn move_messages(&self, path: &str, parameters: &Parameters) -> Result<(), Failure> {
         let mut replayed = 0;
         let mut kept: BTreeMap<String, u64> = BTreeMap::new();
-        self.for_each_response(&Method::POST, "/replay", parameters, |answer| {
+        self.for_each_response(&Method::POST, path, parameters, |answer| {
             replayed += answer["replayed"].as_u64().unwrap_or_default();
             for (cause, count) in answer["kept"].as_object().into_iter().flatten() {
                 *kept.entry(cause.clone()).or_default() += count.as_u64().unwrap_or_default();
@@ -182,12 +186,12 @@ impl AdminSession {
             Ok(true)
         })?;
         let lines: Vec<String> =
-            kept.iter().map(|(cause, count)| format!("{count} kept as dead letters: {}\n", advice(cause))).collect();
+            kept.iter().map(|(cause, count)| format!("{count} kept: {}\n", advice(cause))).collect();
         self.print(&json!({"replayed": replayed, "kept": kept}), |_| {
             format!("{replayed} replayed\n{}", lines.concat())
         })?;
         if kept.keys().any(|cause| cause != "already_received") {
-            return Err(Failure::Answered { code: 1, text: "some dead letters were not replayed".to_owned() });
+            return Err(Failure::Answered { code: 1, text: "some messages were not moved".to_owned() });
         }
         Ok(())
     }
@@ -196,13 +200,13 @@ impl AdminSession {
     fn for_each_response(
         &self,
         method: &Method,
-        suffix: &str,
+        path: &str,
         parameters: &Parameters,
         mut handle: impl FnMut(&Value) -> Result<bool, Failure>,
     ) -> Result<(), Failure> {
         let mut cursor = None;
         loop {
-            let path = query(&format!("{PATH}{suffix}"), &[&parameters[..], &[("cursor", cursor)]].concat());
+            let path = query(path, &[&parameters[..], &[("cursor", cursor)]].concat());
             let answer = self.client.call(method.clone(), &path, None)?;
             cursor = answer["next"].as_str().map(str::to_owned);
             if !handle(&answer)? || cursor.is_none() {

@@ -543,15 +543,6 @@ fn queue_path(name: &str) -> String {
     format!("/api/v1/queues/{}", percent_encode(name))
 }
 
-/// The confirmation of a command that has ended a queue.
-fn with_backlog(done: &str, messages: u64) -> String {
-    if messages == 0 {
-        done.to_owned()
-    } else {
-        format!("{done}; the backlog is kept as dead letters (messages: {messages})")
-    }
-}
-
 /// Says on the standard error which nodes are not in an answer. It is a failure if the answer has to be `whole`.
 fn tell_missing(answer: &Value, whole: bool) -> Result<(), Failure> {
     let without =
@@ -585,7 +576,7 @@ impl AdminSession {
         self.print(&answer, |_| format!("{done}\n"))
     }
 
-    /// `None` if there is no such queue, or the broker is too old to say.
+    /// `None` if there is no such queue, or a node is too old to keep dead letters.
     fn queue_length(&self, name: &str) -> Option<u64> {
         self.client.call(Method::GET, &queue_path(name), None).ok()?["queued"].as_u64()
     }
@@ -664,7 +655,10 @@ impl AdminSession {
             ),
             Sessions::Show { client } => self.show(&format!("/api/v1/sessions/{}", percent_encode(&client))),
             Sessions::Delete { client } => {
-                let done = with_backlog("deleted", self.queue_length(&client).unwrap_or_default());
+                let done = match self.queue_length(&client) {
+                    None | Some(0) => "deleted".to_owned(),
+                    Some(messages) => format!("deleted; the backlog is kept as dead letters (messages: {messages})"),
+                };
                 self.delete(&format!("/api/v1/sessions/{}", percent_encode(&client)), &done)
             }
         }

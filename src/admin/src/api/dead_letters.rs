@@ -4,13 +4,15 @@ use crate::http::caller::Caller;
 use crate::http::response::{ApiError, ApiResult, Json, PageQuery, Query, encode_text};
 use crate::state::AdminState;
 use axum::Extension;
-use axum::extract::State;
+use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use nightjar_broker::BRIDGE_PREFIX;
 use nightjar_broker::inspect::{Page, Time};
-use nightjar_broker::internal::{self, Cursor, Reason, Replay, ReplayOutcome, Selection, StoredEntry};
+use nightjar_broker::internal::{self, Reason, Replay, ReplayOutcome, Selection, StoredEntry};
 use nightjar_mqtt::topic;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -144,7 +146,7 @@ impl DeadLetter {
 pub(crate) struct Replayed {
     /// The number of messages that were queued.
     replayed: u64,
-    /// The number of messages that remain dead letters, by cause.
+    /// The number of messages that were not moved, by cause.
     kept: BTreeMap<&'static str, u64>,
     /// If the request reached its time limit, the `cursor` with which to repeat it. Otherwise `null`.
     next: Option<String>,
@@ -160,12 +162,12 @@ pub(crate) struct Discarded {
     next: Option<String>,
 }
 
-fn decode_cursor(page: &PageQuery) -> Result<Cursor, ApiError> {
-    let parsed = page.cursor()?.map_or(Ok(Cursor::default()), |text| serde_json::from_str(&text));
+fn decode_cursor<T: Default + DeserializeOwned>(page: &PageQuery) -> Result<T, ApiError> {
+    let parsed = page.cursor()?.map_or(Ok(T::default()), |text| serde_json::from_str(&text));
     parsed.map_err(|_| ApiError::invalid("cursor: expected the value of next from the previous response"))
 }
 
-fn encode_cursor(cursor: Cursor) -> Option<String> {
+fn encode_cursor(cursor: impl Serialize) -> Option<String> {
     serde_json::to_string(&cursor).ok().map(encode_text)
 }
 
@@ -273,4 +275,41 @@ pub(crate) async fn discard(
         result.next = encode_cursor(cursor).filter(|_| is_late());
     }
     Ok(Json(result))
+}
+
+/// The new name of a bridge.
+#[derive(Deserialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct RenameQuery {
+    /// The name of the bridge that gets the backlog.
+    to: String,
+}
+
+/// Moves the backlog of a bridge that is no longer configured.
+pub(crate) async fn move_backlog(
+    State(state): State<Arc<AdminState>>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+    Query(RenameQuery { to }): Query<RenameQuery>,
+    Query(page): Query<PageQuery>,
+) -> ApiResult<Replayed> {
+    state.handle.catch_up().await.map_err(unavailable)?;
+    if name == to || !state.node.missing_bridges().contains_key(&name) {
+        return Err(ApiError::new(
+            StatusCode::CONFLICT,
+            "expected the old name of a bridge that still has a queue: rename it in the configuration of every node, and reload",
+        ));
+    }
+    caller.audit("move bridge backlog", &format!("{name} to {to}"));
+    let [from, to] = [name, to].map(|name| format!("{BRIDGE_PREFIX}{name}"));
+    let mut sequence = decode_cursor(&page)?;
+    let is_late = timer(&state);
+    let mut outcome = ReplayOutcome::default();
+    let mut next = None;
+    while next.is_none()
+        && state.handle.move_backlog(&from, &to, &mut sequence, &mut outcome).await.map_err(unavailable)?
+    {
+        next = encode_cursor(sequence).filter(|_| is_late());
+    }
+    Ok(Json(Replayed { replayed: outcome.replayed, kept: outcome.kept, next }))
 }

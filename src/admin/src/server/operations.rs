@@ -423,6 +423,14 @@ operations! {
             503 => NOT_AGREED,
         }
     }
+    "/api/v1/bridges/{bridge}/move" in bridges {
+        /// Moves the backlog of a bridge that is no longer configured to another bridge.
+        post move_backlog = dead_letters::move_backlog {
+            200 => "The number of moved messages, and of those that remain in the old queue.",
+            409 => "The bridge is still configured, or has no queue.",
+            503 => LOST_TOUCH,
+        }
+    }
     "/api/v1/bridges/{bridge}/map" in bridges {
         /// Shows how a bridge's current rules map a topic.
         get map = bridges::map_topic {

@@ -1,8 +1,8 @@
 //! Returns dead letters to the queue of one destination. They are never published again.
 
-use super::scan::{Cursor, DeadLetterQueue, Selection};
+use super::scan::{Cursor, Selection};
 use super::{CHECK_INTERVAL, commit, enable};
-use crate::consumer::PAGE_ENTRIES;
+use crate::consumer::{PAGE_ENTRIES, QueueId, read_page};
 use crate::outbound::bridge_queue::without_queue_age;
 use crate::outbound::subscriber::Subscriber;
 use crate::{Broker, Handle, groups};
@@ -42,6 +42,15 @@ pub struct ReplayOutcome {
     full: BTreeSet<String>,
 }
 
+/// The queue that a page comes from.
+struct Source {
+    queue: QueueId,
+    has_dead_letters: bool,
+    /// The user that the destination must have.
+    owner: Option<Arc<str>>,
+    skips_received: bool,
+}
+
 /// The queue that a page of dead letters goes to.
 struct Target {
     shard: ShardId,
@@ -59,8 +68,8 @@ fn matches(filter: &str, entry: &StoredEntry) -> bool {
 }
 
 impl Target {
-    fn find(broker: &Broker, source: &DeadLetterQueue, to: Option<&str>) -> Result<Self, &'static str> {
-        let name = to.unwrap_or(&source.destination);
+    /// `owner` is the user that the session must have, if any.
+    fn find(broker: &Broker, name: &str, owner: Option<&Arc<str>>) -> Result<Self, &'static str> {
         let shard = broker.store.shard_of(name);
         if topic::is_shared(name) {
             let members = broker.routes.members_of(name).ok_or(NO_DESTINATION)?;
@@ -78,7 +87,7 @@ impl Target {
         }
         let state = broker.store.lock(shard);
         let session = state.session_by_client(name).filter(|session| session.expiry() > 0).ok_or(NO_DESTINATION)?;
-        if to.is_none() && !is_bridge(name) && source.user.is_some() && session.user() != source.user.as_ref() {
+        if !is_bridge(name) && owner.is_some() && session.user() != owner {
             return Err("other_user");
         }
         let subscriptions =
@@ -121,12 +130,13 @@ impl Target {
     }
 
     /// Moves the entries. Returns false if the session has ended meanwhile.
-    async fn take(self, broker: &Broker, from: &DeadLetterQueue, entries: Vec<StoredEntry>) -> Result<bool, String> {
+    async fn take(self, broker: &Broker, from: &Source, entries: Vec<StoredEntry>) -> Result<bool, String> {
+        let (shard, queue) = from.queue;
         let sequences = entries.iter().map(|entry| entry.sequence).collect();
-        let source = (self.shard == from.id.shard).then_some(from.id.queue);
+        let source = (self.shard == shard && from.has_dead_letters).then_some(queue);
         let mut ops = Vec::new();
         if !enable(broker, self.shard, &mut ops) {
-            return Err("a node runs an older release: finish the upgrade before you replay dead letters".to_owned());
+            return Err("a node runs an older release: finish the upgrade first".to_owned());
         }
         ops.push((self.shard, Op::Requeue { source, target: self.key.clone(), entries }));
         commit(broker, ops).await?;
@@ -134,11 +144,11 @@ impl Target {
             return Ok(false);
         }
         if source.is_none() {
-            commit(
-                broker,
-                vec![(from.id.shard, Op::RemoveDeadLetters { queue: from.id.queue, sequences, reason: None })],
-            )
-            .await?;
+            let remove = match from.has_dead_letters {
+                true => Op::RemoveDeadLetters { queue, sequences, reason: None },
+                false => Op::RemoveEntries { session: queue, sequences },
+            };
+            commit(broker, vec![(shard, remove)]).await?;
         }
         Ok(true)
     }
@@ -160,13 +170,54 @@ impl Handle {
             return Ok(false);
         };
         let name = replay.to.as_deref().unwrap_or(&source.destination);
+        let from = Source {
+            queue: (source.id.shard, source.id.queue),
+            has_dead_letters: true,
+            owner: source.user.filter(|_| replay.to.is_none()),
+            skips_received: replay.skips_received,
+        };
+        self.move_page(&from, page, name, outcome).await.map(|()| true)
+    }
+
+    /// Moves the next page of a queue without a consumer to another destination, durably. Returns false at the end.
+    ///
+    /// # Errors
+    /// When the messages cannot be read, or this node has lost contact with its cluster.
+    #[doc(hidden)]
+    pub async fn move_backlog(
+        &self,
+        from: &str,
+        to: &str,
+        sequence: &mut u64,
+        outcome: &mut ReplayOutcome,
+    ) -> Result<bool, String> {
+        let Some(queue) = self.queue_id(from) else { return Ok(false) };
+        let (page, next) = read_page(&self.broker, queue, *sequence, PAGE_ENTRIES).await?;
+        let has_more = !page.is_empty();
+        *sequence = next;
+        let source = Source { queue, has_dead_letters: false, owner: None, skips_received: true };
+        self.move_page(&source, page, to, outcome).await.map(|()| has_more)
+    }
+
+    /// Whether an entry sets or deletes a retained value as this broker has it now.
+    fn is_current_value(&self, entry: &StoredEntry) -> bool {
+        self.retained_payload(entry.message.topic()).unwrap_or_default().0 == entry.message.payload()
+    }
+
+    async fn move_page(
+        &self,
+        source: &Source,
+        page: Vec<StoredEntry>,
+        name: &str,
+        outcome: &mut ReplayOutcome,
+    ) -> Result<(), String> {
         let delay = if self.broker.cluster.is_standalone() { 0 } else { ROUTING_DELAY_MS };
-        let mut target = Target::find(&self.broker, &source, replay.to.as_deref());
+        let mut target = Target::find(&self.broker, name, source.owner.as_ref());
         let mut admit = |stored: StoredEntry| {
             let target = target.as_mut().map_err(|cause| *cause)?;
-            let mut stored = stored.leaving(source.id.queue, "");
+            let mut stored = stored.leaving(source.queue.1, "");
             let times = target.authorize(&mut stored)?.zip(stored.arrived);
-            if replay.skips_received
+            if source.skips_received
                 && times.is_some_and(|(subscribed, arrived)| arrived.wall().0 > subscribed.0 + delay)
             {
                 return Err("already_received");
@@ -176,7 +227,7 @@ impl Handle {
                 return Err(QUEUE_FULL);
             }
             // With the retain flag, an old value would replace the current one at a bridge's remote.
-            stored.entry.retain = false;
+            stored.entry.retain = stored.retain && self.is_current_value(&stored);
             stored.entry.message = without_queue_age(&stored.message).unwrap_or(stored.entry.message);
             Ok(stored)
         };
@@ -191,12 +242,12 @@ impl Handle {
         if let Ok(target) = target
             && count > 0
         {
-            match target.take(&self.broker, &source, entries).await? {
+            match target.take(&self.broker, source, entries).await? {
                 true => outcome.replayed += count,
                 false => *outcome.kept.entry(NO_DESTINATION).or_default() += count,
             }
         }
-        Ok(true)
+        Ok(())
     }
 }
 

@@ -18,6 +18,7 @@ const MESSAGES_PER_STEP: u64 = 65_536;
 pub(super) async fn run(broker: Arc<Broker>) {
     // The size after the last check. A lowered budget only stops growth beyond it.
     let mut previous = used_bytes(&broker);
+    let mut known_shortfall = 0;
     loop {
         task::sleep(CHECK_INTERVAL).await;
         if !broker.cluster.may_acknowledge() {
@@ -30,7 +31,7 @@ pub(super) async fn run(broker: Arc<Broker>) {
         }
         // After a failure, the next check tries again.
         let _ = commit(&broker, ops).await;
-        previous = enforce_limits(&broker, previous).await;
+        previous = enforce_limits(&broker, previous, &mut known_shortfall).await;
     }
 }
 
@@ -40,7 +41,7 @@ fn used_bytes(broker: &Broker) -> u64 {
 }
 
 /// Returns the size that remains. One node applies the budget and the age limit, but each node guards its own disk.
-async fn enforce_limits(broker: &Broker, previous: u64) -> u64 {
+async fn enforce_limits(broker: &Broker, previous: u64, known_shortfall: &mut u64) -> u64 {
     let used = used_bytes(broker);
     if used == 0 {
         return 0;
@@ -48,8 +49,14 @@ async fn enforce_limits(broker: &Broker, previous: u64) -> u64 {
     let limits = broker.limits.load().dead_letters;
     let is_responsible = broker.cluster.leads(ShardId(0));
     let mut allowed = if is_responsible { limits.bytes.max(previous) } else { u64::MAX };
-    if let Some(free) = broker.store.free_space().filter(|free| *free < limits.min_free_bytes) {
-        allowed = allowed.min(used.saturating_sub(limits.min_free_bytes - free));
+    let wanted = broker.limits.load().disk_mark + limits.disk_margin;
+    let shortfall = broker.store.free_space().map_or(0, |free| wanted.saturating_sub(free));
+    // The tables reuse freed space instead of returning it, so a shortfall counts only once, until half the margin is gone.
+    let needed =
+        if shortfall > limits.disk_margin / 2 { shortfall } else { shortfall.saturating_sub(*known_shortfall) };
+    *known_shortfall = if shortfall == 0 { 0 } else { shortfall.max(*known_shortfall) };
+    if needed > 0 {
+        allowed = allowed.min(used.saturating_sub(needed));
     }
     let now = broker.time.steps().expired_before();
     let oldest_kept = limits.age_ms.filter(|_| is_responsible).map_or(0, |age| now.0.saturating_sub(age));

@@ -41,6 +41,10 @@ impl Undelivered {
         is_new
     }
 
+    pub(crate) fn count(&self, queue: QueueId) -> u64 {
+        self.queues.lock().get(&queue).map_or(0, |reports| reports.len() as u64)
+    }
+
     /// Waits for the reports of a queue, so that a new connection does not get those messages. After a timeout the
     /// remaining reports are withdrawn, and that connection decides again.
     pub(crate) async fn settle(&self, queue: QueueId) {

@@ -43,7 +43,8 @@ impl Handle {
     #[doc(hidden)]
     #[must_use]
     pub fn account(&self, name: &str) -> Option<Account> {
-        queue_by_name(&self.broker.store.lock(self.broker.store.shard_of(name)), name).map(Session::account)
+        let shard = self.broker.store.lock(self.broker.store.shard_of(name));
+        queue_by_name(&shard, name).filter(|_| shard.has_ledger()).map(Session::account)
     }
 
     /// The dead letters of the whole broker.

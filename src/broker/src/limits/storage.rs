@@ -42,8 +42,8 @@ pub(super) fn bridge_queue(config: &Config, bridge: &Bridge) -> QueueLimits {
 pub(crate) struct DeadLetterLimits {
     pub(crate) age_ms: Option<u64>,
     pub(crate) bytes: u64,
-    /// Eviction begins at this much free space, well before publishers are refused.
-    pub(crate) min_free_bytes: u64,
+    /// Eviction begins when the free space is this close to the point at which publishers are refused.
+    pub(crate) disk_margin: u64,
 }
 
 impl DeadLetterLimits {
@@ -53,7 +53,7 @@ impl DeadLetterLimits {
         Self {
             age_ms: config.limits.dead_letter_age.map(nightjar_base::millis),
             bytes: config.limits.dead_letter_bytes.unwrap_or(default_bytes),
-            min_free_bytes: disk.map_or(0, |disk| config.limits.disk_mark + (disk / 10).min(MAX_EVICTION_MARGIN)),
+            disk_margin: disk.map_or(0, |disk| (disk / 10).min(MAX_EVICTION_MARGIN)),
         }
     }
 }

@@ -173,6 +173,10 @@ async fn run_due(broker: &Broker, shard: ShardId, due: Due, mut permit: Option<O
 fn report_expired_of_bridge(broker: &Broker, shard: ShardId, id: SessionId, now: Wall) -> bool {
     let state = broker.store.lock(shard);
     let Some(session) = state.session(id).filter(|session| is_bridge(session.client_id())) else { return false };
+    if broker.undelivered.count((shard, id)) > MAX_EXPIRING {
+        // Listing a long backlog at every tick would stall the shard. A later deadline or the delivery finds the rest.
+        return true;
+    }
     for sequence in session.expired_entries(now) {
         if broker.undelivered.add((shard, id), sequence, Reason::Expired) {
             stats::dropped(crate::drop_reason::DropReason::Expired);
@@ -189,7 +193,9 @@ async fn expire(broker: &Broker, shard: ShardId, session: SessionId, client_id: 
         return;
     }
     groups::redistribute_queue(broker, shard, session, true).await;
-    let position = broker.store.submit_ops(&mut vec![(shard, Op::Expire { session, now: expires })], None);
+    // The age of the dead letters counts from this time.
+    let now = expires.max(broker.time.steps().expired_before());
+    let position = broker.store.submit_ops(&mut vec![(shard, Op::Expire { session, now })], None);
     broker.store.wait(position).await;
     stats::add(|s| &s.sessions_expired, 1);
     tracing::info!(client = %nightjar_telemetry::escape(client_id), "session expired");
