@@ -139,7 +139,7 @@ async function clientsScreen() {
   check('the order is in the address', page.url().endsWith('#/clients?sort=queued&order=desc'));
   await page.getByLabel('Client, user or address').fill('plant-01');
   await page.locator('.pages .place').filter({ hasText: '1 to 10' }).waitFor();
-  check('so is the filter', page.url().includes('search=plant-01'));
+  await page.waitForURL(/search=plant-01/);
   check('no row has a dangerous button', (await page.locator('table .danger').count()) === 0);
   const { csv } = await page.evaluate(async () => {
     const module = await import(new URL('page/csv.js', document.baseURI));
