@@ -1,5 +1,6 @@
 //! `nightjar ctl dead-letters`: lists, exports, replays and discards dead letters.
 
+use super::client::NOT_FOUND;
 use super::{AdminSession, query, table};
 use crate::cli::{Failure, print};
 use clap::{Args, Subcommand};
@@ -104,17 +105,6 @@ impl Selection {
     fn parameters(self) -> Parameters {
         [self.queues.parameters(), vec![("filter", self.filter), ("all", self.all.then(|| "true".to_owned()))]].concat()
     }
-
-    /// The same for a command that changes the messages, which must not select all of them by accident.
-    fn explicit_parameters(self) -> Result<Parameters, Failure> {
-        let parameters = self.parameters();
-        if parameters.iter().all(|(_, value)| value.is_none()) {
-            return Err(Failure::Input(
-                "select the dead letters with an ID, --destination, --bridge, --reason, --filter or --all".into(),
-            ));
-        }
-        Ok(parameters)
-    }
 }
 
 fn advice(cause: &str) -> &str {
@@ -145,19 +135,37 @@ impl AdminSession {
                 })
             }
             DeadLetters::Replay { selection, to, to_bridge } => {
-                let mut parameters = selection.explicit_parameters()?;
+                let mut parameters = self.existing_selection(selection)?;
                 parameters.push(("to", to_bridge.as_deref().map(bridge_destination).or(to)));
                 self.move_messages(REPLAY_PATH, &parameters)
             }
             DeadLetters::Discard(selection) => {
                 let mut discarded = 0;
-                self.for_each_response(&Method::DELETE, PATH, &selection.explicit_parameters()?, |answer| {
+                self.for_each_response(&Method::DELETE, PATH, &self.existing_selection(selection)?, |answer| {
                     discarded += answer["discarded"].as_u64().unwrap_or_default();
                     Ok(true)
                 })?;
                 self.print(&json!({"discarded": discarded}), |_| format!("{discarded} discarded\n"))
             }
         }
+    }
+
+    /// The parameters of a command that changes messages. It must not select all of them, or none, by accident.
+    fn existing_selection(&self, selection: Selection) -> Result<Parameters, Failure> {
+        let is_all = selection.all;
+        let parameters = selection.parameters();
+        if parameters.iter().all(|(_, value)| value.is_none()) {
+            return Err(Failure::Input(
+                "select the dead letters with an ID, --destination, --bridge, --reason, --filter or --all".into(),
+            ));
+        }
+        if !is_all && self.client.call(Method::GET, &query(PATH, &parameters), None)?["items"][0].is_null() {
+            return Err(Failure::Answered {
+                code: NOT_FOUND,
+                text: "no dead letters match: see `nightjar ctl dead-letters list`".to_owned(),
+            });
+        }
+        Ok(parameters)
     }
 
     fn show_dead_letters(&self, parameters: &Parameters, limit: usize) -> Result<(), Failure> {

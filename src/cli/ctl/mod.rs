@@ -276,7 +276,7 @@ enum Sessions {
         /// The client identifier
         client: String,
     },
-    /// Delete a session with its subscriptions and queued messages, and disconnect its client
+    /// Delete a session and disconnect its client. Its queued messages become dead letters
     Delete {
         /// The client identifier
         client: String,
@@ -655,11 +655,14 @@ impl AdminSession {
             ),
             Sessions::Show { client } => self.show(&format!("/api/v1/sessions/{}", percent_encode(&client))),
             Sessions::Delete { client } => {
-                let done = match self.queue_length(&client) {
-                    None | Some(0) => "deleted".to_owned(),
-                    Some(messages) => format!("deleted; the backlog is kept as dead letters (messages: {messages})"),
+                let path = format!("/api/v1/sessions/{}", percent_encode(&client));
+                let (queued, fate) = match self.queue_length(&client) {
+                    Some(queued) => (queued, "kept as dead letters"),
+                    None => (self.client.call(Method::GET, &path, None)?["queued"].as_u64().unwrap_or(0), "lost"),
                 };
-                self.delete(&format!("/api/v1/sessions/{}", percent_encode(&client)), &done)
+                let backlog =
+                    if queued > 0 { format!("; the backlog is {fate} (messages: {queued})") } else { String::new() };
+                self.delete(&path, &format!("deleted{backlog}"))
             }
         }
     }

@@ -128,7 +128,7 @@ pub(super) enum User {
         /// The role name
         role: String,
     },
-    /// Remove a user, including the user's sessions and queued messages
+    /// Remove a user and the user's sessions. Their queued messages become dead letters
     Remove {
         /// The user name
         name: String,

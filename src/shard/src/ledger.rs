@@ -153,6 +153,14 @@ impl Session {
         Account { accepted, delivered, queued, undelivered }
     }
 
+    /// Whether the backlog exceeds a lowered limit, so that the queue drops new messages instead of old ones.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn exceeds_lowered_limit(&self) -> bool {
+        let (messages, bytes) = self.waiting();
+        self.ledger.is_over_limit && (messages > self.limits.messages || bytes > self.limits.bytes)
+    }
+
     pub(crate) fn change_limits(&mut self, limits: QueueLimits, has_ledger: bool) {
         if has_ledger && self.limits != limits {
             let is_over_limit = self.queue.len() > limits.messages || self.queue.bytes() > limits.bytes;

@@ -135,7 +135,7 @@ impl Shard {
         let drops_oldest = match limits.policy {
             // The publisher was admitted before the operation was submitted.
             Overflow::Refuse if can_fit => return true,
-            Overflow::DropOldest => can_fit && !(is_beyond && session.ledger.is_over_limit),
+            Overflow::DropOldest => can_fit && !session.exceeds_lowered_limit(),
             Overflow::ReplaceOldest => can_fit && !is_beyond,
             Overflow::DropNewest | Overflow::Refuse => false,
         };

@@ -200,7 +200,7 @@ operations! {
     "/api/v1/queues/{queue}" in sessions {
         /// Returns what has become of the messages of a session, a bridge or a shared subscription.
         get queue = queues::account {
-            200 => "The message counts.",
+            200 => "The counts of accepted, delivered, queued, dead and discarded messages.",
             404 => "No stored queue has this name.",
         }
     }

@@ -57,7 +57,11 @@ fn queue(size: (u64, u64), limits: &QueueLimits, is_stored: bool) -> Queue {
 }
 
 pub(super) fn stored_queue(session: &Session) -> Queue {
-    queue(session.waiting(), session.limits(), true)
+    let mut limits = *session.limits();
+    if limits.policy == Overflow::DropOldest && session.exceeds_lowered_limit() {
+        limits.policy = Overflow::DropNewest;
+    }
+    queue(session.waiting(), &limits, true)
 }
 
 fn if_full(name: &str, Queue { messages, is_full, when_full, is_stored, .. }: Queue) -> Option<FullQueue> {
