@@ -377,7 +377,7 @@ fn bridges_are_managed_by_ctl() {
     ctl_output(&["pause", "hub"]);
     wait_state(&admin, "hub", "paused");
     Connect::v5("near").open(&admin.broker).publish("up/1", "waits", 1);
-    assert!(ctl_output(&["remove", "hub", "--yes"]).contains("lost"));
+    assert!(ctl_output(&["remove", "hub", "--yes"]).contains("kept as dead letters (messages: 1)"));
     for (arguments, code, part) in [
         (&["show", "hub"][..], 5, "no such bridge"),
         (&["remove", "hub"], 5, "no such bridge"),

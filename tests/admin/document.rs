@@ -367,7 +367,7 @@ const CHANGE: &str = r##"
 "##;
 
 /// Operations that succeed only with more nodes, or with a bridge in the config file. Each has the answer of another that succeeds.
-const ONLY_REFUSED: [&str; 6] = ["drain_node", "form", "join", "leave", "replace", "reset"];
+const ONLY_REFUSED: [&str; 7] = ["drain_node", "form", "join", "leave", "move_backlog", "replace", "reset"];
 
 #[test]
 fn answers_match_the_openapi_document() {

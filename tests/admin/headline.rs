@@ -272,7 +272,7 @@ fn a_bridge_that_carries_nothing_is_told() {
     assert_eq!(admin.send("PUT", "/api/v1/bridges/hub", &bridge).status, 200);
     told(&admin, "bridge_refused", "the remote broker rejected the subscription to down/#");
     publish(&admin, |_| "up/1".into(), 3);
-    told(&admin, "bridge_refused", "the remote broker rejected 3 messages");
+    told(&admin, "bridge_refused", "the remote rejects every message");
     assert!(sentences(&explain(&admin, "up/1"), "receivers")[0].contains("is not forwarding all messages"));
     remote.kill();
     assert!(told(&admin, "bridge_down", "hub is not connected")["next"].as_str().unwrap().contains("only once"));

@@ -223,6 +223,10 @@ fn a_bridge_removed_from_one_config_file_runs_on_another_node() {
         cluster.ctl(owner, &["reload"]);
         left.retain(|node| *node != owner);
     }
+    wait_until("its queue is reported", WAIT_TIMEOUT, || {
+        cluster.ctl(0, &["alerts"]).to_string().contains("bridge_missing")
+    });
+    cluster.ctl(0, &["bridge", "remove", "hub", "--yes"]);
     for node in 0..3 {
         wait_until("nothing is left of it", WAIT_TIMEOUT, || {
             cluster.ctl(node, &["sessions", "show", "$bridge/hub"])["client_id"].is_null()

@@ -478,6 +478,8 @@ fn a_former_leader_gives_no_notice_in_the_term_of_the_next() {
 #[test]
 fn a_node_that_restarts_twice_in_an_idle_cluster_serves_promptly() {
     check(InjectedFault::Without(Safeguard::RequestCommitIndex), async |world| {
+        // A new cluster is not idle until its leaders have enabled the ledgers.
+        task::sleep(Duration::from_secs(2)).await;
         let (leader, restarted) = (node(world, 0), node(world, 1).id);
         world.stop(1).await;
         let mut client = Client::connect(&leader, "client", without_session).await.unwrap();

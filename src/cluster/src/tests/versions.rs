@@ -141,29 +141,29 @@ fn the_protocol_version_rises_with_the_last_upgrade() {
         for number in 0..3 {
             assert!(nodes.iter().all(|node| node.spoken() == 5), "before node {number} has the newer program");
             nodes.remove(number).end().unwrap();
-            // Version 9 is too far ahead of version 5, version 8 is not.
-            let newest = RunningNode::start(&slots, number, 9);
+            // Version 10 is too far ahead of version 5, version 9 is not.
+            let newest = RunningNode::start(&slots, number, 10);
             match number {
                 // The other nodes refuse it, so it cannot know whether they have upgraded.
                 0 => {
                     let why = || newest.member.status().unready().unwrap_or_default();
-                    until("it says why it does not come in", || why().contains("version 9")).await;
+                    until("it says why it does not come in", || why().contains("version 10")).await;
                     newest.end().unwrap();
                 }
-                2 => newest.fails("version 9").await,
+                2 => newest.fails("version 10").await,
                 // The outcome depends on which node leads.
                 _ => drop(newest.end()),
             }
-            nodes.insert(number, RunningNode::start(&slots, number, 8));
+            nodes.insert(number, RunningNode::start(&slots, number, 9));
             nodes[number].serves().await;
         }
-        until("all speak the newest version", || nodes.iter().all(|node| node.spoken() == 8)).await;
+        until("all speak the newest version", || nodes.iter().all(|node| node.spoken() == 9)).await;
         let versions = nodes[0].member.status().nodes.iter().map(|node| node.version).collect::<Vec<_>>();
-        assert_eq!(versions, [8; 3]);
+        assert_eq!(versions, [9; 3]);
 
         nodes.remove(1).end().unwrap();
         RunningNode::start(&slots, 1, 5).fails("version 5").await;
-        nodes.insert(1, RunningNode::start(&slots, 1, 8));
+        nodes.insert(1, RunningNode::start(&slots, 1, 9));
         nodes[1].serves().await;
         nodes.into_iter().for_each(|node| node.end().unwrap());
     });

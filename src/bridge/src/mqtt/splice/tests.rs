@@ -147,7 +147,8 @@ fn the_remote_releases_the_identifier_of_a_message_that_will_not_come_again() {
     let mut splice = splice(&["x out 2"], remote(V5));
     assert_eq!(pass(&mut splice, true, &publish(V5, "a", QoS::ExactlyOnce, 3, b"")).1, [""; 0], "it was never sent");
     let (local, remote) = pass(&mut splice, true, &republish("a", 4));
-    assert_eq!((local, remote), (vec!["PUBREC 4 UnspecifiedError".to_owned()], vec!["PUBREL 4".to_owned()]));
+    assert_eq!((local, remote), (vec![], vec!["PUBREL 4".to_owned()]));
+    assert!(matches!(splice.events.pop(), Some(SpliceEvent::DeadLetter { packet_id: 4, .. })));
     assert_eq!(pass(&mut splice, false, &ack(PacketType::PubComp, 4, ReasonCode::Success)).0, [""; 0]);
 }
 
@@ -291,7 +292,8 @@ fn a_temporarily_refused_message_stays_in_the_queue_and_delays_only_its_topic() 
     stored.expires = Some(Wall(0));
     let (due, mut out) = (splice.next_paced().expect("it is due"), Buffers::default());
     splice.send_paced(due, &stored, &mut out).expect("spliced");
-    assert_eq!((words(&out.local, V5), splice.next_paced_at()), (vec!["PUBACK 4".to_owned()], None));
+    assert_eq!((words(&out.local, V5), splice.next_paced_at()), (vec![], None));
+    assert!(matches!(splice.events.pop(), Some(SpliceEvent::DeadLetter { why: DeadLetterReason::Expired, .. })));
 }
 
 #[test]

@@ -26,7 +26,7 @@ use tokio::sync::Semaphore;
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The protocol version of the test nodes.
-const VERSION: u16 = 5;
+const VERSION: u16 = 6;
 
 /// The requests that [`EchoHandler`] knows.
 const ECHO: u8 = 1;

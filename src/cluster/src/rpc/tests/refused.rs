@@ -32,8 +32,8 @@ fn every_field_of_a_handshake_is_checked() {
     let old_program = |protocol| proto::Hello { protocol, newest: 0, ..theirs.clone() };
     assert!(check(&old_program(2)).is_ok());
     assert_eq!(check(&old_program(1)), Err(HandshakeError::Protocol(1, VERSION)));
-    assert_eq!(changed(|hello| hello.newest = 9), HandshakeError::Protocol(9, VERSION));
-    assert_eq!(changed(|hello| hello.newest = 65_541), HandshakeError::Protocol(65_541, VERSION));
+    assert_eq!(changed(|hello| hello.newest = 11), HandshakeError::Protocol(11, VERSION));
+    assert_eq!(changed(|hello| hello.newest = 65_542), HandshakeError::Protocol(65_542, VERSION));
     assert_eq!(
         changed(|hello| hello.cluster = "herd".to_owned()),
         HandshakeError::Cluster("\"herd\"".to_owned(), "flock".into())
@@ -72,7 +72,7 @@ async fn a_foreign_node_is_refused_with_the_reason() {
     send_hello(&b, hello.clone()).await.unwrap();
     let changes: [(Change, &str); 4] = [
         (|hello| hello.cluster = "herd".to_owned(), "\"herd\""),
-        (|hello| hello.protocol = 9, "version 9"),
+        (|hello| hello.protocol = 11, "version 11"),
         (|hello| hello.node = 2, "own id"),
         (|hello| hello.to = 3, "belongs to a different node"),
     ];
@@ -116,7 +116,7 @@ async fn a_node_that_connects_is_connected_to_at_once() {
 #[tokio::test]
 async fn nodes_connect_if_they_have_a_version_in_common() {
     let start = |id, version| NodeConfig { version, ..NodeConfig::node(id) }.start();
-    let (old, new, newest) = (start(1, VERSION).await, start(2, VERSION + 3).await, start(3, VERSION + 4).await);
+    let (old, new, newest) = (start(1, VERSION).await, start(2, VERSION + 4).await, start(3, VERSION + 5).await);
     let nodes = [&old, &new, &newest];
     for node in nodes {
         node.set_peers(&nodes.map(|node| (node.id, node.address)));
@@ -131,7 +131,7 @@ async fn nodes_connect_if_they_have_a_version_in_common() {
     for (from, to) in [(&old, &newest), (&newest, &old)] {
         assert_eq!(from.call_bulk(to.id, ECHO, "").await, Err(CallError::Unreachable));
         let refused = from.network.probe(&to.address.to_string(), ECHO, "".into(), TIMEOUT).await.unwrap_err();
-        assert!(refused.to_string().contains("at most 3 ahead"), "{refused}");
+        assert!(refused.to_string().contains("at most 4 ahead"), "{refused}");
     }
 }
 
