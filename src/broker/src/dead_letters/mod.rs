@@ -23,6 +23,7 @@ use std::time::Duration;
 
 /// The interval of the background checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const BACKPRESSURE_INTERVAL: Duration = Duration::from_millis(10);
 const NO_QUORUM: &str = "this node has lost contact with its cluster: repeat the command on another node";
 
 pub(crate) fn spawn_tasks(broker: &Arc<Broker>) {
@@ -59,6 +60,12 @@ pub(crate) fn shards(broker: &Broker) -> impl Iterator<Item = ShardId> + use<> {
 async fn commit(broker: &Broker, mut ops: Vec<(ShardId, Op)>) -> Result<(), String> {
     if ops.is_empty() {
         return Ok(());
+    }
+    // Moved messages stay in memory until a checkpoint, so they get a publisher's backpressure. A full disk is exempt,
+    // because a bridge must pass its dead letters to free any space.
+    let copies = ops.iter().any(|(_, op)| matches!(op, Op::SetAside { .. } | Op::Requeue { .. }));
+    while copies && broker.store.congested() && !broker.store.lacks_space() {
+        task::sleep(BACKPRESSURE_INTERVAL).await;
     }
     let incarnation = broker.cluster.leased_incarnation().await.ok_or(NO_QUORUM)?;
     let position = broker.store.submit_ops(&mut ops, None);
