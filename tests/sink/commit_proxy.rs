@@ -57,9 +57,11 @@ fn relay(client: &TcpStream, server: &TcpStream, state: &State) {
     let applied = Mutex::new(None);
     thread::scope(|scope| {
         scope.spawn(|| {
+            // A response can arrive in several pieces. A second signal would be taken for the next fault.
+            let mut is_first = true;
             pump(server, client, |_| {
                 let Some(fault) = *applied.lock().unwrap() else { return true };
-                if fault != Fault::WithholdCommit {
+                if fault != Fault::WithholdCommit && std::mem::take(&mut is_first) {
                     state.has_happened.store(true, SeqCst);
                 }
                 if fault == Fault::LoseResponse {
