@@ -6,6 +6,7 @@ mod date;
 mod frozen;
 mod hash;
 mod ids;
+mod json_size;
 mod overflow;
 pub mod parts;
 mod tables;
@@ -21,3 +22,9 @@ pub use time::{Tick, Wall, millis};
 /// The largest packet that a cluster node may accept, in bytes. It is sent to the other nodes in one message, and
 /// everything else of its shard waits meanwhile. The size limit for messages between nodes is derived from this.
 pub const LARGEST_CLUSTER_PACKET: u32 = 16 << 20;
+
+/// Unstable items for the other crates of this workspace.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::json_size::JsonSize;
+}

@@ -6,6 +6,7 @@ use crate::json::{Fields, name};
 use crate::model::{Acl, AclKind, DefaultAccess, PasswordHash};
 use crate::schema::check_command;
 use nightjar_base::Wall;
+use nightjar_base::internal::JsonSize;
 use nightjar_mqtt::topic;
 use serde_json::Value;
 use std::collections::HashMap;
@@ -78,8 +79,14 @@ pub fn read_typed_request(payload: &[u8]) -> Vec<Asked> {
     })
 }
 
+/// Enough for about 140,000 commands that create a user.
+const MAX_PARSED_BYTES: u64 = 140 << 20;
+
 /// Reads a request. `read` gets the name of a command in lower case.
 pub(crate) fn read_commands<T>(payload: &[u8], read: impl Fn(&str, Fields<'_>) -> Result<T, Refusal>) -> Vec<Asked<T>> {
+    if JsonSize::of(payload).memory() > MAX_PARSED_BYTES {
+        return vec![Asked::refused(UNKNOWN, "Request has too many JSON values: split it")];
+    }
     // What follows the first value is ignored.
     let mut values = serde_json::Deserializer::from_slice(payload).into_iter::<Value>();
     let Some(Ok(request)) = values.next() else { return vec![Asked::refused(UNKNOWN, "Payload not valid JSON")] };
@@ -456,4 +463,11 @@ impl Change {
         let command = Command::Initialize { user, password: PasswordHash("".into()) };
         Ok(Self { command, password: Some(Password(password.to_owned())) })
     }
+}
+
+#[cfg(test)]
+#[test]
+fn a_request_with_too_many_values_is_refused_before_it_is_parsed() {
+    let request = format!(r#"{{"commands":[],"padding":[{}0]}}"#, r#"{"":0},"#.repeat(200_000));
+    assert!(matches!(&read_request(request.as_bytes())[..], [Asked { task: Err(_), .. }]));
 }

@@ -1,6 +1,7 @@
 //! InfluxDB line protocol: `MEASUREMENT,TAG=VALUE FIELD=VALUE TIME`.
 
 use crate::Record;
+use nightjar_base::internal::JsonSize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 use std::collections::{BTreeMap, HashSet};
@@ -103,7 +104,7 @@ fn parse(payload: &[u8]) -> Result<Value, &'static str> {
     let text = str::from_utf8(payload).map_err(|_| "the payload is binary, which InfluxDB cannot store")?;
     // Windows programs can start a text with a byte order mark, and C programs can send its terminating NUL.
     let text = text.trim_start_matches('\u{feff}').trim_end_matches('\0').trim();
-    if text.len() > MAX_JSON_VALUES && count_values(text) > MAX_JSON_VALUES {
+    if text.len() > MAX_JSON_VALUES && JsonSize::of(text.as_bytes()).values > MAX_JSON_VALUES {
         // Invalid JSON is text, but the parser would allocate everything before the error.
         return match serde_json::from_str::<IgnoredAny>(text) {
             Ok(_) => Err("the payload has more than 65,536 JSON values"),
@@ -114,20 +115,6 @@ fn parse(payload: &[u8]) -> Result<Value, &'static str> {
     let number = text.parse().ok().and_then(serde_json::Number::from_f64).map(Value::Number);
     let other = || if text.is_empty() { Value::Null } else { text.into() };
     Ok(number.or_else(|| serde_json::from_str(text).ok()).unwrap_or_else(other))
-}
-
-/// An upper bound for the values that the arrays and objects of a JSON text contain.
-fn count_values(text: &str) -> usize {
-    let (mut bytes, mut count, mut is_in_string) = (text.bytes(), 0, false);
-    while let Some(byte) = bytes.next() {
-        match byte {
-            b'"' => is_in_string = !is_in_string,
-            b'\\' => _ = bytes.next(),
-            b',' | b'[' | b'{' if !is_in_string => count += 1,
-            _ => {}
-        }
-    }
-    count
 }
 
 /// The fields of a point, with escaped names and values.
@@ -222,7 +209,7 @@ mod tests {
         assert!(matches!(parse(array(MAX_JSON_VALUES).as_bytes()), Ok(Value::Array(_))));
         assert!(parse(array(MAX_JSON_VALUES + 1).as_bytes()).is_err());
         assert!(matches!(parse((array(MAX_JSON_VALUES + 1) + "x").as_bytes()), Ok(Value::String(_))));
-        assert_eq!(count_values(r#"{"a":"\",[{\\","b":1}"#), 2);
+        assert_eq!(JsonSize::of(br#"{"a":"\",[{\\","b":1}"#).values, 2);
     }
 
     #[test]

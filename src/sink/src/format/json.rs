@@ -4,8 +4,9 @@ use crate::Record;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use nightjar_mqtt::property::{Forwarded, forwarded_in};
+use serde::Serialize;
 use serde::de::IgnoredAny;
-use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
 
 /// Parsers limit nesting. With its object and the batch's array, a payload stays below the common limit of 128.
 const MAX_EMBEDDED_DEPTH: usize = 100;
@@ -13,41 +14,55 @@ const MAX_EMBEDDED_DEPTH: usize = 100;
 const MAX_INTEGER_DIGITS: i64 = 131_072;
 const MAX_FRACTION_DIGITS: i64 = 16_383;
 
-/// The object for one message. A JSON payload is embedded verbatim, so that its numbers keep their precision.
-pub(crate) fn object(record: &Record) -> String {
-    let bytes = record.message.payload();
-    let (encoding, payload) = match (portable(bytes, MAX_EMBEDDED_DEPTH), str::from_utf8(bytes)) {
-        (Some(text), _) => ("json", text.trim().to_owned()),
-        (None, Ok(text)) => ("text", Value::from(text).to_string()),
-        (None, Err(_)) => ("base64", format!("\"{}\"", STANDARD.encode(bytes))),
-    };
-    let (id, time, retain) = (record.id(), record.date_time(), record.message.retain);
-    let (topic, properties) = (Value::from(record.topic.as_str()), properties(record));
-    let properties =
-        if properties.is_empty() { String::new() } else { format!(",\"properties\":{}", Value::from(properties)) };
-    format!(
-        "{{\"id\":\"{id}\",\"time\":\"{time}\",\"topic\":{topic},\"retain\":{retain},\"encoding\":\"{encoding}\",\
-         \"payload\":{payload}{properties}}}"
-    )
+/// The object for one message. A JSON payload is embedded verbatim, so that its numbers keep their precision. Everything is
+/// written to one buffer, because escaping can make a text six times as large.
+pub(crate) fn object(record: &Record) -> Vec<u8> {
+    let payload = record.message.payload();
+    let mut out = format!("{{\"id\":\"{}\",\"time\":\"{}\"", record.id(), record.date_time()).into_bytes();
+    out.reserve(record.topic.len() + payload.len() + 64);
+    append(&mut out, ",\"topic\":", &record.topic);
+    append(&mut out, ",\"retain\":", &record.message.retain);
+    match (portable(payload, MAX_EMBEDDED_DEPTH), str::from_utf8(payload)) {
+        (Some(text), _) => {
+            out.extend_from_slice(b",\"encoding\":\"json\",\"payload\":");
+            out.extend_from_slice(text.trim().as_bytes());
+        }
+        (None, Ok(text)) => append(&mut out, ",\"encoding\":\"text\",\"payload\":", &text),
+        (None, Err(_)) => append(&mut out, ",\"encoding\":\"base64\",\"payload\":", &STANDARD.encode(payload)),
+    }
+    append_properties(&mut out, record.message.properties());
+    out.push(b'}');
+    out
 }
 
-fn properties(record: &Record) -> Map<String, Value> {
-    let (mut all, mut user) = (Map::new(), Vec::new());
-    for property in forwarded_in(record.message.properties()) {
+fn append(out: &mut Vec<u8>, prefix: &str, value: &impl Serialize) {
+    out.extend_from_slice(prefix.as_bytes());
+    serde_json::to_writer(out, value).expect("strings and flags can be written to memory");
+}
+
+fn append_properties(out: &mut Vec<u8>, properties: &[u8]) {
+    let mut members: BTreeMap<&str, Vec<u8>> = BTreeMap::new();
+    for property in forwarded_in(properties) {
+        let mut set = |name, text: &str| append(members.entry(name).or_default(), "", &text);
         match property {
             Forwarded::PayloadFormat(_) => {}
-            Forwarded::ContentType(text) => drop(all.insert("content_type".into(), text.into())),
-            Forwarded::ResponseTopic(topic) => drop(all.insert("response_topic".into(), topic.into())),
-            Forwarded::CorrelationData(data) => {
-                drop(all.insert("correlation_data".into(), STANDARD.encode(data).into()))
+            Forwarded::ContentType(text) => set("content_type", text),
+            Forwarded::ResponseTopic(topic) => set("response_topic", topic),
+            Forwarded::CorrelationData(data) => set("correlation_data", &STANDARD.encode(data)),
+            Forwarded::User(name, value) => {
+                let list = members.entry("user").or_default();
+                let separator = if list.pop().is_some() { "," } else { "[" };
+                append(list, separator, &[name, value]);
+                list.push(b']');
             }
-            Forwarded::User(name, value) => user.push(json!([name, value])),
         }
     }
-    if !user.is_empty() {
-        all.insert("user".into(), user.into());
+    for (index, (name, value)) in members.iter().enumerate() {
+        append(out, if index == 0 { ",\"properties\":{" } else { "," }, name);
+        out.push(b':');
+        out.extend_from_slice(value);
     }
-    all
+    out.extend((!members.is_empty()).then_some(b'}'));
 }
 
 /// The payload as text, if it is JSON that PostgreSQL's `jsonb` accepts. The grammar of JSON also allows `\u0000`,
@@ -107,6 +122,7 @@ fn number_length(text: &str) -> Option<usize> {
 mod tests {
     use super::*;
     use crate::record::tests::record;
+    use serde_json::{Value, json};
 
     #[test]
     fn only_json_that_jsonb_accepts_is_portable() {
@@ -128,7 +144,7 @@ mod tests {
             (b"", "text", json!("")),
             (b"\0\xff", "base64", json!("AP8=")),
         ] {
-            let found: Value = serde_json::from_str(&object(&record("a\"\n", payload))).expect("JSON");
+            let found: Value = serde_json::from_slice(&object(&record("a\"\n", payload))).expect("JSON");
             assert_eq!((&found["encoding"], &found["payload"]), (&json!(encoding), &expected));
             assert_eq!(found["topic"], "a\"\n");
         }

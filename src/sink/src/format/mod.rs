@@ -27,7 +27,7 @@ impl Encoder {
     pub(crate) fn encode(&self, record: &Record) -> Result<Option<Vec<u8>>, &'static str> {
         Ok(match self {
             Self::None => None,
-            Self::Json => Some(json::object(record).into_bytes()),
+            Self::Json => Some(json::object(record)),
             Self::Influx(template) => Some(influx::line(template.as_deref(), record)?.into_bytes()),
         })
     }
