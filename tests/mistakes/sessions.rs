@@ -107,11 +107,11 @@ fn lowered_limits_stop_growth_and_trim_nothing() {
 }
 
 #[test]
-fn dead_letters_are_evicted_by_budget_by_age_and_before_the_disk_is_full() {
+fn dead_letters_are_evicted_by_budget_and_by_age_but_not_by_a_wrong_watermark() {
     for (limit, range) in [
         ("dead_letter_bytes = '20KiB'", 1..100),
         ("dead_letter_age = '1s'", 0..1),
-        ("disk_low_watermark = '1000TiB'", 0..1),
+        ("dead_letter_bytes = '20KiB'\ndisk_low_watermark = '1000TiB'", 1..100),
     ] {
         let mut site = with_backlog("", 200);
         site.reload(&format!("[limits]\n{limit}\n"), ALLOW);

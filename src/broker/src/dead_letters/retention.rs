@@ -4,7 +4,7 @@ use super::scan::{Cursor, DeadLetterQueue, Selection};
 use super::{CHECK_INTERVAL, commit, enable, shards};
 use crate::consumer::PAGE_ENTRIES;
 use crate::{Broker, Handle};
-use nightjar_base::ShardId;
+use nightjar_base::{ShardId, Tick};
 use nightjar_platform::task;
 use nightjar_shard::internal::{DeadLetterTotals, Op, Reason};
 use std::sync::Arc;
@@ -15,14 +15,50 @@ const QUEUE_BYTES: u64 = 16 << 10;
 const QUEUES_PER_STEP: usize = 256;
 const MESSAGES_PER_STEP: u64 = 65_536;
 
+/// A lowered age limit applies to existing dead letters after this time, so that a wrong unit can be corrected.
+const GRACE_MS: u64 = 3_600_000;
+
+/// What one check of the limits remembers for the next.
+#[derive(Default)]
+struct Retention {
+    /// The size after the last check. A lowered budget only stops growth beyond it.
+    bytes: u64,
+    /// The lack of disk space for which dead letters have been evicted.
+    shortfall: u64,
+    /// The age limit in effect, and since when a lower one has been configured.
+    age_ms: u64,
+    lowered_at: Option<Tick>,
+}
+
+impl Retention {
+    fn age_limit(&mut self, configured: u64, now: Tick) -> u64 {
+        if configured >= self.age_ms || self.bytes == 0 || now.since(*self.lowered_at.get_or_insert(now)) >= GRACE_MS {
+            (self.age_ms, self.lowered_at) = (configured, None);
+        }
+        self.age_ms
+    }
+
+    /// How many of the `used` bytes to evict so that `free` stays `margin` above the `watermark`.
+    fn excess_on_disk(&mut self, used: u64, free: u64, watermark: u64, margin: u64) -> u64 {
+        // Publishers would still be refused, as with a watermark in the wrong unit.
+        if free.saturating_add(used) < watermark {
+            return 0;
+        }
+        let shortfall = watermark.saturating_add(margin).saturating_sub(free);
+        // The tables reuse freed space instead of returning it, so a shortfall counts only once, until half the margin is gone.
+        let excess = if shortfall > margin / 2 { shortfall } else { shortfall.saturating_sub(self.shortfall) };
+        self.shortfall = if shortfall == 0 { 0 } else { shortfall.max(self.shortfall) };
+        excess
+    }
+}
+
 pub(super) async fn run(broker: Arc<Broker>) {
-    // The size after the last check. A lowered budget only stops growth beyond it.
-    let mut previous = used_bytes(&broker);
-    let mut known_shortfall = 0;
+    let age_ms = broker.limits.load().dead_letters.age_ms.unwrap_or(u64::MAX);
+    let mut retention = Retention { bytes: used_bytes(&broker), age_ms, ..Retention::default() };
     loop {
         task::sleep(CHECK_INTERVAL).await;
         if !broker.cluster.may_acknowledge() {
-            previous = used_bytes(&broker);
+            retention.bytes = used_bytes(&broker);
             continue;
         }
         let mut ops = Vec::new();
@@ -31,7 +67,7 @@ pub(super) async fn run(broker: Arc<Broker>) {
         }
         // After a failure, the next check tries again.
         let _ = commit(&broker, ops).await;
-        previous = enforce_limits(&broker, previous, &mut known_shortfall).await;
+        retention.bytes = enforce_limits(&broker, &mut retention).await;
     }
 }
 
@@ -41,25 +77,21 @@ fn used_bytes(broker: &Broker) -> u64 {
 }
 
 /// Returns the size that remains. One node applies the budget and the age limit, but each node guards its own disk.
-async fn enforce_limits(broker: &Broker, previous: u64, known_shortfall: &mut u64) -> u64 {
+async fn enforce_limits(broker: &Broker, retention: &mut Retention) -> u64 {
+    let limits = broker.limits.load().dead_letters;
+    let age_ms = retention.age_limit(limits.age_ms.unwrap_or(u64::MAX), broker.clock.tick());
     let used = used_bytes(broker);
     if used == 0 {
         return 0;
     }
-    let limits = broker.limits.load().dead_letters;
     let is_responsible = broker.cluster.leads(ShardId(0));
-    let mut allowed = if is_responsible { limits.bytes.max(previous) } else { u64::MAX };
-    let wanted = broker.limits.load().disk_mark + limits.disk_margin;
-    let shortfall = broker.store.free_space().map_or(0, |free| wanted.saturating_sub(free));
-    // The tables reuse freed space instead of returning it, so a shortfall counts only once, until half the margin is gone.
-    let needed =
-        if shortfall > limits.disk_margin / 2 { shortfall } else { shortfall.saturating_sub(*known_shortfall) };
-    *known_shortfall = if shortfall == 0 { 0 } else { shortfall.max(*known_shortfall) };
-    if needed > 0 {
-        allowed = allowed.min(used.saturating_sub(needed));
+    let mut allowed = if is_responsible { limits.bytes.max(retention.bytes) } else { u64::MAX };
+    let free = broker.store.free_space().unwrap_or(u64::MAX);
+    let excess = retention.excess_on_disk(used, free, broker.limits.load().disk_mark, limits.disk_margin);
+    if excess > 0 {
+        allowed = allowed.min(used.saturating_sub(excess));
     }
-    let now = broker.time.steps().expired_before();
-    let oldest_kept = limits.age_ms.filter(|_| is_responsible).map_or(0, |age| now.0.saturating_sub(age));
+    let oldest_kept = if is_responsible { broker.time.steps().expired_before().0.saturating_sub(age_ms) } else { 0 };
     loop {
         let used = used_bytes(broker);
         let ops = plan_eviction(broker, used.saturating_sub(allowed), oldest_kept);
@@ -127,5 +159,24 @@ impl Handle {
             commit(&self.broker, vec![(source.id.shard, op)]).await?;
         }
         Ok(Some(page.len() as u64))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn eviction_precedes_the_watermark_unless_it_cannot_help() {
+        let mut retention = Retention::default();
+        let excess = [1_100, 1_090, 1_090, 1_040, 900, 400].map(|free| retention.excess_on_disk(500, free, 1_000, 100));
+        assert_eq!(excess, [0, 10, 0, 60, 200, 0]);
+    }
+
+    #[test]
+    fn a_lowered_age_limit_can_be_corrected_for_an_hour() {
+        let mut retention = Retention { bytes: 1, age_ms: 70, ..Retention::default() };
+        let checks = [(7, 0), (70, 1), (7, GRACE_MS), (7, 2 * GRACE_MS)];
+        assert_eq!(checks.map(|(age, now)| retention.age_limit(age, Tick(now))), [70, 70, 70, 7]);
     }
 }
