@@ -129,6 +129,8 @@ pub struct LoopGuard {
     /// Topics on which a repetition was dropped.
     looping_topics: RecentMap<()>,
     evidence: LoopEvidence,
+    /// See [`Self::take_marking`].
+    marks_last: bool,
     /// The slowest recent round trip to a remote, in milliseconds, and when it was measured.
     round_trip: (u64, Tick),
 }
@@ -216,6 +218,7 @@ impl Default for LoopGuard {
             innocent: RecentMap::new(KEPT_VALUES),
             looping_topics: RecentMap::new(KEPT_VALUES),
             evidence: LoopEvidence::default(),
+            marks_last: false,
             round_trip: (0, Tick::default()),
         }
     }
@@ -312,7 +315,8 @@ impl LoopGuard {
         let is_recent = dropped < accepted_elsewhere;
         let is_equal = by != PublisherKind::Client
             && (is_recent || (comes_back && dropped < accepted_elsewhere.saturating_add(earlier)));
-        if is_equal && comes_back {
+        // Equal messages that no bridge forwards may be those of two sites, so they are no first sign of a loop.
+        if is_equal && comes_back && (!quality.ends_here || self.evidence.is_valid(now)) {
             content.returns = content.returns.saturating_add(1);
             let uncounted = if is_recent { 0 } else { UNCOUNTED_RETURNS };
             if content.returns > uncounted {
@@ -329,16 +333,18 @@ impl LoopGuard {
             let is_looping = self.evidence.is_valid(now) && self.looping_topics.get(topic()).is_some();
             let longest = if is_looping { window } else { max_lap };
             let goes_on = content.passed_at.is_some_and(|at| now.since(at) <= longest);
-            // A retained value that is repeated changes nothing, so no other evidence is needed. One that takes turns with
-            // others does: without it the wrong one may stay.
-            let is_change = quality.retain && self.retained.get(topic()) != Some(&key);
-            let has_reason = (quality.retain && !is_change) || self.evidence.has_any(now);
+            if !quality.retain && content.streak.is_marked_copy(now, window) {
+                self.evidence.add_return(false, now);
+            }
+            let has_reason = self.evidence.has_any(now);
             let may_try = || has_reason && self.innocent.get(key).is_none_or(|at| now.since(*at) > INNOCENT_MS);
             match content.streak.next(goes_on, now, (max_lap, longest), may_try) {
                 Step::Drop if has_reason => return true,
                 Step::Pass | Step::Drop => {}
                 Step::Innocent => self.innocent.insert(key, now),
             }
+            let repeats_value = quality.retain && self.retained.get(topic()) == Some(&key);
+            self.marks_last = !has_reason && repeats_value && content.streak.marks(now, max_lap);
         }
         if !is_same_source {
             content.streak = Streak::default();
@@ -354,6 +360,12 @@ impl LoopGuard {
             }
         }
         is_dropped
+    }
+
+    /// Whether the message that was just compared must be passed on without its retain flag, as a test for a loop.
+    #[doc(hidden)]
+    pub fn take_marking(&mut self) -> bool {
+        std::mem::take(&mut self.marks_last)
     }
 
     /// Forgets a message that was refused, so that its next attempt is not a duplicate.

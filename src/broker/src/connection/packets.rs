@@ -121,6 +121,8 @@ impl Connection {
         } else if let Some(Ok(delay)) = route.delay {
             self.accept_delayed(results, publish, arrival, &route, delay)?
         } else {
+            let mut checked;
+            let mut publish = publish;
             if self.is_bridge_connection || route.has_bridge_receiver {
                 let from = Sender {
                     subscriber: &self.subscriber,
@@ -128,7 +130,9 @@ impl Connection {
                     since: self.client.info.since,
                     now: results.now,
                 };
-                verdict = loops::check(&self.broker, &from, publish, &route);
+                checked = *publish;
+                verdict = loops::check(&self.broker, &from, &mut checked, &route);
+                publish = &checked;
             }
             let accepted = self.accept(results, publish, arrival, &route, &verdict);
             if !self.may_have_forwarded && !self.broker.cluster.is_standalone() {

@@ -22,7 +22,7 @@ use nightjar_telemetry::escape;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 pub use nightjar_shard::STAMP_PROPERTY;
 
@@ -54,6 +54,8 @@ pub struct LoopDrops {
 
 /// The state of loop detection.
 pub(crate) struct LoopDetection {
+    /// Two of our bridges have the same remote, which is a cycle even if they only receive.
+    has_parallel_bridges: AtomicBool,
     guard: Mutex<LoopGuard>,
     pub(crate) reverse_bridges: ReverseBridges,
     /// Bridges of our own.
@@ -88,6 +90,7 @@ impl LoopDetection {
     /// Nothing is remembered yet. `process` is random in a cluster.
     pub(crate) fn new(process: u64) -> Self {
         Self {
+            has_parallel_bridges: AtomicBool::new(false),
             guard: Mutex::default(),
             reverse_bridges: ReverseBridges::default(),
             own: AtomicUsize::new(0),
@@ -178,18 +181,18 @@ impl LoopDetection {
         }
     }
 
-    /// Whether the content shows that the message arrived on another way before. With one bridge connection there is no
-    /// other way.
-    fn is_known(
+    /// Returns whether the content shows that the message has arrived by another path, and whether to clear its retain flag.
+    /// With one bridge connection there is no other path.
+    fn compare_content(
         &self,
         content: (&str, &[u8]),
         (by, stamp): (PublisherKind, Option<&Stamp>),
         (quality, is_repeated): (Quality, bool),
         now: Tick,
-    ) -> bool {
+    ) -> (bool, bool) {
         let window = self.window();
         if window == 0 || self.bridge_count() <= 1 {
-            return false;
+            return (false, false);
         }
         let mut guard = self.guard.lock();
         let known = match stamp {
@@ -205,7 +208,7 @@ impl LoopDetection {
                  deduplicated by topic and payload"
             );
         }
-        known
+        (known, guard.take_marking())
     }
 }
 
@@ -217,6 +220,12 @@ pub(crate) fn connects_as_bridge(connect: &Connect) -> bool {
 }
 
 impl Handle {
+    /// Records whether two of this broker's MQTT bridges have the same remote.
+    #[doc(hidden)]
+    pub fn set_parallel_bridges(&self, are_parallel: bool) {
+        self.broker.loops.has_parallel_bridges.store(are_parallel, Ordering::Relaxed);
+    }
+
     /// What was dropped of a bridge's messages because they had come by another way.
     #[must_use]
     pub fn loop_drops(&self, client_id: &str) -> LoopDrops {
@@ -335,8 +344,9 @@ pub(crate) struct Sender<'a> {
     pub(crate) now: Wall,
 }
 
-/// Checks a message that a bridge brought, that a bridge will carry away, or that has a stamp.
-pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &PublishRef<'_>, route: &Route) -> LoopVerdict {
+/// Checks a message that a bridge brought, that a bridge will carry away, or that has a stamp. It may clear the
+/// retain flag of a repeated value.
+pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &mut PublishRef<'_>, route: &Route) -> LoopVerdict {
     let (loops, now) = (&broker.loops, broker.clock.tick());
     let (topic, content) = (&*route.topic, (&*route.topic, publish.payload));
     let by = if from.is_bridge_connection { PublisherKind::Bridge(from.subscriber.id) } else { PublisherKind::Client };
@@ -359,8 +369,13 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &PublishRef<'_>
         None => false,
     };
     let counts = from.is_bridge_connection || route.is_forwarded;
-    let quality = quality.forwarded(route.is_forwarded);
-    if known || (counts && loops.is_known(content, (by, stamp.as_ref()), (quality, publish.dup), now)) {
+    let quality = quality.forwarded(route.is_forwarded || loops.has_parallel_bridges.load(Ordering::Relaxed));
+    let (is_duplicate, is_marked) = match counts && !known {
+        true => loops.compare_content(content, (by, stamp.as_ref()), (quality, publish.dup), now),
+        false => (known, false),
+    };
+    publish.retain &= !is_marked;
+    if is_duplicate {
         stats::dropped(DropReason::Loop);
         loops.count_drop(&from.subscriber.client_id, topic, now);
         return LoopVerdict::Known;

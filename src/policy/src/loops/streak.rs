@@ -1,14 +1,19 @@
-//! A message without a stamp that circles in one direction only.
+//! Detects an unstamped message that circulates in one direction only.
 //!
-//! Where its twin in the other direction was dropped, or never existed, as with a retained message that a bridge sends again, each
-//! node gets it by the same bridge again and again. So does a client that repeats itself. Only a trial tells them apart: for one lap
-//! it is not passed on. A loop is over then. A client goes on, and after a second trial is left alone for an hour.
+//! Each broker then receives it over the same bridge again and again, just as from a client that repeats itself. A trial
+//! tells them apart: the message is dropped for one lap, which ends a loop. A client continues, and is exempt for an hour
+//! after its second trial.
+//!
+//! A trial loses messages, so it requires evidence of a cycle. A repeated retained value can provide that without loss: one
+//! copy is *marked* by clearing its redundant retain flag, and only a cycle brings that copy back.
 
 use nightjar_base::Tick;
 
 /// How often a message has to come back, and for how many laps at least, before the trial.
 const REQUIRED_RETURNS: u32 = 32;
 const REQUIRED_LAPS: u64 = 2;
+/// A marked copy can be lost, so marking is repeated at this interval.
+const MARKING_INTERVAL_MS: u64 = 60_000;
 /// For how many milliseconds there is no other trial of a message that has gone on.
 pub(super) const INNOCENT_MS: u64 = 3_600_000;
 
@@ -21,6 +26,8 @@ pub(super) struct Streak {
     trial_until: Option<Tick>,
     /// It has gone on after a trial.
     has_gone_on: bool,
+    /// When a copy was last marked.
+    marked_at: Option<Tick>,
 }
 
 /// What becomes of a message of a streak.
@@ -33,6 +40,22 @@ pub(super) enum Step {
 }
 
 impl Streak {
+    /// Returns whether to mark this copy. Call it after [`Self::next`].
+    pub(super) fn marks(&mut self, now: Tick, lap: u64) -> bool {
+        let is_due = self.is_long(now, lap) && self.marked_at.is_none_or(|at| now.since(at) > MARKING_INTERVAL_MS);
+        self.marked_at = if is_due { Some(now) } else { self.marked_at };
+        is_due
+    }
+
+    /// Whether a copy without the retain flag is the marked one.
+    pub(super) fn is_marked_copy(&mut self, now: Tick, window: u64) -> bool {
+        self.marked_at.take().is_some_and(|at| now.since(at) <= window)
+    }
+
+    fn is_long(&self, now: Tick, lap: u64) -> bool {
+        self.returns >= REQUIRED_RETURNS && now.since(self.since) >= REQUIRED_LAPS * lap
+    }
+
     /// Counts a message that has come by the same bridge as the last one. `goes_on`: within the `longest` lap after that was
     /// passed on. Laps are in milliseconds.
     pub(super) fn next(
@@ -57,7 +80,7 @@ impl Streak {
             self.since = now;
         }
         self.returns = self.returns.saturating_add(1);
-        if self.returns < REQUIRED_RETURNS || now.since(self.since) < REQUIRED_LAPS * lap || !may_try() {
+        if !self.is_long(now, lap) || !may_try() {
             return Step::Pass;
         }
         self.trial_until = Some(now.plus_millis(if self.has_gone_on { longest } else { lap }));

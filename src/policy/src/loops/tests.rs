@@ -223,7 +223,7 @@ fn what_circles_by_one_bridge_ends_and_a_client_that_repeats_itself_is_tried_twi
     };
     let trials: Vec<u64> = (32..42).chain(74..84).collect();
     assert_eq!(dropped(guard_with_loop(), false, AT_QOS_1), trials);
-    assert_eq!(dropped(LoopGuard::default(), false, retained), trials);
+    assert_eq!(dropped(LoopGuard::default(), false, retained), [0; 0]);
     assert_eq!(dropped(LoopGuard::default(), false, AT_QOS_1), [0; 0], "nothing says that there is a loop");
     assert_eq!(dropped(guard_with_loop(), true, retained), [0; 0]);
 }
@@ -258,4 +258,26 @@ fn the_number_of_remembered_messages_is_limited() {
     assert!(guard.contents.order.len() <= MAX_REMEMBERED && guard.contents.values.len() <= MAX_REMEMBERED);
     guard.is_repetition(X, (PublisherKind::Client, false), AT_QOS_1, Tick(WINDOW), WINDOW);
     assert!(guard.contents.values.len() <= KEPT_CONTENTS, "beyond the window only the last ones are kept");
+}
+
+#[test]
+fn a_circulating_retained_value_ends_when_its_marked_copy_returns() {
+    let mut guard = LoopGuard::default();
+    let mut retain = true;
+    let last_lap = (0..100).find(|lap| {
+        let quality = Quality::new(QoS::AtLeastOnce, retain);
+        let is_dropped = guard.is_repetition(X, (PublisherKind::Bridge(1), false), quality, Tick(lap * 100), 10_000);
+        retain &= !guard.take_marking();
+        is_dropped
+    });
+    assert_eq!(last_lap, Some(33));
+}
+
+#[test]
+fn equal_messages_of_two_sites_are_accepted_if_no_bridge_forwards_them() {
+    let mut guard = LoopGuard::default();
+    for number in 0..100 {
+        let by = (PublisherKind::Bridge(number % 2), false);
+        assert!(!guard.is_repetition(X, by, AT_QOS_1.forwarded(false), Tick(number), WINDOW));
+    }
 }

@@ -390,6 +390,7 @@ impl Broker {
         if self.has_seen(from, &message, is_repeated, time) {
             return;
         }
+        message.retain &= !self.guard.take_marking();
         let is_carried = message.stamp.is_some();
         let passed = message.stamp.map(|stamp| Stamp { hops: stamp.hops + 1, ..stamp });
         let stamp = passed.unwrap_or_else(|| self.stamp(&message.payload, from.is_empty(), time));
