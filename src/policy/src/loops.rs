@@ -43,6 +43,8 @@ const REQUIRED_EVIDENCE: usize = 3;
 const REQUIRED_RETURNS: u32 = 2;
 /// How often a message must come back that its other source has not sent within the window, before that counts at all.
 const UNCOUNTED_RETURNS: u32 = 3;
+/// This many equal messages within two windows show a loop even between one-way bridges.
+const MULTIPLYING_COPIES: u32 = 1_000;
 /// Lower bound for the duration of a lap, in milliseconds.
 const MIN_LAP_MS: u64 = 1_000;
 /// Upper bound for a lap in round trips to the slowest remote: enough for two laps around four brokers.
@@ -69,9 +71,17 @@ pub struct Quality {
     has_own_qos: bool,
     /// No MQTT bridge forwards it from here, so it cannot circulate.
     ends_here: bool,
+    /// The bridge that has brought it does not forward its topic.
+    is_one_way: bool,
 }
 
 impl Quality {
+    /// Records whether the bridge that has brought the copy carries its topic in one direction only.
+    #[doc(hidden)]
+    pub fn one_way(self, is_one_way: bool) -> Self {
+        Self { is_one_way, ..self }
+    }
+
     /// Records whether an MQTT bridge forwards the copy from this broker.
     #[doc(hidden)]
     #[must_use]
@@ -82,7 +92,13 @@ impl Quality {
     /// That of a copy with this QoS and retain flag.
     #[must_use]
     pub const fn new(qos: QoS, retain: bool) -> Self {
-        Self { is_acknowledged: !matches!(qos, QoS::AtMostOnce), retain, has_own_qos: false, ends_here: false }
+        Self {
+            is_acknowledged: !matches!(qos, QoS::AtMostOnce),
+            retain,
+            has_own_qos: false,
+            ends_here: false,
+            is_one_way: false,
+        }
     }
 
     /// The same for a copy with this stamp.
@@ -319,7 +335,10 @@ impl LoopGuard {
         if is_equal && comes_back && (!quality.ends_here || self.evidence.is_valid(now)) {
             content.returns = content.returns.saturating_add(1);
             let uncounted = if is_recent { 0 } else { UNCOUNTED_RETURNS };
-            if content.returns > uncounted {
+            // Sites that feed a hub may send equal messages. If this is a loop, a streak ends it, unless it multiplies.
+            if quality.is_one_way && !from_client && accepted_elsewhere < MULTIPLYING_COPIES {
+                self.evidence.suspect(now);
+            } else if content.returns > uncounted {
                 let is_sufficient = from_client && content.returns >= REQUIRED_RETURNS + uncounted;
                 self.evidence.add_return(is_sufficient, now);
             }
@@ -334,7 +353,7 @@ impl LoopGuard {
             let longest = if is_looping { window } else { max_lap };
             let goes_on = content.passed_at.is_some_and(|at| now.since(at) <= longest);
             if !quality.retain && content.streak.is_marked_copy(now, window) {
-                self.evidence.add_return(false, now);
+                self.evidence.suspect(now);
             }
             let has_reason = self.evidence.has_any(now);
             let may_try = || has_reason && self.innocent.get(key).is_none_or(|at| now.since(*at) > INNOCENT_MS);
@@ -399,6 +418,12 @@ impl LoopGuard {
 }
 
 impl LoopEvidence {
+    /// Records a sign that allows the trial of a streak, but never confirms a loop by itself.
+    fn suspect(&mut self, now: Tick) {
+        self.returns.pop_back();
+        self.returns.push_back(now);
+    }
+
     /// Records that a message came back within a lap. `is_sufficient`: this is sufficient evidence by itself.
     fn add_return(&mut self, is_sufficient: bool, now: Tick) {
         self.returns.push_back(now);

@@ -369,7 +369,13 @@ pub(crate) fn check(broker: &Broker, from: &Sender<'_>, publish: &mut PublishRef
         None => false,
     };
     let counts = from.is_bridge_connection || route.is_forwarded;
-    let quality = quality.forwarded(route.is_forwarded || loops.has_parallel_bridges.load(Ordering::Relaxed));
+    let is_one_way = || !from.subscriber.filters().keys().any(|filter| nightjar_mqtt::topic::matches(filter, topic));
+    let quality = match loops.has_parallel_bridges.load(Ordering::Relaxed) {
+        true => quality,
+        false => quality
+            .forwarded(route.is_forwarded)
+            .one_way(route.is_forwarded && from.is_bridge_connection && is_one_way()),
+    };
     let (is_duplicate, is_marked) = match counts && !known {
         true => loops.compare_content(content, (by, stamp.as_ref()), (quality, publish.dup), now),
         false => (known, false),

@@ -274,10 +274,13 @@ fn a_circulating_retained_value_ends_when_its_marked_copy_returns() {
 }
 
 #[test]
-fn equal_messages_of_two_sites_are_accepted_if_no_bridge_forwards_them() {
-    let mut guard = LoopGuard::default();
-    for number in 0..100 {
-        let by = (PublisherKind::Bridge(number % 2), false);
-        assert!(!guard.is_repetition(X, by, AT_QOS_1.forwarded(false), Tick(number), WINDOW));
-    }
+fn equal_messages_of_two_sites_are_accepted_by_a_hub_unless_they_multiply() {
+    let first_drop = |quality, interval: u64| {
+        let mut guard = LoopGuard::default();
+        let site = |number: u64| (PublisherKind::Bridge(number % 2), false);
+        (0..3_000).find(|&number| guard.is_repetition(X, site(number), quality, Tick(number * interval), 10_000))
+    };
+    assert_eq!(first_drop(AT_QOS_1.forwarded(false), 1), None);
+    assert_eq!(first_drop(AT_QOS_1.one_way(true), 50), None);
+    assert!(first_drop(AT_QOS_1.one_way(true), 1).is_some());
 }
