@@ -113,6 +113,10 @@ impl NodeApi for NodeShared {
         self.bridges.inspect(bridge).map(|shown| crate::node::bridges::map_topic(&shown.config, topic))
     }
 
+    fn rename_bridge<'a>(&'a self, old: &'a str, new: &'a str) -> future::BoxFuture<'a, Result<(), BridgeChangeError>> {
+        Box::pin(NodeShared::rename_bridge(self, old, new))
+    }
+
     fn change_bridge<'a>(
         &'a self,
         name: &'a str,

@@ -6,17 +6,19 @@ use crate::node::reload::ReloadError;
 use crate::node::{NodeShared, State, build};
 use nightjar_admin::{BridgeChange, BridgeChangeError};
 use nightjar_bridge::internal::BridgeConfig;
+use nightjar_broker::Handle;
 use nightjar_cluster::Member;
 use nightjar_config::internal::{Config, Loaded};
 use nightjar_config::{BridgeOverrides, ConfigError, ConfigErrors, Durability, Origin, OverridesFile};
 use nightjar_platform::task;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a removal waits for the node that runs the bridge to stop it.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
-const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a change waits for the node that runs the bridge.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
+const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Stores the overrides of bridge settings. The place is chosen at the start, since the data folder cannot change
 /// later.
@@ -65,25 +67,53 @@ impl OverridesStore {
     }
 }
 
+/// An edit of the overrides.
+#[derive(Clone)]
+enum Edit<'a> {
+    Change(BridgeChange),
+    /// The bridge replaces the one with this name.
+    RenameFrom(&'a str),
+}
+
+/// Waits for the node that runs a bridge. After the timeout, the bridge's status and the alerts show what is missing.
+async fn wait_until(is_applied: impl Fn() -> bool) {
+    let applied = async move {
+        while !is_applied() {
+            task::sleep(APPLY_POLL_INTERVAL).await;
+        }
+    };
+    let _ = task::timeout(APPLY_TIMEOUT, applied).await;
+}
+
 impl NodeShared {
     /// Changes a bridge, stores the change and applies it. If any of that fails nothing has changed.
     pub(super) async fn change_bridge(&self, name: &str, change: BridgeChange) -> Result<(), BridgeChangeError> {
         let removes = matches!(change, BridgeChange::Remove);
-        match &self.member {
-            _ if removes && self.missing_bridges().contains_key(name) => {}
-            None => self.change_bridge_alone(name, change)?,
-            Some(member) => self.change_bridge_in_cluster(member, name, change).await?,
+        if !(removes && self.missing_bridges().contains_key(name)) {
+            self.edit_bridge(name, Edit::Change(change)).await?;
         }
         if removes {
-            // The owner would create the session again. If it does so after the timeout, an alert reports that.
-            let released = async {
-                while self.is_bridge_in_cluster(name) {
-                    task::sleep(RELEASE_POLL_INTERVAL).await;
-                }
-            };
-            let _ = task::timeout(RELEASE_TIMEOUT, released).await;
+            // The owner would create the session again.
+            wait_until(|| !self.is_bridge_in_cluster(name)).await;
             self.bridges.purge(name).await;
         }
+        Ok(())
+    }
+
+    /// Gives a bridge another name. Its old queue remains, as that of a missing bridge.
+    pub(super) async fn rename_bridge(&self, old: &str, new: &str) -> Result<(), BridgeChangeError> {
+        self.edit_bridge(new, Edit::RenameFrom(old)).await?;
+        wait_until(|| !self.is_bridge_in_cluster(old)).await;
+        self.bridges.stopped(old).await;
+        Ok(())
+    }
+
+    async fn edit_bridge(&self, name: &str, edit: Edit<'_>) -> Result<(), BridgeChangeError> {
+        match &self.member {
+            None => self.change_bridge_alone(name, edit)?,
+            Some(member) => self.change_bridge_in_cluster(member, name, edit).await?,
+        }
+        wait_until(|| self.bridges.is_subscribed(name)).await;
         Ok(())
     }
 
@@ -106,7 +136,7 @@ impl NodeShared {
         &self,
         member: &Member,
         name: &str,
-        change: BridgeChange,
+        change: Edit<'_>,
     ) -> Result<(), BridgeChangeError> {
         loop {
             let after = member.bridge_overrides().number;
@@ -151,10 +181,10 @@ impl NodeShared {
         build::build_bridges(&self.load(overrides)?)
     }
 
-    fn change_bridge_alone(&self, name: &str, change: BridgeChange) -> Result<(), BridgeChangeError> {
+    fn change_bridge_alone(&self, name: &str, change: Edit<'_>) -> Result<(), BridgeChangeError> {
         // The lock is held to the end, so changes and reloads run one after the other.
         let mut state = self.state.lock();
-        let removed = matches!(change, BridgeChange::Remove).then(|| name.to_owned());
+        let removed = matches!(change, Edit::Change(BridgeChange::Remove)).then(|| name.to_owned());
         let (new, loaded) = self.prepare_bridge_change(&state, name, change)?;
         let changes = self
             .apply_config(&mut state, loaded, removed.as_slice(), |state| state.overrides.write(new))
@@ -181,12 +211,15 @@ impl NodeShared {
         &self,
         state: &State,
         name: &str,
-        change: BridgeChange,
+        change: Edit<'_>,
     ) -> Result<(OverridesFile, Loaded), BridgeChangeError> {
         let old = self.current_overrides(state).map_err(invalid_config)?;
         let mut overrides = BridgeOverrides::parse(&old).map_err(invalid_config)?;
-        let removes = matches!(change, BridgeChange::Remove);
-        let changed_keys = self.edit_overrides(state, &mut overrides, name, change)?;
+        let removes = matches!(change, Edit::Change(BridgeChange::Remove));
+        let changed_keys = match change {
+            Edit::Change(change) => self.edit_overrides(state, &mut overrides, name, change)?,
+            Edit::RenameFrom(old) => self.rename_overrides(state, &mut overrides, old, name).map(|()| Vec::new())?,
+        };
         let new = OverridesFile { text: overrides.to_text(), ..old };
         let invalid_change = |mut mistakes: ConfigErrors| {
             // The lines that the change would write are not there.
@@ -203,6 +236,28 @@ impl NodeShared {
         Ok((new, loaded))
     }
 
+    fn rename_overrides(
+        &self,
+        state: &State,
+        overrides: &mut BridgeOverrides,
+        old: &str,
+        new: &str,
+    ) -> Result<(), BridgeChangeError> {
+        let find = |name: &str| state.loaded.config.bridges.iter().find(|bridge| bridge.name == name);
+        let bridge = find(old).ok_or(BridgeChangeError::Unknown)?;
+        if find(new).is_some() {
+            return Err(BridgeChangeError::Conflict("a bridge with the new name already exists".to_owned()));
+        }
+        let configured = [old, new].map(|name| self.is_configured(overrides, name));
+        overrides.rename(old, new, configured).map_err(BridgeChangeError::Conflict)?;
+        if bridge.sink.is_some() || bridge.client_id.is_some() {
+            return Ok(());
+        }
+        // The default client ID contains the name, and the remote may have messages for that session.
+        let client_id = format!("{old}.{}", Handle::new(Arc::clone(&self.broker)).lasting_id());
+        overrides.set(new, &[("client_id".to_owned(), client_id.into())].into_iter().collect()).map_err(invalid_config)
+    }
+
     /// Applies the change to `overlay`. Returns the settings that it sets.
     fn edit_overrides(
         &self,
@@ -213,6 +268,11 @@ impl NodeShared {
     ) -> Result<Vec<String>, BridgeChangeError> {
         let exists = state.loaded.config.bridges.iter().any(|bridge| bridge.name == name);
         let require_bridge = || if exists { Ok(()) } else { Err(BridgeChangeError::Unknown) };
+        if let (BridgeChange::Reset(None), Some(new)) = (&change, overrides.new_name(name)) {
+            return Err(BridgeChangeError::Conflict(format!(
+                "this bridge is now called {new}: rename it back instead"
+            )));
+        }
         match change {
             BridgeChange::Add(_) if exists => {
                 return Err(BridgeChangeError::Conflict(

@@ -317,7 +317,7 @@ const CHANGE: &str = r##"
     200 DELETE /api/v1/retained?filter=t/%23
     200 DELETE /api/v1/delayed?filter=other/%23
     422 DELETE /api/v1/delayed
-    409 POST /api/v1/bridges/hub/move?to=other
+    409 POST /api/v1/bridges/hub/rename?to=hub
     422 DELETE /api/v1/dead-letters
     200 POST /api/v1/dead-letters/replay?all=true
     200 DELETE /api/v1/dead-letters?reason=denied
@@ -334,6 +334,8 @@ const CHANGE: &str = r##"
     200 POST /api/v1/bridges/hub/pause
     200 DELETE /api/v1/bridges/hub/settings/mode
     409 DELETE /api/v1/bridges/hub/settings
+    200 POST /api/v1/bridges/hub/rename?to=other
+    204 DELETE /api/v1/bridges/other
     204 DELETE /api/v1/bridges/hub
     404 POST /api/v1/bridges/hub/pause
     200 POST /api/v1/store/compact
@@ -367,7 +369,7 @@ const CHANGE: &str = r##"
 "##;
 
 /// Operations that succeed only with more nodes, or with a bridge in the config file. Each has the answer of another that succeeds.
-const ONLY_REFUSED: [&str; 7] = ["drain_node", "form", "join", "leave", "move_backlog", "replace", "reset"];
+const ONLY_REFUSED: [&str; 6] = ["drain_node", "form", "join", "leave", "replace", "reset"];
 
 #[test]
 fn answers_match_the_openapi_document() {

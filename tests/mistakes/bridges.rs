@@ -1,6 +1,6 @@
 //! Backlogs and dead letters of bridges and sinks.
 
-use crate::endpoint::{Endpoint, Request};
+use crate::endpoint::{Endpoint, HANG, Request};
 use crate::site::{ALLOW, Site, bridge, expect_numbers, reader};
 use crate::support::Connect;
 use serde_json::json;
@@ -34,6 +34,8 @@ fn a_missing_bridge_keeps_its_queue_until_it_is_renamed() {
     assert_eq!(site.ctl("bridge rename out new"), json!({"replayed": 10, "kept": {"already_received": 1}}));
     site.wait("queue $bridge/new", |account| account["delivered"] == 11);
     assert_eq!(endpoint.accepted()[1].messages(), first, "the ID and the time are unchanged");
+    site.wait_dead("duplicate", 1);
+    assert_eq!(site.ctl("dead-letters replay --all --to-bridge new")["replayed"], 0);
     site.wait_alert("bridge_missing", false);
 }
 
@@ -53,9 +55,9 @@ fn unmatched_messages_return_when_the_rule_is_corrected() {
 #[test]
 fn a_bridge_waits_while_the_remote_rejects_everything() {
     let mut remote = remote_with_reader("");
-    remote.reload("", &format!("deny everyone to publish on t/n\n{ALLOW}"));
+    remote.reload("", &format!("deny everyone to publish on t/#\n{ALLOW}"));
     let site = Site::start(&[&format!("{}max_inflight = 10", bridge_to(&remote))]);
-    site.publish("t/n", 0..50);
+    (0..50).for_each(|number| site.publish(&format!("t/n/{number}"), number..number + 1));
     site.wait_alert("bridge_refused", true);
     assert_eq!(site.ctl(QUEUE)["queued"], 50);
     remote.reload("", &format!("deny everyone to publish on t/bad\n{ALLOW}"));
@@ -131,4 +133,72 @@ fn a_full_queue_refuses_messages_from_bridges_in_both_directions() {
             numbers.insert(client.expect_publish().text());
         }
     }
+}
+
+#[test]
+fn a_running_bridge_is_renamed_with_its_backlog_and_its_remote_session() {
+    for nodes in [1, 3] {
+        let remote = remote_with_reader("");
+        let table = bridge_to(&remote).replace("out 1'", "out 1', 'in/# in 1'");
+        let mut site = Site::start(&vec![table.as_str(); nodes]);
+        site.wait("bridge show out --all", |status| status["state"] == "connected");
+        site.ctl("bridge pause out");
+        site.wait("bridge show out --all", |status| status["state"] == "paused");
+        site.publish("t/n", 0..20);
+        remote.publish("in/n", 0..3);
+        assert_eq!(site.ctl("bridge rename out typo"), json!({"replayed": 20, "kept": {}}));
+        assert_eq!(site.ctl("bridge rename typo new"), json!({"replayed": 20, "kept": {}}));
+        site.crash();
+        site.reload(&table.replace(".out", ".new"), ALLOW);
+        let mut client = site.connect(&reader());
+        client.subscribe("in/#", 1);
+        site.cluster.ctl(0, &["bridge", "resume", "new"]);
+        expect_numbers(&mut remote.connect(&reader()), 0..20);
+        expect_numbers(&mut client, 0..3);
+        site.wait_alert("bridge_missing", false);
+    }
+}
+
+#[test]
+fn failing_messages_that_fill_the_window_block_no_other_topic() {
+    for status in [400, 500, HANG] {
+        let endpoint = Endpoint::start(200);
+        endpoint.script(move |request| (if request.numbers()[0] < 3 { status } else { 200 }, String::new()));
+        let site = Site::start(&[&format!("{}max_inflight = 3\nack_timeout = '1s'", bridge(&endpoint.url))]);
+        site.publish("t/bad", 0..3);
+        site.publish("t/n", 3..9);
+        site.wait(QUEUE, |account| account["delivered"] == 6 && account["dead"]["rejected"] == 3);
+        assert_eq!(endpoint.numbers(), Vec::from_iter(3..9));
+    }
+}
+
+#[test]
+fn a_node_without_the_bridges_queues_or_counts_qos0_messages_durably() {
+    let counting = format!("{}mode = 'paused'\n", bridge("mqtt://127.0.0.1:1"));
+    let tables = format!("{counting}{}queue_qos0 = true", counting.replace(".out", ".keeps"));
+    let mut site = Site::start(&[&tables, "", ""]);
+    site.wait("bridge list", |bridges| bridges[0]["state"] == "paused" && bridges[1]["state"] == "paused");
+    // This SUBACK shows that all nodes have caught up.
+    site.subscribe(&reader());
+    let mut publisher = site.cluster[2].v5("publisher");
+    for qos in [0, 0, 1] {
+        publisher.publish("t/n", "x", qos);
+    }
+    let expected = json!({"accepted": 3, "delivered": 0, "queued": 1, "dead": {}, "discarded": {"qos0_offline": 2}});
+    site.wait(QUEUE, |account| *account == expected);
+    site.crash();
+    site.wait(QUEUE, |account| *account == expected);
+    site.wait("queue $bridge/keeps", |account| account["queued"] == 3);
+}
+
+#[test]
+fn allowed_topics_pass_a_denied_backlog_after_a_partial_correction() {
+    let mut remote = remote_with_reader("");
+    remote.reload("", &format!("deny everyone to publish on t/#\n{ALLOW}"));
+    let site = Site::start(&[&format!("{}max_inflight = 5", bridge_to(&remote))]);
+    (0..100).for_each(|number| site.publish(&format!("t/bad/{number}"), 0..1));
+    site.publish("t/n", 0..5);
+    site.wait_alert("bridge_refused", true);
+    remote.reload("", &format!("deny everyone to publish on t/bad/#\n{ALLOW}"));
+    expect_numbers(&mut remote.connect(&reader()), 0..5);
 }

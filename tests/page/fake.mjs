@@ -233,7 +233,7 @@ export function fake(broker, many = 120) {
       if (!found.changed.includes('mode')) found.changed.push('mode');
     }
     const queued = found.queue.messages;
-    return { ...found, account: { accepted: 81_207 + queued, delivered: 81_203, queued, dead: { too_large: 4 }, discarded: {}, missed_qos0: 0 } };
+    return { ...found, account: { accepted: 81_207 + queued, delivered: 81_203, queued, dead: { too_large: 4 }, discarded: {} } };
   }
 
   /** The answer to one question, as a value. */

@@ -14,6 +14,7 @@
 //! | `destination` | The interface between the task and each kind of remote |
 //! | `mqtt` | Remotes that are MQTT brokers |
 //! | `sink` | Remotes that are HTTP endpoints or databases |
+//! | `look_ahead` | Tests whether failing messages or their remote are at fault |
 //! | `ways` | Selects one of several bridges to the same remote |
 //! | `connection` | A buffered socket |
 //! | `status`, `counts` | State and statistics for the API |
@@ -24,6 +25,7 @@ mod config;
 mod connection;
 mod counts;
 mod destination;
+mod look_ahead;
 mod manager;
 mod mqtt;
 mod queue;

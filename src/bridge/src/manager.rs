@@ -9,9 +9,11 @@ use crate::queue::{self, Node, Queue, client_id, session_settings};
 use crate::task::{BridgeCommand, BridgeTask, StartupGuard};
 use nightjar_base::{Wall, millis};
 use nightjar_broker::{BRIDGE_PREFIX, BridgeQueue, Handle, Listener, LoopDrops, bridge_state_topic};
+use nightjar_config::Mode;
 use nightjar_mqtt::{Message, QoS};
 use nightjar_platform::clock::Clock;
 use nightjar_platform::task;
+use nightjar_policy::Direction;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -132,6 +134,9 @@ impl Bridges {
         let loop_window = to_brokers().filter_map(|bridge| bridge.loop_window).max();
         let max_hops = to_brokers().map(|bridge| bridge.max_hops).max().unwrap_or_default();
         self.node.handle.guard_loops(to_brokers().count(), loop_window.map_or(0, millis), max_hops);
+        let mut remotes = BTreeSet::new();
+        let mut addresses = to_brokers().filter_map(|bridge| bridge.address.first());
+        self.node.handle.set_parallel_bridges(addresses.any(|address| !remotes.insert(address.authority())));
         for config in &configs {
             let session = session_settings(config, &config.limits, false, false);
             self.node.handle.expect_session(&session, config.bridge.sink.is_some());
@@ -263,13 +268,29 @@ impl Bridges {
         handle.bridge_sessions().iter().filter_map(describe).collect()
     }
 
-    /// Deletes the session and the saved state of a bridge that is not configured. Its messages become dead letters.
+    /// Whether this node queues messages for all outgoing rules of the bridge, or need not.
     #[doc(hidden)]
-    pub async fn purge(&self, name: &str) {
+    pub fn is_subscribed(&self, name: &str) -> bool {
+        let Some(config) = self.state.lock().bridges.get(name).map(|one| one.config.clone()) else { return true };
+        let id = client_id(name);
+        config.bridge.mode == Mode::Draining
+            || config.bridge.clean_local
+            || config.filters(Direction::Out).iter().all(|(filter, _)| self.node.handle.has_subscription(&id, filter))
+    }
+
+    /// Waits for a bridge that is stopping on this node.
+    #[doc(hidden)]
+    pub async fn stopped(&self, name: &str) {
         let stopping = self.state.lock().stopping.get(name).cloned();
         if let Some(stopping) = stopping {
             let _ = task::timeout(STOP_TIMEOUT, stopping.closed()).await;
         }
+    }
+
+    /// Deletes the session and the saved state of a bridge that is not configured. Its messages become dead letters.
+    #[doc(hidden)]
+    pub async fn purge(&self, name: &str) {
+        self.stopped(name).await;
         if self.state.lock().bridges.contains_key(name) {
             return;
         }

@@ -1,6 +1,6 @@
 //! The local half of a bridge: its persistent session at this broker, its state topic and its dead letters.
 //!
-//! A bridge reads its queue as an MQTT 5 client, through a socket pair and a listener of its own.
+//! A bridge holds its session as an MQTT 5 client, through a socket pair and a listener of its own.
 
 use crate::BridgeHost;
 use crate::connection::{ConnectionError, MqttConnection};

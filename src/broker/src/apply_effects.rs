@@ -133,6 +133,7 @@ impl EffectApplier {
             Some(subscriber)
         });
         if let Some(subscriber) = subscriber {
+            crate::session::bridge::follow_stored_options(&self.broker, &subscriber);
             routes::add(&self.broker, &subscriber, filter, options);
         }
         if is_shared(filter) {

@@ -210,6 +210,7 @@ impl Broker {
 
     /// Tells every client that the broker stops, as [MQTT-3.1.4-2] does, and lets no new one in.
     pub fn begin_stop(&self) {
+        crate::session::bridge::synchronize(self);
         self.drain.stop();
         for client in self.registry.clients() {
             client.close(CloseReason::ShuttingDown);

@@ -5,12 +5,13 @@ use crate::outbound::flush;
 use crate::outbound::subscriber::Subscriber;
 use crate::{Broker, Handle};
 use nightjar_base::{Overflow, SessionId, ShardId, Wall};
-use nightjar_shard::internal::{Op, StoredEntry};
+use nightjar_shard::internal::{Op, Reason, StoredEntry};
 use nightjar_shard::{Session, Shard};
 use std::sync::Arc;
 
 pub(crate) const PAGE_ENTRIES: usize = 1_024;
 const PAGE_BYTES: usize = 1 << 20;
+const PEEK_ENTRIES: usize = 128;
 
 pub(crate) type QueueId = (ShardId, SessionId);
 
@@ -62,6 +63,12 @@ impl Consumer {
         self.queue.1
     }
 
+    /// The sequence at which the next read begins.
+    #[must_use]
+    pub fn first_unread(&self) -> u64 {
+        self.next
+    }
+
     fn has_unread(&self) -> bool {
         self.broker
             .store
@@ -86,15 +93,27 @@ impl Consumer {
             return Ok(Vec::new());
         }
         let (mut page, end) = read_page(&self.broker, self.queue, self.next, limit).await?;
+        let undeliverable = self.take_undeliverable(&mut page)?;
+        if !undeliverable.is_empty() {
+            // A sink's progress must not pass these messages before they are dead letters.
+            Handle::new(Arc::clone(&self.broker)).set_aside(&self.subscriber.client_id, undeliverable).await?;
+        }
+        self.next = end;
+        Ok(page)
+    }
+
+    /// Takes the expired and denied messages out of a page, and counts the others as sent.
+    fn take_undeliverable(&self, page: &mut Vec<StoredEntry>) -> Result<Vec<(StoredEntry, Reason, String)>, String> {
         let mut state = self.client.lock();
         if state.is_over() || state.close.is_some() {
             return Err("the local broker has closed the bridge's connection".to_owned());
         }
-        self.next = end;
         let now = self.broker.clock.now();
+        let mut undeliverable = Vec::new();
         page.retain(|entry| {
             let obstacle = state.obstacle(entry, false, self.broker.time.now_for(entry.message.expires, now));
-            obstacle.map(|reason| self.broker.undelivered.add(self.queue, entry.sequence, reason)).is_none()
+            undeliverable.extend(obstacle.map(|reason| (entry.clone(), reason, String::new())));
+            obstacle.is_none()
         });
         state.sent += page.len() as u64;
         crate::stats::add(|stats| &stats.publish_sent, page.len() as u64);
@@ -102,7 +121,7 @@ impl Consumer {
             |stats| &stats.publish_bytes_sent,
             page.iter().map(|entry| entry.message.payload().len() as u64).sum(),
         );
-        Ok(page)
+        Ok(undeliverable)
     }
 
     /// Removes delivered messages. They are read again if the process dies before that is durable.
@@ -161,6 +180,30 @@ impl Handle {
             Ok(page)
         });
         read.map_err(|error| format!("cannot read queued messages: {error}"))
+    }
+
+    /// Reads a page of a session's queue without consuming it, and omits denied and expired messages. Also returns the
+    /// sequence behind the page. Returns `None` if nothing more can be read.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn peek(&self, client_id: &str, from: u64) -> Option<(Vec<StoredEntry>, u64)> {
+        let (shard, session) = self.queue_id(client_id).filter(|_| self.broker.cluster.may_acknowledge())?;
+        let subscriber = self.broker.routes.subscriber(shard, session)?;
+        let mut page = self.browse(client_id, Start::Sequence(from), PEEK_ENTRIES).ok()?;
+        let end = page.last()?.sequence + 1;
+        let now = self.broker.clock.now();
+        page.retain(|entry| subscriber.may_receive(entry.message.topic()) && !entry.message.is_expired(now));
+        Some((page, end))
+    }
+
+    /// Removes a message from [`Self::peek`] that was delivered, durably.
+    ///
+    /// # Errors
+    /// When this node has lost contact with its cluster.
+    #[doc(hidden)]
+    pub async fn acknowledge_peeked(&self, client_id: &str, sequence: u64) -> Result<(), String> {
+        let remove = |(shard, session)| (shard, Op::RemoveEntries { session, sequences: vec![sequence] });
+        crate::dead_letters::commit(&self.broker, self.queue_id(client_id).map(remove).into_iter().collect()).await
     }
 
     fn find_time(&self, name: &str, time: Wall) -> Result<u64, String> {

@@ -1,7 +1,7 @@
 //! `nightjar ctl bridge`: bridges to other brokers, seen and changed.
 
 use super::client::NOT_FOUND;
-use super::dead_letters::{REPLAY_PATH, bridge_destination};
+use super::dead_letters::bridge_destination;
 use super::{AdminSession, table};
 use crate::cli::Failure;
 use clap::Subcommand;
@@ -103,7 +103,7 @@ pub(super) enum Bridge {
         /// The bridge name
         name: String,
     },
-    /// Move the backlog of a bridge that you have renamed in the configuration
+    /// Rename a bridge and keep its backlog
     Rename {
         /// The old name
         old: String,
@@ -229,24 +229,8 @@ impl AdminSession {
 
     /// The old queue is removed last, so an interrupted command loses nothing and can be repeated.
     fn rename_bridge(&self, old: &str, new: &str) -> Result<(), Failure> {
-        let bridges = self.node_items("/api/v1/bridges", true)?;
-        let is_configured = |name: &str| bridges.as_array().into_iter().flatten().any(|bridge| bridge["name"] == name);
-        if is_configured(old) || !is_configured(new) {
-            let text = format!(
-                "rename [bridges.{old}] to [bridges.{new}] in the configuration and reload first. \
-                 For a bridge that was added at run time, add {new} and remove {old} first"
-            );
-            return Err(Failure::Answered { code: 1, text });
-        }
-        let from = bridge_destination(old);
-        let mut parameters = vec![("destination", Some(from.clone())), ("reason", Some("bridge_removed".to_owned()))];
-        let removed = self.client.call(Method::GET, &super::query("/api/v1/dead-letters", &parameters), None)?;
-        if self.queue_length(&from).is_some() || removed["items"][0].is_null() {
-            self.move_messages(&(bridge_path(old) + "/move"), &vec![("to", Some(new.to_owned()))])?;
-            return self.call_bridge(Method::DELETE, old, "", None).map(drop);
-        }
-        parameters.extend([("to", Some(bridge_destination(new))), ("skip_received", Some("true".to_owned()))]);
-        self.move_messages(REPLAY_PATH, &parameters)
+        self.move_messages(&(bridge_path(old) + "/rename"), &vec![("to", Some(new.to_owned()))], "moved")?;
+        self.call_bridge(Method::DELETE, old, "", None).map(drop)
     }
 }
 

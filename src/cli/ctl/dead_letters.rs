@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 const PATH: &str = "/api/v1/dead-letters";
 const MESSAGES_PATH: &str = "/api/v1/dead-letters/messages";
-pub(super) const REPLAY_PATH: &str = "/api/v1/dead-letters/replay";
+const REPLAY_PATH: &str = "/api/v1/dead-letters/replay";
 const QUEUE_COLUMNS: &[(&str, &str)] = &[
     ("ID", "/id"),
     ("DESTINATION", "/destination"),
@@ -109,13 +109,13 @@ impl Selection {
 
 fn advice(cause: &str) -> &str {
     match cause {
-        "no_destination" => "the destination has no persistent session: create it first, or use --to or --to-bridge",
+        "no_destination" => "the session or bridge does not exist: create it first, or use --to or --to-bridge",
         "not_subscribed" => "the destination has no subscription or bridge rule for their topics",
         "denied" => "the destination is not authorized to receive them",
         "other_user" => "the client ID now belongs to another user: name it with --to if that is intended",
         "queue_full" => "the destination's queue is full: repeat the command when it has room",
         "already_received" => {
-            "they arrived while both bridges were subscribed, so the new bridge has them too; discard them from the dead letters"
+            "they arrived while both bridges were subscribed, so the new bridge has them too; nothing needs to be done"
         }
         other => other,
     }
@@ -137,7 +137,7 @@ impl AdminSession {
             DeadLetters::Replay { selection, to, to_bridge } => {
                 let mut parameters = self.existing_selection(selection)?;
                 parameters.push(("to", to_bridge.as_deref().map(bridge_destination).or(to)));
-                self.move_messages(REPLAY_PATH, &parameters)
+                self.move_messages(REPLAY_PATH, &parameters, "replayed")
             }
             DeadLetters::Discard(selection) => {
                 let mut discarded = 0;
@@ -183,7 +183,7 @@ impl AdminSession {
     }
 
     /// Fails if a message that the destination needs is not moved.
-    pub(super) fn move_messages(&self, path: &str, parameters: &Parameters) -> Result<(), Failure> {
+    pub(super) fn move_messages(&self, path: &str, parameters: &Parameters, verb: &str) -> Result<(), Failure> {
         let mut replayed = 0;
         let mut kept: BTreeMap<String, u64> = BTreeMap::new();
         self.for_each_response(&Method::POST, path, parameters, |answer| {
@@ -195,9 +195,7 @@ impl AdminSession {
         })?;
         let lines: Vec<String> =
             kept.iter().map(|(cause, count)| format!("{count} kept: {}\n", advice(cause))).collect();
-        self.print(&json!({"replayed": replayed, "kept": kept}), |_| {
-            format!("{replayed} replayed\n{}", lines.concat())
-        })?;
+        self.print(&json!({"replayed": replayed, "kept": kept}), |_| format!("{replayed} {verb}\n{}", lines.concat()))?;
         if kept.keys().any(|cause| cause != "already_received") {
             return Err(Failure::Answered { code: 1, text: "some messages were not moved".to_owned() });
         }

@@ -24,6 +24,8 @@ use std::path::{Path, PathBuf};
 const FILE: &str = "bridges.toml";
 /// The key that marks a removed bridge.
 const REMOVED: &str = "removed";
+/// The key that names the table of the config file from which a renamed bridge takes its settings.
+const RENAMED_FROM: &str = "renamed_from";
 
 const FILE_HEADER: &str = "\
 # Bridge changes made at run time with `nightjar ctl bridge`, the API or the dashboard.\n\
@@ -93,6 +95,12 @@ pub(super) fn apply_overrides(given: Option<&OverridesFile>, raw: &mut RawConfig
         Ok(values) => values,
         Err(mistake) => return raw.mistakes.push(mistake),
     };
+    let renamed = values.iter().filter_map(|(key, found, _)| match split_key(key)? {
+        (name, RENAMED_FROM) => Some(inherited(raw, found.text()?, name)),
+        _ => None,
+    });
+    let inherited: Vec<_> = renamed.flatten().collect();
+    raw.values.extend(inherited);
     let table = |key: &str| split_key(key).map(|(name, _)| name.to_owned());
     let configured: BTreeSet<String> = raw.values.keys().filter_map(|key| table(key)).collect();
     let has = |name: &str, setting: &str| values.iter().any(|(key, ..)| split_key(key) == Some((name, setting)));
@@ -107,7 +115,7 @@ pub(super) fn apply_overrides(given: Option<&OverridesFile>, raw: &mut RawConfig
             (None, RawValue::Table) if key == "bridges" => {}
             (None, _) => mistake("expected only bridge tables in this file, such as [bridges.hub]".to_owned()),
             (Some((name, REMOVED)), RawValue::Flag(true)) => removed.push(name),
-            (Some((_, REMOVED)), RawValue::Flag(false)) => {}
+            (Some((_, REMOVED)), RawValue::Flag(false)) | (Some((_, RENAMED_FROM)), _) => {}
             (Some((_, REMOVED)), other) => mistake(format!("expected true or false, found {}", other.describe())),
             // Ignore overrides of a bridge that is no longer in the config file.
             (Some((name, _)), _) if !configured.contains(name) && !added(name) => {}
@@ -122,6 +130,16 @@ pub(super) fn apply_overrides(given: Option<&OverridesFile>, raw: &mut RawConfig
     for name in removed {
         raw.values.retain(|key, _| split_key(key).is_none_or(|(of, _)| of != name));
     }
+}
+
+/// The settings of the bridge `old` that the bridge `new` does not have itself, under their new keys.
+fn inherited(raw: &RawConfig, old: &str, new: &str) -> Vec<(String, (RawValue, Origin))> {
+    let prefix = format!("bridges.{old}.");
+    let renamed = raw
+        .values
+        .iter()
+        .filter_map(|(key, value)| Some((format!("bridges.{new}.{}", key.strip_prefix(&prefix)?), value.clone())));
+    renamed.filter(|(key, _)| !raw.values.contains_key(key)).collect()
 }
 
 /// Splits a key into bridge and setting. The setting is empty for a table.
@@ -230,6 +248,36 @@ impl BridgeOverrides {
         if let Some(changed) = self.0.get_mut(bridge) {
             changed.settings.remove(field);
         }
+        self.0.retain(|_, changed| *changed != BridgeOverride::default());
+        Ok(())
+    }
+
+    /// The new name of a renamed bridge of the config file.
+    #[doc(hidden)]
+    pub fn new_name(&self, old: &str) -> Option<&str> {
+        let is_renamed =
+            |changed: &BridgeOverride| changed.settings.get(RENAMED_FROM).and_then(RawValue::text) == Some(old);
+        self.0.iter().find(|(_, changed)| is_renamed(changed)).map(|(name, _)| name.as_str())
+    }
+
+    /// Renames a bridge. `configured` says whether the config file has the old and the new name.
+    ///
+    /// # Errors
+    /// When the new name is invalid, or belongs to another bridge of the config file.
+    #[doc(hidden)]
+    pub fn rename(&mut self, old: &str, new: &str, configured: [bool; 2]) -> Result<(), String> {
+        check_setting(new, "address")?;
+        let mut renamed = self.0.get(old).cloned().unwrap_or_default();
+        let earlier = renamed.settings.remove(RENAMED_FROM);
+        match configured[0].then(|| RawValue::Text(old.to_owned())).or(earlier) {
+            Some(table) if table.text() == Some(new) => {}
+            _ if configured[1] => {
+                return Err("the configuration file defines another bridge with the new name".to_owned());
+            }
+            table => renamed.settings.extend(table.map(|table| (RENAMED_FROM.to_owned(), table))),
+        }
+        self.remove(old, configured[0]);
+        self.0.insert(new.to_owned(), renamed);
         self.0.retain(|_, changed| *changed != BridgeOverride::default());
         Ok(())
     }

@@ -113,6 +113,8 @@ impl Shard {
                     self.retire(session, reason, now, effects);
                 }
             }
+            Op::CountMissed { session, messages } => self.count_missed_qos0(session, messages),
+            Op::SetBridgeOptions { session, options } => self.set_bridge_options(session, options),
             Op::EnableLedger => self.enable_ledger(),
             Op::SetOwnExpiry { client_id, epoch } => self.set_own_expiry(&client_id, epoch),
             Op::Discard { queue, reason, sequences } => {

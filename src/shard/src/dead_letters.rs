@@ -126,6 +126,13 @@ impl Shard {
         self.dead_letters.totals
     }
 
+    /// The number of dead letters.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn dead_letter_count(&self) -> u64 {
+        self.dead_letters.totals.iter().map(|totals| totals.messages).sum()
+    }
+
     /// Appends dead letters without removing them from any queue. Only an import may call this directly.
     #[doc(hidden)]
     pub fn add_dead_letters(

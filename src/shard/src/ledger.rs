@@ -63,19 +63,34 @@ reasons! {
     Evicted = "evicted",
     /// An operator discarded a dead letter.
     Erased = "erased",
+    /// A QoS 0 message was not queued for a bridge that was disconnected.
+    Qos0Offline = "qos0_offline",
+    /// A member of a shared subscription disconnected without confirming a QoS 2 message, which no other member may get.
+    Unconfirmed = "unconfirmed",
+    /// By its arrival time, the message was also queued under the new name of its bridge.
+    Duplicate = "duplicate",
 }
 
 impl Reason {
     /// Whether messages are kept as dead letters for this reason. Otherwise they are only counted.
     #[must_use]
     pub fn keeps_message(self) -> bool {
-        !matches!(self, Self::QueueFull | Self::Expired | Self::ClientRequest | Self::Evicted | Self::Erased)
+        !matches!(
+            self,
+            Self::QueueFull
+                | Self::Expired
+                | Self::ClientRequest
+                | Self::Evicted
+                | Self::Erased
+                | Self::Qos0Offline
+                | Self::Unconfirmed
+        )
     }
 
     /// Whether dead letters with this reason raise an alert.
     #[must_use]
     pub fn needs_attention(self) -> bool {
-        !matches!(self, Self::SessionExpired | Self::QueueAge)
+        !matches!(self, Self::SessionExpired | Self::QueueAge | Self::Duplicate)
     }
 
     /// Parses the reason of a dead letter.
@@ -118,6 +133,18 @@ pub(crate) struct Exceptions {
     undelivered: ReasonCounts,
     /// The undelivered messages that never got a sequence.
     pub(crate) never_queued: u64,
+    bridge: Option<BridgeOptions>,
+}
+
+/// How messages are queued for a bridge. It is stored for the nodes whose configuration lacks that bridge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BridgeOptions {
+    /// `queue_age` in milliseconds, or 0.
+    pub max_age: u64,
+    /// Whether QoS 0 messages are queued.
+    pub queue_qos0: bool,
+    /// Whether the remote is a sink.
+    pub is_sink: bool,
 }
 
 /// What has become of a queue's messages. `accepted` is the sum of the other fields.
@@ -142,11 +169,19 @@ pub(crate) fn count(ledger: &mut Option<ShardLedger>, session: &mut Session, rea
 }
 
 impl Session {
+    /// The options with which a bridge last used this session.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn bridge_options(&self) -> Option<BridgeOptions> {
+        self.ledger.exceptions.as_ref()?.bridge
+    }
+
     /// What has become of the queue's messages.
     #[doc(hidden)]
     #[must_use]
     pub fn account(&self) -> Account {
-        let Exceptions { undelivered, never_queued } = self.ledger.exceptions.as_deref().cloned().unwrap_or_default();
+        let Exceptions { undelivered, never_queued, .. } =
+            self.ledger.exceptions.as_deref().cloned().unwrap_or_default();
         let accepted = (self.queue.next() - FIRST_SEQUENCE).saturating_sub(self.ledger.uncounted) + never_queued;
         let queued = self.queue.len();
         let delivered = accepted.saturating_sub(queued + undelivered.values().sum::<u64>());
@@ -214,6 +249,20 @@ impl Shard {
         session.rows.queue_dirty = true;
         mark_dirty(&mut self.dirty_sessions, session);
         was_queued
+    }
+
+    pub(crate) fn count_missed_qos0(&mut self, id: SessionId, messages: u64) {
+        let Some(session) = self.sessions.get_mut(&id) else { return };
+        count(&mut self.ledger, session, Reason::Qos0Offline, messages);
+        session.ledger.exceptions.get_or_insert_default().never_queued += messages;
+        mark_dirty(&mut self.dirty_sessions, session);
+    }
+
+    pub(crate) fn set_bridge_options(&mut self, id: SessionId, options: BridgeOptions) {
+        let Some(session) = self.sessions.get_mut(&id) else { return };
+        session.ledger.exceptions.get_or_insert_default().bridge = Some(options);
+        session.rows.queue_dirty = true;
+        mark_dirty(&mut self.dirty_sessions, session);
     }
 
     pub(crate) fn set_own_expiry(&mut self, client_id: &str, epoch: u64) {

@@ -66,7 +66,7 @@ pub use shard::{RetainedMessage, Shard};
 pub mod internal {
     pub use crate::dead_letters::{DeadLetterInfo, DeadLetterTotals};
     pub use crate::effect::Effect;
-    pub use crate::ledger::{Account, Reason, ReasonCounts};
+    pub use crate::ledger::{Account, BridgeOptions, Reason, ReasonCounts};
     pub use crate::op::Op;
     pub use crate::stored_entry::{ArrivalTime, History, StoredEntry};
 }

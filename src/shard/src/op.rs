@@ -6,7 +6,7 @@
 use crate::assignments::Holder;
 use crate::delayed::{DelayedId, DelayedMessage};
 use crate::large_messages::{MAX_COPIED, THRESHOLD};
-use crate::ledger::Reason;
+use crate::ledger::{BridgeOptions, Reason};
 use crate::reserve::QueueKey;
 use crate::stored_entry::StoredEntry;
 use nightjar_base::{Overflow, SessionId, ShardId, Wall};
@@ -438,6 +438,20 @@ pub enum Op {
         sequences: Vec<u64>,
         /// How they are counted. `None` if they were replayed to another shard.
         reason: Option<Reason>,
+    },
+    /// Counts QoS 0 messages that were not queued for a disconnected bridge.
+    CountMissed {
+        /// The bridge's session.
+        session: SessionId,
+        /// The number of messages.
+        messages: u64,
+    },
+    /// Stores how messages are queued for a bridge.
+    SetBridgeOptions {
+        /// The bridge's session.
+        session: SessionId,
+        /// The options.
+        options: BridgeOptions,
     },
 }
 

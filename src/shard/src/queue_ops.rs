@@ -301,6 +301,8 @@ impl Shard {
             }
         }
         if !over.is_empty() {
+            let unconfirmed = over.iter().filter(|sequence| session.queue.is_live(**sequence)).count();
+            ledger::count(&mut self.ledger, session, Reason::Unconfirmed, unconfirmed as u64);
             self.remove_entries(queue, &over);
         }
         let Some(session) = self.sessions.get_mut(&queue).filter(|_| !returned.is_empty()) else { return };

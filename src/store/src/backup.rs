@@ -50,7 +50,7 @@ impl ShardTotals {
         Self {
             users: (users + groups + roles) as u64,
             sessions: shard.session_count() as u64,
-            queued: shard.queued_messages() + shard.delayed_count() as u64,
+            queued: shard.queued_messages() + shard.delayed_count() as u64 + shard.dead_letter_count(),
             queued_bytes: shard.queued_bytes(),
             retained: shard.retained_count() as u64,
             retained_bytes: shard.retained_bytes(),

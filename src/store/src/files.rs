@@ -198,7 +198,7 @@ impl Files for DiskFiles {
     }
 
     fn capacity(&self) -> Option<u64> {
-        statvfs(&self.folder).ok().map(|space| space.f_blocks.saturating_mul(space.f_frsize))
+        disk::capacity(&self.folder)
     }
 
     fn is_volatile(&self) -> bool {

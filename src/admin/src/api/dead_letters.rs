@@ -69,8 +69,6 @@ pub(crate) struct PayloadQuery {
 pub(crate) struct ReplayQuery {
     /// A destination to use instead of the original one.
     to: Option<String>,
-    /// Whether to keep the messages that arrived while the destination was already subscribed to their topics.
-    skip_received: Option<bool>,
 }
 
 /// Dead letters with the same destination and reason.
@@ -235,11 +233,11 @@ pub(crate) async fn replay(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Query(query): Query<SelectionQuery>,
-    Query(ReplayQuery { to, skip_received }): Query<ReplayQuery>,
+    Query(ReplayQuery { to }): Query<ReplayQuery>,
     Query(page): Query<PageQuery>,
     uri: Uri,
 ) -> ApiResult<Replayed> {
-    let replay = Replay { selection: query.parse(true)?, to, skips_received: skip_received == Some(true) };
+    let replay = Replay { selection: query.parse(true)?, to };
     let mut cursor = decode_cursor(&page)?;
     caller.audit("replay dead letters", uri.query().unwrap_or_default());
     state.handle.catch_up().await.map_err(unavailable)?;
@@ -285,8 +283,8 @@ pub(crate) struct RenameQuery {
     to: String,
 }
 
-/// Moves the backlog of a bridge that is no longer configured.
-pub(crate) async fn move_backlog(
+/// Renames a bridge, unless its configuration has been renamed already, and moves its backlog.
+pub(crate) async fn rename_bridge(
     State(state): State<Arc<AdminState>>,
     Extension(caller): Extension<Caller>,
     Path(name): Path<String>,
@@ -294,14 +292,26 @@ pub(crate) async fn move_backlog(
     Query(page): Query<PageQuery>,
 ) -> ApiResult<Replayed> {
     state.handle.catch_up().await.map_err(unavailable)?;
-    if name == to || !state.node.missing_bridges().contains_key(&name) {
-        return Err(ApiError::new(
-            StatusCode::CONFLICT,
-            "expected the old name of a bridge that still has a queue: rename it in the configuration of every node, and reload",
-        ));
+    let conflict = |why| Err(ApiError::new(StatusCode::CONFLICT, why));
+    if !state.handle.has_session(&format!("{BRIDGE_PREFIX}{name}")) {
+        return Err(ApiError::not_found("bridge"));
     }
-    caller.audit("move bridge backlog", &format!("{name} to {to}"));
+    // During a rolling upgrade no queue has an account, and older nodes could not read the change.
+    if state.handle.account(&format!("{BRIDGE_PREFIX}{name}")).is_none() {
+        return conflict("a node runs an older release: finish the upgrade first");
+    }
+    caller.audit("rename bridge", &format!("{name} to {to}"));
+    if state.node.bridge(&name).is_some() {
+        state.node.rename_bridge(&name, &to).await?;
+    }
+    if !state.node.missing_bridges().contains_key(&name) {
+        return conflict("another node still has the old bridge: reload that node, and repeat the command");
+    }
+    if state.node.bridge(&to).is_none() {
+        return conflict("neither name is configured: restore the bridge's configuration first");
+    }
     let [from, to] = [name, to].map(|name| format!("{BRIDGE_PREFIX}{name}"));
+    state.handle.hand_over_subscriptions(&from, &to).await.map_err(unavailable)?;
     let mut sequence = decode_cursor(&page)?;
     let is_late = timer(&state);
     let mut outcome = ReplayOutcome::default();

@@ -3,7 +3,6 @@
 use crate::http::response::{ApiError, ApiResult, Json, Name};
 use crate::state::AdminState;
 use axum::extract::State;
-use nightjar_broker::BRIDGE_PREFIX;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,10 +21,6 @@ pub(crate) struct QueueAccount {
     dead: BTreeMap<&'static str, u64>,
     /// The messages that were dropped, by reason.
     discarded: BTreeMap<&'static str, u64>,
-    /// Only for bridges: the QoS 0 messages that this node has dropped since its start because the bridge was
-    /// disconnected. They are not included in `accepted`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    missed_qos0: Option<u64>,
 }
 
 impl QueueAccount {
@@ -45,7 +40,6 @@ impl QueueAccount {
             queued: account.queued,
             dead: counts(true),
             discarded: counts(false),
-            missed_qos0: name.starts_with(BRIDGE_PREFIX).then(|| state.handle.missed_qos0(name)),
         })
     }
 }

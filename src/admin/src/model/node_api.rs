@@ -78,6 +78,16 @@ pub trait NodeApi: Send + Sync {
     /// Maps a topic by the bridge's rules; `None` if there is no such bridge.
     fn map_topic(&self, bridge: &str, topic: &str) -> Option<MappedTopic>;
 
+    /// Gives a bridge another name at all nodes. Its old queue remains, as that of a missing bridge.
+    #[doc(hidden)]
+    fn rename_bridge<'a>(
+        &'a self,
+        _old: &'a str,
+        _new: &'a str,
+    ) -> future::BoxFuture<'a, Result<(), BridgeChangeError>> {
+        Box::pin(async { Err(BridgeChangeError::Unknown) })
+    }
+
     /// Changes a bridge permanently at all nodes. On an error nothing has changed.
     fn change_bridge<'a>(
         &'a self,

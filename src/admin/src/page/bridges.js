@@ -183,7 +183,6 @@ function accountFacts(account) {
     ['Queued', count(account.queued)],
     ['Became dead letters', byReason(account.dead)],
     ['Discarded', byReason(account.discarded)],
-    ['QoS 0 missed on this node', count(account.missed_qos0)],
   ];
 }
 

@@ -423,11 +423,12 @@ operations! {
             503 => NOT_AGREED,
         }
     }
-    "/api/v1/bridges/{bridge}/move" in bridges {
-        /// Moves the backlog of a bridge that is no longer configured to another bridge.
-        post move_backlog = dead_letters::move_backlog {
+    "/api/v1/bridges/{bridge}/rename" in bridges {
+        /// Renames a bridge and moves its backlog. Delete the old bridge afterwards.
+        post rename_bridge = dead_letters::rename_bridge {
             200 => "The number of moved messages, and of those that remain in the old queue.",
-            409 => "The bridge is still configured, or has no queue.",
+            404 => "No bridge with this name has a queue.",
+            409 => "The new name cannot be used, or the nodes differ.",
             503 => LOST_TOUCH,
         }
     }

@@ -48,7 +48,7 @@ pub fn export(
     progress: &mut dyn FnMut(u64, u64),
 ) -> io::Result<Exported> {
     let messages = |shard: &Shard| {
-        (shard.retained_count() + shard.delayed_count()) as u64 + shard.queued_messages() + dead_letter_count(shard)
+        (shard.retained_count() + shard.delayed_count()) as u64 + shard.queued_messages() + shard.dead_letter_count()
     };
     let all = contents.shards().iter().map(messages).sum();
     let progress = &mut |done| progress(done, all);
@@ -56,7 +56,7 @@ pub fn export(
     let mut exporter = Exporter { contents, selector, out, progress, exported };
     let has_backlog = |session: &&Session| session.client_id().starts_with(BRIDGE_PREFIX) && session.queued() > 0;
     let needs_newest = |shard: &Shard| {
-        shard.has_ledger() && (dead_letter_count(shard) > 0 || shard.sessions_where(has_backlog).next().is_some())
+        shard.has_ledger() && (shard.dead_letter_count() > 0 || shard.sessions_where(has_backlog).next().is_some())
     };
     let format = if contents.shards().iter().any(needs_newest) { FORMAT } else { 1 };
     let version = env!("CARGO_PKG_VERSION").to_owned();
@@ -286,8 +286,4 @@ fn queued_line(entry: &Entry, qos: QoS) -> MessageLine {
         subscription_identifiers: entry.identifiers.iter().flat_map(|ids| ids.iter().copied()).collect(),
         ..line
     }
-}
-
-fn dead_letter_count(shard: &Shard) -> u64 {
-    shard.dead_letter_totals().iter().map(|totals| totals.messages).sum()
 }

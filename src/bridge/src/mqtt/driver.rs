@@ -8,7 +8,7 @@ use crate::mqtt::link::{Action, BrokerIdentity, End, Link, LocalBroker, Note, No
 use crate::mqtt::splice::LocalLimits;
 use crate::queue::{Node, Queue};
 use crate::task::{BridgeCommand, Commands};
-use nightjar_broker::internal::Start;
+use nightjar_broker::internal::StoredEntry;
 use nightjar_broker::{
     BridgeQueue, BridgeSessionState, Listener, OtherWay, RetainedValue, bridge_session_topic,
     bridge_subscriptions_topic, bridge_values_topic,
@@ -270,7 +270,7 @@ impl MqttRemote {
                 queue.announce_dead_letter(&why.describe(), message.as_ref()).await?;
             }
             if qos > nightjar_mqtt::QoS::AtMostOnce {
-                let entry = queue.node.handle.bridge_entry(&queue.client_id, packet_id);
+                let entry = queue.node.handle.bridge_entry(&queue.client_id, packet_id)?;
                 letters.extend(entry.map(|entry| (entry, why.stored(), why.describe())));
             }
             finished.push((packet_id, qos));
@@ -309,6 +309,9 @@ impl MqttRemote {
                 }
                 Action::ResendRetained { topic, qos, older } => {
                     handle.send_retained_again(&queue.client_id, &topic, qos, older);
+                }
+                Action::Acknowledge { sequence } => {
+                    handle.acknowledge_peeked(&queue.client_id, sequence).await.map_err(End::Lost)?
                 }
                 Action::ObserveClock(clock) => handle.observe_clock(&clock),
                 Action::RecordRoundTrip(time) => handle.record_round_trip(time),
@@ -368,9 +371,8 @@ struct ThisBroker {
 }
 
 impl LocalBroker for ThisBroker {
-    fn queued_topics(&self, from: u64) -> Vec<(u64, u64)> {
-        let page = self.node.handle.browse(&self.client_id, Start::Sequence(from), usize::MAX).unwrap_or_default();
-        page.iter().map(|entry| (entry.sequence, nightjar_base::fnv1a(entry.message.topic_bytes()))).collect()
+    fn peek(&self, from: u64) -> Option<(Vec<StoredEntry>, u64)> {
+        self.node.handle.peek(&self.client_id, from)
     }
 
     fn identity(&self) -> BrokerIdentity {

@@ -358,7 +358,9 @@ impl RetainedHere {
         let has_changed = is_own && before.is_some_and(|before| before != value);
         let Some(ours) = (self.lookup)(here) else {
             let is_deleted_since = self.newer.as_ref().is_some_and(|newer| newer.sent.contains(&hash(here)));
-            if is_deleted_since && before == Some(hash_value(b"")) && stamp.is_some() {
+            // A Nightjar keeps its value when it acknowledges an older one, and the deletion may be queued behind that.
+            let was_here = self.values.was_replaced((hash_topic((there, here)), value));
+            if is_deleted_since && (before == Some(hash_value(b"")) || was_here) && stamp.is_some() {
                 // The deletion has crossed it. What was published after that arrives by itself.
                 return Replayed::Overtaken;
             }

@@ -9,7 +9,7 @@
 use nightjar_base::fnv1a;
 use nightjar_broker::internal::StoredEntry;
 use nightjar_sink::{Record, Rejection};
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 
 /// Bytes that may be buffered in addition to two batches.
 const SPARE_BYTES: usize = 4 << 20;
@@ -56,6 +56,7 @@ struct Lane {
 }
 
 /// The messages that were read from the queue and are not acknowledged.
+#[derive(Default)]
 pub(super) struct Batches {
     lanes: Vec<Lane>,
     max_messages: usize,
@@ -64,16 +65,20 @@ pub(super) struct Batches {
     held: Vec<(Item, String)>,
     /// How many of them have failed with an error that blames no message.
     failed: usize,
+    /// All messages on these topics are held, while other topics are tried.
+    blocked: HashSet<String>,
     dead: VecDeque<DeadLetter>,
     /// The number of messages and their memory, including batches in flight.
     count: usize,
     memory: usize,
+    /// How many of them have bypassed the queue.
+    pub(super) unqueued: u64,
 }
 
 impl Batches {
     pub(super) fn new(lanes: usize, max_messages: usize, max_bytes: usize) -> Self {
         let lanes = (0..lanes).map(|_| Lane::default()).collect();
-        Self { lanes, max_messages, max_bytes, held: Vec::new(), failed: 0, dead: VecDeque::new(), count: 0, memory: 0 }
+        Self { lanes, max_messages, max_bytes, ..Self::default() }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -88,7 +93,9 @@ impl Batches {
     pub(super) fn push(&mut self, item: Item, encoded: Result<(), &str>) {
         self.count += 1;
         self.memory += item.memory();
+        self.unqueued += u64::from(item.entry.is_none());
         match encoded {
+            Ok(()) if self.blocked.contains(&item.record.topic) => self.held.push((item, String::new())),
             Ok(()) => self.lane_of(&item).items.push_back(item),
             Err(why) => self.dead.push_back(DeadLetter { item, why: why.to_owned(), is_too_large: false }),
         }
@@ -132,7 +139,23 @@ impl Batches {
         self.release_held();
     }
 
+    /// Records that the sink has accepted a control message, so the held topics are at fault.
+    pub(super) fn blame_held(&mut self) {
+        let topics: HashSet<&str> = self.held.iter().map(|(item, _)| item.record.topic.as_str()).collect();
+        for item in self.lanes.iter_mut().flat_map(|lane| &mut lane.items) {
+            item.is_last_attempt |= topics.contains(item.record.topic.as_str());
+        }
+        self.release_held();
+    }
+
+    /// The hashes of the local topics of the waiting and held messages.
+    pub(super) fn topics(&self) -> impl Iterator<Item = u64> {
+        let items = self.lanes.iter().flat_map(|lane| &lane.items).chain(self.held.iter().map(|(item, _)| item));
+        items.map(|item| fnv1a(item.record.message.topic_bytes()))
+    }
+
     fn release_held(&mut self) {
+        self.blocked.clear();
         let has_failures = std::mem::take(&mut self.failed) > 0;
         if self.held.len() == 1 && !has_failures {
             return self.give_up_held();
@@ -148,26 +171,25 @@ impl Batches {
         }
     }
 
-    /// Records that a batch keeps failing, although the error blames no message. Returns how many messages have failed
-    /// alone since the last success.
-    pub(super) fn failed(&mut self, lane: usize, mut batch: Vec<Item>, why: String) -> usize {
+    /// Records that a batch keeps failing, although the error blames no message. `may_reorder` allows the next message of
+    /// the same topic as a test.
+    pub(super) fn failed(&mut self, lane: usize, mut batch: Vec<Item>, why: String, may_reorder: bool) {
         let is_alone = batch.len() == 1;
         let Some(item) = batch.pop_if(|item| is_alone && !item.is_last_attempt) else {
-            self.rejected(lane, batch, Rejection::Invalid, why);
-            return self.failed;
+            return self.rejected(lane, batch, Rejection::Invalid, why);
         };
         let topic = item.record.topic.clone();
-        self.held.push((Item { has_failed: true, ..item }, why.clone()));
+        self.held.push((Item { has_failed: true, ..item }, why));
+        self.failed += 1;
         // Another topic is the better test, and trying it first cannot reorder this topic.
-        if self.lanes.iter().flat_map(|lane| &lane.items).any(|item| item.record.topic != topic) {
+        if !may_reorder || self.lanes.iter().flat_map(|lane| &lane.items).any(|item| item.record.topic != topic) {
             let (same, others): (VecDeque<_>, _) =
                 self.lanes[lane].items.drain(..).partition(|item| item.record.topic == topic);
-            self.held.extend(same.into_iter().map(|item| (item, why.clone())));
+            self.held.extend(same.into_iter().map(|item| (item, String::new())));
             self.lanes[lane].sizes = vec![1; others.len().min(1)];
             self.lanes[lane].items = others;
+            self.blocked.insert(topic);
         }
-        self.failed += 1;
-        self.failed
     }
 
     /// Whether a search for failing messages is unfinished, or `batch` is its last step.
@@ -175,9 +197,10 @@ impl Batches {
         self.failed > 0 || batch.iter().any(|item| item.is_last_attempt)
     }
 
-    /// The last error, if messages have failed and no other message is left to try.
-    pub(super) fn only_failed(&self) -> Option<&str> {
-        self.only_held().filter(|_| self.failed > 0).map(|(_, why)| why)
+    /// The first error, if `max_attempts` messages have failed or no other message is left to try.
+    pub(super) fn search_error(&self, max_attempts: usize) -> Option<String> {
+        let has_ended = self.failed >= max_attempts || (self.failed > 0 && self.only_held().is_some());
+        self.held.first().filter(|_| has_ended).map(|(_, why)| why.clone())
     }
 
     /// Records that the sink has rejected a batch of `lane`.
@@ -219,6 +242,7 @@ impl Batches {
 
     fn forget(&mut self, item: &Item) {
         self.count -= 1;
+        self.unqueued -= u64::from(item.entry.is_none());
         self.memory -= item.memory();
     }
 }

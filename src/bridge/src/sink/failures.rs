@@ -8,7 +8,7 @@ const MIN_DURATION_MS: u64 = 3_000;
 /// The most messages that one connection tries in vain.
 const MAX_ATTEMPTS: usize = 64;
 
-/// The connections in a row that have ended with an error response for the same first message.
+/// The connections in a row that have ended with an error for the same first message.
 #[derive(Debug, Default)]
 pub(super) struct Failures {
     sequence: Option<u64>,
@@ -17,7 +17,7 @@ pub(super) struct Failures {
 }
 
 impl Failures {
-    /// Records an error response to the batch that begins with `sequence`. Returns whether to search.
+    /// Records an error of the batch that begins with `sequence`. Returns whether to search.
     pub(super) fn record(&mut self, sequence: Option<u64>, now: Tick) -> bool {
         if sequence != self.sequence {
             *self = Self { sequence, count: 0, since: now };

@@ -26,6 +26,7 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 const HOLD_MS: u64 = 2_000;
 /// How long the search for failing messages continues after it has begun or has found one.
 const SEARCH_MS: u64 = 10_000;
+const CONTROLS_PER_CONNECTION: usize = 16;
 /// A rate limit allows a burst of a second's worth divided by this.
 const BURST_DIVISOR: u64 = 10;
 
@@ -105,6 +106,7 @@ impl<'a> Forwarder<'a> {
         let _ = task::timeout(FINISH_TIMEOUT, finish).await;
         self.writes.clear();
         let uptime_ms = self.connected_at.map(|at| self.now().since(at));
+        self.queue.node.handle.count_missed_qos0(&self.queue.client_id, self.batches.unqueued);
         self.reader.close().await;
         self.queue.status.update(|status| status.in_flight = 0);
         Outcome { uptime_ms, error }
@@ -114,13 +116,22 @@ impl<'a> Forwarder<'a> {
         let mut poll = task::interval(POLL_INTERVAL);
         loop {
             self.read().await?;
-            if let Some(why) = self.batches.only_failed() {
-                self.remote.is_failing = true;
-                return Err(why.to_owned());
+            let stall = self.batches.search_error(self.remote.failures.max_attempts()).or_else(|| self.resolve_held());
+            if let Some(why) = stall.as_ref().filter(|_| self.writes.is_empty()) {
+                self.remote.is_failing = tokio::select! {
+                    _ = commands.changed() => return Ok(()),
+                    is_accepted = self.look_ahead() => !is_accepted?,
+                };
+                if self.remote.is_failing {
+                    return Err(why.clone());
+                }
+                continue;
             }
             // A later batch moves the sink's progress past a dead letter, so the dead letter is stored first.
             self.store_dead_letters().await?;
-            self.start_writes();
+            if stall.is_none() {
+                self.start_writes();
+            }
             self.reader.flush()?;
             self.queue.status.update(|status| status.in_flight = self.batches.len());
             if self.connected_at.is_none() && !self.remote.is_failing {
@@ -133,7 +144,7 @@ impl<'a> Forwarder<'a> {
                 _ = commands.changed() => return Ok(()),
                 Some(written) = self.writes.next() => self.on_written(written)?,
                 Some(why) = async { lost?.await.ok() } => return Err(why),
-                _ = poll.tick() => if self.poll()? {
+                _ = poll.tick() => if self.poll() {
                     return Ok(());
                 },
                 () = task::sleep_until(now, self.next_write), if now < self.next_write => {}
@@ -194,11 +205,7 @@ impl<'a> Forwarder<'a> {
             // A commit would move the sink's position past the held messages.
             let is_probe = writer.is_ordered() && self.batches.has_held();
             self.writes.push(Box::pin(async move {
-                let records: Vec<&Record> = batch.iter().map(|item| &item.record).collect();
-                let write =
-                    async { if is_probe { writer.probe(&records).await } else { writer.write(&records).await } };
-                let result = task::timeout(timeout, write).await;
-                let result = result.unwrap_or_else(|_| Err(WriteError::retry("no response within ack_timeout")));
+                let result = write(&mut writer, &batch, is_probe, timeout).await;
                 Written { lane, writer, batch, is_probe, result }
             }));
         }
@@ -216,17 +223,17 @@ impl<'a> Forwarder<'a> {
                     self.search_until = self.last_activity;
                 }
                 self.batches.accepted(&batch);
-                (self.remote.is_failing, self.remote.is_rejecting) = (false, false);
-                self.remote.retry_hint.has_progressed = true;
+                self.record_success();
             }
             Err(WriteError { why, rejection: Some(rejection), .. }) => {
                 self.batches.rejected(lane, batch, rejection, why)
             }
-            Err(WriteError { why, is_response: true, retry_after: None, .. }) if self.suspects(&batch) => {
-                if self.batches.failed(lane, batch, why.clone()) >= self.remote.failures.max_attempts() {
-                    self.remote.is_failing = true;
-                    return Err(why);
-                }
+            // Only an HTTP writer is usable without a response. Timeouts make the search slow, so an outage may well end
+            // during it, and must not reorder a topic.
+            Err(WriteError { why, is_response, retry_after: None, .. })
+                if (is_response || !writer.is_ordered()) && self.suspects(&batch) =>
+            {
+                self.batches.failed(lane, batch, why, is_response);
             }
             Err(WriteError { why, retry_after, .. }) => {
                 let hint = &mut self.remote.retry_hint;
@@ -240,7 +247,7 @@ impl<'a> Forwarder<'a> {
         Ok(())
     }
 
-    /// Records an error response. Returns whether a message of the batch may be its cause.
+    /// Records an error. Returns whether a message of the batch may be its cause.
     fn suspects(&mut self, batch: &[Item]) -> bool {
         let now = self.now();
         if self.batches.is_searching(batch) {
@@ -253,36 +260,76 @@ impl<'a> Forwarder<'a> {
     }
 
     /// Samples the queue. Returns whether the bridge has no reason to stay connected.
-    fn poll(&mut self) -> Result<bool, String> {
+    fn poll(&mut self) -> bool {
         let (state, now) = (self.queue.state(), self.now());
         self.queue.status.record_queue(&state, now);
-        if self.held_since.is_some_and(|since| now.since(since) >= HOLD_MS) {
-            self.resolve_held()?;
-        }
         if state.messages > 0 || self.batches.len() > 0 {
-            return Ok(false);
+            return false;
         }
         self.remote.is_failing = false;
         let bridge = &self.queue.config.bridge;
         let is_idle = bridge.start == Start::Lazy && now.since(self.last_activity) >= millis(bridge.idle_timeout);
-        Ok(is_idle || bridge.mode == Mode::Draining)
+        is_idle || bridge.mode == Mode::Draining
     }
 
-    /// Decides about held messages when no other message is left to try. One rejection is blamed on the message.
-    /// Several in a row are blamed on the endpoint, and the messages stay in the queue.
-    fn resolve_held(&mut self) -> Result<(), String> {
-        let Some((count, why)) = self.batches.only_held() else { return Ok(()) };
-        let was_rejecting = std::mem::replace(&mut self.remote.is_rejecting, true);
-        if was_rejecting || count > 1 {
-            self.remote.is_failing = true;
-            return Err(format!(
+    /// Decides about held messages when no other message has followed. One rejection is blamed on the message. Several in
+    /// a row are blamed on the endpoint, and its error is returned.
+    fn resolve_held(&mut self) -> Option<String> {
+        self.held_since.filter(|since| self.now().since(*since) >= HOLD_MS)?;
+        let (count, why) = self.batches.only_held()?;
+        if std::mem::replace(&mut self.remote.is_rejecting, true) || count > 1 {
+            return Some(format!(
                 "the remote rejects every message, so they stay queued (check address and format or statement, or set \
                  hold_rejected = false to make them dead letters): {why}"
             ));
         }
         self.batches.give_up_held();
         self.held_since = None;
-        Ok(())
+        None
+    }
+
+    /// Tries messages from behind the window. Returns whether the sink accepts one.
+    async fn look_ahead(&mut self) -> Result<bool, String> {
+        self.batches.topics().for_each(|topic| self.remote.look_ahead.record(topic));
+        self.remote.look_ahead.repeat(CONTROLS_PER_CONNECTION);
+        for _ in 0..CONTROLS_PER_CONNECTION {
+            if self.send_control().await? {
+                return Ok(true);
+            }
+            task::yield_now().await;
+        }
+        Ok(false)
+    }
+
+    async fn send_control(&mut self) -> Result<bool, String> {
+        let (handle, client_id) = (&self.queue.node.handle, &self.queue.client_id);
+        let unread = self.reader.first_unread();
+        let Some(entry) = self.remote.look_ahead.find(|from| handle.peek(client_id, from.max(unread))) else {
+            return Ok(false);
+        };
+        let (Some(mut item), Some(writer)) = (self.reader.control(self.queue, &entry), self.idle[0].as_mut()) else {
+            return Ok(false);
+        };
+        let is_probe = writer.is_ordered();
+        let timeout = self.queue.config.bridge.ack_timeout;
+        if self.remote.sink.encode(&mut item.record).is_err()
+            || write(writer, &[item], is_probe, timeout).await.is_err()
+        {
+            return Ok(false);
+        }
+        if !is_probe {
+            handle.acknowledge_peeked(client_id, entry.sequence).await?;
+            self.queue.status.counts().acknowledged.add(1);
+        }
+        self.batches.blame_held();
+        self.held_since = None;
+        self.record_success();
+        Ok(true)
+    }
+
+    fn record_success(&mut self) {
+        (self.remote.is_failing, self.remote.is_rejecting, self.remote.look_ahead) = Default::default();
+        self.remote.retry_hint.has_progressed = true;
     }
 
     async fn report_connected(&mut self) {
@@ -299,4 +346,11 @@ impl<'a> Forwarder<'a> {
     fn now(&self) -> Tick {
         self.queue.node.clock.tick()
     }
+}
+
+/// Writes a batch, or only tests it.
+async fn write(writer: &mut Writer, batch: &[Item], is_probe: bool, timeout: Duration) -> Result<(), WriteError> {
+    let records: Vec<&Record> = batch.iter().map(|item| &item.record).collect();
+    let write = async { if is_probe { writer.probe(&records).await } else { writer.write(&records).await } };
+    task::timeout(timeout, write).await.unwrap_or_else(|_| Err(WriteError::retry("no response within ack_timeout")))
 }

@@ -14,6 +14,7 @@ mod reader;
 
 use crate::destination::{Outcome, RetryHint};
 use crate::internal::tls_settings;
+use crate::look_ahead::LookAhead;
 use crate::queue::Queue;
 use crate::task::Commands;
 use forward::Forwarder;
@@ -40,13 +41,21 @@ pub(crate) struct SinkRemote {
     /// The sink has rejected a message, and has accepted none since.
     is_rejecting: bool,
     failures: failures::Failures,
+    look_ahead: LookAhead,
     retry_hint: RetryHint,
 }
 
 impl SinkRemote {
     pub(crate) fn new(bridge: &Bridge, settings: &nightjar_config::Sink) -> Self {
         let (sink, retry_hint) = (Sink::for_bridge(bridge, settings), RetryHint::default());
-        Self { sink, is_failing: false, is_rejecting: false, failures: failures::Failures::default(), retry_hint }
+        Self {
+            sink,
+            is_failing: false,
+            is_rejecting: false,
+            failures: failures::Failures::default(),
+            look_ahead: LookAhead::default(),
+            retry_hint,
+        }
     }
 
     pub(crate) fn retry_hint(&self) -> RetryHint {

@@ -83,6 +83,15 @@ impl Reader {
         Ok(items)
     }
 
+    pub(super) fn first_unread(&self) -> u64 {
+        self.consumer.first_unread()
+    }
+
+    /// Converts a control message.
+    pub(super) fn control(&self, queue: &Queue, entry: &StoredEntry) -> Option<Item> {
+        item(queue, &entry.message, Some(entry), origin(self.queue_id, entry))
+    }
+
     fn read_unqueued(&mut self, queue: &Queue, items: &mut Vec<Item>) -> Result<(), ConnectionError> {
         self.connection.read(&mut self.input)?;
         let mut length = 0;

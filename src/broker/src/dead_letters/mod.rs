@@ -57,7 +57,7 @@ pub(crate) fn shards(broker: &Broker) -> impl Iterator<Item = ShardId> + use<> {
 }
 
 /// Submits operations and waits until they are durable.
-async fn commit(broker: &Broker, mut ops: Vec<(ShardId, Op)>) -> Result<(), String> {
+pub(crate) async fn commit(broker: &Broker, mut ops: Vec<(ShardId, Op)>) -> Result<(), String> {
     if ops.is_empty() {
         return Ok(());
     }

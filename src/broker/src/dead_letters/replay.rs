@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 /// How long other nodes may need to route to a new subscription.
 const ROUTING_DELAY_MS: u64 = 2_000;
+const ALREADY_RECEIVED: &str = "already_received";
 const QUEUE_FULL: &str = "queue_full";
 const NO_DESTINATION: &str = "no_destination";
 
@@ -27,8 +28,6 @@ pub struct Replay {
     pub selection: Selection,
     /// The destination, if it is not the original one.
     pub to: Option<String>,
-    /// Skips the messages that arrived while the destination was already subscribed.
-    pub skips_received: bool,
 }
 
 /// What a replay has done so far.
@@ -48,7 +47,6 @@ struct Source {
     has_dead_letters: bool,
     /// The user that the destination must have.
     owner: Option<Arc<str>>,
-    skips_received: bool,
 }
 
 /// The queue that a page of dead letters goes to.
@@ -169,12 +167,16 @@ impl Handle {
         let Some((source, page)) = self.read_dead_letters(&replay.selection, cursor, PAGE_ENTRIES).await? else {
             return Ok(false);
         };
+        if source.info.reason == Reason::Duplicate && replay.selection.id.is_none() && replay.selection.reason.is_none()
+        {
+            cursor.finish_queue();
+            return Ok(true);
+        }
         let name = replay.to.as_deref().unwrap_or(&source.destination);
         let from = Source {
             queue: (source.id.shard, source.id.queue),
             has_dead_letters: true,
             owner: source.user.filter(|_| replay.to.is_none()),
-            skips_received: replay.skips_received,
         };
         self.move_page(&from, page, name, outcome).await.map(|()| true)
     }
@@ -195,7 +197,7 @@ impl Handle {
         let (page, next) = read_page(&self.broker, queue, *sequence, PAGE_ENTRIES).await?;
         let has_more = !page.is_empty();
         *sequence = next;
-        let source = Source { queue, has_dead_letters: false, owner: None, skips_received: true };
+        let source = Source { queue, has_dead_letters: false, owner: None };
         self.move_page(&source, page, to, outcome).await.map(|()| has_more)
     }
 
@@ -217,10 +219,11 @@ impl Handle {
             let target = target.as_mut().map_err(|cause| *cause)?;
             let mut stored = stored.leaving(source.queue.1, "");
             let times = target.authorize(&mut stored)?.zip(stored.arrived);
-            if source.skips_received
+            // A renamed bridge has queued these under both names.
+            if !source.has_dead_letters
                 && times.is_some_and(|(subscribed, arrived)| arrived.wall().0 > subscribed.0 + delay)
             {
-                return Err("already_received");
+                return Err(ALREADY_RECEIVED);
             }
             if outcome.full.contains(name) || !target.reserve(&stored) {
                 outcome.full.insert(name.to_owned());
@@ -232,11 +235,21 @@ impl Handle {
             Ok(stored)
         };
         let mut entries = Vec::new();
+        let mut duplicates = Vec::new();
         for stored in page {
-            match admit(stored) {
+            match admit(stored.clone()) {
                 Ok(entry) => entries.push(entry),
-                Err(cause) => *outcome.kept.entry(cause).or_default() += 1,
+                Err(cause) => {
+                    *outcome.kept.entry(cause).or_default() += 1;
+                    duplicates.extend((cause == ALREADY_RECEIVED).then_some(stored));
+                }
             }
+        }
+        if !duplicates.is_empty() {
+            // They are kept, because a clock may have been wrong.
+            let mut ops = Vec::new();
+            super::set_aside::remove(&self.broker, source.queue, duplicates, Reason::Duplicate, "", &mut ops);
+            commit(&self.broker, ops).await?;
         }
         let count = entries.len() as u64;
         if let Ok(target) = target

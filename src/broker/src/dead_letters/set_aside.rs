@@ -160,7 +160,7 @@ impl Plan {
 }
 
 /// Appends the operation that removes undelivered entries.
-fn remove(
+pub(super) fn remove(
     broker: &Broker,
     queue: QueueId,
     entries: Vec<StoredEntry>,

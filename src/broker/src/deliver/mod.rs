@@ -90,8 +90,8 @@ pub(crate) fn to_subscriber(
             queue_for(broker, source, receiver, session, options, queued);
             return true;
         }
-        if nightjar_policy::is_bridge(&subscriber.client_id) {
-            broker.expected_bridges.count_missed_qos0(&subscriber.client_id);
+        if let Some(policy) = subscriber.bridge_queue_policy() {
+            policy.missed_qos0.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         }
         return false;
     };

@@ -40,7 +40,9 @@ fn warnings(broker: &Broker, command: &Command) -> Vec<String> {
         })
     };
     match command {
-        Command::DeleteUser(user) => remaining_logins(broker, user),
+        Command::DeleteUser(user) => {
+            remaining_logins(broker, user).into_iter().chain(kept_messages(broker, user)).collect()
+        }
         Command::DeleteGroup(group) => {
             let lost = |method: LoginMethod| format!("{} no longer have unrestricted access", method.clients());
             LoginMethod::from_group(group).map(lost).into_iter().collect()
@@ -86,4 +88,15 @@ pub(super) fn remaining_logins(broker: &Broker, user: &str) -> Vec<String> {
         format!("{user} can still log in {how}{extent}; to prevent that, {fix}")
     };
     access.possible_logins("", Some(user)).map(describe).collect()
+}
+
+/// Says how many messages of a removed user are dead letters.
+fn kept_messages(broker: &Broker, user: &str) -> Option<String> {
+    let count = |shard| -> u64 {
+        let state = broker.store.lock(shard);
+        let owned = state.dead_letters_by_age(true).filter(|queue| queue.user().is_some_and(|owner| **owner == *user));
+        owned.map(nightjar_shard::Session::queued).sum()
+    };
+    let messages: u64 = crate::dead_letters::shards(broker).map(count).sum();
+    (messages > 0).then(|| format!("the backlog of {user} is kept as dead letters (messages: {messages})"))
 }

@@ -5,8 +5,9 @@ use nightjar_base::{ClientId, Wall};
 use nightjar_mqtt::property::{Forwarded, append_user, forwarded_in};
 use nightjar_mqtt::{Message, QoS, SubscriptionOptions, topic, without_user};
 use nightjar_policy::{is_bridge, overlaps};
+use nightjar_shard::internal::BridgeOptions;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::Notify;
@@ -21,6 +22,8 @@ pub(crate) struct BridgeQueuePolicy {
     is_sink: AtomicBool,
     /// Messages that were dropped because it was full.
     overflowed: AtomicU64,
+    /// The QoS 0 messages that were dropped for the disconnected bridge, and that its session does not count yet.
+    pub(crate) missed_qos0: AtomicU64,
     /// Wakes the consumer of a sink.
     pub(crate) queued: Notify,
 }
@@ -82,11 +85,12 @@ impl Subscriber {
         OverlappingRules(Some(others.map(|(other, options)| (Arc::clone(other), options.qos)).collect()))
     }
 
-    pub(crate) fn set_bridge_queue_policy(&self, max_age: u64, queue_qos0: bool) {
+    pub(crate) fn set_bridge_options(&self, options: BridgeOptions) {
         let policy = self.bridge_queue_policy_or_default();
         self.set_bridge_connection(true);
-        policy.max_age.store(max_age, Ordering::Relaxed);
-        policy.qos0.store(queue_qos0, Ordering::Relaxed);
+        policy.max_age.store(options.max_age, Ordering::Relaxed);
+        policy.qos0.store(options.queue_qos0, Ordering::Relaxed);
+        policy.is_sink.store(options.is_sink, Ordering::Relaxed);
     }
 }
 
@@ -120,44 +124,42 @@ pub(crate) fn without_queue_age(message: &Message) -> Option<Arc<Message>> {
     Some(Arc::new(original))
 }
 
-/// The settings from which a [`BridgeQueuePolicy`] is set.
-pub(crate) struct ExpectedBridge {
-    pub(crate) max_age: u64,
-    pub(crate) queue_qos0: bool,
-    pub(crate) is_sink: bool,
-}
-
 /// This broker's bridges, by the client IDs of their sessions.
 #[derive(Default)]
 pub(crate) struct ExpectedBridges {
-    configured: Mutex<HashMap<ClientId, ExpectedBridge>>,
-    /// The bridges that have had a session, even if they are not configured, with the QoS 0 messages that each has missed.
-    sessions: Mutex<BTreeMap<ClientId, u64>>,
+    options: Mutex<HashMap<ClientId, BridgeOptions>>,
+    /// The stored options that were last seen. A change replaces the options from this node's configuration.
+    stored: Mutex<HashMap<ClientId, BridgeOptions>>,
+    /// The bridges that have had a session, even if they are not configured.
+    sessions: Mutex<BTreeSet<ClientId>>,
 }
 
 impl ExpectedBridges {
-    pub(crate) fn expect(&self, client_id: ClientId, bridge: ExpectedBridge) {
-        self.configured.lock().insert(client_id, bridge);
+    pub(crate) fn expect(&self, client_id: ClientId, options: BridgeOptions) {
+        self.options.lock().insert(client_id, options);
+    }
+
+    /// Applies the options that a bridge's session stores, if they have changed. Returns whether they have.
+    pub(crate) fn follow(&self, subscriber: &Subscriber, stored: Option<BridgeOptions>) -> bool {
+        let client_id = || Arc::clone(&subscriber.client_id);
+        let Some(options) = stored.filter(|options| self.stored.lock().insert(client_id(), *options) != stored) else {
+            return false;
+        };
+        self.expect(client_id(), options);
+        subscriber.set_bridge_options(options);
+        true
     }
 
     pub(crate) fn with_sessions(&self) -> Vec<ClientId> {
-        self.sessions.lock().keys().cloned().collect()
-    }
-
-    pub(crate) fn count_missed_qos0(&self, client_id: &ClientId) {
-        *self.sessions.lock().entry(Arc::clone(client_id)).or_default() += 1;
-    }
-
-    pub(crate) fn missed_qos0(&self, client_id: &str) -> u64 {
-        self.sessions.lock().get(client_id).copied().unwrap_or_default()
+        self.sessions.lock().iter().cloned().collect()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.configured.lock().is_empty()
+        self.options.lock().is_empty()
     }
 
     pub(crate) fn any_keeps_qos0(&self) -> bool {
-        self.configured.lock().values().any(|bridge| bridge.queue_qos0)
+        self.options.lock().values().any(|bridge| bridge.queue_qos0)
     }
 
     /// Sets the queue policy of a subscriber that is one of these bridges.
@@ -165,10 +167,9 @@ impl ExpectedBridges {
         if !is_bridge(&subscriber.client_id) {
             return;
         }
-        self.sessions.lock().entry(Arc::clone(&subscriber.client_id)).or_default();
-        if let Some(bridge) = self.configured.lock().get(&subscriber.client_id) {
-            subscriber.set_bridge_queue_policy(bridge.max_age, bridge.queue_qos0);
-            subscriber.bridge_queue_policy_or_default().is_sink.store(bridge.is_sink, Ordering::Relaxed);
+        self.sessions.lock().insert(Arc::clone(&subscriber.client_id));
+        if let Some(options) = self.options.lock().get(&subscriber.client_id) {
+            subscriber.set_bridge_options(*options);
         }
     }
 }

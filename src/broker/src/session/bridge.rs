@@ -3,7 +3,6 @@
 
 use crate::consumer::Start;
 use crate::loops::with_stamp;
-use crate::outbound::bridge_queue::ExpectedBridge;
 use crate::outbound::flush;
 use crate::outbound::subscriber::Subscriber;
 use crate::refusal::ConnectError;
@@ -14,11 +13,12 @@ use nightjar_auth::Identity;
 use nightjar_base::{ClientId, SessionId, ShardId, Wall};
 use nightjar_flow::sequence_of;
 use nightjar_mqtt::{Message, QoS, RetainHandling, SubscriptionOptions};
-use nightjar_policy::{Published, Stamp};
-use nightjar_shard::internal::{Op, StoredEntry};
+use nightjar_policy::{Published, Stamp, is_bridge};
+use nightjar_shard::internal::{BridgeOptions, Op, StoredEntry};
 use nightjar_shard::{NEVER, QueueLimits, Session, Subscription, Target};
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// The user property of a SUBSCRIBE by which a bridge asks for retained messages of the last given seconds only.
 pub const RETAINED_WITHIN_PROPERTY: &str = "nightjar-retained-within";
@@ -112,7 +112,7 @@ impl Handle {
             takes_foreign: true,
         };
         let mut ops = Vec::new();
-        crate::dead_letters::enable(broker, shard, &mut ops);
+        let has_ledger = crate::dead_letters::enable(broker, shard, &mut ops);
         ops.push((shard, takeover::attach_op(broker, attach)));
         let position = broker.store.submit_ops(&mut ops, None);
         broker.store.wait(position).await;
@@ -121,8 +121,11 @@ impl Handle {
         };
         let subscriber = routes::add_subscriber(broker, shard, id, &client_id, wanted.identity.owner());
         subscriber.set_owner(&wanted.identity, broker.access.load().rights(&client_id, &wanted.identity));
-        subscriber.set_bridge_queue_policy(wanted.max_age, wanted.queue_qos0);
-        let mut ops = resubscribe(broker, shard, id, &subscriber, &wanted.filters);
+        let options =
+            BridgeOptions { max_age: wanted.max_age, queue_qos0: wanted.queue_qos0, is_sink: subscriber.is_sink() };
+        subscriber.set_bridge_options(options);
+        let mut ops = Vec::from_iter(has_ledger.then_some((shard, Op::SetBridgeOptions { session: id, options })));
+        ops.extend(resubscribe(broker, shard, id, &subscriber, &wanted.filters));
         let now = broker.clock.now();
         ops.push((shard, Op::Detach { session: id, epoch, expiry: None, discard_will: true, first_unsent: 0, now }));
         broker.routes.changed();
@@ -141,7 +144,7 @@ impl Handle {
     #[doc(hidden)]
     pub fn expect_session(&self, wanted: &BridgeSession, is_sink: bool) {
         let client_id: ClientId = wanted.client_id.as_str().into();
-        let bridge = ExpectedBridge { max_age: wanted.max_age, queue_qos0: wanted.queue_qos0, is_sink };
+        let bridge = BridgeOptions { max_age: wanted.max_age, queue_qos0: wanted.queue_qos0, is_sink };
         self.broker.expected_bridges.expect(Arc::clone(&client_id), bridge);
         let shard = self.broker.store.shard_of(&client_id);
         let session = self.broker.store.lock(shard).session_id_by_client(&client_id);
@@ -198,7 +201,7 @@ impl Handle {
     /// read from disk.
     #[must_use]
     pub fn bridge_message(&self, client_id: &str, packet_id: u16) -> Option<Message> {
-        self.bridge_entry(client_id, packet_id).as_ref().map(as_queued)
+        self.bridge_entry(client_id, packet_id).ok()?.as_ref().map(as_queued)
     }
 
     /// The client IDs of all stored bridge sessions, including those of bridges that are not configured.
@@ -208,17 +211,47 @@ impl Handle {
         self.broker.expected_bridges.with_sessions().into_iter().filter(|id| self.has_session(id)).collect()
     }
 
-    /// The QoS 0 messages that this process did not queue while the bridge was disconnected.
+    /// Counts QoS 0 messages that a bridge has dropped because its connection ended.
+    #[doc(hidden)]
+    pub fn count_missed_qos0(&self, client_id: &str, messages: u64) {
+        if let Some(subscriber) = subscriber_of(&self.broker, client_id) {
+            subscriber.bridge_queue_policy_or_default().missed_qos0.fetch_add(messages, Ordering::Relaxed);
+        }
+    }
+
+    /// Ends the subscriptions of a renamed bridge that its successor has too, so that the old queue stops growing.
+    ///
+    /// # Errors
+    /// When this node has lost contact with its cluster.
+    #[doc(hidden)]
+    pub async fn hand_over_subscriptions(&self, old: &str, new: &str) -> Result<(), String> {
+        let broker = &*self.broker;
+        let (Some(subscriber), Some((shard, session))) = (subscriber_of(broker, old), self.queue_id(old)) else {
+            return Ok(());
+        };
+        let mut filters: Vec<Arc<str>> =
+            self.of_session(old, |session| session.subscriptions().map(|(filter, _)| Arc::clone(filter)).collect());
+        filters.retain(|filter| self.has_subscription(new, filter));
+        broker.cluster.subscription_barrier(&broker.store).await;
+        filters.iter().for_each(|filter| routes::remove(broker, &subscriber, filter));
+        crate::dead_letters::commit(broker, vec![(shard, Op::Unsubscribe { session, filters })]).await?;
+        broker.cluster.subscription_barrier(&broker.store).await;
+        Ok(())
+    }
+
+    /// Whether the session of `client_id` is subscribed to `filter`.
     #[doc(hidden)]
     #[must_use]
-    pub fn missed_qos0(&self, client_id: &str) -> u64 {
-        self.broker.expected_bridges.missed_qos0(client_id)
+    pub fn has_subscription(&self, client_id: &str, filter: &str) -> bool {
+        self.of_session(client_id, |session| session.subscriptions().any(|(known, _)| **known == *filter))
     }
 
     /// Like [`Self::bridge_message`], but returns the whole entry.
+    ///
+    /// # Errors
+    /// When the queue cannot be read.
     #[doc(hidden)]
-    #[must_use]
-    pub fn bridge_entry(&self, client_id: &str, packet_id: u16) -> Option<StoredEntry> {
+    pub fn bridge_entry(&self, client_id: &str, packet_id: u16) -> Result<Option<StoredEntry>, String> {
         self.read_entry(client_id, |session| {
             let (head, renamed) = (session.first_unfinished(), session.packet_ids().collect::<HashMap<u64, u16>>());
             let has_id = |sequence: &u64| {
@@ -241,9 +274,9 @@ impl Handle {
         &self,
         client_id: &str,
         sequence: impl Fn(&Session) -> Option<u64>,
-    ) -> Option<StoredEntry> {
-        let sequence = self.of_session(client_id, sequence)?;
-        self.browse(client_id, Start::Sequence(sequence), 1).ok()?.pop().filter(|entry| entry.sequence == sequence)
+    ) -> Result<Option<StoredEntry>, String> {
+        let Some(sequence) = self.of_session(client_id, sequence) else { return Ok(None) };
+        Ok(self.browse(client_id, Start::Sequence(sequence), 1)?.pop().filter(|entry| entry.sequence == sequence))
     }
 
     /// The payload that is retained on `topic`, and since when.
@@ -313,6 +346,35 @@ impl Handle {
     pub(crate) fn of_session<T: Default>(&self, client_id: &str, look: impl FnOnce(&Session) -> T) -> T {
         let store = &self.broker.store;
         store.lock(store.shard_of(client_id)).session_by_client(client_id).map(look).unwrap_or_default()
+    }
+}
+
+fn subscriber_of(broker: &Broker, client_id: &str) -> Option<Arc<Subscriber>> {
+    let shard = broker.store.shard_of(client_id);
+    let session = broker.store.lock(shard).session_id_by_client(client_id)?;
+    broker.routes.subscriber(shard, session)
+}
+
+/// Queues messages for a bridge as the node that runs it does.
+pub(crate) fn follow_stored_options(broker: &Broker, subscriber: &Subscriber) {
+    let Some((shard, id)) = subscriber.session.filter(|_| is_bridge(&subscriber.client_id)) else { return };
+    let stored = broker.store.lock(shard).session(id).and_then(Session::bridge_options);
+    if broker.expected_bridges.follow(subscriber, stored) {
+        broker.routes.changed();
+    }
+}
+
+/// Follows the stored options of all bridges, and stores their counts of missed QoS 0 messages without a sync.
+pub(crate) fn synchronize(broker: &Broker) {
+    for subscriber in broker.expected_bridges.with_sessions().iter().filter_map(|id| subscriber_of(broker, id)) {
+        follow_stored_options(broker, &subscriber);
+        if let (Some((shard, session)), Some(policy)) = (subscriber.session, subscriber.bridge_queue_policy())
+            && broker.cluster.may_acknowledge()
+            && broker.store.lock(shard).has_ledger()
+            && let messages @ 1.. = policy.missed_qos0.swap(0, Ordering::Relaxed)
+        {
+            broker.store.submit_ops_unsynced(&mut vec![(shard, Op::CountMissed { session, messages })]);
+        }
     }
 }
 

@@ -48,6 +48,7 @@ pub(crate) async fn run(broker: Arc<Broker>) {
             groups::sweep(&broker).await;
         }
         turns += 1;
+        super::bridge::synchronize(&broker);
         groups::hand_out_all(&broker);
         flush::flush();
         let steps = broker.time.steps();

@@ -359,6 +359,8 @@ impl Naive {
             | Op::SetAside { .. }
             | Op::Retire { .. }
             | Op::RetireGroup { .. }
+            | Op::CountMissed { .. }
+            | Op::SetBridgeOptions { .. }
             | Op::Requeue { .. }
             | Op::RemoveDeadLetters { .. } => unreachable!("see rules/dead_letters.rs"),
             Op::AttachOwn { .. } => unreachable!("the model knows no owners: see rules/users.rs"),

@@ -5,6 +5,7 @@ use crate::mqtt::progress::Position;
 use crate::mqtt::splice::{Buffers, DeadLetterReason, LocalLimits};
 use crate::status::BridgeState;
 use nightjar_base::{Tick, Wall};
+use nightjar_broker::internal::StoredEntry;
 use nightjar_broker::{BridgeQueue, OtherWay, RetainedValue};
 use nightjar_mqtt::{Message, QoS};
 use nightjar_policy::Stamp;
@@ -78,6 +79,8 @@ pub(crate) enum Action {
     PrepareSession,
     /// Connect to this broker, which may then have `window` messages in flight.
     Attach { window: u16 },
+    /// Remove a delivered control message from the queue, durably.
+    Acknowledge { sequence: u64 },
     /// Store a note. An empty payload deletes it.
     Save(Note, Vec<u8>),
     /// Set the bridge's state, and publish that it is connected.
@@ -119,8 +122,8 @@ pub(crate) trait LocalBroker: Send + Sync {
     /// The queued message with this packet identifier.
     fn message(&self, packet_id: u16) -> Option<Message>;
 
-    /// The sequences and topic hashes of one page of queued messages, from the sequence `from` on.
-    fn queued_topics(&self, from: u64) -> Vec<(u64, u64)>;
+    /// A page of deliverable messages from the sequence `from` on, and the sequence behind it.
+    fn peek(&self, from: u64) -> Option<(Vec<StoredEntry>, u64)>;
     /// The packet identifiers of incoming QoS 2 messages that await PUBREL.
     fn unreleased(&self) -> Vec<u16>;
 

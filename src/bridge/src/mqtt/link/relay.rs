@@ -10,6 +10,7 @@ use crate::mqtt::progress::{Inflow, Oldest, Ping, time_in_system};
 use crate::mqtt::splice::{Splice, SpliceEvent};
 use crate::queue::LOG_INTERVAL;
 use nightjar_base::{Tick, millis};
+use nightjar_broker::internal::StoredEntry;
 use nightjar_config::{Mode, Start};
 use nightjar_mqtt::PacketType;
 use nightjar_telemetry::{LogThrottle, escape};
@@ -61,6 +62,8 @@ pub(super) struct Relay {
     names_paced: bool,
     /// The status says that the remote rejects every message.
     reports_rejections: bool,
+    /// The next sequence of the queue at the last two checks, older one first.
+    queue_ends: [u64; 2],
     /// 0 if keep alive is off.
     keep_alive_ms: u64,
     sent_at: Tick,
@@ -99,6 +102,7 @@ impl Relay {
             oldest: Oldest::default(),
             names_paced: false,
             reports_rejections: false,
+            queue_ends: [0; 2],
             keep_alive_ms: u64::from(keep_alive) * 1_000,
             sent_at: now,
             traffic_at: now,
@@ -128,6 +132,7 @@ impl Relay {
             self.checked_at = now;
             self.run_checks(cx, io)?;
         }
+        self.look_ahead(cx, io)?;
         if is_check_due || has_response {
             self.poll_replay(cx, io);
         }
@@ -188,6 +193,7 @@ impl Relay {
         for event in std::mem::take(&mut self.splice.events) {
             has_response |= matches!(event, SpliceEvent::Pong | SpliceEvent::Subscribed(_));
             match event {
+                SpliceEvent::ControlAccepted { sequence } => io.actions.push_back(Action::Acknowledge { sequence }),
                 SpliceEvent::Pong => self.ping.answered(),
                 SpliceEvent::Subscribed(response) => self.on_suback(&response, cx),
                 SpliceEvent::Unsubscribed(packet_id) => {
@@ -280,6 +286,7 @@ impl Relay {
         let (now, bridge, queue) = (cx.now.tick, &cx.config.bridge, cx.broker.queue());
         cx.status.record_queue(&queue, now);
         cx.status.update(|status| status.in_flight = self.splice.in_flight());
+        self.queue_ends = [self.queue_ends[1], queue.next];
         self.report_paced(cx);
         self.check_rejections(cx, io);
         self.inflow.check(now);
@@ -304,6 +311,25 @@ impl Relay {
         Ok(())
     }
 
+    /// Sends a control message if only rejected messages remain in the window.
+    fn look_ahead(&mut self, cx: &Context, io: &mut Io) -> Result<(), End> {
+        let is_idle = self.splice.in_flight() == 0 && io.input.local.is_empty();
+        let rejections = &mut self.splice.rejections;
+        // A newer message may be on its way from this broker, and would be sent twice.
+        let limit = self.queue_ends[0];
+        let settled = |(mut page, end): (Vec<StoredEntry>, u64)| {
+            page.retain(|entry| entry.sequence < limit);
+            (page, end.min(limit))
+        };
+        if let Some(held) = rejections.blocking().filter(|_| is_idle)
+            && let Some(entry) =
+                rejections.look_ahead.find(|from| cx.broker.peek(from).filter(|_| from < limit).map(settled))
+        {
+            self.splice.send_control(held, &entry, &mut io.output)?;
+        }
+        Ok(())
+    }
+
     /// Retries rejected messages, or gives them up.
     fn check_rejections(&mut self, cx: &Context, io: &mut Io) {
         let is_idle = self.splice.in_flight() == 0;
@@ -314,7 +340,6 @@ impl Relay {
         if !is_idle || !rejections.is_stalled() {
             return;
         }
-        rejections.look_ahead(cx.broker.queued_topics(rejections.searched_until));
         if let Some((packet_id, reason)) = rejections.poll(cx.now.tick, millis(cx.config.bridge.retry_cap)) {
             let error =
                 format!("the remote rejects every message, so they stay queued (check its access rules): {reason}");

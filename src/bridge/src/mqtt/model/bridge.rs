@@ -6,6 +6,7 @@ use crate::internal::BridgeConfig;
 use crate::mqtt::link::{Action, BrokerIdentity, End, Link, LocalBroker, Now};
 use crate::mqtt::splice::LocalLimits;
 use crate::status::BridgeStatus;
+use nightjar_broker::internal::StoredEntry;
 use nightjar_broker::{BRIDGE_PROPERTY, BridgeQueue, BridgeSessionState, Limits, OtherWay, RetainedValue};
 use nightjar_config::internal::Config;
 use nightjar_mqtt::{
@@ -42,8 +43,8 @@ impl LocalBroker for View {
     }
 
     // The link reads a message only to report or retry a refusal, and the model's brokers refuse none.
-    fn queued_topics(&self, _from: u64) -> Vec<(u64, u64)> {
-        Vec::new()
+    fn peek(&self, _from: u64) -> Option<(Vec<StoredEntry>, u64)> {
+        None
     }
 
     fn message(&self, _packet_id: u16) -> Option<Message> {

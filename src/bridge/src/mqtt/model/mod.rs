@@ -422,3 +422,36 @@ fn each_fault_that_is_switched_on_is_found() {
         faults.into_iter().filter(|(fault, is_worth)| !is_found(*fault, *is_worth)).map(|of| of.0).collect();
     assert_eq!(missed, []);
 }
+
+#[test]
+fn a_change_of_the_client_id_repeats_nothing_and_keeps_the_newest_value() {
+    for seed in [3_031, 3_881, 5_952] {
+        assert_eq!(World::new(seed, Fault::None).live(), Ok(()), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_topology_without_a_cycle_forwards_every_repeated_reading() {
+    const READINGS: usize = 120;
+    let is_suitable = |kind: Kind| kind.has_mosquitto && !(kind.has_circle || kind.has_limits || kind.is_slow);
+    let worlds = (0..).map(|seed| World::new(seed, Fault::None)).filter(|world| is_suitable(world.kind));
+    for mut world in worlds.take(8) {
+        assert_eq!(world.settle(), Ok(()));
+        world.time.0 += 60_000;
+        let mosquitto = world.brokers.len() - 1;
+        let reading = Message {
+            topic: "a/0".into(),
+            payload: "0".into(),
+            qos: QoS::ExactlyOnce,
+            retain: true,
+            stamp: None,
+            expires: None,
+        };
+        for _ in 0..READINGS {
+            world.brokers[mosquitto].publish(reading.clone(), world.time);
+            (0..4).for_each(|_| world.step());
+        }
+        assert_eq!(world.settle(), Ok(()));
+        world.brokers.iter().for_each(|broker| assert_eq!(broker.received.len(), READINGS, "{:?}", world.kind));
+    }
+}

@@ -8,6 +8,7 @@ use crate::mqtt::splice::Splice;
 use nightjar_base::{Tick, fnv1a};
 use nightjar_broker::STAMP_PROPERTY;
 use nightjar_mqtt::{PublishRef, QoS};
+use nightjar_policy::Stamp;
 use std::collections::{HashSet, VecDeque};
 
 /// How many of the old session's last messages are remembered.
@@ -43,30 +44,35 @@ impl Leaving {
         self.is_holding && is_acknowledged
     }
 
+    /// Records a message for the old session. No Local does not keep it from the new session, which is another subscriber.
+    pub(super) fn record_sent(&mut self, publish: &PublishRef<'_>, remote_topic: &str) {
+        if let Some(key) = handover_key(publish, remote_topic.as_bytes()) {
+            self.remember(key);
+        }
+    }
+
+    fn remember(&mut self, key: u64) {
+        if self.taken.len() >= MAX_TAKEN {
+            self.taken.pop_front();
+        }
+        self.taken.push_back(key);
+    }
+
     pub(crate) fn into_handover(self) -> Handover {
         self.taken.into_iter().collect()
     }
 }
 
 impl Splice {
-    /// Whether a message of the remote has come by the old session already. If this is the old session, it is remembered.
-    #[inline]
+    /// Whether a message of the remote has already passed through the other session. A session that is being left records it.
     pub(super) fn came_by_old_session(&mut self, publish: &PublishRef<'_>) -> bool {
         if self.leaving.is_none() && self.handover.is_empty() {
             return false;
         }
-        let Some(stamp) = publish.properties.user(STAMP_PROPERTY) else { return false };
-        // A QoS 0 copy does not make up for one that offline clients would get.
-        let is_queued = [u8::from(publish.qos > QoS::AtMostOnce)];
-        let key = fnv1a(stamp.as_bytes().iter().chain(publish.topic).chain(publish.payload).chain(&is_queued));
-        if let Some(leaving) = &mut self.leaving {
-            if leaving.taken.len() >= MAX_TAKEN {
-                leaving.taken.pop_front();
-            }
-            leaving.taken.push_back(key);
-            return leaving.delivered.contains(&key);
-        }
-        self.handover.contains(&key)
+        let Some(key) = handover_key(publish, publish.topic) else { return false };
+        let Some(leaving) = &mut self.leaving else { return self.handover.contains(&key) };
+        leaving.remember(key);
+        leaving.delivered.contains(&key)
     }
 
     /// Whether the old session can be ended. `is_queue_empty`: that of this broker. `timeout`: for how many milliseconds a remote
@@ -77,4 +83,12 @@ impl Splice {
             (leaving.is_holding || is_queue_empty) && leaving.incomplete.is_empty() && backlog.was_quiet_for(QUIET_MS);
         self.in_flight() == 0 && (is_complete || now.since(backlog.moved_at()) >= timeout.max(10 * QUIET_MS))
     }
+}
+
+/// Identifies a stamped message, whatever its hop count.
+fn handover_key(publish: &PublishRef<'_>, remote_topic: &[u8]) -> Option<u64> {
+    let stamp: Stamp = publish.properties.user(STAMP_PROPERTY)?.parse().ok()?;
+    // A QoS 0 copy does not replace one that offline clients would get.
+    let head = [stamp.node, stamp.number, u64::from(publish.qos > QoS::AtMostOnce)].map(u64::to_be_bytes);
+    Some(fnv1a(head.as_flattened().iter().chain(remote_topic).chain(publish.payload)))
 }

@@ -6,6 +6,7 @@ use crate::mqtt::splice::pacer::Outgoing;
 use crate::mqtt::splice::refusals::Answer;
 use crate::mqtt::splice::{Buffers, DeadLetterReason, Sent, Splice, SpliceError, SpliceEvent};
 use nightjar_base::{Tick, Wall, fnv1a};
+use nightjar_broker::internal::StoredEntry;
 use nightjar_broker::{ORIGINAL_EXPIRY_PROPERTY, OVERLAPPING_IDENTIFIER, OtherWay, STAMP_PROPERTY};
 use nightjar_mqtt::{
     Delivery, Frame, MAX_PACKET_SIZE, Message, PacketType, PublishParts, PublishRef, QoS, ReasonCode, Version,
@@ -128,7 +129,7 @@ impl Splice {
     #[inline]
     pub(crate) fn next_paced_at(&self) -> Option<Tick> {
         let at = if self.rejections.due.is_empty() { self.pacer.next_at() } else { Some(self.now) };
-        let at = at.filter(|_| !self.is_opening && !self.is_finishing)?;
+        let at = at.filter(|_| !self.is_opening && !self.is_finishing && self.rejections.control.is_none())?;
         Some(self.rate_limit.wait_until(at).unwrap_or(at))
     }
 
@@ -163,6 +164,37 @@ impl Splice {
         Ok(())
     }
 
+    /// Sends a control message. This broker has not delivered it yet, so it borrows the packet identifier of `held`.
+    pub(crate) fn send_control(
+        &mut self,
+        held: Outgoing,
+        entry: &StoredEntry,
+        out: &mut Buffers,
+    ) -> Result<(), SpliceError> {
+        let Some((number, _)) = self.rules.map(Direction::Out, entry.message.topic()) else { return Ok(()) };
+        let mut stored = Message::clone(&entry.message);
+        stored.qos = QoS::AtLeastOnce;
+        let retain = entry.retain && self.remote.retain && !self.rules.rules()[number].drops_retain();
+        let events = self.events.len();
+        self.send_paced(Outgoing { topic: fnv1a(stored.topic_bytes()), retain, ..held }, &stored, out)?;
+        // A message that cannot be sent becomes a dead letter in its turn, under its own identifier.
+        self.events.truncate(events);
+        self.rejections.control = (self.in_flight() > 0).then_some((held.packet_id, entry.sequence));
+        Ok(())
+    }
+
+    fn finish_control(&mut self, packet_id: u16, sequence: u64, reason: ReasonCode) {
+        let Some(sent) = self.take_sent(packet_id) else { return };
+        self.pacer.finished(sent.message);
+        self.timed_message.take_if(|(timed, _)| *timed == packet_id);
+        if !reason.is_error() {
+            self.counts.acknowledged.add(1);
+            sent.value.into_iter().for_each(|value| self.retained.values.record_entry(value));
+            self.rejections.accepted(sent.message);
+            self.events.push(SpliceEvent::ControlAccepted { sequence });
+        }
+    }
+
     /// Sends a message by the rule with this `number`, which maps its local `name` to the remote topic `renamed`.
     fn send(
         &mut self,
@@ -174,7 +206,13 @@ impl Splice {
         let qos = publish.qos.min(self.remote.max_qos);
         let is_newest =
             || self.remote.knows_order || !self.retained.has_newer((renamed, name), stamp(publish), self.wall);
-        message.retain = message.retain && is_newest();
+        // The remote may keep either copy of a retransmission, so a value that it has acknowledged keeps its flag.
+        let is_known = || {
+            publish.dup
+                && qos == QoS::ExactlyOnce
+                && self.retained.values.has((renamed, name), hash_value(publish.payload))
+        };
+        message.retain = message.retain && (is_newest() || is_known());
         let retain = message.retain;
         let mut scratch = std::mem::take(&mut self.scratch);
         let properties = self.forwarded_properties(Direction::Out, publish, &mut scratch);
@@ -216,6 +254,9 @@ impl Splice {
             return;
         }
         self.pacer.sent(message, self.now);
+        if let Some(leaving) = &mut self.leaving {
+            leaving.record_sent(publish, renamed);
+        }
         self.counts.rules[number].sent.add(publish.payload.len());
         if let Some(echoes) = &mut self.echoes {
             echoes.record_sent(renamed, publish.payload, self.now);
@@ -288,6 +329,10 @@ impl Splice {
         reason: ReasonCode,
         out: &mut Buffers,
     ) -> Result<(), SpliceError> {
+        if let Some((_, sequence)) = self.rejections.control.take_if(|(control, _)| *control == packet_id) {
+            self.finish_control(packet_id, sequence, reason);
+            return Ok(());
+        }
         if !reason.is_error() || is_permanent(reason) {
             self.finish_outgoing((kind, packet_id, reason), out);
             return Ok(());

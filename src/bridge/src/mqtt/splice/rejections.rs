@@ -4,13 +4,15 @@
 //! message. If the remote rejects them all, the bridge waits, and retries them in order on the same connection.
 
 use super::pacer::Outgoing;
+use crate::look_ahead::LookAhead;
 use nightjar_base::Tick;
 use nightjar_mqtt::{QoS, ReasonCode};
 use std::collections::{HashSet, VecDeque};
 
 /// How long held messages wait for a message that the remote accepts.
 const HOLD_MS: u64 = 1_000;
-/// How many topics each set remembers.
+const CONTROLS_PER_RETRY: usize = 1_024;
+/// How many denied topics are remembered.
 const MAX_TOPICS: usize = 65_536;
 
 /// A held message.
@@ -33,7 +35,7 @@ pub(crate) struct Rejections {
     /// Another rejection of these packet identifiers is final.
     last_attempts: HashSet<u16>,
     /// The topics that were rejected since the last success.
-    failing: HashSet<u64>,
+    pub(crate) look_ahead: LookAhead,
     /// The topics that were rejected while others succeeded. Their messages are not held.
     denied: HashSet<u64>,
     /// The rejections since the last success.
@@ -41,17 +43,8 @@ pub(crate) struct Rejections {
     retry_at: Option<Tick>,
     /// The delay between retries. It is 0 until the remote is blamed.
     delay_ms: u64,
-    /// The queue has an untried topic behind the failing ones, which must not block it.
-    is_skipping: bool,
-    /// The sequence up to which the queue was searched for such a topic.
-    pub(crate) searched_until: u64,
-}
-
-fn remember(topics: &mut HashSet<u64>, topic: u64) -> bool {
-    if topics.len() >= MAX_TOPICS {
-        topics.clear();
-    }
-    topics.insert(topic)
+    /// The packet identifier and the sequence of the control message in flight.
+    pub(super) control: Option<(u16, u64)>,
 }
 
 impl Rejections {
@@ -62,21 +55,18 @@ impl Rejections {
 
     /// Holds a new message if it would overtake held ones.
     pub(super) fn defers(&mut self, message: Outgoing, qos: QoS) -> bool {
-        let defers = self.is_waiting() && !self.held.is_empty() && self.failing.contains(&message.topic);
+        let defers = self.is_waiting() && !self.held.is_empty() && self.look_ahead.has_tried(message.topic);
         self.held.extend(defers.then_some(Held { message, qos, reason: None }));
         defers
     }
 
     pub(super) fn rejected(&mut self, held: Held, now: Tick) {
         let Outgoing { packet_id, topic, .. } = held.message;
+        self.look_ahead.record(topic);
         if self.last_attempts.remove(&packet_id) || self.denied.contains(&topic) {
-            return self.dead.push(held);
+            return self.blame(held);
         }
         self.count = self.count.saturating_add(1);
-        self.is_skipping &= !remember(&mut self.failing, topic);
-        if self.is_skipping {
-            return self.dead.push(held);
-        }
         self.held.push(held);
         self.retry_at.get_or_insert(now.plus_millis(self.delay_ms.max(HOLD_MS)));
     }
@@ -85,20 +75,24 @@ impl Rejections {
         if self.count == 0 && self.denied.is_empty() && self.last_attempts.is_empty() {
             return;
         }
+        self.last_attempts.remove(&message.packet_id);
         if self.is_waiting() {
             // The remote may have recovered just now.
             self.last_attempts.extend(self.held.iter().map(|held| held.message.packet_id));
             self.retry();
         } else {
-            for held in &self.held {
-                remember(&mut self.denied, held.message.topic);
-            }
-            self.dead.append(&mut self.held);
+            std::mem::take(&mut self.held).into_iter().for_each(|held| self.blame(held));
         }
-        self.last_attempts.remove(&message.packet_id);
         self.denied.remove(&message.topic);
-        self.failing.clear();
-        (self.count, self.retry_at, self.delay_ms, self.is_skipping, self.searched_until) = (0, None, 0, false, 0);
+        (self.count, self.retry_at, self.delay_ms, self.look_ahead) = Default::default();
+    }
+
+    fn blame(&mut self, held: Held) {
+        if self.denied.len() >= MAX_TOPICS {
+            self.denied.clear();
+        }
+        self.denied.insert(held.message.topic);
+        self.dead.push(held);
     }
 
     fn retry(&mut self) {
@@ -107,15 +101,10 @@ impl Rejections {
         self.retry_at = None;
     }
 
-    /// Examines queued messages, given as sequences and topic hashes. Stops holding if one has an untried topic.
-    pub(crate) fn look_ahead(&mut self, queued: Vec<(u64, u64)>) {
-        for (sequence, topic) in queued {
-            self.searched_until = sequence + 1;
-            if !self.failing.contains(&topic) && !self.denied.contains(&topic) {
-                self.is_skipping = true;
-                return self.retry();
-            }
-        }
+    /// A message whose packet identifier is free at the remote, if the bridge should send a control message.
+    pub(crate) fn blocking(&self) -> Option<Outgoing> {
+        let is_blocked = self.is_waiting() && self.is_stalled();
+        self.held.iter().find(|held| held.reason.is_some()).filter(|_| is_blocked).map(|held| held.message)
     }
 
     /// Whether only held messages remain, provided that none is in flight.
@@ -132,6 +121,7 @@ impl Rejections {
             return None;
         }
         let first = self.held.iter().find_map(|held| Some((held.message.packet_id, held.reason?)));
+        self.look_ahead.repeat(CONTROLS_PER_RETRY);
         self.delay_ms = (2 * self.delay_ms).min(max_delay_ms).max(HOLD_MS);
         self.retry();
         first
