@@ -1,27 +1,16 @@
 //! Machines whose clocks are wrong when their nodes start.
 
-use crate::cluster::{Cluster, started_by};
-use crate::support::{Connect, Publish, Will, need, prop, secs, wait_until};
+use crate::cluster::Cluster;
+pub(crate) use crate::fake_clocks::set_clock;
+use crate::fake_clocks::use_fake_clocks;
+use crate::support::{Connect, Publish, Will, prop, secs, wait_until};
 use crate::{leave_session, payloads};
-use std::path::Path;
 
-const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 pub(crate) const SIX_HOURS: u32 = 6 * 3_600;
-
-/// Sets the clock of a node, which reads it every second.
-pub(crate) fn set_clock(cluster: &Cluster, node: usize, hours: i32) {
-    std::fs::write(cluster[node].scratch().join("clock"), format!("{hours:+}h\n")).expect("set the clock");
-}
 
 /// Starts these nodes with clocks that the test can set.
 pub(crate) fn start_with_clocks(mut cluster: Cluster) -> Cluster {
-    need("libfaketime", Path::new(FAKETIME).exists());
-    // The file `clock` next to a node's data has the difference.
-    let clock = "FAKETIME_TIMESTAMP_FILE=\"$3/../clock\" FAKETIME_CACHE_DURATION=1";
-    let monotonic = "FAKETIME_DONT_FAKE_MONOTONIC=1 DONT_FAKE_MONOTONIC=1";
-    let program = started_by(cluster[0].scratch(), &format!("env LD_PRELOAD={FAKETIME} {clock} {monotonic}"));
-    cluster.set_program(Some(&program));
-    (0..cluster.count()).for_each(|node| set_clock(&cluster, node, 0));
+    use_fake_clocks(&mut cluster);
     cluster.all()
 }
 

@@ -12,6 +12,7 @@ mod cluster;
 mod crash;
 mod damage;
 mod failover;
+mod fake_clocks;
 mod formation;
 mod journal;
 mod keepalived;

@@ -4,6 +4,8 @@
 #[path = "../cluster/cluster.rs"]
 #[allow(dead_code, reason = "the cluster tests use the rest")]
 mod cluster;
+#[path = "../cluster/fake_clocks.rs"]
+mod fake_clocks;
 #[path = "../cluster/links.rs"]
 #[allow(dead_code, reason = "the cluster tests use the rest")]
 mod links;

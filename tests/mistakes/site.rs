@@ -33,7 +33,13 @@ pub(crate) fn expect_numbers(client: &mut Client, numbers: Range<u64>) {
 impl Site {
     /// Starts one node for each piece of configuration.
     pub(crate) fn start(tables: &[&str]) -> Self {
+        Self::start_with(tables, |_| {})
+    }
+
+    /// Calls `prepare` before the nodes start.
+    pub(crate) fn start_with(tables: &[&str], prepare: impl FnOnce(&mut Cluster)) -> Self {
         let mut site = Self { cluster: Cluster::prepare_with(tables.len(), &["store.shards=2"]) };
+        prepare(&mut site.cluster);
         for (node, tables) in tables.iter().enumerate() {
             site.write(node, tables, ALLOW);
         }
@@ -44,7 +50,7 @@ impl Site {
         site
     }
 
-    fn write(&mut self, node: usize, tables: &str, rules: &str) {
+    pub(crate) fn write(&mut self, node: usize, tables: &str, rules: &str) {
         if self.cluster.count() == 1 {
             self.cluster.configure_alone(node);
         } else {
@@ -90,14 +96,23 @@ impl Site {
 
     /// The JSON output of a `ctl` command, even if it fails.
     pub(crate) fn ctl(&self, command: &str) -> Value {
+        self.ctl_at(0, command)
+    }
+
+    pub(crate) fn ctl_at(&self, node: usize, command: &str) -> Value {
         let arguments: Vec<&str> = std::iter::once("--json").chain(command.split(' ')).collect();
-        serde_json::from_slice(&self.cluster[0].ctl_command(&arguments).output().unwrap().stdout).unwrap_or_default()
+        serde_json::from_slice(&self.cluster[node].ctl_command(&arguments).output().unwrap().stdout).unwrap_or_default()
     }
 
     #[track_caller]
     pub(crate) fn wait(&self, command: &str, condition: impl Fn(&Value) -> bool) {
+        self.wait_at(0, command, condition);
+    }
+
+    #[track_caller]
+    pub(crate) fn wait_at(&self, node: usize, command: &str, condition: impl Fn(&Value) -> bool) {
         wait_until(command, TIMEOUT, || {
-            let holds = condition(&self.ctl(command));
+            let holds = condition(&self.ctl_at(node, command));
             if !holds {
                 std::thread::sleep(ms(50));
             }
