@@ -7,9 +7,9 @@ use crate::cluster::START_TIMEOUT;
 use crate::links::LinkMode;
 use crate::load::{Load, finish};
 use crate::support::broker::{free_port, program};
-use crate::support::{Connect, ms, need, secs, wait_until};
+use crate::support::{Connect, Will, ms, need, secs, wait_until};
 use crate::witness::{self, SERVERS, WITNESS};
-use crate::{Cluster, is_accepted, namespaces};
+use crate::{Cluster, is_accepted, namespaces, subscriber};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::fs::{self, File};
@@ -105,6 +105,29 @@ fn wait_for_service(cluster: &Cluster, port: u16, fault: &str, is_expected: impl
     found[0]
 }
 
+/// Stalls some nodes for 5 s. The address must stay where it is, and its clients must stay connected.
+fn assert_stall_is_tolerated(cluster: &Cluster, port: u16, holder: usize, stalled: &[usize]) {
+    let mut watcher = subscriber(cluster, 1 - holder, &Connect::v5("watcher"), "device");
+    let mut device = Connect::v5("device").will(Will::new("device", "offline")).try_open(port, secs(10)).unwrap();
+    let assert_address_stays_for = |time| {
+        let begin = Instant::now();
+        wait_until("the observation ends", START_TIMEOUT, || {
+            assert_eq!(holders(cluster), [holder], "a stall of {stalled:?} has moved the address");
+            begin.elapsed() >= time
+        });
+    };
+    stalled.iter().for_each(|node| cluster.pause(*node));
+    assert_address_stays_for(secs(5));
+    stalled.iter().for_each(|node| cluster.resume(*node));
+    // The checks also fail while the nodes catch up.
+    assert_address_stays_for(secs(5));
+    assert_eq!(device.publish("device", "online", 1), 0);
+    // A will would have arrived first.
+    watcher.expect_payload("online");
+    device.disconnect();
+    watcher.disconnect();
+}
+
 fn works(program: &str, arguments: &[&str]) -> bool {
     Command::new(program).args(arguments).output().is_ok_and(|output| output.status.success())
 }
@@ -124,6 +147,12 @@ fn the_shared_address_follows_a_ready_server_and_nothing_is_lost() {
     let _keepalived = SERVERS.map(|node| Keepalived::start(&cluster, node));
     namespaces::forward(SHARED_ADDRESS.to_owned(), port);
     wait_for_service(&cluster, port, "the start", |_| true);
+
+    // In the first stall the checks get no response. In the second, the server responds that it has no quorum.
+    let holder = wait_until_healthy(&cluster);
+    assert_stall_is_tolerated(&cluster, port, holder, &[holder]);
+    assert_stall_is_tolerated(&cluster, port, holder, &[1 - holder, WITNESS]);
+
     let load = Load::start(&[port], 1);
 
     type Action = fn(&mut Cluster, usize);
