@@ -28,6 +28,7 @@ spec:
       labels:
         app.kubernetes.io/name: nightjar
       annotations:
+        cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: nightjar-tmp
         prometheus.io/path: /metrics
         prometheus.io/port: "9883"
         prometheus.io/scrape: "true"
@@ -36,12 +37,11 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 1883
-        runAsGroup: 1883
-        # This group can read the volume and the Secrets.
         fsGroup: 1883
         fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 1883
+        runAsNonRoot: true
+        runAsUser: 1883
         seccompProfile:
           type: RuntimeDefault
       # Spread pods across hosts and zones where possible, because losing a majority of the pods loses the quorum.
@@ -133,6 +133,8 @@ spec:
             - name: cluster
               mountPath: /run/secrets/nightjar-cluster
               readOnly: true
+            - mountPath: /tmp
+              name: nightjar-tmp
       volumes:
         - name: config
           configMap:
@@ -145,6 +147,8 @@ spec:
           secret:
             secretName: "nightjar-cluster"
             defaultMode: 0440
+        - emptyDir: {}
+          name: nightjar-tmp
   # Kubernetes keeps these volumes when the StatefulSet is scaled down or deleted.
   volumeClaimTemplates:
     - metadata:

@@ -2,13 +2,20 @@
 
 use crate::objects::{CHART, Objects, containers, helm, list, name, text};
 use crate::pages;
+use crate::support::copy_folder;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs;
+use std::path::Path;
+
+/// The values for OpenShift.
+pub(crate) const NO_IDS: &str = "podSecurityContext: {runAsUser: '', runAsGroup: '', fsGroup: ''}";
 
 /// Together, these use every value.
-pub(crate) const VALUES: [&str; 11] = [
+pub(crate) const VALUES: [&str; 13] = [
     "",
+    NO_IDS,
+    "{enabled: true, maintenance: false, podSecurityContext: {runAsUser: 568, runAsGroup: 568, fsGroup: 568}}",
     "replicas: 1",
     "{replicas: 5, existingSecret: other, networkPolicy: false, resources: null}",
     "{replicas: 1, tls: {secretName: broker-tls}, nodeCertificates: {secretName: nightjar-cluster}}",
@@ -49,7 +56,11 @@ fn all_values_pass_the_linter_and_render_identically_twice() {
 fn invalid_values_are_rejected_with_a_reason() {
     for (values, reason) in [
         ("replicas: 2", "Use 1, or at least 3"),
-        ("replicas: 0", "replicas"),
+        ("replicas: -1", "replicas"),
+        ("podSecurityContext: {fsGroup: mqtt}", "fsGroup"),
+        ("enabled: 'no'", "enabled"),
+        ("podSecurityContext: {runAsUser: 0}", "runAsUser"),
+        ("podSecurityContext: {runAsUsr: 568}", "runAsUsr"),
         ("replicas: 65", "replicas"),
         ("replicas: three", "replicas"),
         ("replcas: 3", "replcas"),
@@ -209,4 +220,74 @@ fn the_cert_manager_example_covers_all_nodes() {
     assert_eq!(certificate["spec"]["issuerRef"]["name"], name(issuer));
     let nodes: Vec<_> = list(&certificate["spec"]["dnsNames"]).map(|host| format!("{}:7883", text(host))).collect();
     assert_eq!(Objects::plain().get("ConfigMap")["data"]["nodes"], nodes.join(","));
+}
+
+#[track_caller]
+fn assert_ids(objects: &Objects, expected: [Option<u32>; 3]) {
+    for context in ["StatefulSet", "Job"].map(|kind| &objects.template(kind)["spec"]["securityContext"]) {
+        let ids = ["runAsUser", "runAsGroup", "fsGroup"].map(|key| context.get(key).cloned());
+        assert_eq!(ids, expected.map(|id| id.map(Value::from)));
+        assert_eq!(context["runAsNonRoot"], true);
+        assert_eq!(context["seccompProfile"]["type"], "RuntimeDefault");
+    }
+}
+
+#[test]
+fn the_user_and_groups_can_be_changed_or_omitted() {
+    let changed = Objects::render("podSecurityContext: {runAsUser: 1000680000, runAsGroup: 0}");
+    assert_ids(&changed, [Some(1_000_680_000), Some(0), Some(1883)]);
+    assert_ids(&Objects::render(NO_IDS), [None; 3]);
+    assert_ids(&Objects::render(&NO_IDS.replace("''", "null")), [None; 3]);
+    assert_ids(&Objects::render("podSecurityContext: null"), [None; 3]);
+}
+
+/// `helm upgrade --reuse-values` omits the values that the installed chart does not have.
+#[test]
+fn the_values_of_an_older_chart_render_the_default_objects() {
+    assert_eq!(Objects::render("{enabled: null, maintenance: null, podSecurityContext: null}"), Objects::render(""));
+}
+
+#[test]
+fn a_disabled_chart_renders_nothing() {
+    for values in VALUES {
+        assert_eq!(helm(&["template", "nightjar", CHART, "--set=enabled=false"], values).unwrap().trim(), "");
+    }
+}
+
+#[test]
+fn a_parent_chart_can_disable_the_chart_and_omit_the_ids() {
+    let parent = tempfile::tempdir().unwrap();
+    copy_folder(Path::new(CHART), &parent.path().join("charts/nightjar"));
+    let dependency = json!({"name": "nightjar", "version": "*", "condition": "nightjar.enabled"});
+    let chart = json!({"apiVersion": "v2", "name": "home", "version": "1.0.0", "dependencies": [dependency]});
+    fs::write(parent.path().join("Chart.yaml"), chart.to_string()).unwrap();
+    let render = |values: &str| {
+        Objects::parse(&helm(&["template", "nightjar", parent.path().to_str().unwrap()], values).unwrap())
+    };
+    assert_eq!(render("nightjar: {enabled: true}"), Objects::render(""));
+    assert_eq!(render("nightjar: {enabled: false}"), Objects::default());
+    let no_ids = format!("nightjar: {{{NO_IDS}}}");
+    assert_ids(&render(&no_ids), [None; 3]);
+    fs::write(parent.path().join("values.yaml"), no_ids).unwrap();
+    assert_ids(&render(""), [None; 3]);
+}
+
+#[test]
+fn stopping_the_brokers_removes_no_node_and_keeps_the_cluster_configuration() {
+    let config = |objects: &Objects| objects.get("ConfigMap")["data"]["nightjar.toml"].clone();
+    for (values, replicas) in [("replicas: 0", 0), ("maintenance: true", 3)] {
+        helm(&["lint", "--strict", CHART], values).unwrap();
+        let objects = Objects::render(values);
+        assert_eq!(objects.get("StatefulSet")["spec"]["replicas"], replicas);
+        assert_eq!(objects.all("Job").count(), 0);
+        assert_eq!(config(&objects), config(&Objects::render("")));
+    }
+}
+
+#[test]
+fn an_extra_volume_replaces_the_temporary_directory() {
+    let objects = Objects::render("extraVolumes: [{name: tmp, mountPath: /tmp, emptyDir: {medium: Memory}}]");
+    let mounts = list(&objects.template("StatefulSet")["spec"]["containers"][0]["volumeMounts"]);
+    let names: Vec<_> = mounts.filter(|mount| mount["mountPath"] == "/tmp").map(|mount| text(&mount["name"])).collect();
+    assert_eq!(names, ["tmp"]);
 }

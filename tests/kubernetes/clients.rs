@@ -31,15 +31,28 @@ impl Load {
 
     /// Checks that the broker still acknowledges messages, and delivers all that it has acknowledged.
     pub(crate) fn finish(self, shell: &Sandbox) {
+        self.stop(shell).expect_delivery(shell);
+    }
+
+    /// Stops the publisher, and leaves its messages in the subscriber's queue.
+    pub(crate) fn stop(self, shell: &Sandbox) -> Acknowledged {
         self.wait_for_progress();
         shell.run("touch stop-load");
-        let acknowledged = poll("the publisher stops", || self.0.result()).unwrap();
+        Acknowledged(poll("the publisher stops", || self.0.result()).unwrap())
+    }
+}
+
+/// The acknowledged payloads, one per line.
+pub(crate) struct Acknowledged(String);
+
+impl Acknowledged {
+    pub(crate) fn expect_delivery(&self, shell: &Sandbox) {
         // The session's own subscription delivers the messages, so the filter here matches nothing.
         let subscribe = "mosquitto_sub -h nightjar-0.nightjar-nodes -u ann -P secret -i sink -c -t unused";
         let subscriber = shell.start(&format!("exec stdbuf -oL {subscribe}"));
-        subscriber.expect(&acknowledged, |received| {
+        subscriber.expect(&self.0, |received| {
             let received: BTreeSet<_> = received.lines().collect();
-            acknowledged.lines().all(|number| received.contains(number))
+            self.0.lines().all(|number| received.contains(number))
         });
         shell.stop(&subscriber);
     }

@@ -59,10 +59,7 @@ impl ControlPlane {
 
     /// Runs a command while the kubelet works.
     pub(crate) fn try_run(&mut self, command: &str) -> Result<String, String> {
-        if let Some((pod, command)) = command.strip_prefix("kubectl exec ").and_then(|rest| rest.split_once(" -- ")) {
-            return self.kubelet.exec(pod, command);
-        }
-        let process = Process::start(&self.kubelet.shell, command);
+        let process = Process::start(&self.kubelet.shell, &command.replace("kubectl exec", "kubectl-exec"));
         poll(command, || {
             self.sync();
             process.result()
@@ -98,12 +95,9 @@ impl ControlPlane {
         for claim in objects.all("PersistentVolumeClaim") {
             self.set_status(claim, &json!({"phase": "Bound"}));
         }
-        for (pod, uid) in self.started.clone() {
-            if !objects.all("Pod").any(|object| object["metadata"]["uid"] == uid) {
-                self.kubelet.stop(&pod, "TERM");
-                self.started.remove(&pod);
-            }
-        }
+        let exists = |uid: &Value| objects.all("Pod").any(|pod| pod["metadata"]["uid"] == *uid);
+        let deleted: Vec<_> = self.started.extract_if(.., |_, uid| !exists(uid)).map(|(pod, _)| pod).collect();
+        self.kubelet.stop_all(&deleted, "TERM");
         let is_broker = |pod: &&Value| pod["spec"]["restartPolicy"] == "Always";
         let ready: Vec<_> = objects.all("Pod").filter(|pod| self.sync_pod(pod, &objects)).collect();
         let unready = objects.all("Pod").filter(is_broker).count() - ready.len();

@@ -11,6 +11,14 @@ use std::{fs, thread};
 /// The highest number of replicas in any test.
 const MAX_REPLICAS: usize = 5;
 
+/// A stand-in for `kubectl exec [-i] POD -- COMMAND`, with the mounts and the environment of the pod.
+const KUBECTL_EXEC: &str = r#"#!/bin/bash -e
+if [ "$1" = -i ]; then shift; else exec </dev/null; fi
+pid=$(cat "pods/$1/pid")
+mapfile -d '' variables <"/proc/$pid/environ"
+cat | nsenter --target "$pid" --mount env -i "${variables[@]}" "${@:3}"
+"#;
+
 /// The addresses are not in 127.0.0.0/8, where the admin API rejects host names.
 fn address(pod: &str) -> String {
     let ordinal: usize = pod.rsplit('-').next().unwrap().parse().unwrap_or(MAX_REPLICAS);
@@ -67,7 +75,8 @@ impl Kubelet {
         shell.write(".jobs/hosts", &format!("127.0.0.1 localhost\n{hosts}"));
         let image_config = fs::read_to_string("deploy/docker/nightjar.toml").unwrap();
         shell.write("/etc/nightjar/nightjar.toml", &image_config.replace("0.0.0.0", "${POD_IP}"));
-        shell.run("ip address add 10.42.0.1/24 dev lo");
+        shell.write(".jobs/kubectl-exec", KUBECTL_EXEC);
+        shell.run("chmod +x .jobs/kubectl-exec; ip address add 10.42.0.1/24 dev lo");
         Self { shell, pods: BTreeMap::new(), projected: BTreeMap::new(), generation: 0 }
     }
 
@@ -99,8 +108,7 @@ impl Kubelet {
         script.push(format!("ln -sfn ../../claims/{claim} pods/{pod}/nightjar-data"));
         for container in containers(spec) {
             let commands = [mounts(spec, container, claim), self.environment(pod, container)].join("\n");
-            let arguments: Vec<_> = list(&container["args"]).map(text).collect();
-            let run = format!("echo $$ >pods/{pod}/pid; exec nightjar {}", arguments.join(" "));
+            let run = format!("echo $$ >pods/{pod}/pid; exec {}", command_line(spec, container));
             script.push(format!("unshare --mount bash -e <<'END'\n{commands}\n{run}\nEND"));
         }
         self.pods.insert(pod.to_owned(), Process::start(&self.shell, &script.join("\n")));
@@ -125,10 +133,19 @@ impl Kubelet {
 
     /// Sends a signal to a pod, if it still runs, and waits until it has exited.
     pub(crate) fn stop(&mut self, pod: &str, signal: &str) {
-        let Some(process) = self.pods.remove(pod) else { return };
-        let kill = format!("kill -{signal} $(cat pods/{pod}/pid)");
-        poll("the signal is sent", || (process.result().is_some() || self.succeeds(&kill)).then_some(()));
-        let _ = poll("the pod exits", || process.result());
+        self.stop_all(&[pod.to_owned()], signal);
+    }
+
+    /// Like [`Self::stop`], but the pods shut down at the same time.
+    pub(crate) fn stop_all(&mut self, pods: &[String], signal: &str) {
+        let stopping: Vec<_> = pods.iter().filter_map(|pod| self.pods.remove_entry(pod)).collect();
+        for (pod, process) in &stopping {
+            let kill = format!("kill -{signal} $(cat pods/{pod}/pid)");
+            poll("the signal is sent", || (process.result().is_some() || self.succeeds(&kill)).then_some(()));
+        }
+        for (_, process) in stopping {
+            let _ = poll("the pod exits", || process.result());
+        }
     }
 
     /// Waits until a pod has exited by itself.
@@ -138,10 +155,14 @@ impl Kubelet {
         result
     }
 
-    /// Whether a probe of the pod's first container succeeds.
+    /// Whether a probe of the pod's first container succeeds. Without that probe, the container only has to run.
     pub(crate) fn probe(&self, pod: &str, spec: &Value, probe: &str) -> bool {
         let container = &spec["containers"][0];
         let request = &container[probe]["httpGet"];
+        if request.is_null() {
+            let program = text(&container["command"][0]);
+            return self.succeeds(&format!("grep -x {program} /proc/$(cat pods/{pod}/pid)/comm"));
+        }
         let port = &list(&container["ports"]).find(|port| port["name"] == request["port"]).unwrap()["containerPort"];
         self.succeeds(&format!("curl -fsm 5 http://{}:{port}{}", address(pod), text(&request["path"])))
     }
@@ -176,11 +197,28 @@ impl Kubelet {
     }
 }
 
+/// The container's command, as the pod's user. Like OpenShift, this assigns an arbitrary user if the pod names none.
+fn command_line(spec: &Value, container: &Value) -> String {
+    let user = spec["securityContext"]["runAsUser"].as_u64().unwrap_or(1_000_680_000);
+    let entrypoint = container["command"].is_null().then_some("nightjar");
+    let arguments = list(&container["command"]).chain(list(&container["args"])).map(text);
+    let words: Vec<_> = entrypoint.into_iter().chain(arguments).collect();
+    format!("unshare --map-user={user} --map-group=0 {}", words.join(" "))
+}
+
 /// The commands that give a container its volumes, and no others.
 fn mounts(spec: &Value, container: &Value, claim: &str) -> String {
     let mut lines = vec!["mount -t tmpfs none /run/secrets".to_owned()];
+    // The parent of the data volume belongs to the read-only root file system.
+    lines.push("mount --bind -o ro var/lib var/lib".to_owned());
+    // The sandbox itself is in /tmp, so $TMPDIR represents that directory of the read-only root file system.
+    lines.push("export TMPDIR=$PWD/tmp; mkdir -p tmp; mount -t tmpfs -o ro none tmp".to_owned());
     for mount in list(&container["volumeMounts"]) {
         let volume = list(&spec["volumes"]).find(|volume| volume["name"] == mount["name"]).unwrap_or(&Value::Null);
+        if mount["mountPath"] == "/tmp" && volume["emptyDir"].is_object() && mount["readOnly"] != true {
+            lines.push("mount -t tmpfs none tmp".to_owned());
+            continue;
+        }
         let source = match (volume["configMap"]["name"].as_str(), volume["secret"]["secretName"].as_str()) {
             (Some(map), _) => format!("ConfigMap/{map}"),
             (_, Some(secret)) => format!("Secret/{secret}"),

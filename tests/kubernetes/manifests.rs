@@ -44,5 +44,5 @@ fn the_released_names_secrets_and_immutable_fields_are_kept() {
     }
     let volumes =
         |objects: &Objects| list(&objects.template("StatefulSet")["spec"]["volumes"]).cloned().collect::<Vec<_>>();
-    assert_eq!(volumes(&released), volumes(&current));
+    assert!(volumes(&current).starts_with(&volumes(&released)));
 }

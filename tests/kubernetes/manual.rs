@@ -17,13 +17,18 @@ const RELOAD: &str = "sh kubectl exec nightjar-0 -- nightjar ctl reload";
 const DELETE_LEFTOVERS: &str = "sh kubectl delete pvc data-nightjar-3";
 const DELETE_VOLUME: &str = "sh kubectl delete pvc data-nightjar-1";
 const REPLACE: &str = "sh kubectl exec nightjar-0 -- nightjar ctl cluster replace";
+pub(crate) const BACK_UP: &str = "sh (umask 077; kubectl exec";
+const START_MAINTENANCE: &str = "sh helm upgrade --install";
+pub(crate) const MOVE_DATA_ASIDE: &str = "sh for n in";
+pub(crate) const RESTORE: &str = "sh kubectl exec -i nightjar-0 -- nightjar store restore";
+const END_MAINTENANCE: &str = "sh helm upgrade nightjar deploy/helm/nightjar -f values.yaml --set maintenance=false";
 const GROW: &str = "sh for claim in";
 const CREATE_CERTIFICATES: &str = "sh nightjar cert dev";
 const ADD_CERTIFICATES: &str = "sh cp nightjar-cluster-ca.key";
 const APPLY: &str = "sh kubectl apply -k";
 const ADOPT: &str = "sh helm install nightjar deploy/helm/nightjar -f deploy/helm/plain-manifests.yaml";
 
-fn example(beginning: &str) -> Block {
+pub(crate) fn example(beginning: &str) -> Block {
     pages::blocks(PAGE).into_iter().find(|block| block.begins(beginning)).expect(beginning)
 }
 
@@ -71,6 +76,11 @@ fn every_shell_example_has_a_test() {
         DELETE_LEFTOVERS,
         DELETE_VOLUME,
         REPLACE,
+        BACK_UP,
+        START_MAINTENANCE,
+        MOVE_DATA_ASIDE,
+        RESTORE,
+        END_MAINTENANCE,
         GROW,
         CREATE_CERTIFICATES,
         ADD_CERTIFICATES,
@@ -210,4 +220,49 @@ fn the_released_manifests_are_upgraded_and_then_adopted_by_helm() {
     follow(&mut plane, UPGRADE);
     plane.wait_for_rollout(5);
     load.finish(&plane.kubelet.shell);
+}
+
+#[test]
+#[ignore = "needs a control plane: make test-kubernetes"]
+fn a_release_that_is_scaled_to_zero_remembers_its_size() {
+    let (mut plane, load) = install(4);
+    let (upgrade, members) = (example(UPGRADE).steps().remove(0).command, plane.kubelet.members());
+    let show_config = "kubectl get configmap nightjar -o jsonpath={.data}";
+    let config = plane.run(show_config);
+    // The second upgrade starts from a stopped release.
+    for _ in 0..2 {
+        let notes = plane.run(&format!("{upgrade} --set replicas=0"));
+        assert!(notes.contains("set replicas to 4") && !notes.contains("delete pvc"), "{notes}");
+        plane.wait_for("all pods are deleted", |objects| objects.all("Pod").count() == 0);
+        assert_eq!(plane.run(show_config), config);
+    }
+    for (replicas, reason) in [(1, "cannot become a standalone"), (3, "Start all 4 nodes first")] {
+        let error = plane.try_run(&format!("{upgrade} --set replicas={replicas}")).unwrap_err();
+        assert!(error.contains(reason), "{error}");
+    }
+    scale(&mut plane, 4);
+    assert_eq!(plane.kubelet.members(), members);
+    load.finish(&plane.kubelet.shell);
+}
+
+#[test]
+#[ignore = "needs a control plane: make test-kubernetes"]
+fn a_backup_is_restored_in_place_and_to_a_new_release() {
+    let (mut plane, load) = install(3);
+    let messages = load.stop(&plane.kubelet.shell);
+    follow(&mut plane, BACK_UP);
+    // This empties the queue, so only a restore can deliver the messages again.
+    messages.expect_delivery(&plane.kubelet.shell);
+    for step in [START_MAINTENANCE, MOVE_DATA_ASIDE, RESTORE, END_MAINTENANCE] {
+        follow(&mut plane, step);
+    }
+    assert_eq!(plane.kubelet.members().len(), 3);
+    messages.expect_delivery(&plane.kubelet.shell);
+
+    plane.run("helm uninstall nightjar; kubectl delete pvc -l app.kubernetes.io/name=nightjar");
+    for step in [START_MAINTENANCE, RESTORE, END_MAINTENANCE] {
+        follow(&mut plane, step);
+    }
+    assert_eq!(plane.kubelet.members().len(), 3);
+    messages.expect_delivery(&plane.kubelet.shell);
 }

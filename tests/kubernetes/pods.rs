@@ -1,9 +1,10 @@
 //! Runs the rendered pods as processes. These tests take the place of Helm and the StatefulSet controller, so that
 //! `make test-extended` needs no control plane.
 
-use crate::chart::VALUES;
+use crate::chart::{NO_IDS, VALUES};
 use crate::clients::Load;
 use crate::kubelet::{Kubelet, poll};
+use crate::manual::{BACK_UP, MOVE_DATA_ASIDE, RESTORE, example};
 use crate::objects::{Objects, RELEASED, list, name};
 use crate::pages;
 use crate::support::secrets::password_line;
@@ -73,7 +74,21 @@ impl Installation {
         self.objects = objects;
         self.kubelet.project(self.objects.get("ConfigMap"));
         (before..self.replicas()).for_each(|ordinal| self.start(ordinal));
-        (self.replicas()..before).for_each(|ordinal| self.kubelet.stop(&pod(ordinal), "TERM"));
+        self.kubelet.stop_all(&(self.replicas()..before).map(pod).collect::<Vec<_>>(), "TERM");
+    }
+
+    /// Stops all pods together, and starts those of `objects` on the same volumes.
+    fn recreate(&mut self, objects: Objects) {
+        self.apply(render(0, ""));
+        assert!(self.kubelet.pods.is_empty());
+        self.apply(objects);
+        self.wait_until_ready();
+    }
+
+    /// Runs an example of the manual that needs no API server.
+    fn follow(&self, beginning: &str) -> Result<String, String> {
+        let job = self.kubelet.shell.start(&example(beginning).text.replace("kubectl exec", "kubectl-exec"));
+        if job.wait() == 0 { Ok(job.output()) } else { Err(job.output()) }
     }
 
     fn run_hook(&mut self, objects: &Objects) -> Result<String, String> {
@@ -312,4 +327,43 @@ fn environment_variables_alone_form_a_cluster() {
     container["volumeMounts"] =
         list(&container["volumeMounts"]).filter(|mount| mount["name"] != "config").cloned().collect();
     Installation::of(objects).assert_members(3);
+}
+
+#[test]
+fn scaling_to_zero_and_back_keeps_the_members_and_the_data() {
+    for replicas in [1, 3] {
+        let mut installation = Installation::of(render(replicas, ""));
+        let members = |installation: &Installation| (replicas > 1).then(|| installation.kubelet.members());
+        let (load, before) = (installation.load(), members(&installation));
+        installation.recreate(render(replicas, ""));
+        assert_eq!(members(&installation), before);
+        load.finish(&installation.kubelet.shell);
+    }
+}
+
+#[test]
+fn a_backup_is_restored_in_maintenance_mode() {
+    let mut installation = Installation::of(render(3, ""));
+    let messages = installation.load().stop(&installation.kubelet.shell);
+    installation.follow(BACK_UP).unwrap();
+    assert!(installation.follow(MOVE_DATA_ASIDE).unwrap_err().contains("failed to get lock"));
+    // This empties the queue, so only a restore can deliver the messages again.
+    messages.expect_delivery(&installation.kubelet.shell);
+    installation.recreate(Objects::render("maintenance: true"));
+    installation.follow(MOVE_DATA_ASIDE).unwrap();
+    installation.follow(RESTORE).unwrap();
+    installation.recreate(render(3, ""));
+    installation.assert_members(3);
+    messages.expect_delivery(&installation.kubelet.shell);
+}
+
+#[test]
+fn a_pod_with_an_assigned_user_serves_clients_and_has_a_temporary_directory() {
+    let installation = Installation::of(Objects::render(&format!("replicas: 1\n{NO_IDS}")));
+    let shell = &installation.kubelet.shell;
+    installation.load().finish(shell);
+    // The export unpacks the backup in the temporary directory.
+    let export =
+        shell.run("kubectl-exec nightjar-0 -- sh -c 'nightjar ctl backup - | nightjar store export --backup -'");
+    assert!(export.contains(r#""client_id":"sink""#), "{export}");
 }

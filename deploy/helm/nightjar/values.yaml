@@ -1,7 +1,13 @@
 # See docs/kubernetes.md.
 
-# Number of nodes: 1 for a standalone broker, or at least 3 for a cluster.
+# If false, the chart renders no objects. A parent chart can use this value as the dependency's `condition`.
+enabled: true
+
+# Number of nodes: 1 for a standalone broker, or at least 3 for a cluster. 0 stops all nodes and keeps their data.
 replicas: 3
+
+# Runs the pods without the broker, so that `nightjar store` commands can use their volumes.
+maintenance: false
 
 image:
   repository: nightjar
@@ -59,6 +65,13 @@ metrics:
 
 # Allows connections to the cluster port only from this release's nodes.
 networkPolicy: true
+
+# Fields of the pods' `securityContext`. Set the three IDs to "" if the platform assigns them, as OpenShift does.
+podSecurityContext:
+  runAsUser: 1883
+  runAsGroup: 1883
+  # This group can write to the volume and read the Secrets.
+  fsGroup: 1883
 
 nodeSelector: {}
 tolerations: []

@@ -1,3 +1,4 @@
+{{- if include "nightjar.enabled" . -}}
 {{- $name := include "nightjar.name" . -}}
 apiVersion: v1
 kind: ConfigMap
@@ -9,7 +10,7 @@ data:
   {{- /* An automatic reload rejects a file that has become empty. */}}
   {{- $placeholder := "# Settings in this file override those in nightjar.toml. See docs/configuration.md.\n" }}
   {{- toYaml (dict "config.toml" (.Values.config | default $placeholder)) | nindent 2 }}
-  {{- if include "nightjar.clustered" . }}
+  {{- if gt (include "nightjar.size" . | int) 1 }}
   # One address per replica. A pod reads this list only when it starts, so scaling does not affect running pods.
   nodes: {{ include "nightjar.nodes" . }}
   {{- end }}
@@ -63,3 +64,4 @@ data:
 
     [log]
     format = "json"
+{{- end }}

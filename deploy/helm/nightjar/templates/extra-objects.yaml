@@ -1,4 +1,6 @@
+{{- if include "nightjar.enabled" . -}}
 {{- range .Values.extraObjects }}
 ---
 {{ toYaml . }}
+{{- end }}
 {{- end }}

@@ -1,4 +1,4 @@
-{{- if .Values.networkPolicy -}}
+{{- if and (include "nightjar.enabled" .) .Values.networkPolicy -}}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

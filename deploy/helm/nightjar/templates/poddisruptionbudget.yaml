@@ -1,4 +1,4 @@
-{{- if include "nightjar.clustered" . -}}
+{{- if and (include "nightjar.enabled" .) (include "nightjar.clustered" .) -}}
 # Allows one voluntary eviction at a time, so that the other nodes keep a quorum.
 apiVersion: policy/v1
 kind: PodDisruptionBudget

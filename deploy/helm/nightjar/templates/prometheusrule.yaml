@@ -1,4 +1,4 @@
-{{- if .Values.metrics.rules -}}
+{{- if and (include "nightjar.enabled" .) .Values.metrics.rules -}}
 {{- $name := include "nightjar.name" . -}}
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule

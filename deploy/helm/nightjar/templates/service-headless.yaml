@@ -1,3 +1,4 @@
+{{- if include "nightjar.enabled" . -}}
 {{- $name := include "nightjar.name" . -}}
 # Gives each pod a stable DNS name, such as {{ $name }}-0.{{ $name }}-nodes.
 apiVersion: v1
@@ -24,3 +25,4 @@ spec:
       port: 7883
       targetPort: cluster
     {{- end }}
+{{- end }}

@@ -1,3 +1,4 @@
+{{- if include "nightjar.enabled" . -}}
 # Routes clients to any ready node.
 apiVersion: v1
 kind: Service
@@ -25,3 +26,4 @@ spec:
       port: 8883
       targetPort: mqtts
     {{- end }}
+{{- end }}

@@ -1,4 +1,4 @@
-{{- if .Values.metrics.serviceMonitor -}}
+{{- if and (include "nightjar.enabled" .) .Values.metrics.serviceMonitor -}}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:

@@ -1,4 +1,4 @@
-{{- if include "nightjar.clustered" . -}}
+{{- if and (include "nightjar.enabled" .) (gt (int .Values.replicas) 1) (not .Values.maintenance) -}}
 {{- $name := include "nightjar.name" . -}}
 # Removes surplus nodes from the cluster before the StatefulSet deletes their pods.
 apiVersion: batch/v1

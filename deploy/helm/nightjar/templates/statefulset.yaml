@@ -1,5 +1,12 @@
+{{- if include "nightjar.enabled" . -}}
 {{- $name := include "nightjar.name" . -}}
 {{- $clustered := include "nightjar.clustered" . -}}
+{{- /* An extra volume at /tmp replaces the chart's, because mount paths must be unique. */ -}}
+{{- $temporary := list (dict "name" "nightjar-tmp" "mountPath" "/tmp" "emptyDir" dict) -}}
+{{- range .Values.extraVolumes -}}
+{{- if eq (clean .mountPath) "/tmp" }}{{ $temporary = list }}{{ end -}}
+{{- end -}}
+{{- $volumes := concat $temporary (.Values.extraVolumes | default list) -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -29,8 +36,12 @@ spec:
       labels:
         {{- include "nightjar.label" . | nindent 8 }}
       annotations:
-        {{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" "9883" "prometheus.io/path" "/metrics" }}
-        {{- mergeOverwrite $scrape (.Values.podAnnotations | default dict) | toYaml | nindent 8 }}
+        {{- $annotations := dict "prometheus.io/scrape" "true" "prometheus.io/port" "9883" "prometheus.io/path" "/metrics" }}
+        {{- /* The Cluster Autoscaler does not otherwise evict a pod that has an emptyDir. */}}
+        {{- range $temporary }}
+        {{- $annotations = set $annotations "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes" .name }}
+        {{- end }}
+        {{- mergeOverwrite $annotations (.Values.podAnnotations | default dict) | toYaml | nindent 8 }}
     spec:
       {{- include "nightjar.pod" . | nindent 6 }}
       {{- with .Values.affinity }}
@@ -47,12 +58,21 @@ spec:
             matchLabels:
               {{- include "nightjar.label" $ | nindent 14 }}
         {{- end }}
+      {{- if .Values.maintenance }}
+      # As the first process of a container, `sleep` ignores SIGTERM.
+      terminationGracePeriodSeconds: 1
+      {{- else }}
       # Time to disconnect clients and write a final checkpoint. Acknowledged messages also survive a kill.
       terminationGracePeriodSeconds: 90
+      {{- end }}
       containers:
         - name: nightjar
           {{- include "nightjar.container" . | nindent 10 }}
+          {{- if .Values.maintenance }}
+          command: ["sleep", "infinity"]
+          {{- else }}
           args: ["serve"]
+          {{- end }}
           env:
             # The shared configuration uses this variable to identify the node.
             - name: POD_NAME
@@ -84,6 +104,7 @@ spec:
             - name: cluster
               containerPort: 7883
             {{- end }}
+          {{- if not .Values.maintenance }}
           # The admin listener opens after journal replay, so allow up to ten minutes. /startupz is unsuitable here: it
           # waits for the other nodes, and restarting this pod would not help.
           startupProbe:
@@ -108,6 +129,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 2
+          {{- end }}
           {{- with .Values.resources }}
           # limits.memory_high_watermark defaults to 80% of the memory limit. Above the watermark, the broker rejects
           # new work to avoid an OOM kill.
@@ -132,7 +154,7 @@ spec:
               mountPath: /run/secrets/{{ .directory }}
               readOnly: true
             {{- end }}
-            {{- range .Values.extraVolumes }}
+            {{- range $volumes }}
             {{- pick . "name" "mountPath" "readOnly" | list | toYaml | nindent 12 }}
             {{- end }}
       volumes:
@@ -145,7 +167,7 @@ spec:
             secretName: {{ quote .name }}
             defaultMode: 0440
         {{- end }}
-        {{- range .Values.extraVolumes }}
+        {{- range $volumes }}
         {{- omit . "mountPath" "readOnly" | list | toYaml | nindent 8 }}
         {{- end }}
   # Kubernetes keeps these volumes when the StatefulSet is scaled down or deleted.
@@ -162,3 +184,4 @@ spec:
         resources:
           requests:
             storage: {{ .Values.storage.size }}
+{{- end }}

@@ -1,4 +1,5 @@
 {{- /* Checks that the schema cannot make, or cannot explain. This file renders no object. */ -}}
+{{- if include "nightjar.enabled" . -}}
 {{- $name := include "nightjar.name" . -}}
 {{- $replicas := int .Values.replicas -}}
 
@@ -19,6 +20,10 @@
 {{- if and (gt . 1) (eq $replicas 1) -}}
 {{- fail "replicas: a cluster cannot become a standalone broker. Keep at least 3 replicas, or restore a backup to a new release." -}}
 {{- end -}}
+{{- /* The hook can remove nodes only from a running cluster. */ -}}
+{{- if and (gt $replicas 0) (lt $replicas .) (or $.Values.maintenance (include "nightjar.wasStopped" $)) -}}
+{{- fail (printf "replicas: nodes cannot be removed while the cluster is stopped or in maintenance mode. Start all %d nodes first, then scale down." .) -}}
+{{- end -}}
 {{- $leftover := list -}}
 {{- range $ordinal := untilStep . $replicas 1 -}}
 {{- $claim := printf "data-%s-%d" $name $ordinal -}}
@@ -28,5 +33,6 @@
 {{- end -}}
 {{- with $leftover -}}
 {{- fail (printf "replicas: new nodes need empty volumes, but those of earlier nodes still exist. Check that `nightjar ctl cluster status` no longer lists these nodes as members, then run: kubectl delete pvc --namespace %s %s" $.Release.Namespace (join " " .)) -}}
+{{- end -}}
 {{- end -}}
 {{- end -}}
