@@ -3,7 +3,8 @@
 #   docker compose up -d
 #   docker compose run --rm credentials
 #
-# To add Prometheus and Grafana, put `--profile watch` before `up`.
+# To add Prometheus and Grafana, put `--profile watch` before `up`. Put your own changes in .env and
+# docker-compose.override.yml. The `z` option of the bind mounts labels the files for SELinux.
 
 x-hardened: &hardened
   restart: unless-stopped
@@ -47,7 +48,9 @@ x-node: &node
   stop_grace_period: 90s
 
 x-node-environment: &node-environment
-  FRONT_SUBNET: ${FRONT_SUBNET:-172.31.83.0/24}
+  FRONT_SUBNET: ${FRONT_SUBNET:-172.16.83.0/24}
+  # Older versions of Compose keep an existing network when its definition changes, so it may have the former default.
+  FORMER_FRONT_SUBNET: ${FRONT_SUBNET:-172.31.83.0/24}
   # An existing .env may set these to /run/secrets/shared and /run/secrets/node, which lead to the same files.
   SHARED_SECRETS: ${SHARED_SECRETS:-/run/secrets}
   NODE_SECRETS: ${NODE_SECRETS:-/run/secrets}
@@ -65,8 +68,10 @@ services:
     entrypoint: [sh, /etc/nightjar/setup.sh]
     # To read the private deploy/compose/secrets, and to hand each file to the user of its service.
     cap_add: [CHOWN, DAC_OVERRIDE, FOWNER]
+    environment:
+      MQTTS_PORT: ${MQTTS_PORT:-}
     volumes:
-      - ./deploy/compose:/etc/nightjar
+      - ./deploy/compose:/etc/nightjar:rw,z
       - secrets:/secrets/store
       - node1-secrets:/secrets/node1
       - node2-secrets:/secrets/node2
@@ -81,7 +86,7 @@ services:
     entrypoint: [sh, /etc/nightjar/credentials.sh]
     logging: {driver: none}
     volumes:
-      - ./deploy/compose/credentials.sh:/etc/nightjar/credentials.sh:ro
+      - ./deploy/compose/credentials.sh:/etc/nightjar/credentials.sh:ro,z
       - secrets:/secrets/store:ro
 
   node1:
@@ -92,7 +97,7 @@ services:
     volumes:
       - node1-data:/var/lib/nightjar
       - node1-secrets:/run/secrets:ro
-      - ./deploy/compose:/etc/nightjar:ro
+      - ./deploy/compose:/etc/nightjar:ro,z
     # Direct access to this node's MQTT listener, admin API and dashboard, from this host only.
     ports:
       - "127.0.0.1:${NODE1_PORT:-18831}:1883"
@@ -106,7 +111,7 @@ services:
     volumes:
       - node2-data:/var/lib/nightjar
       - node2-secrets:/run/secrets:ro
-      - ./deploy/compose:/etc/nightjar:ro
+      - ./deploy/compose:/etc/nightjar:ro,z
     ports:
       - "127.0.0.1:${NODE2_PORT:-18832}:1883"
       - "127.0.0.1:${NODE2_ADMIN_PORT:-9882}:9883"
@@ -119,7 +124,7 @@ services:
     volumes:
       - node3-data:/var/lib/nightjar
       - node3-secrets:/run/secrets:ro
-      - ./deploy/compose:/etc/nightjar:ro
+      - ./deploy/compose:/etc/nightjar:ro,z
     ports:
       - "127.0.0.1:${NODE3_PORT:-18833}:1883"
       - "127.0.0.1:${NODE3_ADMIN_PORT:-9883}:9883"
@@ -130,11 +135,15 @@ services:
     user: "99:99"
     command: ["haproxy", "-W", "-db", "-f", "/etc/nightjar/haproxy.cfg"]
     depends_on: [node1, node2, node3]
+    environment:
+      MQTTS_PORT: ${MQTTS_PORT:-}
     volumes:
-      - ./deploy/compose/haproxy.cfg:/etc/nightjar/haproxy.cfg:ro
+      - ./deploy/compose/haproxy.cfg:/etc/nightjar/haproxy.cfg:ro,z
     networks: [front, balancer]
     ports:
       - "${MQTT_PORT:-1883}:1883"
+      # Compose cannot omit a port. Without TLS, this is an arbitrary loopback port that leads to no listener.
+      - "${MQTTS_PORT:-127.0.0.1:}:8883"
     # The image's default stop signal would wait for all clients to disconnect.
     stop_signal: SIGTERM
     # HAProxy is healthy while at least one node is ready.
@@ -157,7 +166,7 @@ services:
     volumes:
       - mosquitto-data:/mosquitto/data
       - mosquitto-secrets:/run/secrets:ro
-      - ./deploy/compose/mosquitto.conf:/mosquitto/config/mosquitto.conf:ro
+      - ./deploy/compose/mosquitto.conf:/mosquitto/config/mosquitto.conf:ro,z
     networks: [outside]
     ports:
       - "127.0.0.1:${MOSQUITTO_PORT:-1884}:1883"
@@ -179,8 +188,8 @@ services:
       - --storage.tsdb.retention.time=15d
     volumes:
       - prometheus-data:/prometheus
-      - ./deploy/prometheus/prometheus.yml:/etc/prometheus/prometheus.yml:ro
-      - ./deploy/prometheus/nightjar.rules.yml:/etc/prometheus/nightjar.rules.yml:ro
+      - ./deploy/prometheus/prometheus.yml:/etc/prometheus/prometheus.yml:ro,z
+      - ./deploy/prometheus/nightjar.rules.yml:/etc/prometheus/nightjar.rules.yml:ro,z
     networks: [watch, balancer]
     ports:
       - "127.0.0.1:${PROMETHEUS_PORT:-9090}:9090"
@@ -206,8 +215,8 @@ services:
     volumes:
       - grafana-data:/var/lib/grafana
       - grafana-secrets:/run/secrets:ro
-      - ./deploy/grafana/provisioning:/etc/grafana/provisioning:ro
-      - ./deploy/grafana/nightjar.json:/etc/grafana/dashboards/nightjar.json:ro
+      - ./deploy/grafana/provisioning:/etc/grafana/provisioning:ro,z
+      - ./deploy/grafana/nightjar.json:/etc/grafana/dashboards/nightjar.json:ro,z
     networks: [watch]
     ports:
       - "127.0.0.1:${GRAFANA_PORT:-3000}:3000"
@@ -222,7 +231,8 @@ networks:
   front:
     ipam:
       config:
-        - subnet: ${FRONT_SUBNET:-172.31.83.0/24}
+        # Outside Docker's address pools and the default VPC of AWS.
+        - subnet: ${FRONT_SUBNET:-172.16.83.0/24}
   outside: {}
   watch: {}
   # Prometheus scrapes HAProxy here. If HAProxy joined `watch`, it might connect to the nodes from an untrusted address.

@@ -1,6 +1,4 @@
-# Adds node4 and node5 to docker-compose.yml. To use it, add this line to .env and run `docker compose up -d`:
-#
-#   COMPOSE_FILE=docker-compose.yml:deploy/compose/five-nodes.yml
+# Adds node4 and node5 to docker-compose.yml. See "Grow to five nodes" in docs/deployment.md.
 #
 # Paths are relative to docker-compose.yml.
 
@@ -22,7 +20,8 @@ x-node: &node
   stop_grace_period: 90s
 
 x-node-environment: &node-environment
-  FRONT_SUBNET: ${FRONT_SUBNET:-172.31.83.0/24}
+  FRONT_SUBNET: ${FRONT_SUBNET:-172.16.83.0/24}
+  FORMER_FRONT_SUBNET: ${FRONT_SUBNET:-172.31.83.0/24}
   SHARED_SECRETS: ${SHARED_SECRETS:-/run/secrets}
   NODE_SECRETS: ${NODE_SECRETS:-/run/secrets}
   # The first three nodes keep their list, so they do not restart.
@@ -42,7 +41,7 @@ services:
     volumes:
       - node4-data:/var/lib/nightjar
       - node4-secrets:/run/secrets:ro
-      - ./deploy/compose:/etc/nightjar:ro
+      - ./deploy/compose:/etc/nightjar:ro,z
     ports:
       - "127.0.0.1:${NODE4_PORT:-18834}:1883"
       - "127.0.0.1:${NODE4_ADMIN_PORT:-9884}:9883"
@@ -55,7 +54,7 @@ services:
     volumes:
       - node5-data:/var/lib/nightjar
       - node5-secrets:/run/secrets:ro
-      - ./deploy/compose:/etc/nightjar:ro
+      - ./deploy/compose:/etc/nightjar:ro,z
     ports:
       - "127.0.0.1:${NODE5_PORT:-18835}:1883"
       - "127.0.0.1:${NODE5_ADMIN_PORT:-9885}:9883"
@@ -66,7 +65,7 @@ services:
 
   prometheus:
     volumes:
-      - ./deploy/compose/five-nodes.targets.yml:/etc/prometheus/five-nodes.targets.yml:ro
+      - ./deploy/compose/five-nodes.targets.yml:/etc/prometheus/five-nodes.targets.yml:ro,z
 
 volumes:
   node4-data: {}

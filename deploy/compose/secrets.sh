@@ -14,6 +14,13 @@ top=$(cd "$(dirname "$0")/../.." && pwd)
 folder=${1:-$top/deploy/compose/secrets}
 nightjar=${NIGHTJAR_IMAGE:-nightjar:latest}
 mosquitto=${MOSQUITTO_IMAGE:-eclipse-mosquitto:2.0}
+
+compose() {
+    (cd "$top" && if docker compose version >/dev/null 2>&1; then docker compose "$@"; else docker-compose "$@"; fi)
+}
+
+# setup.sh recovers the operator's files from the nodes only while the default folder is missing.
+[ $# -gt 0 ] || [ -e "$folder" ] || compose run --rm -T secrets </dev/null >&2
 mkdir -p "$folder"
 chmod 700 "$folder"
 umask 022
@@ -60,10 +67,6 @@ certificates() {
     make cluster_ca <"$made/cluster-ca.pem"
 }
 certify='nightjar cert dev /tmp/tls --node node1 --node node2 --node node3 >&2 && tar -C /tmp/tls -cf - .'
-
-compose() {
-    (cd "$top" && if docker compose version >/dev/null 2>&1; then docker compose "$@"; else docker-compose "$@"; fi)
-}
 
 # The deployment may already use secrets from its volume. Copy those, because different files would replace them.
 if [ "$folder" -ef "$top/deploy/compose/secrets" ]; then

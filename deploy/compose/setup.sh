@@ -2,8 +2,15 @@
 # The `secrets` service of docker-compose.yml. It generates the missing secrets and copies to each service's volume only
 # the secrets that the service needs. It prints no secret, and can be interrupted and repeated at any point.
 #
+# A service's copy of a secret is overwritten only if the operator has replaced that value. Any other difference between
+# the copies stops the script before it delivers anything.
+#
 #   docker compose run --rm secrets
 #   docker compose run --rm secrets passwd add|change|remove|check|list [OPTION...] [USER]
+#   docker compose run --rm secrets adopt SOURCE    where copies differ, use those of `store` or of a service
+#   docker compose run --rm secrets regenerate      generate the secrets of which no copy is left
+#
+# manage.sh uses `rotate add|promote|finish` and `restore`.
 set -eu
 umask 077
 
@@ -13,9 +20,14 @@ host=$clone/secrets
 # The `secrets` volume has each secret in one of these directories. secrets.sh copies the generated ones to the host.
 generated=/secrets/store/generated
 imported=/secrets/store/imported
+# Has a file NAME.DIGEST for each value that the operator has replaced.
+replaced=/secrets/store/replaced
 
-RANDOM_SECRETS="nightjar_admin_token nightjar_client_password mosquitto_bridge_password mosquitto_client_password
-    grafana_password"
+BROKER_SECRETS="nightjar_passwords nightjar_admin_token mosquitto_bridge_password"
+# The nodes do not use these. Their volumes, which survive a prune, hold copies that only root can read.
+SPARE_SECRETS="nightjar_client_password mosquitto_client_password mosquitto_passwords grafana_password"
+SECRETS="$BROKER_SECRETS $SPARE_SECRETS cluster_secret"
+SELF="docker compose run --rm secrets"
 
 fail() {
     echo "error: $*" >&2
@@ -40,6 +52,32 @@ put() {
     sync "$2.partial"
     mv -f "$2.partial" "$2"
     sync "${2%/*}"
+}
+
+# marker NAME FILE: prints the path that marks the contents of FILE as a replaced value of the secret.
+marker() {
+    sum=$(sha256sum <"$2")
+    echo "$replaced/$1.${sum%% *}"
+}
+
+# store FILE TARGET: changes a secret in the store, and allows the copies of its previous value to be overwritten.
+store() {
+    ! cmp -s "$1" "$2" || return 0
+    ! has "${2##*/}" || put /dev/null "$(marker "${2##*/}" "$(path "${2##*/}")")"
+    rm -f "$(marker "${2##*/}" "$1")"
+    put "$1" "$2"
+}
+
+# update NAME FILE: changes a secret. The host's file changes too, because the next import would undo the change.
+update() {
+    file=$(host_file "$1")
+    if [ -n "$file" ]; then
+        file=$(readlink -f "$file")
+        mode=$(stat -c %a "$file")
+        put "$2" "$file" "$(stat -c %u:%g "$file")"
+        chmod "$mode" "$file"
+    fi
+    store "$2" "$(path "$1")"
 }
 
 # generate NAME COMMAND...: stores the output of COMMAND, unless the secret exists.
@@ -70,10 +108,34 @@ password_file() {
     done
 }
 
+# Creates deploy/compose/secrets. After `git clean` or in a new clone, only the nodes still have the operator's files.
+create_host_directory() {
+    rm -rf "$host.partial"
+    mkdir "$host.partial" || fail "cannot create deploy/compose/secrets; create it on the host"
+    for node in $nodes; do
+        find "/secrets/$node" -type f ! -name '*.partial' ! -path '*/.spare/*' -printf '%P\n' >"$work/files"
+        while IFS= read -r file; do
+            case " $SECRETS $certificates cluster.toml compose.toml " in *" $file "*) continue ;; esac
+            directory='mount-shared'
+            for other in $nodes; do
+                [ -z "$(ls "/secrets/$other")" ] || cmp -s "/secrets/$node/$file" "/secrets/$other/$file" ||
+                    directory=mount-$node
+            done
+            [ -e "$host.partial/$directory/$file" ] || echo "recovered deploy/compose/secrets/$directory/$file"
+            put "/secrets/$node/$file" "$host.partial/$directory/$file"
+        done <"$work/files"
+    done
+    # secrets.sh would generate a new value for an imported secret that is no longer on the host.
+    for name in $SECRETS; do
+        [ ! -e "$imported/$name" ] || mv -f "$imported/$name" "$generated/$name"
+    done
+    chown -R "$(stat -c %u:%g $clone)" "$host.partial"
+    mv -T "$host.partial" "$host"
+}
+
 check_host_directory() {
     # The nodes hide this directory with a tmpfs, and Docker cannot create a mount point in their read-only mount.
-    [ -e "$host" ] || [ -L "$host" ] || install -d -m 700 -o "$(stat -c %u $clone)" -g "$(stat -c %g $clone)" "$host" ||
-        fail "cannot create deploy/compose/secrets; create it on the host"
+    [ -e "$host" ] || [ -L "$host" ] || create_host_directory
     # Treating an unreadable directory as empty would replace the credentials of an existing deployment.
     ls "$host/" >/dev/null ||
         fail "cannot read deploy/compose/secrets; it must be a directory that the container's root user can read"
@@ -92,33 +154,131 @@ host_file() {
     done
 }
 
-import_secrets() {
-    # Node certificates from a previous CA are useless.
-    ca=$(host_file cluster_ca)
-    [ -z "$ca" ] || cmp -s "$ca" "$imported/cluster_ca" || rm -f "$imported"/node*
-    of_nodes=$(for node in $nodes; do echo "${node}_key ${node}_certificate"; done)
-    for name in $RANDOM_SECRETS nightjar_passwords mosquitto_passwords cluster_secret cluster_ca $of_nodes; do
-        file=$(host_file "$name")
-        [ -n "$file" ] || continue
-        put "$file" "$imported/$name"
-        rm -f "$generated/$name"
+# copies NAME: prints the paths of a secret in all volumes, except empty files and outdated values.
+copies() {
+    stored=$(path "$1")
+    [ ! -s "$stored" ] || echo "$stored"
+    for copy in /secrets/*/"$1" /secrets/*/.spare/"$1"; do
+        [ -s "$copy" ] || continue
+        # Node certificates from a previous CA are useless.
+        issuer=${copy%/*}/cluster_ca
+        case $1 in node*) [ ! -s "$issuer" ] || cmp -s "$issuer" "$(path cluster_ca)" || continue ;; esac
+        if [ ! -s "$stored" ] || cmp -s "$stored" "$copy" || [ ! -e "$(marker "$1" "$copy")" ]; then echo "$copy"; fi
     done
 }
 
+volume_of() {
+    relative=${1#"/secrets/"}
+    echo "${relative%%/*}"
+}
+
+# report_conflict NAME COPY...
+report_conflict() {
+    echo "the copies of $1 differ:"
+    shift
+    for copy in "$@"; do
+        printf '  %-10s %s lines, written %s\n' \
+            "$(volume_of "$copy")" "$(grep -c '' "$copy")" "$(date -ur "$copy" '+%F %T UTC')"
+    done
+}
+
+# reconcile NAME COPY...: stores the common or the preferred value, or records a conflict.
+reconcile() {
+    name=$1
+    shift
+    chosen=$1
+    for copy in "$@"; do
+        cmp -s "$1" "$copy" || chosen=
+    done
+    if [ -z "$chosen" ]; then
+        for copy in "$@"; do
+            [ "$(volume_of "$copy")" != "$preferred" ] || chosen=$copy
+        done
+        if [ -z "$chosen" ]; then
+            report_conflict "$name" "$@" >>"$work/conflicts"
+            return
+        fi
+    fi
+    # secrets.sh renews certificates only if they count as imported.
+    case $name in cluster_ca | node*) target=$imported/$name ;; *) target=$(path "$name") ;; esac
+    if [ "$chosen" != "$target" ]; then
+        store "$chosen" "$target"
+        echo "adopted $name from $(volume_of "$chosen")"
+    fi
+    [ -n "$preferred" ] || return 0
+    for copy in "$@"; do
+        cmp -s "$chosen" "$copy" || put /dev/null "$(marker "$name" "$copy")"
+    done
+}
+
+# Fills the store from the host and from the services' volumes.
+collect_secrets() {
+    ca=$(host_file cluster_ca)
+    [ -z "$ca" ] || cmp -s "$ca" "$imported/cluster_ca" || rm -f "$imported"/node*
+    for name in $SECRETS $certificates; do
+        file=$(host_file "$name")
+        if [ -n "$file" ]; then
+            store "$file" "$imported/$name"
+            rm -f "$generated/$name"
+            continue
+        fi
+        found=$(copies "$name")
+        if [ -n "$found" ]; then
+            # shellcheck disable=SC2086 # The paths contain no spaces.
+            reconcile "$name" $found
+        elif [ "$name" != nightjar_passwords ]; then
+            # Only the list of users can be empty on purpose.
+            rm -f "$imported/$name" "$generated/$name"
+        fi
+    done
+    [ -e "$work/conflicts" ] || return 0
+    cat "$work/conflicts" >&2
+    fail "the services keep their secrets; choose a source from the list, and run '$SELF adopt SOURCE'"
+}
+
+# Delivery begins only when all secrets exist. A secret that is missing after that has been lost.
+check_nothing_is_lost() {
+    [ -n "$(find /secrets/node* /secrets/mosquitto -type f)" ] || return 0
+    lost=
+    for name in $BROKER_SECRETS mosquitto_passwords; do
+        has "$name" || lost="$lost $name"
+    done
+    has cluster_ca || has cluster_secret || lost="$lost cluster_secret"
+    [ -z "$lost" ] ||
+        fail "no copy is left of:$lost; put the files into deploy/compose/secrets, or run '$SELF regenerate'"
+}
+
+# Whether the image knows a setting.
+supports() {
+    [ -e "$work/settings" ] || nightjar config-docs >"$work/settings"
+    grep -qF "$1" "$work/settings"
+}
+
 generate_secrets() {
-    for name in $RANDOM_SECRETS; do
+    if has mosquitto_passwords && ! has mosquitto_bridge_password && [ "$command" = regenerate ]; then
+        generate mosquitto_bridge_password random_hex 24
+        sed '/^nightjar:/d' "$(path mosquitto_passwords)" >"$work/new"
+        password_file nightjar=mosquitto_bridge_password >>"$work/new"
+        update mosquitto_passwords "$work/new"
+        echo "mosquitto needs a restart to accept the bridge's new password"
+    fi
+    for name in nightjar_admin_token mosquitto_bridge_password grafana_password; do
         generate "$name" random_hex 24
+    done
+    # A new password would not match an existing password file.
+    for broker in nightjar mosquitto; do
+        has "${broker}_passwords" || generate "${broker}_client_password" random_hex 24
     done
     generate nightjar_passwords password_file client=nightjar_client_password
     generate mosquitto_passwords password_file client=mosquitto_client_password nightjar=mosquitto_bridge_password
     # A cluster that has certificates keeps them, so that its nodes can be upgraded one at a time.
     has cluster_ca || generate cluster_secret random_hex 32
     if has cluster_secret; then
-        nightjar config-docs | grep -F cluster.secret_file >/dev/null ||
+        supports cluster.secret_file ||
             fail "the Nightjar image is too old for cluster.secret_file; run 'docker compose build'"
     else
         for node in $nodes; do
-            has "${node}_certificate" || issue_certificate "$node"
+            { has "${node}_certificate" && has "${node}_key"; } || issue_certificate "$node"
         done
     fi
 }
@@ -131,8 +291,8 @@ issue_certificate() {
     cat "$host/cluster_ca_key" >"$work/tls/cluster-ca.key"
     nightjar cert dev "$work/tls" --node "$1" >/dev/null
     # The certificate comes last, because it marks the pair as complete.
-    put "$work/tls/$1.key" "$imported/$1_key"
-    put "$work/tls/$1.pem" "$imported/$1_certificate"
+    store "$work/tls/$1.key" "$imported/$1_key"
+    store "$work/tls/$1.pem" "$imported/$1_certificate"
     echo "generated $1_certificate"
 }
 
@@ -149,8 +309,10 @@ stage() {
 # deliver SERVICE OWNER: makes the service's volume equal to what was staged.
 deliver() (
     cd "$work/$1"
-    find . -type f | while IFS= read -r file; do
-        put "$file" "/secrets/$1/$file" "$2"
+    # The configuration comes last, because it names the other files.
+    { find . -type f ! -name '*.toml' && find . -type f -name '*.toml'; } | while IFS= read -r file; do
+        case $file in ./.spare/*) owner= ;; *) owner=$2 ;; esac
+        put "$file" "/secrets/$1/$file" "$owner"
     done
     cd "/secrets/$1"
     find . -type d -exec chmod 755 {} +
@@ -159,14 +321,42 @@ deliver() (
     done
 )
 
-deliver_to_node() {
+# tls_listener NODE: prints the listener behind HAProxy's port 8883, if a certificate is staged for the node.
+tls_listener() {
+    pair=$work/$1/mqtts
+    [ -n "${MQTTS_PORT:-}" ] || [ -e "$pair.crt" ] || return 0
+    if [ ! -s "$pair.crt" ] || [ ! -s "$pair.key" ]; then
+        fail "TLS needs mqtts.crt and mqtts.key in deploy/compose/secrets/mount-shared"
+    fi
+    # A node cannot start with an invalid pair.
+    if ! cmp -s "$pair.crt" "/secrets/$1/mqtts.crt" || ! cmp -s "$pair.key" "/secrets/$1/mqtts.key"; then
+        printf '%s\n' '[listeners.mqtts]' 'address = "127.0.0.1:8884"' \
+            "certificate = '$pair.crt'" "key = '$pair.key'" >"$work/check.toml"
+        problem=$(cd "$work" && nightjar check-config --config check.toml 2>&1) ||
+            fail "cannot use mqtts.crt and mqtts.key; the nodes keep their files: $problem"
+    fi
+    cat <<'END'
+[listeners.balanced-tls]
+address = "0.0.0.0:8884"
+proxy_protocol = true
+trusted_proxies = ["${FRONT_SUBNET}", "${FORMER_FRONT_SUBNET:-127.0.0.1}"]
+certificate = "/run/secrets/mqtts.crt"
+key = "/run/secrets/mqtts.key"
+END
+}
+
+stage_node() {
     mkdir "$work/$1"
     # The operator's own files, such as a server certificate or the password of another bridge.
     for extra in "$host/mount-shared" "$host/mount-$1"; do
         [ ! -d "$extra" ] || cp -RLf "$extra/." "$work/$1" ||
             fail "cannot copy deploy/compose/${extra#"$clone"/}; replace symlinks that leave deploy/compose with files"
     done
-    stage "$1" nightjar_passwords nightjar_admin_token mosquitto_bridge_password
+    # shellcheck disable=SC2086 # A list of names.
+    stage "$1" $BROKER_SECRETS
+    for spare in $SPARE_SECRETS; do
+        ! has "$spare" || stage "$1/.spare" "$spare"
+    done
     if has cluster_secret; then
         stage "$1" cluster_secret
         rm -f "$work/$1/cluster_ca" "$work/$1/$1_certificate" "$work/$1/$1_key"
@@ -176,16 +366,24 @@ deliver_to_node() {
     else
         stage "$1" cluster_ca "$1_certificate" "$1_key"
     fi
-    deliver "$1" 1883:1883
-    # An existing .env may point SHARED_SECRETS and NODE_SECRETS to these paths.
-    for link in shared node; do
-        [ -e "/secrets/$1/$link" ] || ln -s . "/secrets/$1/$link"
-    done
+    {
+        # This is not in nightjar.toml, because an earlier release would reject that file.
+        ! supports node.watch_config || printf '%s\n' '[node]' 'watch_config = true'
+        tls_listener "$1"
+    } >"$work/$1/compose.toml"
 }
 
 deliver_secrets() {
+    # Staging can fail, and must not leave the nodes with different files.
     for node in $nodes; do
-        deliver_to_node "$node"
+        stage_node "$node"
+    done
+    for node in $nodes; do
+        deliver "$node" 1883:1883
+        # An existing .env may point SHARED_SECRETS and NODE_SECRETS to these paths.
+        for link in shared node; do
+            [ -e "/secrets/$node/$link" ] || ln -s . "/secrets/$node/$link"
+        done
     done
     stage mosquitto mosquitto_passwords mosquitto_bridge_password
     deliver mosquitto 1883:1883
@@ -193,17 +391,60 @@ deliver_secrets() {
     deliver grafana 472:0
 }
 
-# Edits the host's password file if there is one, because the next import would undo a change to the copy.
 edit_passwords() {
     action=$1
     shift
-    file=$(host_file nightjar_passwords)
-    nightjar passwd "$action" "${file:-$(path nightjar_passwords)}" "$@"
+    edited=$work/nightjar_passwords
+    cp "$(path nightjar_passwords)" "$edited"
+    status=0
+    nightjar passwd "$action" "$edited" "$@" 2>"$work/messages" || status=$?
+    # The nodes need no reload.
+    sed -e '/^note: .*ctl reload/d' -e "s|$work/||g" "$work/messages" >&2
+    [ "$status" -eq 0 ] || exit "$status"
+    # An automatic reload rejects an empty file, which would leave the last user in effect.
+    grep -q '[^[:space:]]' "$edited" || echo '# Nightjar users' >"$edited"
+    update nightjar_passwords "$edited"
 }
 
-if [ $# -gt 0 ] && { [ "$1" != passwd ] || [ $# -lt 2 ]; }; then
-    fail "expected no arguments, or: passwd add|change|remove|check|list [OPTION...] [USER]"
-fi
+# rotate STEP: one step of "Rotate the secret" in docs/cluster.md. An interrupted rotation can restart at `add`, because
+# every node uses one of the first two secrets.
+rotate() {
+    has cluster_secret || fail "this cluster uses node certificates, and has no secret to rotate"
+    tr '\r' '\n' <"$(path cluster_secret)" | grep -Ev '^[[:space:]]*(#|$)' >"$work/current"
+    case $1 in
+        add) head -n 2 "$work/current" && random_hex 32 ;;
+        promote) tail -n 1 "$work/current" && sed '$d' "$work/current" ;;
+        finish) head -n 1 "$work/current" ;;
+    esac >"$work/rotated"
+    update cluster_secret "$work/rotated"
+}
+
+# Stores the output of `credentials --backup`, which it reads from standard input.
+restore() {
+    mkdir "$work/backup"
+    tar -C "$work/backup" --no-same-owner -xf -
+    for file in "$work"/backup/*/*; do
+        for existing in $(copies "${file##*/}"); do
+            cmp -s "$file" "$existing" ||
+                fail "this deployment has a different ${file##*/}; a restore needs new volumes"
+        done
+    done
+    for file in "$work"/backup/*/*; do
+        store "$file" "/secrets/store/${file#"$work/backup/"}"
+    done
+}
+
+preferred=
+case "$#:$*" in
+    0: | 1:regenerate | 1:restore | "2:rotate add" | "2:rotate promote" | "2:rotate finish" | "$#:passwd "*) ;;
+    "2:adopt "*)
+        [ -d "/secrets/$2" ] || fail "there is no source named $2; expected one of: $(cd /secrets && echo *)"
+        preferred=$2
+        ;;
+    *) fail "expected no arguments, 'passwd add|change|remove|check|list ...', 'adopt SOURCE' or 'regenerate'" ;;
+esac
+command=${1:-}
+[ $# -eq 0 ] || shift
 
 # Two concurrent runs could otherwise deliver different secrets.
 exec 9>/secrets/store/lock
@@ -213,16 +454,19 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 # Each node has a volume mounted here.
 nodes=$(cd /secrets && echo node*)
+certificates=cluster_ca$(for node in $nodes; do printf ' %s' "${node}_key" "${node}_certificate"; done)
 
 check_host_directory
-import_secrets
-generate_secrets
-if [ $# -gt 0 ]; then
-    shift
-    edit_passwords "$@"
-    import_secrets
-    deliver_secrets
-else
-    deliver_secrets
-    echo "secrets are ready; to print the credentials, run: docker compose run --rm credentials"
+if [ "$command" = restore ]; then
+    restore
+    exit
 fi
+collect_secrets
+[ "$command" = regenerate ] || check_nothing_is_lost
+generate_secrets
+case $command in
+    passwd) edit_passwords "$@" ;;
+    rotate) rotate "$1" ;;
+esac
+deliver_secrets
+[ -n "$command" ] || echo "secrets are ready; to print the credentials, run: docker compose run --rm credentials"

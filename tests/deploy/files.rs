@@ -65,6 +65,7 @@ fn compose_services_are_hardened_and_mount_only_their_own_volumes() {
             if source.starts_with('/') {
                 // Docker would create a missing path in the clone, with root as its owner.
                 assert!(Path::new(source).exists(), "{name}: {source}");
+                assert!(mount.is_relabelled, "{name}: {source}");
                 assert!(mount.is_read_only || name == "secrets", "{name}: {source}");
             } else if !is_script && *source != format!("{name}-data") {
                 assert!(*source == format!("{name}-secrets") && mount.is_read_only, "{name}: {source}");
@@ -143,6 +144,7 @@ fn prometheus_has_a_target_for_each_node() {
 #[test]
 fn compose_networks_connect_the_right_services() {
     let (_directory, project) = project();
+    assert_eq!(project.front_subnet(), "172.16.83.0/24");
     let in_front = project.services().into_iter().filter(|name| project.networks(name).contains(&"front"));
     assert_eq!(in_front.collect::<Vec<_>>(), [vec!["haproxy"], project.nodes()].concat());
     let shared = |a: &str, b: &str| -> Vec<&str> {

@@ -23,6 +23,15 @@ pub(crate) fn commands(beginning: &str) -> Vec<String> {
     block(beginning).steps().into_iter().map(|step| step.command).collect()
 }
 
+/// The commands of the recipe that contains `text`.
+#[track_caller]
+pub(crate) fn recipe(text: &str) -> String {
+    let mut blocks = pages::blocks("docs/deployment.md").into_iter();
+    let block = blocks.find(|block| block.language == "sh" && block.text.contains(text)).expect(text);
+    assert!(block.steps().len() + block.text.matches("&&").count() <= 3, "{block} has more than three commands");
+    block.text.trim_end().to_owned()
+}
+
 fn works(mut command: Command) -> bool {
     command.stdin(Stdio::null()).output().unwrap().status.success()
 }
@@ -124,9 +133,9 @@ pub(crate) fn start_compose(up: &Up) {
 
 /// Adds a user, upgrades, and runs the common operations, of which the last one stops everything.
 pub(crate) fn operate_compose(up: &Up) {
-    let [add, reload] = &commands("sh docker compose run --rm secrets passwd")[..] else { panic!("other commands") };
-    run(&mut up.shell(&format!("echo secret | {} --stdin && {reload}", add.replace("--rm", "--rm -T"))));
-    run(&mut up.shell(&format!("mosquitto_pub -p {} -u ann -P secret -q 1 -t login -n", up.ports.mqtt)));
+    run(&mut up.shell(&format!("echo secret | {} --stdin", recipe("passwd add ann").replace("--rm", "--rm -T"))));
+    let login = format!("mosquitto_pub -p {} -u ann -P secret -q 1 -t login -n", up.ports.mqtt);
+    wait_until("the new user is accepted", secs(60), || works(up.shell(&login)));
     for command in commands("sh docker compose build") {
         run(&mut up.shell(&command));
     }
@@ -145,8 +154,8 @@ pub(crate) fn operate_compose(up: &Up) {
 }
 
 pub(crate) fn grow_and_remove_compose(up: &Up) {
-    let [select, start, replicas] = &commands("sh echo COMPOSE_FILE")[..] else { panic!("other commands") };
-    run(&mut up.shell(&format!("{select} && {start}")));
+    let [select, create, start, replicas] = &commands("sh echo COMPOSE_FILE")[..] else { panic!("other commands") };
+    run(&mut up.shell(&format!("{select}; {create}; {start}")));
     up.wait_for_nodes(&["node1", "node2", "node3", "node4", "node5"]);
     run(&mut up.shell(replicas));
     start_prometheus(up, 5);

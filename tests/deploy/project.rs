@@ -17,7 +17,7 @@ pub(crate) fn check_out(clone: &Path) {
     fs::create_dir_all(clone).unwrap();
     let archive = clone.with_extension("tar");
     // The developer may run a deployment from the source tree.
-    let local = ["--exclude=deploy/compose/secrets", "--exclude=*.local.toml"];
+    let local = ["--exclude=deploy/compose/secrets", "--exclude=*.local.*"];
     run(Command::new("tar").args(local).arg("-cf").arg(&archive).arg(at("docker-compose.yml")).arg(at("deploy")));
     run(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(clone));
 }
@@ -30,6 +30,8 @@ pub(crate) struct Mount {
     pub(crate) source: String,
     pub(crate) target: String,
     pub(crate) is_read_only: bool,
+    /// Whether SELinux lets several containers use the source.
+    pub(crate) is_relabelled: bool,
 }
 
 impl Project {
@@ -69,17 +71,23 @@ impl Project {
         let text = |value: &Yaml| value.as_str().unwrap().to_owned();
         // Compose 1 prints the short syntax, and later versions print the long one.
         let volume = |volume: &Yaml| match volume.as_str().map(|short| short.split(':').collect::<Vec<_>>()) {
-            Some(parts) => Mount { source: parts[0].into(), target: parts[1].into(), is_read_only: parts[2] == "ro" },
+            Some(parts) => Mount {
+                source: parts[0].into(),
+                target: parts[1].into(),
+                is_read_only: parts[2].starts_with("ro"),
+                is_relabelled: parts[2].ends_with(",z"),
+            },
             None => Mount {
                 source: text(&volume["source"]),
                 target: text(&volume["target"]),
                 is_read_only: volume["read_only"].as_bool() == Some(true),
+                is_relabelled: volume["bind"]["selinux"].as_str() == Some("z"),
             },
         };
         let secret = |secret: &Yaml| {
             let name = text(&secret["source"]);
             let source = text(&self.0["secrets"][&*name]["file"]);
-            Mount { source, target: format!("/run/secrets/{name}"), is_read_only: true }
+            Mount { source, target: format!("/run/secrets/{name}"), is_read_only: true, is_relabelled: false }
         };
         list("volumes").map(volume).chain(list("secrets").map(secret)).collect()
     }
@@ -93,10 +101,14 @@ impl Project {
                 return (address.to_owned(), number.to_owned());
             }
             let number = port["published"].as_i64().map(|number| number.to_string());
-            let number = number.unwrap_or_else(|| port["published"].as_str().unwrap().to_owned());
+            let number = number.unwrap_or_else(|| port["published"].as_str().unwrap_or_default().to_owned());
             (port["host_ip"].as_str().unwrap_or_default().to_owned(), number)
         };
         self.service(name)["ports"].as_vec().into_iter().flatten().map(port).collect()
+    }
+
+    pub(crate) fn front_subnet(&self) -> &str {
+        self.0["networks"]["front"]["ipam"]["config"][0]["subnet"].as_str().unwrap()
     }
 
     pub(crate) fn networks(&self, name: &str) -> Vec<&str> {

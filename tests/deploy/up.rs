@@ -180,7 +180,8 @@ pub(crate) fn is_serving(status: &Value, nodes: &[&str]) -> bool {
 
 /// The nodes that are up according to HAProxy's metrics.
 pub(crate) fn balanced_nodes(metrics: &str) -> Vec<String> {
-    let is_up = |line: &&str| line.starts_with("haproxy_server_status{") && line.ends_with("state=\"UP\"} 1");
+    let is_up =
+        |line: &&str| line.starts_with("haproxy_server_status{proxy=\"nightjar\"") && line.ends_with("state=\"UP\"} 1");
     let name = |line: &str| Some(line.split_once("server=\"")?.1.split_once('"')?.0.to_owned());
     metrics.lines().filter(is_up).filter_map(name).collect()
 }

@@ -1,11 +1,12 @@
 //! The Compose deployment without a container engine: its scripts and configuration files, run as processes.
 
+mod recipes;
 mod secrets;
 mod stack;
 
 use crate::engine::run;
-use crate::manual::{block, commands};
-use crate::support::{secs, wait_until};
+use crate::manual::{block, commands, recipe};
+use crate::support::{ms, secs, wait_until};
 use crate::traffic::{Brokers as _, create_session, expect_numbers, no_message_is_lost, publish_numbers};
 use crate::up::{NODES, Running};
 use serde_json::Value;
@@ -42,11 +43,19 @@ fn a_fresh_clone_survives_the_loss_of_a_node() {
     assert!(!logs.contains("world-readable") && !logs.contains("world readable"), "{logs}");
 }
 
-/// Runs the manual's commands, with the password on standard input instead of a terminal.
+/// Waits for an automatic reload. The pause leaves the CPU to the nodes.
+#[track_caller]
+fn wait_on_all_nodes(what: &str, condition: impl Fn(&str) -> bool) {
+    wait_until(what, secs(60), || {
+        std::thread::sleep(ms(200));
+        NODES.into_iter().all(&condition)
+    });
+}
+
+/// Runs the manual's command, with the password on standard input instead of a terminal.
 fn add_a_user(stack: &Stack) {
-    let [add, reload] = &commands("sh docker compose run --rm secrets passwd")[..] else { panic!("other commands") };
-    stack.run(&format!("echo secret | {add} --stdin && {reload}"));
-    assert!(NODES.iter().all(|node| stack.accepts(node, "ann", "secret")));
+    stack.run(&format!("echo secret | {} --stdin", recipe("passwd add ann")));
+    wait_on_all_nodes("ann is accepted", |node| stack.accepts(node, "ann", "secret"));
 }
 
 #[test]
@@ -65,18 +74,32 @@ fn users_and_bridges_can_be_added_while_the_cluster_runs() {
     let at_hub = || stack.client("mosquitto_sub", "localhost", "plant7", "PASSWORD");
     create_session(at_hub(), "reader", "sensors/#");
 
-    let config = block("toml [bridges.hub]").text.replace("hub.example", "172.31.83.1");
+    stack.run(&recipe("hub_password"));
+    let config = block("toml [bridges.hub]").text.replace("hub.example", "172.16.83.1");
     fs::write(stack.path("deploy/compose/hub.local.toml"), config).unwrap();
-    commands("sh mkdir -p deploy/compose").iter().for_each(|command| drop(stack.run(command)));
     wait_until("the bridge connects", secs(60), || {
         NODES.iter().any(|node| stack.ctl(node, "bridge show hub").is_some_and(|hub| hub["state"] == "connected"))
     });
     publish_numbers(|| stack.here("mosquitto_pub"), "sensors/1", &[0, 1, 2], || ());
     expect_numbers(at_hub(), "reader", "sensors/#", 3);
+
+    let password = stack.credential("nightjar_client_password");
+    stack.run("docker compose run secrets passwd remove client");
+    wait_on_all_nodes("the last user is rejected", |node| !stack.accepts(node, "client", &password));
 }
 
 fn select_five_nodes(stack: &Stack) {
-    stack.run(&commands("sh echo COMPOSE_FILE")[0]);
+    stack.run(&commands("sh echo COMPOSE_FILE")[..2].join("\n"));
+}
+
+#[test]
+fn five_nodes_keep_the_override_file() {
+    let stack = Stack::new();
+    stack.run("echo 'services: {node1: {environment: {SITE: plant7}}}' > docker-compose.override.yml");
+    select_five_nodes(&stack);
+    let project = stack.project();
+    assert_eq!(project.nodes(), ALL_FIVE);
+    assert_eq!(project.service("node1")["environment"]["SITE"].as_str(), Some("plant7"));
 }
 
 fn grow_to_five_nodes(stack: &Stack) {
@@ -123,6 +146,7 @@ fn upgrade_from(commit: &str) -> Stack {
         // A container of the old definition may restart before its turn, and then reads the new nightjar.toml.
         stack.start("node3");
         stack.wait_for_nodes(&NODES);
+        // Without manage.sh, so the nodes have the new default range and the network has the old one.
         for node in NODES {
             stack.up(&[node]);
             stack.wait_for_nodes(&NODES);
@@ -155,4 +179,33 @@ fn a_deployment_with_directory_mounts_upgrades_and_switches_to_a_shared_secret()
         stack.wait_for_nodes(&NODES);
     }
     assert!(!stack.volume("node1-secrets/node1_key").exists());
+}
+
+#[test]
+fn a_deployment_with_secrets_in_volumes_upgrades_and_keeps_its_network() {
+    let stack = Stack::of_commit("d1a37bf");
+    stack.create(&["secrets", "credentials"]);
+    stack.run("echo old | docker compose run secrets passwd add --stdin bob");
+    stack.up(&SERVICES);
+    stack.wait_for_nodes(&NODES);
+    let (before, credentials) = (stack.project(), secrets::RANDOM.map(|name| stack.credential(name)));
+
+    no_message_is_lost(&stack, "upgrade", || {
+        stack.pull();
+        stack.start("node3");
+        stack.operate(&commands("sh docker compose build")[1]).unwrap();
+        stack.wait_for_nodes(&NODES);
+    });
+    let after = stack.project();
+    assert_eq!((&after.0["networks"], &after.0["volumes"]), (&before.0["networks"], &before.0["volumes"]));
+    assert_eq!(secrets::RANDOM.map(|name| stack.credential(name)), credentials);
+    add_a_user(&stack);
+    for node in NODES {
+        assert!(stack.accepts(node, "bob", "old"));
+        let token = &credentials[0];
+        let alerts = stack.run(&format!("curl -f -H 'Authorization: Bearer {token}' http://{node}:9883/api/v1/alerts"));
+        for alert in ["config_drift", "config_not_applied", "reload_failed", "restart_pending", "credentials_stale"] {
+            assert!(!alerts.contains(alert), "{node}: {alerts}");
+        }
+    }
 }

@@ -15,7 +15,7 @@ pub(super) const RANDOM: [&str; 6] = [
     "grafana_password",
     "cluster_secret",
 ];
-const SETUP: &str = "docker compose run --rm secrets";
+pub(super) const SETUP: &str = "docker compose run --rm secrets";
 
 /// The regular files in a service's volume.
 fn delivered(stack: &Stack, service: &str) -> BTreeMap<String, String> {
@@ -38,7 +38,8 @@ fn everything(stack: &Stack) -> [BTreeMap<String, String>; 5] {
 
 #[track_caller]
 fn assert_complete(stack: &Stack) {
-    let of_node = "cluster.toml cluster_secret mosquitto_bridge_password nightjar_admin_token nightjar_passwords";
+    let of_node =
+        "cluster.toml cluster_secret compose.toml mosquitto_bridge_password nightjar_admin_token nightjar_passwords";
     assert_eq!(names(stack, "node1"), of_node);
     assert_eq!(names(stack, "mosquitto"), "mosquitto_bridge_password mosquitto_passwords");
     assert_eq!(names(stack, "grafana"), "grafana_password");
@@ -130,7 +131,7 @@ fn secrets_sh_copies_the_secrets_in_use() {
 fn secrets_sh_renews_certificates_and_fills_other_directories() {
     let stack = with_certificates();
     stack.run(SETUP);
-    let of_node = "cluster_ca mosquitto_bridge_password nightjar_admin_token nightjar_passwords";
+    let of_node = "cluster_ca compose.toml mosquitto_bridge_password nightjar_admin_token nightjar_passwords";
     assert_eq!(names(&stack, "node2"), format!("{of_node} node2_certificate node2_key"));
     let old = delivered(&stack, "node2");
     commands("sh rm deploy/compose").iter().for_each(|command| drop(stack.run(command)));
@@ -175,4 +176,113 @@ fn unusable_secrets_give_an_error_that_names_the_fix() {
     let stack = Stack::new();
     stack.replace_program("nightjar", "echo auth.jwt_secret_file");
     assert!(stack.fails(SETUP).contains("docker compose build"));
+}
+
+/// Runs a command in the directory that contains the volumes.
+fn in_volumes(stack: &Stack, line: &str) {
+    stack.run(&format!("cd {}; shopt -s dotglob; {line}", stack.volume("").display()));
+}
+
+fn with_a_user() -> Stack {
+    let stack = Stack::new();
+    stack.run(&format!("echo secret | {SETUP} passwd add --stdin ann"));
+    stack
+}
+
+#[test]
+fn lost_volumes_and_files_are_refilled_from_the_other_copies() {
+    for stack in [with_a_user(), with_certificates()] {
+        // The list of users returns to a value that it had before.
+        stack.run(&format!("echo secret | {SETUP} passwd add --stdin bob && {SETUP} passwd remove bob"));
+        let state = || (everything(&stack), stack.run("docker compose run credentials"));
+        let before = state();
+        stack.run("rm -r deploy/compose/secrets");
+        for loss in [
+            "truncate -s 0 secrets/{gener,import}*/* -c",
+            "rm -r secrets/*",
+            "rm -r node?-secrets/*",
+            "rm -r {secrets,mosquitto-secrets,grafana-secrets}/*",
+            "rm secrets/*/nightjar_* node[12]-secrets/nightjar_*",
+            "truncate -s 0 node1-secrets/nightjar_*; rm -r secrets/*",
+        ] {
+            in_volumes(&stack, loss);
+            stack.run(SETUP);
+            assert_eq!(state(), before, "{loss}");
+        }
+    }
+}
+
+#[test]
+fn copies_that_differ_stop_the_setup_until_one_is_chosen() {
+    let stack = with_a_user();
+    in_volumes(&stack, "cp -a secrets snapshot");
+    stack.run(&format!("echo secret | {SETUP} passwd add --stdin bob"));
+    let intact = everything(&stack);
+    for (damage, name, source) in [
+        ("rm -r secrets; mv snapshot secrets", "nightjar_passwords", "node2"),
+        ("truncate -s 40 secrets/generated/cluster_secret", "cluster_secret", "node1"),
+        ("rm -r secrets/*; echo other > node1-secrets/nightjar_admin_token", "nightjar_admin_token", "node3"),
+        ("echo other > grafana-secrets/grafana_password", "grafana_password", "store"),
+    ] {
+        in_volumes(&stack, damage);
+        let damaged = everything(&stack);
+        for arguments in ["", "regenerate", "adopt mosquitto"] {
+            let error = stack.fails(&format!("{SETUP} {arguments}"));
+            assert!(error.contains(&format!("copies of {name} differ")) && error.contains(source), "{error}");
+            assert_eq!(everything(&stack), damaged, "{damage}");
+        }
+        stack.run(&format!("{SETUP} adopt {source}"));
+        assert_eq!(everything(&stack), intact, "{damage}");
+    }
+}
+
+#[test]
+fn an_interrupted_change_is_not_a_conflict() {
+    let stack = with_a_user();
+    stack.replace_program("mv", r#"case $3 in /secrets/node2/*) exit 1 ;; esac; exec /bin/mv "$@""#);
+    stack.fails(&format!("{SETUP} passwd remove ann"));
+    assert_ne!(delivered(&stack, "node1"), delivered(&stack, "node2"));
+    stack.replace_program("mv", r#"exec /bin/mv "$@""#);
+    assert_eq!(stack.run(&format!("{SETUP} passwd list")).lines().filter(|line| line.starts_with("ann")).count(), 0);
+    assert_complete(&stack);
+}
+
+#[test]
+fn a_secret_without_any_copy_is_regenerated_only_on_request() {
+    let stack = with_a_user();
+    for name in ["nightjar_passwords", "cluster_secret", "mosquitto_bridge_password"] {
+        in_volumes(&stack, &format!("find . -name {name} -delete"));
+        assert!(stack.fails(SETUP).contains(&format!("no copy is left of: {name};")));
+        stack.run(&format!("{SETUP} regenerate"));
+        assert_complete(&stack);
+    }
+}
+
+#[test]
+fn a_volume_that_was_pruned_before_the_upgrade_loses_no_user() {
+    let stack = Stack::of_commit("d1a37bf");
+    stack.up(&[]);
+    let before = everything(&stack);
+    in_volumes(&stack, "rm -r secrets/*");
+    stack.pull();
+    stack.run(SETUP);
+    let mut after = everything(&stack);
+    after.iter_mut().for_each(|files| drop(files.remove("compose.toml")));
+    assert_eq!(after, before);
+    assert_eq!(stack.run("docker compose run credentials").matches("(unknown)").count(), 2);
+}
+
+#[test]
+fn a_lost_host_directory_is_recovered_from_the_nodes() {
+    let stack = with_a_user();
+    stack.run(
+        "sh deploy/compose/secrets.sh && cd deploy/compose/secrets && mkdir mount-node2 && \
+        echo all >'mount-shared/a token' && echo one >mount-node2/own",
+    );
+    stack.run(SETUP);
+    let before = everything(&stack);
+    stack.run(&format!("rm -r deploy/compose/secrets && sh deploy/compose/secrets.sh && {SETUP}"));
+    assert_eq!(everything(&stack), before);
+    assert_eq!(stack.run("cat deploy/compose/secrets/{'mount-shared/a token',mount-node2/own}"), "all\none");
+    assert_directory_is_private(&stack);
 }

@@ -16,11 +16,14 @@ use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use tempfile::TempDir;
+use yaml_rust2::Yaml;
 
 const NAMESPACES: [&str; 3] = ["--map-root-user", "--net", "--mount"];
 const HOSTS: [&str; 7] = ["node1", "node2", "node3", "node4", "node5", "haproxy", "mosquitto"];
 
 pub(super) struct Stack {
+    /// The resolved definition from which each container was created.
+    definitions: RefCell<BTreeMap<String, Yaml>>,
     running: RefCell<BTreeMap<String, Running>>,
     /// Owns the network and the user namespace.
     network: Running,
@@ -36,14 +39,14 @@ fn search_path() -> String {
 impl Stack {
     /// A fresh clone, with no volumes.
     pub(super) fn new() -> Self {
-        let stack = Self::without_files();
+        let stack = Self::without_files("172.16.83");
         stack.pull();
         stack
     }
 
     /// A clone of an earlier commit.
     pub(super) fn of_commit(commit: &str) -> Self {
-        let stack = Self::without_files();
+        let stack = Self::without_files("172.31.83");
         let archive = at(&format!("tests/deploy/layouts/{commit}.tar.gz"));
         run(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(stack.path("")));
         stack.adapt_haproxy();
@@ -51,9 +54,11 @@ impl Stack {
         stack
     }
 
-    fn without_files() -> Self {
+    fn without_files(network_prefix: &str) -> Self {
         let shell = |line: &str| works(Command::new("sh").args(["-c", line]).env("PATH", search_path()));
-        for tool in ["ip", "nsenter", "curl", "haproxy", "mosquitto", "mosquitto_passwd", "mosquitto_sub"] {
+        for tool in
+            ["ip", "nsenter", "pkill", "python3", "curl", "haproxy", "mosquitto", "mosquitto_passwd", "mosquitto_sub"]
+        {
             need(tool, shell(&format!("command -v {tool}")));
         }
         let probe = format!("unshare {} --pid --fork --mount-proc ip link add probe type bridge", NAMESPACES.join(" "));
@@ -67,13 +72,19 @@ impl Stack {
         symlink(fs::canonicalize(program()).unwrap(), path("bin/nightjar")).unwrap();
         symlink(fs::canonicalize(at("tests/deploy/processes/docker")).unwrap(), path("bin/docker")).unwrap();
         let mut command = Command::new("unshare");
-        command.args(NAMESPACES).arg("sh").arg(at("tests/deploy/processes/network.sh")).args(HOSTS);
+        command.args(NAMESPACES).arg("sh").arg(at("tests/deploy/processes/network.sh")).arg(network_prefix).args(HOSTS);
         command.env("PATH", search_path()).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut network = Running(command.spawn().unwrap());
         let mut line = String::new();
         BufReader::new(network.0.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
         assert_eq!(line, "ready\n", "network.sh failed");
-        let stack = Self { running: RefCell::default(), network, directory, passwords: OnceCell::new() };
+        let stack = Self {
+            definitions: RefCell::default(),
+            running: RefCell::default(),
+            network,
+            directory,
+            passwords: OnceCell::new(),
+        };
         // The namespace has only one user, so ownership cannot change.
         stack.replace_program("chown", "");
         stack
@@ -112,9 +123,17 @@ impl Stack {
 
     /// Defines the containers of these services from the current Compose files.
     pub(super) fn create(&self, services: &[&str]) {
-        let project = Project::resolve(&self.path(""));
+        self.define(&self.project(), services);
+    }
+
+    pub(super) fn project(&self) -> Project {
+        Project::resolve(&self.path(""))
+    }
+
+    fn define(&self, project: &Project, services: &[&str]) {
         for name in services {
             let service = project.service(name);
+            self.definitions.borrow_mut().insert((*name).to_owned(), service.clone());
             let mut mounts: Vec<_> = texts(&service["tmpfs"]).iter().map(|path| format!("{path}\ttmpfs\trw")).collect();
             for mount in project.mounts(name) {
                 let is_volume = !Path::new(&mount.source).is_absolute();
@@ -180,6 +199,54 @@ impl Stack {
         String::from_utf8(output.stderr).unwrap()
     }
 
+    /// Runs commands that may start and stop containers. Returns their output, as an error if they fail.
+    pub(super) fn operate(&self, lines: &str) -> Result<String, String> {
+        let requests = tempfile::tempdir().unwrap();
+        let path = |name: &str| requests.path().join(name);
+        run(Command::new("mkfifo").arg(path("response")));
+        let output = File::create(path("output")).unwrap();
+        let mut shell = self.shell(lines);
+        shell.env("REQUESTS", requests.path()).stdin(Stdio::null()).stdout(output.try_clone().unwrap()).stderr(output);
+        let mut shell = Running(shell.spawn().unwrap());
+        wait_until(&format!("`{lines}` ends"), secs(240), || {
+            if let Ok(request) = fs::read_to_string(path("request")) {
+                fs::remove_file(path("request")).unwrap();
+                fs::write(path("response"), self.answer(&request)).unwrap();
+            }
+            shell.0.try_wait().unwrap().is_some()
+        });
+        let output = fs::read_to_string(path("output")).unwrap();
+        if shell.0.wait().unwrap().success() { Ok(output) } else { Err(output) }
+    }
+
+    fn answer(&self, request: &str) -> String {
+        let is_running = |name: &str| self.running.borrow().contains_key(name);
+        match request.split_whitespace().collect::<Vec<_>>()[..] {
+            ["ps", "-q"] => return self.running.borrow().keys().flat_map(|name| [name, "\n"]).collect(),
+            ["config", "--services"] => {
+                // `docker compose run` may follow, which uses the current definitions.
+                let project = self.project();
+                let stopped = project.nodes().into_iter().filter(|name| !is_running(name));
+                self.define(&project, &stopped.chain(["secrets"]).collect::<Vec<_>>());
+                return project.services().join("\n");
+            }
+            ["stop", service] => self.stop(service),
+            ["up", "-d", ref named @ ..] => {
+                let project = self.project();
+                let routes = self.run("ip route show dev front");
+                assert!(routes.starts_with(project.front_subnet()), "Compose would recreate the network {routes}");
+                let mut services = if named.is_empty() { project.services() } else { named.to_vec() };
+                let is_current =
+                    |name: &str| is_running(name) && self.definitions.borrow()[name] == *project.service(name);
+                services.retain(|name| HOSTS.contains(name) && !is_current(name));
+                services.iter().for_each(|service| self.stop(service));
+                self.up(&services);
+            }
+            _ => panic!("unsupported: docker compose {request}"),
+        }
+        String::new()
+    }
+
     fn log(&self, service: &str) -> File {
         File::options().create(true).append(true).open(self.directory.path().join("logs").join(service)).unwrap()
     }
@@ -201,6 +268,16 @@ impl Stack {
     pub(super) fn start(&self, service: &str) {
         self.kill(service);
         self.running.borrow_mut().insert(service.to_owned(), Running(self.container(service).spawn().unwrap()));
+    }
+
+    /// Sends SIGTERM, and waits until the service has exited.
+    fn stop(&self, service: &str) {
+        let Some(mut container) = self.running.borrow_mut().remove(service) else { return };
+        if container.0.try_wait().unwrap().is_none() {
+            // The service is the only child of `unshare`, which forwards no signals.
+            run(Command::new("pkill").args(["-TERM", "-P", &container.0.id().to_string()]));
+        }
+        wait_until(&format!("{service} stops"), secs(90), || container.0.try_wait().unwrap().is_some());
     }
 
     /// Sends SIGKILL, and waits until the service's ports are closed.

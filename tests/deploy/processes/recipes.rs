@@ -1,0 +1,177 @@
+//! The recipes of the manual, read from their page.
+
+use super::secrets::{RANDOM, SETUP};
+use super::stack::Stack;
+use super::{add_a_user, started, wait_on_all_nodes};
+use crate::engine::{run, works};
+use crate::manual::{block, recipe};
+use crate::read;
+use crate::support::{secs, wait_until};
+use crate::traffic::{Brokers as _, create_session, expect_numbers, no_message_is_lost, publish_numbers};
+use crate::up::{NODES, Running};
+use std::fs::{self, File};
+
+/// Prints the authorization header and the body of each request.
+const WEBHOOK: &str = "
+import http.server, socketserver
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        print(self.headers['Authorization'], self.rfile.read(int(self.headers['Content-Length'])), flush=True)
+        self.send_response_only(204)
+        self.end_headers()
+socketserver.ThreadingTCPServer(('172.16.83.1', 8080), Handler).serve_forever()
+";
+
+/// Appends a line that the manual quotes to a file in the clone.
+fn append_quoted(stack: &Stack, line: &str, file: &str) {
+    assert!(read("docs/deployment.md").contains(&format!("`{line}`")), "{line}");
+    stack.run(&format!("echo '{line}' >> {file}"));
+}
+
+fn restrict_topics(stack: &Stack) {
+    append_quoted(stack, "allow authenticated to all on site/%u/#", "deploy/compose/access.local.rules");
+    fs::write(stack.path("deploy/compose/access.local.toml"), block("toml [access]").text).unwrap();
+}
+
+fn ann_may_publish(stack: &Stack, node: &str, topic: &str) -> bool {
+    let mut client = stack.client("mosquitto_pub", node, "ann", "secret");
+    let output = client.args(["-V", "5", "-q", "1", "-t", topic, "-n"]).output().unwrap();
+    output.status.success() && output.stderr.is_empty()
+}
+
+/// Creates a CA in `directory`, and a certificate with the file names of the recipe.
+fn issue_certificate(stack: &Stack, directory: &str) {
+    stack.run(&format!("nightjar cert dev {directory} --name haproxy"));
+    stack.run(&format!("cp {directory}/server.crt mqtts.crt && cp {directory}/server.key mqtts.key"));
+}
+
+fn wait_for_tls(stack: &Stack, ca: &str) {
+    // HAProxy takes the nodes in turn.
+    wait_on_all_nodes("TLS works", |_| {
+        works(stack.here("mosquitto_pub").args(["-p", "8883", "--cafile", ca, "-q", "1", "-t", "site/client", "-n"]))
+    });
+}
+
+fn enable_tls(stack: &Stack) {
+    issue_certificate(stack, "first");
+    append_quoted(stack, "MQTTS_PORT=8883", ".env");
+    stack.operate(&recipe("mqtts.crt")).unwrap();
+    wait_for_tls(stack, "first/ca.crt");
+}
+
+#[test]
+fn access_rules_and_a_sink_take_effect_without_a_reload() {
+    let stack = started();
+    let mut server = stack.program("python3");
+    server.args(["-c", WEBHOOK]).stdout(File::create(stack.path("requests")).unwrap());
+    let _server = Running(server.spawn().unwrap());
+    stack.run(&recipe("webhook_token"));
+    let sink = block("toml [bridges.webhook]").text.replace("https://hooks.example", "http://172.16.83.1:8080");
+    fs::write(stack.path("deploy/compose/webhook.local.toml"), sink).unwrap();
+    add_a_user(&stack);
+
+    restrict_topics(&stack);
+    wait_on_all_nodes("the rules apply", |node| !ann_may_publish(&stack, node, "site/bob/1"));
+    assert!(NODES.iter().all(|node| ann_may_publish(&stack, node, "site/ann/1")));
+    wait_until("the webhook has a message from each node", secs(60), || {
+        let requests = fs::read_to_string(stack.path("requests")).unwrap();
+        requests.lines().filter(|line| line.starts_with("Bearer TOKEN") && line.contains("site/ann/1")).count() >= 3
+    });
+    stack.run("echo 'allow user ann to all on site/#' >> deploy/compose/access.local.rules");
+    wait_on_all_nodes("the edit applies", |node| ann_may_publish(&stack, node, "site/bob/1"));
+}
+
+#[test]
+fn tls_can_be_enabled_and_renewed() {
+    let stack = started();
+    enable_tls(&stack);
+    assert!(stack.project().ports("haproxy").contains(&(String::new(), "8883".to_owned())));
+
+    let shared = "deploy/compose/secrets/mount-shared";
+    issue_certificate(&stack, "second");
+    assert!(stack.fails(&format!("cp mqtts.crt {shared} && {SETUP}")).contains("cannot use mqtts.crt and mqtts.key"));
+    assert!(stack.fails(&format!("rm {shared}/mqtts.* && {SETUP}")).contains("TLS needs mqtts.crt and mqtts.key"));
+    stack.run("docker compose exec node1 cat /run/secrets/mqtts.crt | cmp - first/server.crt");
+    stack.run(&format!("cp mqtts.* {shared} && {SETUP}"));
+    wait_for_tls(&stack, "second/ca.crt");
+}
+
+#[test]
+fn a_backup_restores_data_secrets_and_configuration_on_another_host() {
+    let (old, new) = (started(), Stack::new());
+    let (backup, restore) = (recipe("manage.sh backup"), recipe("manage.sh restore"));
+    old.run(&format!("echo secret | {SETUP} passwd add --stdin ann"));
+    restrict_topics(&old);
+    enable_tls(&old);
+    create_session(old.here("mosquitto_sub"), "offline", "site/client/1");
+    publish_numbers(|| old.here("mosquitto_pub"), "site/client/1", &[0, 1, 2], || ());
+    let credentials = RANDOM.map(|name| old.credential(name));
+    old.run(&format!("rm -r {}/*", old.volume("secrets").display()));
+    old.operate(&backup).unwrap();
+    assert_eq!(old.run("stat -c %a ../nightjar-backup"), "700");
+    assert!(old.operate(&backup).unwrap_err().contains("exists"));
+    assert!(old.operate(&restore).unwrap_err().contains("has containers"));
+    super::SERVICES.iter().for_each(|service| old.kill(service));
+    assert!(old.operate(&restore).unwrap_err().contains("cannot restore the backup on node1"));
+    old.run(&format!("cp -a ../nightjar-backup first {}", new.path("..").display()));
+
+    new.run(SETUP);
+    assert!(new.operate(&restore).unwrap_err().contains("this deployment has a different"));
+    new.run(&format!("find {} -mindepth 2 -delete && rm -r .env deploy/compose/secrets", new.volume("").display()));
+    new.operate(&restore).unwrap();
+    new.wait_for_nodes(&NODES);
+    assert_eq!(RANDOM.map(|name| new.credential(name)), credentials);
+    expect_numbers(new.here("mosquitto_sub"), "offline", "site/client/1", 3);
+    assert!(ann_may_publish(&new, "haproxy", "site/ann/1") && !ann_may_publish(&new, "haproxy", "site/bob/1"));
+    wait_for_tls(&new, "../first/ca.crt");
+}
+
+#[test]
+fn a_volume_is_replaced_only_while_the_other_nodes_are_a_majority() {
+    let (stack, replace) = (started(), recipe("manage.sh replace"));
+    let marker = stack.volume("node2-data/marker");
+    no_message_is_lost(&stack, "replace", || {
+        fs::write(&marker, "").unwrap();
+        stack.operate(&replace).unwrap();
+        assert!(!marker.exists());
+        stack.wait_for_nodes(&NODES);
+
+        // A lost volume: the node restarts with an empty one.
+        stack.kill("node2");
+        fs::remove_dir_all(stack.volume("node2-data")).unwrap();
+        stack.up(&["node2"]);
+        stack.operate(&replace).unwrap();
+        stack.wait_for_nodes(&NODES);
+    });
+    fs::write(&marker, "").unwrap();
+    stack.kill("node3");
+    assert!(stack.operate(&replace).unwrap_err().contains("not a majority"));
+    assert!(stack.operate(&replace.replace("node2", "haproxy")).unwrap_err().contains("no node named"));
+    assert!(marker.exists());
+}
+
+#[test]
+fn the_cluster_secret_is_rotated_while_clients_stay_connected() {
+    let (stack, rotate) = (started(), recipe("manage.sh rotate-secret"));
+    let mut client = stack.here("mosquitto_sub");
+    client.args(["-d", "-q", "1", "-t", "done", "-C", "1"]).stdout(File::create(stack.path("client")).unwrap());
+    let mut client = Running(client.spawn().unwrap());
+    let first = stack.credential("cluster_secret");
+    no_message_is_lost(&stack, "rotate", || drop(stack.operate(&rotate).unwrap()));
+    let second = stack.credential("cluster_secret");
+
+    // The secret is now on the host, and an earlier rotation was interrupted.
+    stack.run(&format!("sh deploy/compose/secrets.sh && {SETUP} rotate add"));
+    stack.operate(&rotate).unwrap();
+    let third = stack.run("cat deploy/compose/secrets/cluster_secret");
+    assert!(first != second && second != third && third.len() == first.len());
+    run(stack.here("mosquitto_pub").args(["-q", "1", "-t", "done", "-n"]));
+    wait_until("the client has its message", secs(60), || client.0.try_wait().unwrap().is_some());
+    assert_eq!(stack.run("grep -c 'sending CONNECT' client"), "1");
+
+    stack.kill("node3");
+    assert!(stack.operate(&rotate).unwrap_err().contains("timed out waiting until all nodes have reloaded"));
+    assert_eq!(stack.run("docker compose exec node1 cat /run/secrets/cluster_secret"), third);
+    stack.start("node3");
+    stack.wait_for_nodes(&NODES);
+}
