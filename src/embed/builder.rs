@@ -80,9 +80,10 @@ impl Builder {
                 let text = "Builder::from_config cannot be combined with other settings: change the Config instead";
                 return Err(Error::Invalid(text.to_owned()));
             }
-            Some(config) => {
-                (ConfigSource::Fixed(Box::new(config.clone())), Loaded { config, origins: BTreeMap::new() })
-            }
+            Some(config) => (
+                ConfigSource::Fixed(Box::new(config.clone())),
+                Loaded { config, origins: BTreeMap::new(), files: Vec::new() },
+            ),
         };
         Ok(Broker::new(Running::start(source, loaded, || {})?))
     }
@@ -102,7 +103,7 @@ fn has_settings(sources: &Sources) -> bool {
 
 /// Loads the configuration, and replaces the defaults that would make two brokers compete for a port or a directory.
 fn load_with_defaults(mut sources: Sources) -> Result<(ConfigSource, Loaded), Error> {
-    let (Loaded { config, origins }, errors) = Config::load_partly(&sources).map_err(node::Error::from)?;
+    let (Loaded { config, origins, .. }, errors) = Config::load_partly(&sources).map_err(node::Error::from)?;
     let mut turn_off = |key: &str| sources.set.extend((!origins.contains_key(key)).then(|| format!("{key}=off")));
     turn_off("admin.address");
     if config.store.durability == Durability::Memory {

@@ -23,7 +23,7 @@ impl ConfigSource {
         match self {
             Self::Layers(sources) => read(&Sources { overrides: Some(overrides), ..sources.clone() }),
             Self::Fixed(config) if overrides.text.trim().is_empty() => {
-                Ok(Loaded { config: Config::clone(config), origins: BTreeMap::new() })
+                Ok(Loaded { config: Config::clone(config), origins: BTreeMap::new(), files: Vec::new() })
             }
             Self::Fixed(_) => {
                 let problem = format!(
@@ -33,6 +33,10 @@ impl ConfigSource {
                 Err(ConfigErrors(vec![ConfigError { origin: None, key: "bridges".to_owned(), problem }]))
             }
         }
+    }
+
+    pub(super) fn can_read_again(&self) -> bool {
+        !matches!(self, Self::Layers(sources) if !can_read_again(sources))
     }
 
     /// The config file, its includes and its secret files. Only the config file is listed if one of the first two is invalid.

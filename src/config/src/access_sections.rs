@@ -124,13 +124,13 @@ section! {
     Auth = "auth" {
         /// Authentication methods to try, in order. `"all"` tries every configured method in this order: certificate,
         /// dynsec (dynamic security), password, jwt, http, scram.
-        chain: Option<Vec<String>> = None, Or("all", METHODS);
+        chain: Option<Vec<String>> = None, Or("all", METHODS) => protects("the restriction of login methods");
         /// Initial password of the dynamic security administrator, `admin`. The broker creates this user at startup if
         /// dynamic security has never been enabled or has no users. The password of an existing `admin` is not
         /// changed. See docs/dynamic-security.md.
-        admin_password: Option<Secret> = None, Or("none", Hidden(1));
+        admin_password: Option<Secret> = None, Or("none", Hidden(1)) => per_node();
         /// Password file created by `nightjar passwd` or `mosquitto_passwd`.
-        password_file: Option<PathBuf> = None, Or("none", FilePath);
+        password_file: Option<PathBuf> = None, Or("none", FilePath) => protects("the password file");
         /// File or URL of the JSON Web Key Set (JWKS) that verifies tokens.
         jwt_jwks: Option<PathBuf> = None, Or("none", PathOrUrl);
         /// Locates and downloads the key set of `jwt_issuer` through OpenID Connect (OIDC) discovery.
@@ -139,47 +139,50 @@ section! {
         /// download.
         jwt_refresh: Duration = 5 * MINUTE, Span(10 * SECOND, DAY);
         /// CA certificates (PEM) that verify the key set's server. `"system"` uses the system trust store.
-        jwt_ca: Option<PathBuf> = None, Or("system", FilePath);
+        jwt_ca: Option<PathBuf> = None, Or("system", FilePath) => protects("the private CA of the key server");
         /// Shared secret that verifies HS256, HS384 and HS512 tokens.
         jwt_secret: Option<Secret> = None, Or("none", Hidden(16));
         /// Public key (PEM) that verifies tokens signed with an RS, PS, ES or EdDSA algorithm.
         jwt_public_key: Option<PathBuf> = None, Or("none", FilePath);
         /// Accepted signature algorithms. `"all"` accepts every algorithm that matches a configured key.
-        jwt_algorithms: Option<Vec<String>> = None, Or("all", ALGORITHMS);
+        jwt_algorithms: Option<Vec<String>> = None, Or("all", ALGORITHMS)
+            => protects("the restriction of token algorithms");
         /// Required token issuer (`iss`).
-        jwt_issuer: Option<String> = None, Or("any", Plain);
+        jwt_issuer: Option<String> = None, Or("any", Plain) => protects("the check of the issuer");
         /// Required token audience.
-        jwt_audience: Option<String> = None, Or("any", Plain);
+        jwt_audience: Option<String> = None, Or("any", Plain) => protects("the check of the audience");
         /// Claim that is compared with `jwt_audience`.
-        jwt_audience_claim: String = "aud".to_owned(), Plain;
+        jwt_audience_claim: String = "aud".to_owned(), Plain => protects("a custom audience claim");
         /// Claim that must equal the MQTT client ID. `"none"` disables the check. `"auto"` checks `client_id` if the
         /// token has that claim and its key was not downloaded from an identity provider.
-        jwt_client_id_claim: Option<String> = Some("auto".to_owned()), Or("none", Plain);
+        jwt_client_id_claim: Option<String> = Some("auto".to_owned()), Or("none", Plain)
+            => protects("a custom client ID claim");
         /// Claim that contains the user name.
-        jwt_user_claim: String = "sub".to_owned(), Plain;
+        jwt_user_claim: String = "sub".to_owned(), Plain => protects("a custom user claim");
         /// Claim that lists the user's groups.
-        jwt_groups_claim: String = "groups".to_owned(), Plain;
+        jwt_groups_claim: String = "groups".to_owned(), Plain => protects("a custom groups claim");
         /// Claim that lists the topic filters to which the client may publish. A token without this claim grants no
         /// publish permissions. `"auto"` reads `publish`, and does not restrict tokens that have no permission claim.
-        jwt_publish_claim: String = "auto".to_owned(), Plain;
+        jwt_publish_claim: String = "auto".to_owned(), Plain => protects("a custom publish claim");
         /// Claim that lists the topic filters to which the client may subscribe. A token without this claim grants no
         /// subscribe permissions. `"auto"` reads `subscribe`, and does not restrict tokens that have no permission
         /// claim.
-        jwt_subscribe_claim: String = "auto".to_owned(), Plain;
+        jwt_subscribe_claim: String = "auto".to_owned(), Plain => protects("a custom subscribe claim");
         /// Claim that contains an ACL in one of EMQX's formats, usually `acl`. A token without this claim grants no
         /// permissions.
-        jwt_acl_claim: Option<String> = None, Or("none", Plain);
+        jwt_acl_claim: Option<String> = None, Or("none", Plain) => protects("the ACL claim");
         /// CONNECT field that contains the token.
         jwt_from: TokenIn = TokenIn::Password, TOKEN_IN;
         /// URL of an HTTP authentication service (webhook). See docs/authentication.md for the request and response
         /// formats.
         http_url: Option<String> = None, Or("none", WebAddress);
         /// Request and response format. Set it to reuse a service that was written for another broker.
-        http_format: HttpFormat = HttpFormat::Nightjar, HTTP_FORMAT;
+        http_format: HttpFormat = HttpFormat::Nightjar, HTTP_FORMAT
+            => protects("the response format of the login service");
         /// Encoding of the request body.
         http_body: HttpBody = HttpBody::Json, HTTP_BODY;
         /// CA certificates (PEM) that verify an `https` service. `"system"` uses the system trust store.
-        http_ca: Option<PathBuf> = None, Or("system", FilePath);
+        http_ca: Option<PathBuf> = None, Or("system", FilePath) => protects("the private CA of the login service");
         /// Timeout for an authentication request. A slow response delays only the client that is being authenticated.
         http_timeout: Duration = 5 * SECOND, Span(Duration::from_millis(10), MINUTE);
         /// Time that a response is cached and reused for the same credentials.
@@ -192,9 +195,9 @@ section! {
         http_token: Option<Secret> = None, Or("none", Hidden(1));
         /// Number of threads that verify password hashes. Each busy thread uses one CPU core, and 19 MiB of memory for
         /// a hash created by `nightjar passwd`.
-        hash_threads: usize = 2, Count(1..=64);
+        hash_threads: usize = 2, Count(1..=64) => per_node();
         /// Maximum number of password checks waiting for a thread. Further clients are rejected.
-        hash_queue: usize = 256, Count(1..=1_000_000);
+        hash_queue: usize = 256, Count(1..=1_000_000) => per_node();
         /// Time that a successful password check is cached, so that many clients can reconnect at once. Cache entries
         /// are unusable outside the broker process.
         verified_cache: Duration = 10 * MINUTE, Span(Duration::ZERO, DAY);
@@ -259,9 +262,9 @@ section! {
     /// Authorization. By default, clients may publish and subscribe to any topic.
     Access = "access" {
         /// Access rules file. See docs/access-rules.md.
-        rules: Option<PathBuf> = None, Or("none", FilePath);
+        rules: Option<PathBuf> = None, Or("none", FilePath) => protects("the access rules");
         /// ACL file in mosquitto's format, as an alternative to `rules`.
-        mosquitto_acl: Option<PathBuf> = None, Or("none", FilePath);
+        mosquitto_acl: Option<PathBuf> = None, Or("none", FilePath) => protects("the access rules");
         /// Policy for an MQTT 3 client that publishes without permission. `"drop"` acknowledges and discards the
         /// message. `"disconnect"` closes the connection. MQTT 5 clients receive reason code 0x87.
         denied_publish: DeniedPublish = DeniedPublish::Drop, DENIED;
@@ -273,17 +276,18 @@ section! {
     /// uses.
     Admin = "admin" {
         /// IP address and port of the admin endpoint. With `"off"`, only the Unix socket is available.
-        address: Option<SocketAddr> = Some(SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9883)), Or("off", IpAddress);
+        address: Option<SocketAddr> = Some(SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9883)), Or("off", IpAddress)
+            => per_node();
         /// Path of the admin Unix socket. `"auto"` is `admin.sock` in the data directory. See docs/api.md for which
         /// users can use the socket without a token.
-        socket: Option<String> = None, Or("auto", Plain);
+        socket: Option<String> = None, Or("auto", Plain) => per_node();
         /// API token with full access. `"auto"` generates a token at the first start and stores it in `admin.token` in
         /// the data directory. Only the broker's system user can read that file.
         token: Option<Secret> = None, Or("auto", Hidden(16));
         /// API token with read-only access.
         read_token: Option<Secret> = None, Or("none", Hidden(16));
         /// Serves `/metrics` without a token. Metrics contain no client IDs or topic names.
-        open_metrics: bool = true, Flag;
+        open_metrics: bool = true, Flag => protects("the token for metrics");
         /// Enables the web dashboard.
         page: bool = true, Flag;
         /// Maximum size of an API request body.

@@ -106,7 +106,7 @@ const OVERFLOW: Word<BridgeOverflow> = Word(&[
 ]);
 
 macro_rules! bridge {
-    ($( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $default:expr, $kind:expr; )+) => {
+    ($( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:literal)?))*; )+) => {
         /// One bridge.
         #[derive(Clone, Debug, PartialEq)]
         pub struct Bridge {
@@ -151,6 +151,7 @@ macro_rules! bridge {
                         about: concat!($($doc, "\n"),+).to_owned(),
                         expected: ValueType::<$type>::expected(&kind),
                         value: ValueType::<$type>::show(&kind, &self.$field),
+                        role: $crate::comparison::Role::SHARED$(.$role($($what)?))*,
                     }
                 } ),+]
             }
@@ -209,11 +210,11 @@ bridge! {
     /// Time that an MQTT 5 remote broker keeps the session while the bridge is offline.
     session_expiry: Option<Duration> = Some(14 * DAY), Or("unlimited", Span(Duration::ZERO, MAX_EXPIRY));
     /// CA certificates (PEM) that verify the remote broker's certificate. `"system"` uses the system trust store.
-    ca: Option<PathBuf> = None, Or("system", FilePath);
+    ca: Option<PathBuf> = None, Or("system", FilePath) => protects("the private CA");
     /// Client certificate chain (PEM), for remote brokers that require mTLS.
-    certificate: Option<PathBuf> = None, Or("none", FilePath);
+    certificate: Option<PathBuf> = None, Or("none", FilePath) => per_node();
     /// Private key (PEM) for `certificate`.
-    key: Option<PathBuf> = None, Or("none", FilePath);
+    key: Option<PathBuf> = None, Or("none", FilePath) => per_node();
     /// Host name that the remote broker's certificate must contain. The bridge also sends this name as SNI. `"address"`
     /// uses the host in `address`.
     server_name: Option<String> = None, Or("address", Plain);
@@ -221,7 +222,7 @@ bridge! {
     alpn: Vec<String> = Vec::new(), PROTOCOLS;
     /// Pins the remote broker's certificate by its SHA-256 fingerprint. The bridge accepts only this certificate,
     /// regardless of the issuer. Update the value when the certificate is renewed.
-    fingerprint: Option<[u8; 32]> = None, Or("none", Sha256);
+    fingerprint: Option<[u8; 32]> = None, Or("none", Sha256) => protects("the pinned certificate");
     /// Matches the host name against the common name if the certificate has no subject alternative names. mosquitto's
     /// manual creates such certificates. This check is weaker, because CAs do not validate the common name.
     common_name: bool = false, Flag;
@@ -243,7 +244,7 @@ bridge! {
     /// Preserves the retain flag on messages forwarded to the remote broker.
     outgoing_retain: bool = true, Flag;
     /// User whose access rules apply to the bridge on the local broker. With `"none"`, the bridge is unrestricted.
-    local_user: Option<String> = None, Or("none", Plain);
+    local_user: Option<String> = None, Or("none", Plain) => protects("the permissions of the bridge");
     /// Maximum number of messages queued on disk for the remote broker. `"default"` uses `session.queue_messages` if
     /// you have changed that, and otherwise [depends on the memory](bridges.md#queue-size).
     queue_messages: Option<u64> = None, Or("default", OrUnlimited(u64::MAX, Count(1..=u64::MAX - 1)));

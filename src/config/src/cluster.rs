@@ -31,52 +31,54 @@ pub enum NodeRole {
 
 const ROLE: Word<NodeRole> = Word(&[("server", NodeRole::Server), ("witness", NodeRole::Witness)]);
 
+const SETTING_NAMES: Texts = Texts { each: crate::reader::is_key_or_table, what: "names of settings or tables" };
+
 section! {
     /// Clustering for high availability. Without `listen`, the node is standalone and the other settings must keep
     /// their defaults. With `nodes` or `dns`, the initial nodes form the cluster automatically. Otherwise, the node
     /// waits for `nightjar ctl cluster form` or `join`.
     Cluster = "cluster" {
         /// Address on which this node accepts connections from other nodes. MQTT clients do not use this address.
-        listen: Option<SocketAddr> = None, Or("off", IpAddress);
+        listen: Option<SocketAddr> = None, Or("off", IpAddress) => per_node();
         /// Host and port that other nodes use to reach and identify this node. `"auto"` uses `listen`.
-        advertise: Option<String> = None, Or("auto", HostPort);
+        advertise: Option<String> = None, Or("auto", HostPort) => per_node();
         /// Node name shown in logs and listings. `"auto"` uses `advertise`.
-        name: Option<String> = None, Or("auto", NodeName);
+        name: Option<String> = None, Or("auto", NodeName) => per_node();
         /// A `"witness"` votes and stores all data like a `"server"`, but accepts no clients and runs no bridges. Use it
         /// as the third node beside two servers. See docs/two-servers.md.
-        role: NodeRole = NodeRole::Server, ROLE;
+        role: NodeRole = NodeRole::Server, ROLE => per_node();
         /// The `advertise` addresses of the initial nodes, including this node. Use the same list on all initial nodes.
         /// Nodes that join later do not need to be listed.
-        nodes: Vec<String> = Vec::new(), HostPorts;
+        nodes: Vec<String> = Vec::new(), HostPorts => per_node();
         /// DNS name and port for discovering the initial nodes, as an alternative to `nodes`. If `ca` is set, every
         /// node certificate must contain this name or the node's address.
-        dns: Option<String> = None, Or("none", HostPort);
+        dns: Option<String> = None, Or("none", HostPort) => per_node();
         /// Number of initial nodes when `dns` is used.
-        members: u64 = 3, Count(1..=MAX_NODES as u64);
+        members: u64 = 3, Count(1..=MAX_NODES as u64) => per_node();
         /// Number of voting replicas per shard. 3 replicas tolerate 1 node failure, and 5 tolerate 2. The value is
         /// capped at the number of nodes and rounded down to an odd number. See docs/cluster.md.
-        replicas: u8 = 5, Count(1..=7);
+        replicas: u8 = 5, Count(1..=7) => per_node();
         /// File with a random secret of at least 32 characters that all nodes share. It enables mTLS between nodes, as an
         /// alternative to `ca`, `certificate` and `key`. Any holder of the secret is accepted as a node. Generate the
         /// secret with `openssl rand -hex 32`. During a rotation the file has one secret per line: the node uses the
         /// first and accepts all. See docs/cluster.md.
-        secret_file: Option<PathBuf> = None, Or("none", FilePath);
+        secret_file: Option<PathBuf> = None, Or("none", FilePath) => per_node();
         /// The shared secret itself, as an alternative to `secret_file` on platforms that cannot mount files. During a
         /// rotation, separate the secrets with a space.
-        secret: Option<Secret> = None, Or("none", SharedSecret);
+        secret: Option<Secret> = None, Or("none", SharedSecret) => per_node();
         /// Certificate authority (CA) for node certificates, in PEM format. Together with `certificate` and `key`, this
         /// enables mTLS between nodes. Any holder of a certificate from this CA is accepted as a node.
         ca: Option<PathBuf> = None, Or("none", FilePath);
         /// This node's certificate chain (PEM). The certificate must be valid for server and client authentication, and
         /// must contain the host in `advertise`.
-        certificate: Option<PathBuf> = None, Or("none", FilePath);
+        certificate: Option<PathBuf> = None, Or("none", FilePath) => per_node();
         /// Private key (PEM) for `certificate`.
-        key: Option<PathBuf> = None, Or("none", FilePath);
+        key: Option<PathBuf> = None, Or("none", FilePath) => per_node();
         /// Connects nodes without TLS. Any host that can reach the cluster port can then read and modify all data.
         insecure: bool = false, Flag;
         /// Host and port that clients use to reach this node. MQTT 5 clients that are redirected to this node receive
         /// the value as Server Reference.
-        clients: Option<String> = None, Or("none", HostPort);
+        clients: Option<String> = None, Or("none", HostPort) => per_node();
         /// Time between heartbeats. A shorter interval detects node failures sooner but increases the load on idle
         /// nodes. Use the same value on all nodes.
         heartbeat: Duration = 400 * MILLISECOND, Span(50 * MILLISECOND, 10 * SECOND);
@@ -98,6 +100,9 @@ section! {
         /// down for this long. A majority of the other nodes must be available. With `"never"`, the node waits for
         /// `nightjar ctl cluster replace`.
         replace_after: Option<Duration> = None, Or("never", Span(5 * SECOND, 30 * DAY));
+        /// Settings or tables that deliberately differ between nodes, such as `"limits.max_connections"` or
+        /// `"bridges.hub"`. They raise no alert. An entry on any node applies to the whole cluster.
+        may_differ: Vec<String> = Vec::new(), SETTING_NAMES => per_node();
     }
 }
 

@@ -238,14 +238,14 @@ impl Loaded {
             return Err(ConfigErrors(missing));
         }
         let base = current.map(|(loaded, _)| loaded.config).unwrap_or_default();
-        Ok(internal::Loaded { config: self.config.apply_to(base), origins: self.origins })
+        Ok(internal::Loaded { config: self.config.apply_to(base), origins: self.origins, files: Vec::new() })
     }
 
     /// Gives the added settings their defaults.
     #[doc(hidden)]
     #[must_use]
     pub fn to_internal(&self) -> internal::Loaded {
-        internal::Loaded { config: self.config.to_internal(), origins: self.origins.clone() }
+        internal::Loaded { config: self.config.to_internal(), origins: self.origins.clone(), files: Vec::new() }
     }
 }
 

@@ -56,6 +56,10 @@ fn tables(config: &Config) -> Vec<Table> {
     tables
 }
 
+pub(super) fn all_settings(config: &Config) -> Vec<Described> {
+    tables(config).into_iter().flat_map(|table| table.settings).collect()
+}
+
 fn bridge_table(bridge: &Bridge) -> Table {
     Table { name: format!("bridges.{}", bridge.name), about: bridge::ABOUT.to_owned(), settings: bridge.describe() }
 }
@@ -132,14 +136,18 @@ pub(super) const SECRETS: &[&str] =
 pub(super) fn is_secret(key: &str) -> bool {
     // A bridge may be called so: `bridges.password` is its table.
     let is_of_bridge = |rest: &str| {
-        rest.rsplit_once('.').is_some_and(|(name, field)| !name.is_empty() && matches!(field, "password" | "headers"))
+        rest.rsplit_once('.').is_some_and(|(name, field)| {
+            !name.is_empty() && matches!(field, "password" | "headers" | "token" | "signing_secret")
+        })
     };
     // `cluster.secret` is not in `SECRETS`, because its file is a setting of its own that the broker watches.
     SECRETS.contains(&key) || key == "cluster.secret" || key.strip_prefix("bridges.").is_some_and(is_of_bridge)
 }
 
-fn needs_restart(key: &str) -> bool {
-    RESTART_KEYS.iter().any(|fixed| key.starts_with(fixed)) && !NODE_CREDENTIAL_KEYS.contains(&key)
+pub(super) fn needs_restart(key: &str) -> bool {
+    RESTART_KEYS.iter().any(|fixed| key.starts_with(fixed))
+        && !NODE_CREDENTIAL_KEYS.contains(&key)
+        && key != "cluster.may_differ"
 }
 
 /// When a setting takes effect that a reload cannot change.
@@ -166,9 +174,12 @@ impl Config {
     /// Compares with the configuration `new`.
     #[must_use]
     pub fn changes(&self, new: &Self) -> Changes {
-        let values = |config: &Self| -> BTreeMap<String, String> {
-            let all = tables(config).into_iter().flat_map(|table| table.settings);
-            all.map(|setting| (setting.key, setting.value)).collect()
+        let values = |config: &Self| -> BTreeMap<String, _> {
+            let mut masked = config.masked_values();
+            all_settings(config)
+                .into_iter()
+                .map(|setting| (setting.key.clone(), (setting.value, masked.remove(&setting.key))))
+                .collect()
         };
         let (before, after) = (values(self), values(new));
         let changes_encryption = self.cluster.uses_tls() != new.cluster.uses_tls();
@@ -194,43 +205,17 @@ impl Config {
             };
             list.push(key.clone());
         }
-        for (key, differs) in [
-            ("auth.jwt_secret", self.auth.jwt_secret != new.auth.jwt_secret),
-            ("auth.http_url", self.auth.http_url != new.auth.http_url),
-            ("auth.http_token", self.auth.http_token != new.auth.http_token),
-            ("admin.token", self.admin.token != new.admin.token),
-            ("admin.read_token", self.admin.read_token != new.admin.read_token),
-            ("cluster.secret", self.cluster.secret != new.cluster.secret && !changes_encryption),
-        ] {
-            if differs && !changes.applied.iter().any(|applied| applied == key) {
-                changes.applied.push(key.to_owned());
-            }
-        }
-        let mut differs = |key: String| {
-            if !changes.applied.contains(&key) {
-                changes.applied.push(key);
-            }
-        };
-        for bridge in &self.bridges {
-            let Some(other) = new.bridges.iter().find(|other| other.name == bridge.name) else { continue };
-            if other.password != bridge.password {
-                differs(format!("bridges.{}.password", bridge.name));
-            }
-            // Queries and header values are masked in the texts that were compared above.
-            let sinks = other.sink.as_ref().zip(bridge.sink.as_ref());
-            if other.address != bridge.address || sinks.is_some_and(|(new, old)| new.address != old.address) {
-                differs(format!("bridges.{}.address", bridge.name));
-            }
-            if sinks.is_some_and(|(new, old)| new.headers != old.headers) {
-                differs(format!("bridges.{}.headers", bridge.name));
-            }
-        }
         changes
     }
 
-    fn has_table(&self, name: &str) -> bool {
-        let listeners = self.listeners.iter().map(|of| format!("listeners.{}", of.name));
-        listeners.chain(self.bridges.iter().map(|of| format!("bridges.{}", of.name))).any(|table| table == name)
+    /// The tables of the listeners and bridges.
+    pub(super) fn named_tables(&self) -> impl Iterator<Item = String> {
+        let listeners = self.listeners.iter().map(|listener| format!("listeners.{}", listener.name));
+        listeners.chain(self.bridges.iter().map(|bridge| format!("bridges.{}", bridge.name)))
+    }
+
+    pub(super) fn has_table(&self, name: &str) -> bool {
+        self.named_tables().any(|table| table == name)
     }
 
     /// An example of a config file: every key with its default and description.
@@ -272,7 +257,7 @@ impl Config {
                 let (key, value, expected) = (manual_name(&setting.key), &setting.value, &setting.expected);
                 let when =
                     effective_when(&setting.key).map_or_else(String::new, |when| format!(". Takes effect {when}"));
-                let about = paragraph(&setting.about);
+                let about = paragraph(&setting.about) + &setting.role.describe();
                 // Scripts list the settings by the bold name at the start of a line, as in earlier releases.
                 let _ = write!(
                     text,

@@ -87,6 +87,7 @@ fn read_one(path: &Path, environment: &[(OsString, OsString)], raw: &mut RawConf
         problem,
     })?;
     raw.files.push(path.to_owned());
+    raw.substituted.extend(text.split("${").skip(1).filter_map(|rest| Some(rest.split_once([':', '}'])?.0.to_owned())));
     for (key, found, line) in parse(path, &text)? {
         let origin = origin(line);
         match refuse_emqx_placeholders(&key, &found).and_then(|()| substitute_variables(found, environment)) {

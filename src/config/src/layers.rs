@@ -77,6 +77,16 @@ fn apply_environment(variables: &[(OsString, OsString)], raw: &mut RawConfig) {
     let mut ours = Map::new();
     for (name, value) in variables {
         let Some(name) = name.to_str().filter(|name| name.starts_with(PREFIX)) else { continue };
+        if let Some(table) = misspelled_table(name).filter(|_| !raw.substituted.contains(name)) {
+            let problem = format!(
+                "no such setting: separate the parts with two underscores, as in {PREFIX}{table}S__NAME__ADDRESS"
+            );
+            raw.mistakes.push(ConfigError {
+                origin: Some(Origin::Environment(name.to_owned())),
+                key: String::new(),
+                problem,
+            });
+        }
         if name == CONFIG_FILE || is_foreign_variable(name) {
             continue;
         }
@@ -96,6 +106,13 @@ fn apply_environment(variables: &[(OsString, OsString)], raw: &mut RawConfig) {
         let name = format!("{PREFIX}{}", key.replace('.', "__").to_uppercase());
         raw.values.insert(released_key(key), (RawValue::Bare(text), Origin::Environment(name)));
     }
+}
+
+/// The kind of table for which a variable without double underscores seems to be meant.
+fn misspelled_table(name: &str) -> Option<&'static str> {
+    let rest = name.strip_prefix(PREFIX).filter(|rest| !rest.contains("__") && !is_service_link(name))?;
+    let section = rest.split('_').next()?.strip_suffix('S')?;
+    ["LISTENER", "BRIDGE"].into_iter().find(|table| *table == section)
 }
 
 /// Whether the variable does not belong to the broker. Settings have `__` between section and key. A variable without
@@ -158,6 +175,18 @@ fn apply_flags(sources: &Sources, raw: &mut RawConfig) {
             let value = (RawValue::Flag(true), Origin::Flag("--anonymous"));
             raw.values.insert(format!("listeners.{name}.anonymous"), value);
         }
+    }
+}
+
+#[cfg(test)]
+#[test]
+fn a_misspelled_variable_for_a_named_table_is_an_error_unless_a_file_uses_it() {
+    for (name, errors) in
+        [("LISTENERS_MAIN_CLIENT_CA", 1), ("BRIDGES_HUB_CA", 1), ("BRIDGES_USED", 0), ("BRIDGES_PORT", 0)]
+    {
+        let mut raw = RawConfig { substituted: ["NIGHTJAR_BRIDGES_USED".to_owned()].into(), ..RawConfig::default() };
+        apply_environment(&[(format!("{PREFIX}{name}").into(), "x".into())], &mut raw);
+        assert_eq!(raw.mistakes.len(), errors, "{name}");
     }
 }
 

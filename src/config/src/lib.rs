@@ -15,6 +15,7 @@
 mod access_sections;
 mod bridge;
 mod cluster;
+mod comparison;
 mod compat;
 mod effective;
 mod error;
@@ -68,6 +69,7 @@ pub mod internal {
     pub use crate::access_sections::{Access, Admin, Auth};
     pub use crate::bridge::{Bridge, BridgeOverflow};
     pub use crate::cluster::Cluster;
+    pub use crate::comparison::SharedValue;
     pub use crate::limits::Limits;
     pub use crate::listener::Listener;
     pub use crate::root::{Config, Loaded};

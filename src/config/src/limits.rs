@@ -56,7 +56,7 @@ section! {
         half_open: usize = 10_000, OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));
         /// Listen backlog: the number of new connections that the operating system queues per listener until the broker
         /// accepts them.
-        backlog: u16 = 4_096, Count(1..=65_535);
+        backlog: u16 = 4_096, Count(1..=65_535) => per_node();
         /// Maximum number of clients per IPv4 address or IPv6 /64 network. Further clients are rejected. The same
         /// number of additional connections may be awaiting CONNECT.
         connections_per_address: usize = usize::MAX, OrUnlimited(usize::MAX, Count(1..=usize::MAX - 1));
@@ -101,11 +101,11 @@ section! {
         /// are rejected slightly earlier, with reason code 0x97. Incomplete packets and the backlog of connected
         /// clients may each use a quarter of this value. `"auto"` is 80% of the host's memory, or of the service or
         /// container limit (MemoryMax, MemoryHigh). A 32-bit broker counts on at most 2 GiB.
-        memory_mark: Option<u64> = None, Or("auto", Size(16 << 20..=1 << 50));
+        memory_mark: Option<u64> = None, Or("auto", Size(16 << 20..=1 << 50)) => per_node();
         /// Free disk space below which the broker rejects messages that must be stored. MQTT 5 publishers receive
         /// reason code 0x97, and MQTT 3 publishers are disconnected. With `"0B"`, messages instead remain
         /// unacknowledged until space is available.
-        disk_mark: u64 = 0, Size(0..=1 << 50);
+        disk_mark: u64 = 0, Size(0..=1 << 50) => per_node();
         /// Time after which a [dead letter](dead-letters.md) is deleted.
         dead_letter_age: Option<Duration> = Some(Duration::from_secs(14 * 86_400)),
             Or("unlimited", Span(Duration::from_secs(1), Duration::from_secs(3_650 * 86_400)));

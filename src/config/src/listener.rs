@@ -85,7 +85,7 @@ macro_rules! key {
 }
 
 macro_rules! listener {
-    ($( $(#[doc = $doc:literal])+ $field:ident $(as $key:ident)?: $type:ty = $default:expr, $kind:expr; )+) => {
+    ($( $(#[doc = $doc:literal])+ $field:ident $(as $key:ident)?: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:literal)?))*; )+) => {
         /// One listener.
         #[derive(Clone, Debug, PartialEq)]
         pub struct Listener {
@@ -125,6 +125,7 @@ macro_rules! listener {
                         about: concat!($($doc, "\n"),+).to_owned(),
                         expected: ValueType::<$type>::expected(&kind),
                         value: ValueType::<$type>::show(&kind, &self.$field),
+                        role: $crate::comparison::Role::SHARED$(.$role($($what)?))*,
                     }
                 } ),+]
             }
@@ -135,7 +136,8 @@ macro_rules! listener {
 listener! {
     /// IP address and port to listen on, or `unix:` followed by a socket path. With port 0, the operating system
     /// chooses a free port.
-    address: ListenAddress = ListenAddress::Ip(SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 1883)), Address;
+    address: ListenAddress = ListenAddress::Ip(SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 1883)), Address
+        => per_node();
     /// Allows anonymous clients: `true` from any host, `"local"` from this host only. The default is `"local"` for a
     /// loopback address or Unix socket when no authentication is configured, and `false` otherwise. See
     /// docs/authentication.md for which clients count as local.
@@ -145,44 +147,44 @@ listener! {
     /// Server certificate chain (PEM). Setting a certificate enables TLS. With several certificates, a client receives
     /// the first that matches its requested host name (SNI) and supported key types, such as RSA or ECDSA. The broker
     /// reloads changed files within ten seconds.
-    certificate: Vec<PathBuf> = Vec::new(), Paths;
+    certificate: Vec<PathBuf> = Vec::new(), Paths => per_node() => protects("TLS");
     /// Private key (PEM) for each `certificate`, in the same order.
-    key: Vec<PathBuf> = Vec::new(), Paths;
+    key: Vec<PathBuf> = Vec::new(), Paths => per_node();
     /// Files or directories with intermediate CA certificates (PEM). If `certificate` contains a single certificate,
     /// the broker uses them to complete the chain that it sends to clients.
-    intermediates: Vec<PathBuf> = Vec::new(), Paths;
+    intermediates: Vec<PathBuf> = Vec::new(), Paths => per_node();
     /// File with the CA certificates (PEM) that verify client certificates. Setting it enables mutual TLS (mTLS).
-    client_ca: Vec<PathBuf> = Vec::new(), Paths;
+    client_ca: Vec<PathBuf> = Vec::new(), Paths => protects("client certificates");
     /// Requires a client certificate when `client_ca` is set. With `false`, client certificates are optional.
     client_certificate_required: bool = true, Flag;
     /// Certificate revocation list (PEM) for client certificates. The log reports an expired list.
-    crl: Vec<PathBuf> = Vec::new(), Paths;
+    crl: Vec<PathBuf> = Vec::new(), Paths => protects("revocation lists");
     /// Takes the user name from the client certificate. `"cn"` uses the common name, and `"san"` uses the first subject
     /// alternative name.
-    identity: Identity = Identity::None, IDENTITY;
+    identity: Identity = Identity::None, IDENTITY => protects("user names from certificates");
     /// Origins from which browsers may open a WebSocket connection. Clients that send no `Origin` header are not
     /// restricted.
-    origins: Option<Vec<String>> = None, Or("any", ORIGINS);
+    origins: Option<Vec<String>> = None, Or("any", ORIGINS) => protects("the restriction of origins");
     /// Accepted WebSocket paths, without the query string.
-    paths: Option<Vec<String>> = None, Or("any", WEB_PATHS);
+    paths: Option<Vec<String>> = None, Or("any", WEB_PATHS) => protects("the restriction of paths");
     /// Requires a PROXY protocol header (version 1 or 2) on every connection. Only `trusted_proxies` may then connect.
-    proxy_protocol: bool = false, Flag;
+    proxy_protocol: bool = false, Flag => protects("the PROXY protocol");
     /// Load balancers that are trusted to report a client's address, through the PROXY protocol or the
     /// `X-Forwarded-For` header of a WebSocket request.
-    trusted_proxies: Vec<IpNet> = Vec::new(), Networks;
+    trusted_proxies: Vec<IpNet> = Vec::new(), Networks => protects("the list of trusted proxies");
     /// File permissions of the Unix socket.
-    unix_mode: u32 = 0o660, Mode;
+    unix_mode: u32 = 0o660, Mode => per_node();
     /// Authentication methods for this listener. With an empty list and `anonymous = true`, the listener ignores user
     /// names and passwords.
-    authentication: Option<Vec<String>> = None, Or("default", METHODS);
+    authentication: Option<Vec<String>> = None, Or("default", METHODS) => protects("its own login methods");
     /// Applies `access.rules` or `access.mosquitto_acl` to this listener's clients. With `false`, these clients are
     /// authorized as if neither file were configured.
     access_rules: bool = true, Flag;
     /// Prefix that the broker adds to all topics of this listener's clients, and removes on delivery. `%u` stands for
     /// the user name, and `%c` for the client ID. Access rules apply to the full topics. See docs/topic-features.md.
-    mount_point: Option<String> = None, Or("none", MountPoint);
+    mount_point: Option<String> = None, Or("none", MountPoint) => protects("the mount point");
     /// Replaces each client's ID with its user name, and rejects clients without one.
-    use_username_as_clientid: bool = false, Flag;
+    use_username_as_clientid: bool = false, Flag => protects("user names as client IDs");
     /// Overrides `mqtt.control_characters` for this listener.
     control_characters: Option<ControlCharacters> = None, Or("default", CONTROL_CHARACTERS);
     /// Maximum number of clients on this listener. Further clients are rejected; see `mqtt.temporary_refusal`. The

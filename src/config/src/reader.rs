@@ -44,6 +44,8 @@ pub(super) struct RawConfig {
     pub(super) mistakes: Vec<ConfigError>,
     /// The configuration and secret files that were read.
     pub(super) files: Vec<PathBuf>,
+    /// The environment variables that these files substitute.
+    pub(super) substituted: BTreeSet<String>,
 }
 
 /// Reads values by key.
@@ -245,6 +247,10 @@ fn check_key(key: &str, found: &RawValue, known: &[String], suggest: bool) -> Op
         return None;
     }
     Some(named.without_name(rest))
+}
+
+pub(super) fn is_key_or_table(name: &str) -> bool {
+    check_key(&crate::names::released_key(name.to_owned()), &RawValue::Table, &effective::keys(), false).is_none()
 }
 
 pub(super) fn unknown_setting(key: &str, known: &[String]) -> String {

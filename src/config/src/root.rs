@@ -69,6 +69,8 @@ pub struct Loaded {
     pub config: Config,
     /// The origin of each value that is not a default, by `section.key`.
     pub origins: BTreeMap<String, Origin>,
+    /// The configuration and secret files that were read, if that is known.
+    pub files: Vec<std::path::PathBuf>,
 }
 
 impl Config {
@@ -87,11 +89,13 @@ impl Config {
     /// # Errors
     /// When a config file cannot be read.
     pub fn load_partly(sources: &Sources) -> Result<(Loaded, ConfigErrors), ConfigErrors> {
-        let mut reader = Reader::new(layers::collect_values(sources)?);
+        let raw = layers::collect_values(sources)?;
+        let files = raw.files.clone();
+        let mut reader = Reader::new(raw);
         let config = Self::read(&mut reader);
         config.check(&mut reader);
         let (origins, mistakes) = reader.finish();
-        Ok((Loaded { config, origins }, ConfigErrors(mistakes)))
+        Ok((Loaded { config, origins, files }, ConfigErrors(mistakes)))
     }
 
     fn read(reader: &mut Reader) -> Self {

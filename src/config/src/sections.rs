@@ -39,6 +39,7 @@ pub(super) struct Described {
     pub(super) expected: String,
     /// The value, as TOML.
     pub(super) value: String,
+    pub(super) role: crate::comparison::Role,
 }
 
 /// One section of the config file.
@@ -56,7 +57,7 @@ macro_rules! section {
     (
         $(#[doc = $about:literal])+
         $name:ident = $section:literal {
-            $( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $default:expr, $kind:expr; )+
+            $( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:literal)?))*; )+
         }
     ) => {
         $(#[doc = $about])+
@@ -88,6 +89,7 @@ macro_rules! section {
                         about: concat!($($doc, "\n"),+).to_owned(),
                         expected: ValueType::<$type>::expected(&kind),
                         value: ValueType::<$type>::show(&kind, &self.$field),
+                        role: $crate::comparison::Role::SHARED$(.$role($($what)?))*,
                     }
                 } ),+]
             }
@@ -176,14 +178,14 @@ section! {
     /// Settings of the broker process.
     Node = "node" {
         /// Number of threads that serve clients. `"cores"` starts one thread per CPU core available to the process.
-        workers: Option<usize> = None, Or("cores", Count(1..=1024));
+        workers: Option<usize> = None, Or("cores", Count(1..=1024)) => per_node();
         /// Data directory. The broker creates the directory if necessary. Only one process can use it at a time.
-        data: PathBuf = PathBuf::from("./nightjar-data"), FilePath;
+        data: PathBuf = PathBuf::from("./nightjar-data"), FilePath => per_node();
         /// Time that clients have to disconnect at shutdown before the broker closes their connections. Acknowledged
         /// messages are not affected.
-        shutdown_timeout: Duration = 5 * SECOND, Span(MILLISECOND, HOUR);
+        shutdown_timeout: Duration = 5 * SECOND, Span(MILLISECOND, HOUR) => per_node();
         /// Reloads the configuration when the config file, or a file that it names, has changed.
-        watch_config: bool = false, Flag;
+        watch_config: bool = false, Flag => per_node();
     }
 }
 
@@ -208,35 +210,35 @@ section! {
         /// Number of partitions of the stored state. In a cluster, each shard has its own leader. One shard suits most
         /// deployments. More shards spread the leader's network traffic across nodes, but three shards use 25 to 50%
         /// more CPU than one. Use the same value on all nodes.
-        shards: u16 = 1, Count(1..=1024);
+        shards: u16 = 1, Count(1..=1024) => per_node();
         /// Maximum size of a journal file. Files start at 4 MiB, and their size adapts to the load. The value is capped
         /// at 1/16 of available memory.
-        segment_size: u64 = 64 * MIB, Size(64 * KIB..=4 * GIB);
+        segment_size: u64 = 64 * MIB, Size(64 * KIB..=4 * GIB) => per_node();
         /// Maximum size of the journal, which bounds recovery time. At the limit, the broker applies backpressure to
         /// publishers until a checkpoint frees space. The value must be at least four times `segment_size`. On a small
         /// disk, it is capped at a quarter of the journal size and free space combined. A cluster keeps up to a quarter
         /// of the budget for offline nodes. For a node that is catching up, it keeps the largest of the budget, 64 MiB
         /// and twice the database size.
-        journal_budget: u64 = 512 * MIB, Size(256 * KIB..=TIB);
+        journal_budget: u64 = 512 * MIB, Size(256 * KIB..=TIB) => per_node();
         /// Memory for changes since the last checkpoint, across all shards. Reaching this size starts a checkpoint. The
         /// value is capped at 1/32 of available memory.
-        checkpoint_size: u64 = 64 * MIB, Size(4 * KIB..=TIB);
+        checkpoint_size: u64 = 64 * MIB, Size(4 * KIB..=TIB) => per_node();
         /// Maximum amount of data waiting to be written to disk. At the limit, the broker applies backpressure to
         /// publishers. The value is capped at 1/32 of available memory.
-        pending_size: u64 = 16 * MIB, Size(64 * KIB..=TIB);
+        pending_size: u64 = 16 * MIB, Size(64 * KIB..=TIB) => per_node();
         /// Maximum time between checkpoints. The broker also checks every 10 seconds whether about 16 MiB of journal
         /// has accumulated, and starts a checkpoint if so. Messages delivered before a checkpoint never reach the
         /// database, so a shorter interval causes more disk writes.
-        checkpoint_interval: Duration = HOUR, Span(MILLISECOND, DAY);
+        checkpoint_interval: Duration = HOUR, Span(MILLISECOND, DAY) => per_node();
         /// Size of the database cache. The value is capped at 1/16 of available memory.
-        sled_cache: u64 = 64 * MIB, Size(MIB..=TIB);
+        sled_cache: u64 = 64 * MIB, Size(MIB..=TIB) => per_node();
         /// Free disk space reserved for delivering stored messages. With less free space, publishers wait whenever the
         /// stored data grows. On a small disk, the floor is a third of Nightjar's data and the free space combined. A
         /// cluster node quarantines damaged data only if this much space is free.
-        free_space_floor: u64 = 256 * MIB, Size(0..=TIB);
+        free_space_floor: u64 = 256 * MIB, Size(0..=TIB) => per_node();
         /// Size of a reserve file. The broker deletes the file when the disk is full, so that it can still deliver
         /// stored messages. `"0B"` disables the reserve.
-        reserve: u64 = 4 * MIB, Size(0..=TIB);
+        reserve: u64 = 4 * MIB, Size(0..=TIB) => per_node();
     }
 }
 
@@ -369,7 +371,7 @@ section! {
         interval: Option<Duration> = Some(10 * SECOND), Or("off", Span(100 * MILLISECOND, HOUR));
         /// Publishes each client's online status to a retained topic (see docs/sys-topics.md). Every connect and
         /// disconnect then causes a disk write. Use the same value on all nodes of a cluster.
-        presence: bool = false, Flag;
+        presence: bool = false, Flag => per_node();
     }
 }
 
@@ -377,12 +379,12 @@ section! {
     /// Logging. See docs/logging.md.
     Log = "log" {
         /// Minimum severity to log. `"info"` logs each connect and disconnect, but not individual messages.
-        level: Level = Level::Info, LEVEL;
+        level: Level = Level::Info, LEVEL => per_node();
         /// Log format. `"text"` is human-readable, and `"json"` writes one JSON object per line.
-        format: Format = Format::Text, FORMAT;
+        format: Format = Format::Text, FORMAT => per_node();
         /// Writes the log to a file instead of standard error. The broker creates a new file if the current file is
         /// renamed or removed, for example by logrotate. Errors that prevent startup always go to standard error.
-        file: Option<PathBuf> = None, Or("stderr", FilePath);
+        file: Option<PathBuf> = None, Or("stderr", FilePath) => per_node();
     }
 }
 
@@ -391,13 +393,13 @@ section! {
     Backup = "backup" {
         /// Time between backups. `"off"` disables scheduled backups. A backup covers the whole cluster, so only one
         /// node needs a schedule.
-        every: Option<Duration> = None, Or("off", Span(SECOND, 365 * DAY));
+        every: Option<Duration> = None, Or("off", Span(SECOND, 365 * DAY)) => per_node();
         /// Number of backups to keep. The broker deletes the oldest backup after a new backup is complete.
-        keep: usize = 7, Count(1..=100_000);
+        keep: usize = 7, Count(1..=100_000) => per_node();
         /// Backup directory. Use a separate disk, so that backups survive a failure of the data disk. `"data"` means
         /// `backups` in the data directory, which the packaged service can always write to. Any other directory must
         /// already exist, because a missing directory may indicate an unmounted disk. Backups on the data disk leave
         /// `store.free_space_floor` free.
-        folder: Option<PathBuf> = None, Or("data", FilePath);
+        folder: Option<PathBuf> = None, Or("data", FilePath) => per_node();
     }
 }

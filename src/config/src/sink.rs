@@ -4,7 +4,7 @@ use crate::bridge::Bridge;
 use crate::reader::Reader;
 use crate::sections::Described;
 use crate::sink_address::{SinkAddress, SinkKind};
-use crate::value::network::Texts;
+use crate::value::network::{Hidden, Secret, Texts};
 use crate::value::{Count, FilePath, Flag, Or, Plain, RawValue, Size, ValueType, Word, quote};
 use std::path::PathBuf;
 
@@ -73,7 +73,7 @@ const FORMAT: Word<SinkFormat> =
     Word(&[("json", SinkFormat::Json), ("raw", SinkFormat::Raw), ("influx", SinkFormat::Influx)]);
 
 macro_rules! sink {
-    ($( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $default:expr, $kind:expr; )+) => {
+    ($( $(#[doc = $doc:literal])+ $field:ident: $type:ty = $default:expr, $kind:expr $(=> $role:ident($($what:literal)?))*; )+) => {
         /// The settings of a bridge that only sinks have.
         #[derive(Clone, Debug, PartialEq)]
         #[non_exhaustive]
@@ -112,6 +112,7 @@ macro_rules! sink {
                     about: concat!($($doc, "\n"),+).to_owned(),
                     expected: ValueType::<$type>::expected(&$kind),
                     value: ValueType::<$type>::show(&$kind, &self.$field),
+                    role: $crate::comparison::Role::SHARED$(.$role($($what)?))*,
                 } ),+]
             }
         }
@@ -133,15 +134,19 @@ sink! {
     /// HTTP sinks only. Maximum number of concurrent requests. Messages on one topic are never sent concurrently.
     /// `"auto"` is 1 with batches, and otherwise 8.
     connections: Option<u8> = None, Or("auto", Count(1..=64));
+    /// HTTP sinks only. An API token, as an alternative to `token_file`.
+    token: Option<Secret> = None, Or("none", Hidden(1));
     /// HTTP sinks only. File that contains an API token.
     token_file: Option<PathBuf> = None, Or("none", FilePath);
     /// HTTP sinks only. The header that carries the token, and optionally a prefix, such as `"X-API-Key"` or
     /// `"Authorization: Splunk"`. `"auto"` is `"Authorization: Token"` for `format = "influx"`, and otherwise
     /// `"Authorization: Bearer"`.
     token_header: Option<String> = None, Or("auto", Plain);
+    /// HTTP sinks only. The secret for signing requests, as an alternative to `signing_secret_file`.
+    signing_secret: Option<Secret> = None, Or("none", Hidden(1)) => protects("signatures");
     /// HTTP sinks only. File that contains a Standard Webhooks secret (`whsec_…`) for signing requests. To rotate the
     /// secret, put the old and the new one on separate lines.
-    signing_secret_file: Option<PathBuf> = None, Or("none", FilePath);
+    signing_secret_file: Option<PathBuf> = None, Or("none", FilePath) => protects("signatures");
     /// HTTP sinks only. Additional request headers.
     headers: Vec<String> = Vec::new(), Headers;
     /// Sinks only. Keeps messages queued while an HTTP endpoint or a `statement` rejects all of them. With `false`,
@@ -217,6 +222,7 @@ impl Sink {
     /// Each check as its condition, the setting and the message.
     fn http_problems(&self, bridge: &Bridge) -> Vec<(bool, &'static str, &'static str)> {
         let has_password = bridge.password.is_some() || bridge.password_file.is_some();
+        let has_token = self.token.is_some() || self.token_file.is_some();
         let is_influx = self.format == SinkFormat::Influx;
         let is_coarse = |(name, value)| name == "precision" && !matches!(value, "n" | "ns" | "nanosecond" | "auto");
         let token_header = self.token_header.as_deref().map(|text| text.split_once(':').unwrap_or((text, "")));
@@ -234,7 +240,22 @@ impl Sink {
                 "token_file",
                 "expected either username or token_file, not both",
             ),
-            (token_header.is_some() && self.token_file.is_none(), "token_header", "requires token_file"),
+            (
+                bridge.username.is_some() && self.token.is_some() && token_is_authorization,
+                "token",
+                "expected either username or token, not both",
+            ),
+            (
+                self.token.is_some() && self.token_file.is_some(),
+                "token",
+                "expected either token or token_file, not both: set one to \"none\"",
+            ),
+            (
+                self.signing_secret.is_some() && self.signing_secret_file.is_some(),
+                "signing_secret",
+                "expected either signing_secret or signing_secret_file, not both: set one to \"none\"",
+            ),
+            (token_header.is_some() && !has_token, "token_header", "requires token_file or token"),
             (
                 token_header.is_some_and(|(name, prefix)| !is_header(name, prefix)),
                 "token_header",

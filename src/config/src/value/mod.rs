@@ -33,7 +33,13 @@ impl RawValue {
             Self::Number(number) => number.to_string(),
             Self::Fraction(number) => number.to_string(),
             Self::Text(text) | Self::Bare(text) => {
-                quote(&network::shown_address(text).chars().take(80).collect::<String>())
+                // A `#` alone is a topic wildcard, not part of a URL.
+                let shown = if text.contains("://") || text.contains(['@', '?']) {
+                    network::shown_address(text)
+                } else {
+                    text.clone()
+                };
+                quote(&shown.chars().take(80).collect::<String>())
             }
             Self::List(_) => "a list".to_owned(),
             Self::Table => "a table".to_owned(),

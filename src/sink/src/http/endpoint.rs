@@ -39,6 +39,8 @@ impl Endpoint {
     pub(crate) fn new(bridge: &Bridge, settings: &Sink) -> Result<Self, SettingError> {
         let address = &settings.address;
         let read_signer = |path: &_| Signer::new(&access::read_password(path)?);
+        let signer = settings.signing_secret.as_ref().map(|secret| Signer::new(secret.reveal()));
+        let signer = signer.transpose().map_err(|problem| ("signing_secret", problem))?;
         let decoded = |(_, value)| percent_decode_str(value).decode_utf8_lossy().into_owned();
         let mut endpoint = Self {
             format: settings.format,
@@ -47,7 +49,7 @@ impl Endpoint {
             uri: address.resource.parse().map_err(|error| ("address", format!("the URL is invalid: {error}")))?,
             headers: HeaderMap::new(),
             is_batched: settings.batch_size() > 1,
-            signer: read_file("signing_secret_file", settings.signing_secret_file.as_deref(), read_signer)?,
+            signer: read_file("signing_secret_file", settings.signing_secret_file.as_deref(), read_signer)?.or(signer),
             secrets: address.query().map(|(_, value)| value.to_owned()).chain(address.query().map(decoded)).collect(),
         };
         let (authority, default_port) = (address.authority(), if address.tls { ":443" } else { ":80" });
@@ -72,13 +74,15 @@ impl Endpoint {
             self.set_header("username", AUTHORIZATION.as_str(), &format!("Basic {encoded}"))?;
             self.secrets.extend([encoded, password]);
         }
-        if let Some(token) = read_file("token_file", settings.token_file.as_deref(), access::read_secret)? {
+        let inline = settings.token.as_ref().map(|token| token.reveal().trim().to_owned());
+        let setting = if inline.is_some() { "token" } else { "token_file" };
+        if let Some(token) = read_file("token_file", settings.token_file.as_deref(), access::read_secret)?.or(inline) {
             // InfluxDB 1.8, 2 and 3 all accept `Token`, but not all of them accept `Bearer`.
             let default =
                 if self.format == SinkFormat::Influx { "Authorization: Token" } else { "Authorization: Bearer" };
             let header = settings.token_header.as_deref().unwrap_or(default);
             let (name, prefix) = header.split_once(':').unwrap_or((header, ""));
-            self.set_header("token_file", name, &format!("{} {token}", prefix.trim()))?;
+            self.set_header(setting, name, &format!("{} {token}", prefix.trim()))?;
             self.secrets.push(token);
         }
         Ok(())

@@ -1,0 +1,189 @@
+//! Compares configurations: those of two nodes, and the versions before and after a reload.
+
+use crate::effective::{all_settings, needs_restart};
+use crate::internal::{Bridge, Config, Listener, Loaded};
+use crate::names::manual_name;
+use crate::value::network::Secret;
+use std::collections::BTreeMap;
+use zeroize::Zeroizing;
+
+/// How a setting is compared. Its row declares this after `=>`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Role {
+    /// The nodes of a cluster normally have different values.
+    is_per_node: bool,
+    /// What a return to the default turns off. Settings of one table with the same text replace each other.
+    protects: Option<&'static str>,
+}
+
+impl Role {
+    /// The role of a row that declares none: equal on all nodes, and no protection.
+    pub(crate) const SHARED: Self = Self { is_per_node: false, protects: None };
+
+    pub(crate) const fn per_node(self) -> Self {
+        Self { is_per_node: true, ..self }
+    }
+
+    pub(crate) const fn protects(self, what: &'static str) -> Self {
+        Self { protects: Some(what), ..self }
+    }
+
+    /// The sentences for the manual.
+    pub(crate) fn describe(self) -> String {
+        let protection = self.protects.map(|_| " This is a [protection](#automatic-reload).");
+        protection.into_iter().chain(self.is_per_node.then_some(" Each node may have its own value.")).collect()
+    }
+}
+
+/// A value that differs from the default.
+pub struct SharedValue {
+    /// The value with its secrets masked.
+    pub shown: String,
+    /// A text that differs whenever the value does. `None` if only the presence of a value is compared.
+    pub exact: Option<Zeroizing<String>>,
+}
+
+/// A key as the manual writes it.
+fn manual_key(key: &str) -> String {
+    format!("{}.{}", table_of(key), manual_name(key))
+}
+
+fn table_of(key: &str) -> &str {
+    key.rsplit_once('.').map_or(key, |(table, _)| table)
+}
+
+impl Config {
+    /// The parts of values that are masked when they are shown, by key.
+    pub(crate) fn masked_values(&self) -> BTreeMap<String, Zeroizing<String>> {
+        let reveal = |secret: &Option<Secret>| secret.as_ref().map(|secret| secret.reveal().to_owned());
+        let sections = [
+            ("auth.jwt_secret", reveal(&self.auth.jwt_secret)),
+            ("auth.http_url", self.auth.http_url.clone()),
+            ("auth.http_token", reveal(&self.auth.http_token)),
+            ("admin.token", reveal(&self.admin.token)),
+            ("admin.read_token", reveal(&self.admin.read_token)),
+            ("cluster.secret", reveal(&self.cluster.secret)),
+        ];
+        let of_bridge = |bridge: &Bridge| {
+            let sink = bridge.sink.as_ref();
+            let paths =
+                bridge.address.iter().map(|remote| &*remote.path).chain(sink.map(|sink| &*sink.address.resource));
+            let fields = [
+                ("address", Some(paths.collect())),
+                ("username", bridge.username.clone()),
+                ("password", reveal(&bridge.password)),
+                ("headers", sink.map(|sink| sink.headers.join("\n"))),
+                ("token", sink.and_then(|sink| reveal(&sink.token))),
+                ("signing_secret", sink.and_then(|sink| reveal(&sink.signing_secret))),
+            ];
+            fields.map(|(field, value)| (format!("bridges.{}.{field}", bridge.name), value))
+        };
+        let all = sections
+            .into_iter()
+            .map(|(key, value)| (key.to_owned(), value))
+            .chain(self.bridges.iter().flat_map(of_bridge));
+        all.filter_map(|(key, value)| Some((key, value?.into()))).collect()
+    }
+
+    /// The keys, shown values and roles of the settings that differ from their defaults.
+    fn customized(&self) -> Vec<(String, String, Role)> {
+        let listeners =
+            self.listeners.iter().map(|listener| Listener { name: listener.name.clone(), ..Listener::default() });
+        let mut defaults = all_settings(&Self { listeners: listeners.collect(), ..Self::default() });
+        for bridge in &self.bridges {
+            defaults.extend(
+                Bridge {
+                    name: bridge.name.clone(),
+                    ..Bridge::defaults(Bridge::default().preset, bridge.sink.is_some())
+                }
+                .describe_all(),
+            );
+        }
+        let defaults: BTreeMap<_, _> = defaults.into_iter().map(|setting| (setting.key, setting.value)).collect();
+        let changed =
+            all_settings(self).into_iter().filter(|setting| defaults.get(&setting.key) != Some(&setting.value));
+        changed.map(|setting| (setting.key, setting.value, setting.role)).collect()
+    }
+
+    /// The values that should be equal on all nodes, with one entry for each listener and bridge. Defaults are omitted, so
+    /// releases with different settings agree. Settings that need a restart have their values from `started`.
+    #[must_use]
+    pub fn shared_values(&self, started: &Self) -> BTreeMap<String, SharedValue> {
+        let masked = self.masked_values();
+        let reloaded = self.customized().into_iter().filter(|(key, ..)| !needs_restart(key));
+        let in_effect = reloaded.chain(started.customized().into_iter().filter(|(key, ..)| needs_restart(key)));
+        let shared =
+            in_effect.filter(|(.., role)| !role.is_per_node || role.protects.is_some()).map(|(key, shown, role)| {
+                let exact = Zeroizing::new(format!("{shown}{}", masked.get(&key).map_or("", |text| text)));
+                (manual_key(&key), SharedValue { shown, exact: (!role.is_per_node).then_some(exact) })
+            });
+        let tables =
+            self.named_tables().map(|table| (table, SharedValue { shown: "configured".to_owned(), exact: None }));
+        shared.chain(tables).collect()
+    }
+
+    /// The keys and descriptions of the protections that `new` turns off, as a missing line or include would.
+    #[must_use]
+    pub fn removed_protections(&self, new: &Loaded) -> Vec<(String, &'static str)> {
+        let protections = |config: &Self| -> Vec<_> {
+            config
+                .customized()
+                .into_iter()
+                .filter_map(|(key, _, role)| Some((manual_key(&key), role.protects?)))
+                .collect()
+        };
+        let remaining = protections(&new.config);
+        let mut removed = protections(self);
+        removed.retain(|(key, what)| {
+            let table = table_of(key);
+            let is_table_gone = table.contains('.') && !new.config.has_table(table);
+            !is_table_gone && !remaining.iter().any(|(other, kept)| (table_of(other), kept) == (table, what))
+        });
+        // The last two protections depend on several settings.
+        if self.has_authentication() && !new.config.has_authentication() {
+            removed.push(("auth".to_owned(), "authentication"));
+        }
+        for listener in new.config.listeners.iter().filter(|listener| listener.anonymous) {
+            let key = format!("listeners.{}.anonymous", listener.name);
+            if self.listeners.iter().any(|old| old.name == listener.name && !old.anonymous)
+                && !new.origins.contains_key(&key)
+            {
+                removed.push((key, "the rejection of anonymous clients"));
+            }
+        }
+        removed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Sources;
+
+    fn load(settings: &str) -> Loaded {
+        let set = settings.split_whitespace().map(str::to_owned).collect();
+        Config::load_partly(&Sources { set, ..Sources::default() }).expect("no file is read").0
+    }
+
+    #[test]
+    fn only_a_return_to_the_default_removes_a_protection() {
+        for (old, new, count) in [
+            ("listeners.main.mount_point=a/", "", 1),
+            ("listeners.main.mount_point=a/", "listeners.main.mount_point=b/", 0),
+            ("listeners.other.mount_point=a/", "", 0),
+            ("access.rules=a", "access.mosquitto_acl=b", 0),
+            ("auth.jwt_audience=a admin.open_metrics=false", "auth.jwt_audience=any", 2),
+            ("session.max_inflight=5", "", 0),
+        ] {
+            assert_eq!(load(old).config.removed_protections(&load(new)).len(), count, "{old}");
+        }
+    }
+
+    #[test]
+    fn shared_values_are_those_in_effect_without_defaults_and_local_settings() {
+        let config = load("node.workers=3 mqtt.max_qos=2 sys.interval=1s auth.http_token=abc").config;
+        let values = config.shared_values(&Config::default());
+        assert_eq!(Vec::from_iter(values.keys()), ["auth.http_token", "listeners.main"]);
+        assert_eq!(values["auth.http_token"].shown, "\"***\"");
+    }
+}
