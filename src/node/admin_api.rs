@@ -6,6 +6,7 @@ use crate::node::files::Credential;
 use crate::node::reload::{ReloadError, ReloadOutcome};
 use futures_util::future;
 use hyper::body::Bytes;
+use nightjar_admin::internal::{ConfigReport, ReloadPreview};
 use nightjar_admin::{
     BridgeChange, BridgeChangeError, BridgeStatus, Concern, ListenerStatus, MappedTopic, NodeApi, ReloadableSettings,
     Reloaded, Validity, file_token,
@@ -52,13 +53,25 @@ impl NodeApi for NodeShared {
         }
     }
 
+    fn config_report(&self) -> ConfigReport {
+        self.config_status()
+    }
+
+    fn preview_reload(&self) -> ReloadPreview {
+        self.preview().unwrap_or_else(|errors| ReloadPreview { errors: errors.lines(), ..ReloadPreview::default() })
+    }
+
     fn loops_run(&self) -> bool {
         self.heartbeats.are_all_within(LONGEST_LOOP_PAUSE)
     }
 
     fn reload_others_with_warnings(&self, ask: bool) -> BoxFuture<Vec<(NodeReload, Vec<String>)>> {
         match &self.member {
-            Some(member) => Box::pin(Arc::clone(member).reload_others_with_warnings(ask)),
+            Some(member) => {
+                let both =
+                    future::join(Arc::clone(member).reload_others_with_warnings(ask), self.peer_rules.announced());
+                Box::pin(async { both.await.0 })
+            }
             None => Box::pin(future::ready(Vec::new())),
         }
     }
@@ -232,7 +245,7 @@ pub(super) fn start_admin_api(shared: &Arc<NodeShared>) -> io::Result<()> {
         other => other?,
     };
     if let (Some(member), Some(handler)) = (&shared.member, server.take_query_handler()) {
-        member.on_query(handler);
+        member.on_query(super::peers::handler(Arc::downgrade(shared), handler));
     }
     if let Some(address) = server.address() {
         log_admin_access(&shared.state.lock().loaded.config, address);

@@ -7,11 +7,13 @@ use nightjar_bridge::internal::{BridgeConfig, tls_settings};
 use nightjar_broker::{Access, Broker, DeniedPublish, ForeignSession, Limits, ListenerSettings};
 use nightjar_config::internal::{Config, Loaded};
 use nightjar_config::{Anonymous, ConfigError, ConfigErrors, Durability, HttpFormat, Sources, access};
+use nightjar_config::{Origin, OverridesFile};
 use nightjar_platform::clock::Clock;
 use nightjar_policy::{Acl, Direction, FileError, Policy, Rules, TopicRule, TopicRules};
 use nightjar_transport::{
     CertificateUser, DialTls, Options, Renewal, Tls, TlsProblem, TlsSettings, WebSocket, unreadable_files,
 };
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -32,11 +34,15 @@ pub(crate) struct Parts {
     pub(crate) renewals: Vec<Renewal>,
     /// The bridges.
     pub(crate) bridges: Vec<BridgeConfig>,
+    /// The errors of the bridges that are left out, by name.
+    pub(crate) broken_bridges: BrokenBridges,
     /// The settings of the cluster, if the node is part of one.
     pub(crate) cluster: Option<nightjar_cluster::ClusterSettings>,
     /// Settings and rules that are valid, but probably do not do what the operator intends.
     pub(crate) warnings: Vec<String>,
 }
+
+pub(crate) type BrokenBridges = BTreeMap<String, ConfigError>;
 
 /// What is in use now. A reload keeps what has not changed.
 pub struct Previous<'a> {
@@ -70,11 +76,26 @@ pub(crate) fn build_parts(
     clock: &Clock,
     previous: Option<&Previous<'_>>,
 ) -> Result<Parts, ConfigErrors> {
+    build_parts_with(loaded, clock, previous, false)
+}
+
+/// With `skips_broken_bridges`, no bridge causes an error. Otherwise that applies only to the run-time changes of a cluster,
+/// which may have been made while this node was offline.
+pub(super) fn build_parts_with(
+    loaded: &Loaded,
+    clock: &Clock,
+    previous: Option<&Previous<'_>>,
+    skips_broken_bridges: bool,
+) -> Result<Parts, ConfigErrors> {
     let config = &loaded.config;
-    let (bridges, mut mistakes) = match build_bridges(loaded) {
-        Ok(bridges) => (bridges, Vec::new()),
-        Err(ConfigErrors(mistakes)) => (Vec::new(), mistakes),
+    let (bridges, broken_bridges) = build_bridges(loaded);
+    let overrides = OverridesFile::path(&config.node.data);
+    let is_replicated = |error: &ConfigError| {
+        config.cluster.listen.is_some()
+            && matches!(&error.origin, Some(Origin::File { path, .. }) if *path == overrides)
     };
+    let mut mistakes: Vec<_> =
+        broken_bridges.values().filter(|error| !skips_broken_bridges && !is_replicated(error)).cloned().collect();
     let mut mistake = |key: String, problem: String| {
         let origin = loaded.origins.get(&key).cloned();
         mistakes.push(ConfigError { origin, key, problem });
@@ -109,9 +130,13 @@ pub(crate) fn build_parts(
     if config.store.durability != Durability::Memory {
         auth.use_key_cache(&config.node.data.join(KEY_CACHE_FILE));
     }
-    let warnings =
-        [config.secret_warnings(), auth.settings_warnings(&config.auth), rule_warnings(config, &policy, &auth)]
-            .concat();
+    let warnings = [
+        config.secret_warnings(),
+        auth.settings_warnings(&config.auth),
+        rule_warnings(config, &policy, &auth),
+        broken_bridges.values().map(ToString::to_string).collect(),
+    ]
+    .concat();
     let exempt = config.listeners.iter().filter(|listener| !listener.access_rules);
     let is_unsaid = |name: &&String| !loaded.origins.contains_key(&format!("listeners.{name}.anonymous"));
     let unsaid = config.listeners.iter().map(|listener| &listener.name).filter(is_unsaid).cloned().collect();
@@ -129,25 +154,35 @@ pub(crate) fn build_parts(
             nightjar_config::ForeignSession::End => ForeignSession::End,
         },
     };
-    Ok(Parts { access, limits: Limits::for_clients(config, None), listeners, renewals, bridges, cluster, warnings })
+    Ok(Parts {
+        access,
+        limits: Limits::for_clients(config, None),
+        listeners,
+        renewals,
+        bridges,
+        broken_bridges,
+        cluster,
+        warnings,
+    })
 }
 
-/// Builds only the bridges.
-///
-/// # Errors
-/// Returns all mistakes in their settings.
-pub(super) fn build_bridges(loaded: &Loaded) -> Result<Vec<BridgeConfig>, ConfigErrors> {
-    let (mut plans, mut mistakes) = (Vec::new(), Vec::new());
+/// Builds the valid bridges, and returns the errors of the others.
+pub(super) fn build_bridges(loaded: &Loaded) -> (Vec<BridgeConfig>, BrokenBridges) {
+    let mut plans = Vec::new();
+    let mut broken = BrokenBridges::new();
     for bridge in &loaded.config.bridges {
         match build_bridge(bridge, &loaded.config) {
             Ok(plan) => plans.push(plan),
             Err((key, problem)) => {
                 let key = format!("bridges.{}.{key}", bridge.name);
-                mistakes.push(ConfigError { origin: loaded.origins.get(&key).cloned(), key, problem });
+                broken.insert(
+                    bridge.name.clone(),
+                    ConfigError { origin: loaded.origins.get(&key).cloned(), key, problem },
+                );
             }
         }
     }
-    if mistakes.is_empty() { Ok(plans) } else { Err(ConfigErrors(mistakes)) }
+    (plans, broken)
 }
 
 impl Parts {

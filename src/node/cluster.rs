@@ -246,6 +246,8 @@ pub(super) async fn prepare_bridges(
     if !handle.catch_up_with_users(USERS_TIMEOUT).await {
         tracing::warn!("this node has not caught up with the cluster: its users, groups and roles may be outdated");
     }
+    shared.peer_rules.announce();
+    shared.peer_rules.announced().await;
     shared.make_first_administrator().await;
     Ok(())
 }

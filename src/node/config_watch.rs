@@ -4,10 +4,10 @@
 //! stricter than a requested one: it refuses files that look incomplete, and changes that turn a protection off.
 
 use super::files::{FileContents, named_files};
-use super::reload::{ReloadError, ReloadOutcome};
+use super::reload::{Cause, ReloadError, ReloadOutcome};
 use super::watcher::ChangeDetector;
 use super::{ConfigSource, NodeShared, State};
-use nightjar_config::internal::{Config, Listener, Loaded};
+use nightjar_config::internal::Config;
 use nightjar_config::{ConfigError, ConfigErrors, Origin};
 use nightjar_platform::access::read_text;
 use nightjar_transport::FileVersions;
@@ -82,32 +82,6 @@ impl FileText {
     }
 }
 
-/// An error for each protection that `old` has and `new` lacks. Each is what a missing line or include would cause.
-fn removed_protections(old: &Config, new: &Loaded) -> Vec<ConfigError> {
-    let mut errors = Vec::new();
-    let mut check = |key: String, had: bool, has: bool, what: &str| {
-        if had && !has {
-            errors.push(ConfigError { origin: None, key, problem: format!("this change turns off {what}; {CONFIRM}") });
-        }
-    };
-    let has_rules = |config: &Config| config.access.rules.is_some() || config.access.mosquitto_acl.is_some();
-    let has_passwords = |config: &Config| config.auth.password_file.is_some();
-    check("access".to_owned(), has_rules(old), has_rules(&new.config), "the access rules");
-    check("auth.password_file".to_owned(), has_passwords(old), has_passwords(&new.config), "the password file");
-    check("auth".to_owned(), old.has_authentication(), new.config.has_authentication(), "authentication");
-    for before in &old.listeners {
-        let Some(after) = new.config.listeners.iter().find(|listener| listener.name == before.name) else { continue };
-        let key = |field: &str| format!("listeners.{}.{field}", before.name);
-        let checks_clients = |listener: &Listener| !listener.client_ca.is_empty();
-        let is_closed_or_explicit = !after.anonymous || new.origins.contains_key(&key("anonymous"));
-        check(key("certificate"), before.is_tls(), after.is_tls(), "TLS");
-        check(key("client_ca"), checks_clients(before), checks_clients(after), "client certificates");
-        check(key("crl"), !before.crl.is_empty(), !after.crl.is_empty(), "revocation lists");
-        check(key("anonymous"), !before.anonymous, is_closed_or_explicit, "the rejection of anonymous clients");
-    }
-    errors
-}
-
 impl ConfigWatch {
     /// The first polls compare the files with the active configuration, which finds changes that were made during the start.
     pub(super) fn new(source: &ConfigSource, config: &Config) -> Self {
@@ -123,6 +97,11 @@ impl ConfigWatch {
     /// The subject and the cause of the alert, while changed files are refused.
     pub(super) fn error(&self) -> Option<(String, String)> {
         self.error.clone().map(|error| (SETTING.to_owned(), error))
+    }
+
+    /// An error for each file of `config` that looks incomplete.
+    pub(super) fn incomplete_files(&self, source: &ConfigSource, config: &Config) -> Vec<ConfigError> {
+        FileTexts::read(source, config).incomplete_since(&self.applied)
     }
 
     fn versions(&self, source: &ConfigSource) -> FileVersions {
@@ -183,7 +162,12 @@ impl NodeShared {
         }
         let mut errors = texts.incomplete_since(&watch.applied);
         if errors.is_empty() {
-            errors = removed_protections(&state.loaded.config, &loaded);
+            let refuse = |(key, what)| ConfigError {
+                origin: None,
+                key,
+                problem: format!("this change turns off {what}; {CONFIRM}"),
+            };
+            errors.extend(state.loaded.config.removed_protections(&loaded).into_iter().map(refuse));
         }
         if !errors.is_empty() {
             return Err(ConfigErrors(errors).into());
@@ -196,7 +180,7 @@ impl NodeShared {
             }
             state.overrides.write(overrides)
         };
-        self.apply_config(state, loaded, &[], commit).map(Some)
+        self.apply_config(state, loaded, Cause::Reload, commit).map(Some)
     }
 
     /// The files that the configuration on disk names, as far as it can be read.

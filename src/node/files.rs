@@ -3,9 +3,10 @@
 use nightjar_config::internal::Config;
 use nightjar_platform::access::read_text;
 use nightjar_transport::files_at;
+use ring::digest::{Context, SHA256};
 use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::PathBuf;
+use std::sync::Arc;
 use zeroize::Zeroizing;
 
 /// A group of files that rotate together, and that the watcher loads as a unit.
@@ -86,22 +87,55 @@ pub(super) fn named_files(config: &Config) -> Vec<NamedFile> {
     files
 }
 
-/// Hashes of the file contents, by setting.
-pub(super) struct FileContents(BTreeMap<String, u64>);
+impl NamedFile {
+    /// Whether a change takes effect without a reload. A bridge reads its secrets whenever it connects.
+    pub(super) fn is_live(&self) -> bool {
+        self.credential.is_some() || self.setting.starts_with("bridges.")
+    }
+}
+
+/// A digest that all releases and platforms compute alike.
+pub(super) fn digest<'a>(lines: impl IntoIterator<Item = &'a str>) -> u64 {
+    let mut context = Context::new(&SHA256);
+    lines.into_iter().flat_map(|line| [line, "\n"]).for_each(|part| context.update(part.as_bytes()));
+    context.finish().as_ref().iter().take(8).fold(0, |digest, byte| digest << 8 | u64::from(*byte))
+}
+
+/// The contents of the files that a configuration names.
+pub(super) struct FileContents {
+    /// By setting.
+    pub(super) digests: BTreeMap<String, u64>,
+    /// The setting and the text of the access rules.
+    pub(super) rules: Option<(String, Arc<str>)>,
+}
 
 impl FileContents {
     pub(super) fn read(config: &Config) -> Self {
-        let mut hashers = BTreeMap::<String, DefaultHasher>::new();
-        for NamedFile { setting, path, .. } in named_files(config) {
-            let hasher = hashers.entry(setting).or_default();
-            files_at(&path).iter().for_each(|path| read_text(path).map(Zeroizing::new).as_deref().hash(hasher));
+        Self::of(named_files(config))
+    }
+
+    pub(super) fn of(files: impl IntoIterator<Item = NamedFile>) -> Self {
+        let mut contents = Self { digests: BTreeMap::new(), rules: None };
+        for NamedFile { setting, path, .. } in files {
+            let texts: Vec<_> = files_at(&path)
+                .iter()
+                .map(|path| Zeroizing::new(read_text(path).unwrap_or_else(|error| error)))
+                .collect();
+            let mut lines: Vec<&str> =
+                texts.iter().flat_map(|text| text.lines()).filter(|line| !line.is_empty()).collect();
+            if setting.starts_with("access.") {
+                lines.retain(|line| !line.starts_with('#'));
+                contents.rules = Some((setting.clone(), lines.join("\n").into()));
+            }
+            let combined = contents.digests.entry(setting).or_default();
+            *combined = combined.rotate_left(1) ^ digest(lines);
         }
-        Self(hashers.into_iter().map(|(setting, hasher)| (setting, hasher.finish())).collect())
+        contents
     }
 
     /// The settings whose files have changed, except those in `known`.
     pub(super) fn changed_since(&self, before: &Self, known: &[String]) -> Vec<String> {
-        let has_changed = |(key, now): &(&String, &u64)| before.0.get(*key).is_some_and(|then| then != *now);
-        self.0.iter().filter(has_changed).map(|(key, _)| key.clone()).filter(|key| !known.contains(key)).collect()
+        let has_changed = |(key, now): &(&String, &u64)| before.digests.get(*key).is_some_and(|then| then != *now);
+        self.digests.iter().filter(has_changed).map(|(key, _)| key.clone()).filter(|key| !known.contains(key)).collect()
     }
 }

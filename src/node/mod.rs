@@ -13,6 +13,8 @@
 //! | `reload`, `bridge_changes` | applies a new configuration; bridge settings that change at run time |
 //! | `files`, `watcher`, `mounts` | the files that settings name; loads rotated credentials; detects stale bind mounts |
 //! | `config_watch` | reloads when the configuration files change |
+//! | `config_status`, `preview` | reports values, failed reloads and unapplied edits; previews a reload |
+//! | `peers`, `peer_rules` | requests between nodes; exchanges access rules |
 //! | `backups` | backups of the running broker, and when they are due |
 //! | `allocator` | tunes the allocator for large messages |
 //! | `private_files` | keeps others from the files of the data folder |
@@ -26,10 +28,14 @@ mod bridges;
 pub(crate) mod build;
 mod cluster;
 mod compat;
+mod config_status;
 mod config_watch;
 mod files;
 mod listeners;
 mod mounts;
+mod peer_rules;
+mod peers;
+mod preview;
 mod private_files;
 pub(crate) mod process;
 mod reload;
@@ -141,6 +147,7 @@ pub(crate) struct NodeShared {
     bridges: Bridges,
     /// The node's membership in its cluster; `None` for a single node.
     member: Option<Arc<Member>>,
+    peer_rules: peer_rules::PeerRules,
     admin: Mutex<Option<nightjar_admin::Server>>,
     backups: Arc<Backups>,
     heartbeats: LoopHeartbeats,
@@ -180,6 +187,7 @@ struct State {
     /// The settings that have changed since, and take effect at a restart.
     needs_restart: Vec<String>,
     files: files::FileContents,
+    status: config_status::ConfigStatus,
     watcher: watcher::Watcher,
     /// `None` unless `node.watch_config` is set.
     config_watch: Option<config_watch::ConfigWatch>,
@@ -259,8 +267,17 @@ impl Node {
         listeners.set_console_limits(Arc::new(Limits::for_clients(config, None)));
         let overrides = OverridesStore::new(&loaded.config);
         let (started, needs_restart) = (loaded.config.clone(), Vec::new());
-        let state =
-            Mutex::new(State { started, needs_restart, loaded, files, watcher, config_watch, overrides, listeners });
+        let state = Mutex::new(State {
+            status: Default::default(),
+            started,
+            needs_restart,
+            loaded,
+            files,
+            watcher,
+            config_watch,
+            overrides,
+            listeners,
+        });
         let shared = Arc::new_cyclic(|shared| NodeShared {
             broker: Arc::clone(&broker),
             backups: backups::make(shared, &store, &broker, member.as_ref(), &clock),
@@ -274,12 +291,14 @@ impl Node {
             state,
             member,
             admin: Mutex::new(None),
+            peer_rules: peer_rules::PeerRules::default(),
             heartbeats,
         });
         if let Some(member) = &shared.member {
             let shared = Arc::downgrade(&shared);
             member.on_reload_with_warnings(move || reload::for_other_node(shared.clone()));
         }
+        shared.record_applied(&mut shared.state.lock(), &parts.broken_bridges);
         resources.shared = Some(Arc::clone(&shared));
         let is_standalone = shared.member.is_none();
         let mut node = Self {
@@ -341,8 +360,10 @@ impl Node {
         let shared = Arc::clone(&self.shared);
         let backups = Arc::clone(&shared.backups).run(move || backups::schedule(&shared));
         let mut backups = std::pin::pin!(backups);
+        let mut peer_rules = std::pin::pin!(self.shared.peer_rules.run(member.as_ref(), &self.shared.broker));
         loop {
             tokio::select! {
+                () = &mut peer_rules => {}
                 () = &mut backups, if change.is_none() => {}
                 outcome = &mut prepared, if change.is_some() => {
                     outcome?;
@@ -360,6 +381,7 @@ impl Node {
                 _ = polls.tick() => {
                     self.shared.poll_config();
                     self.shared.poll_credentials();
+                    self.shared.poll_config_status();
                 }
             }
         }

@@ -1,16 +1,16 @@
 //! A new configuration for a node that runs: understood whole before anything is changed, or nothing is.
 
-use super::{Error, NodeShared, State, unix_mode};
+use super::{ConfigSource, Error, NodeShared, State, unix_mode};
 use crate::node::admin_api::reloadable_settings;
-use crate::node::build::{Previous, build_parts, load};
+use crate::node::build::{Previous, build_parts_with, load};
 use crate::node::config_watch::FileTexts;
 use crate::node::files::{FileContents, named_files};
 use crate::node::watcher::Watcher;
+use nightjar_bridge::internal::BridgeConfig;
 use nightjar_broker::{BoxFuture, Limits};
-use nightjar_config::internal::{Config, Loaded};
-use nightjar_config::{Changes, ConfigErrors, OverridesFile};
+use nightjar_config::internal::{Bridge, Config, Loaded};
+use nightjar_config::{Changes, ConfigError, ConfigErrors, Origin, OverridesFile};
 use nightjar_platform::task;
-use nightjar_policy::Policy;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use thiserror::Error as ThisError;
@@ -44,17 +44,61 @@ pub(super) struct ReloadOutcome {
     pub(super) warnings: Vec<String>,
 }
 
+/// Why a configuration is applied.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Cause<'a> {
+    Reload,
+    /// A run-time change of a bridge, which other bridges must not block.
+    BridgeChange {
+        removed: &'a [String],
+    },
+}
+
+impl State {
+    /// A change of a bridge also applies edits of the files. Nobody has confirmed those, so they get the checks of an
+    /// automatic reload.
+    pub(super) fn check_unconfirmed_edits(&self, source: &ConfigSource, new: &Loaded) -> Result<(), ConfigErrors> {
+        let is_override = |key: &String| {
+            let mut origins = [&self.loaded, new].into_iter().filter_map(|loaded| loaded.origins.get(key));
+            origins.any(|origin| matches!(origin, Origin::File { path, .. } if *path == self.overrides.path()))
+        };
+        let mut errors =
+            self.config_watch.as_ref().map(|watch| watch.incomplete_files(source, &new.config)).unwrap_or_default();
+        for (key, what) in self.loaded.config.removed_protections(new).into_iter().filter(|(key, _)| !is_override(key))
+        {
+            let problem =
+                format!("an edit of the configuration turns off {what}: undo it, or run `nightjar ctl reload` first");
+            errors.push(ConfigError { origin: None, key, problem });
+        }
+        if errors.is_empty() { Ok(()) } else { Err(ConfigErrors(errors)) }
+    }
+
+    /// Compares the configuration in effect with another one. A setting that needs a restart is listed until the restart.
+    pub(super) fn changes(&self, new: &Config, files: &FileContents) -> Changes {
+        let applied = self.loaded.config.changes(new).applied;
+        let mut changes = Changes { applied, ..self.started.changes(new) };
+        let known = [&changes.applied[..], &changes.needs_restart].concat();
+        changes.applied.extend(files.changed_since(&self.files, &known));
+        changes
+    }
+}
+
+pub(super) fn differs_only_in_mode(old: &Bridge, new: &Bridge) -> bool {
+    *new == Bridge { mode: new.mode, ..old.clone() }
+}
+
 pub(super) fn log_warnings(warnings: &[String]) {
     warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
 }
 
 /// Reloads this node at the request of another node, and returns the warnings. A reload blocks, so it runs on its own thread.
 pub(super) fn for_other_node(shared: Weak<NodeShared>) -> BoxFuture<Result<Vec<String>, String>> {
-    let reload = move || {
-        shared.upgrade().ok_or("this node is shutting down".to_owned())?.reload().map_err(|why| why.to_string())
-    };
-    Box::pin(async {
+    Box::pin(async move {
+        let shared = shared.upgrade().ok_or("this node is shutting down")?;
+        let reloading = Arc::clone(&shared);
+        let reload = move || reloading.reload().map_err(|why| why.to_string());
         let outcome = task::blocking("reload", reload).await.map_err(|error| error.to_string())??;
+        shared.peer_rules.announced().await;
         let pending = outcome.changes.needs_restart.iter().map(|key| format!("{key} takes effect after a restart"));
         Ok(outcome.warnings.into_iter().chain(pending).collect())
     })
@@ -63,7 +107,16 @@ pub(super) fn for_other_node(shared: Weak<NodeShared>) -> BoxFuture<Result<Vec<S
 impl NodeShared {
     /// Reads the configuration again and applies it. Returns the settings that changed, and which of them did not take effect.
     pub(super) fn reload(&self) -> Result<ReloadOutcome, ReloadError> {
-        let result = self.try_reload();
+        self.reload_for(Cause::Reload)
+    }
+
+    pub(super) fn reload_for(&self, cause: Cause<'_>) -> Result<ReloadOutcome, ReloadError> {
+        let mut state = self.state.lock();
+        let result = self.try_reload(&mut state, cause);
+        if let Some(error) = result.as_ref().err().filter(|error| !matches!(error, ReloadError::NotOpen)) {
+            state.status.record_failure(error.to_string());
+        }
+        drop(state);
         self.report_reload(result.as_ref());
         result
     }
@@ -93,10 +146,9 @@ impl NodeShared {
         }
     }
 
-    fn try_reload(&self) -> Result<ReloadOutcome, ReloadError> {
-        let mut state = self.state.lock();
-        let (loaded, overrides) = self.read_config(&state)?;
-        self.apply_config(&mut state, loaded, &[], |state| state.overrides.write(overrides))
+    fn try_reload(&self, state: &mut State, cause: Cause<'_>) -> Result<ReloadOutcome, ReloadError> {
+        let (loaded, overrides) = self.read_config(state)?;
+        self.apply_config(state, loaded, cause, |state| state.overrides.write(overrides))
     }
 
     /// Reads the configuration, and returns it with the bridge overrides that it includes.
@@ -110,30 +162,42 @@ impl NodeShared {
         &self,
         state: &mut State,
         loaded: Loaded,
-        removed_bridges: &[String],
+        cause: Cause<'_>,
         save_overrides: impl FnOnce(&mut State) -> Result<(), ReloadError>,
     ) -> Result<ReloadOutcome, ReloadError> {
         if !state.listeners.are_open() {
             // The node is about to open its first listeners, which could conflict with those of the new configuration.
             return Err(ReloadError::NotOpen);
         }
-        // What waits for a restart is told as long as it does.
-        let applied = state.loaded.config.changes(&loaded.config).applied;
-        let mut changes = Changes { applied, ..state.started.changes(&loaded.config) };
+        if cause != Cause::Reload {
+            state.check_unconfirmed_edits(&self.source, &loaded)?;
+        }
         let files = FileContents::read(&loaded.config);
+        let changes = state.changes(&loaded.config, &files);
         let texts = state.config_watch.is_some().then(|| FileTexts::read(&self.source, &loaded.config));
-        let known = [&changes.applied[..], &changes.needs_restart].concat();
-        changes.applied.extend(files.changed_since(&state.files, &known));
         let access = self.broker.access();
         let previous = Previous { access: &access, tls: state.listeners.tls() };
-        let (watcher, mut new) = Watcher::start(&loaded.config, || build_parts(&loaded, &self.clock, Some(&previous)))?;
+        let (watcher, mut new) = Watcher::start(&loaded.config, || {
+            build_parts_with(&loaded, &self.clock, Some(&previous), cause != Cause::Reload)
+        })?;
         let mut warnings = [self.mount_warnings(&loaded.config), std::mem::take(&mut new.warnings)].concat();
-        if matches!(new.access.policy, Policy::Open) && !matches!(access.policy, Policy::Open) {
-            warnings.push("the access rules were removed: only roles and tokens restrict topics now".to_owned());
-        }
+        warnings.extend(state.loaded.config.removed_protections(&loaded).into_iter().map(|(key, what)| {
+            match key.starts_with("access.") {
+                true => "the access rules were removed: only roles and tokens restrict topics now".to_owned(),
+                false => format!("{key}: this change has turned off {what}"),
+            }
+        }));
         new.access.warn_of_unproved_names();
         let listeners = std::mem::take(&mut new.listeners);
-        let (bridges, new_cluster) = (std::mem::take(&mut new.bridges), new.cluster.take());
+        let new_cluster = new.cluster.take();
+        let mut bridges = std::mem::take(&mut new.bridges);
+        let broken = std::mem::take(&mut new.broken_bridges);
+        // A bridge keeps running, and can be paused, although one of its files cannot be read at present.
+        bridges.extend(broken.keys().filter_map(|name| {
+            let old = self.bridges.inspect(name)?.config;
+            let bridge = loaded.config.bridges.iter().find(|new| differs_only_in_mode(&old.bridge, new))?.clone();
+            Some(BridgeConfig { bridge, ..old })
+        }));
         let names = bridges.iter().map(|plan| plan.bridge.name.clone()).collect();
         let backlog = loaded.config.limits.backlog;
         let change = state.listeners.prepare(listeners, |name| unix_mode(&loaded.config, name));
@@ -147,7 +211,8 @@ impl NodeShared {
         self.local_listener.reload(&loaded.config);
         new.apply(&self.broker);
         self.broker.drop_revoked();
-        if let Err(error) = self.bridges.reconfigure(bridges, removed_bridges) {
+        let removed = if let Cause::BridgeChange { removed } = cause { removed } else { &[] };
+        if let Err(error) = self.bridges.reconfigure(bridges, removed) {
             tracing::error!(%error, "cannot start a bridge");
         }
         if let Some(member) = &self.member {
@@ -162,6 +227,7 @@ impl NodeShared {
         }
         (state.loaded, state.files, state.needs_restart) = (loaded, files, changes.needs_restart.clone());
         state.watcher = watcher;
+        self.record_applied(state, &broken);
         if let (Some(watch), Some(texts)) = (&mut state.config_watch, texts) {
             watch.set_applied(texts);
         }
@@ -170,7 +236,7 @@ impl NodeShared {
     }
 
     /// Returns a warning for each file of the configuration that is a stale single-file mount.
-    fn mount_warnings(&self, config: &Config) -> Vec<String> {
+    pub(super) fn mount_warnings(&self, config: &Config) -> Vec<String> {
         let mut paths = self.source.files();
         paths.extend(named_files(config).into_iter().map(|file| file.path));
         self.mounts.warnings(&paths)

@@ -341,6 +341,8 @@ const CHANGE: &str = r##"
     200 POST /api/v1/store/compact
     200 GET /api/v1/store
     200 POST /api/v1/backup
+    200 GET /api/v1/config/diff
+    200 POST /api/v1/reload/preview?local=true
     200 POST /api/v1/reload?nodes=all
     200 PUT /api/v1/log {"level": "info"}
     422 PUT /api/v1/log {"level": "loud"}

@@ -21,6 +21,7 @@ mod retrying_publisher;
 mod endpoint;
 
 mod bridges;
+mod drift;
 mod model;
 mod sessions;
 mod site;

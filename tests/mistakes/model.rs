@@ -29,6 +29,8 @@ enum Mistake {
     DeletedSession,
     RejectingSink,
     RejectingBroker,
+    /// The publisher's node lacks the bridges, and denies the client.
+    NodeThatDiffers,
 }
 
 const MISTAKES: &[Mistake] = &[
@@ -42,6 +44,7 @@ const MISTAKES: &[Mistake] = &[
     Mistake::DeletedSession,
     Mistake::RejectingSink,
     Mistake::RejectingBroker,
+    Mistake::NodeThatDiffers,
 ];
 
 struct World {
@@ -138,6 +141,13 @@ impl World {
                 self.wait_empty(SINK);
                 self.endpoint.respond(503);
             }
+            Mistake::NodeThatDiffers => {
+                site.reload_node(site.cluster.count() - 1, "", DENY);
+                if random.below(2) == 0 {
+                    site.crash();
+                }
+                self.publish();
+            }
             Mistake::RejectingBroker => {
                 site.reload(&running, ALLOW);
                 site.wait("bridge show hub --all", |status| {
@@ -192,6 +202,7 @@ fn run(nodes: usize) {
     let mut mistakes = MISTAKES.to_vec();
     mistakes.retain(|mistake| std::env::var("NIGHTJAR_MISTAKE").ok().is_none_or(|name| name == format!("{mistake:?}")));
     assert!(!mistakes.is_empty(), "NIGHTJAR_MISTAKE must be one of {MISTAKES:?}");
+    mistakes.retain(|mistake| nodes > 1 || !matches!(mistake, Mistake::NodeThatDiffers));
     mistakes.sort_by_cached_key(|_| random.next());
     let mut world = World::start(nodes);
     world.correct();

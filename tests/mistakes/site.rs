@@ -65,9 +65,13 @@ impl Site {
 
     pub(crate) fn reload(&mut self, tables: &str, rules: &str) {
         for node in 0..self.cluster.count() {
-            self.write(node, tables, rules);
-            self.cluster.ctl(node, &["reload"]);
+            self.reload_node(node, tables, rules);
         }
+    }
+
+    pub(crate) fn reload_node(&mut self, node: usize, tables: &str, rules: &str) {
+        self.write(node, tables, rules);
+        self.cluster.ctl(node, &["reload"]);
     }
 
     /// Kills every node, and starts them again.

@@ -36,3 +36,9 @@ pub use model::{
 };
 pub use server::listener::{Server, start};
 pub use server::routes::document;
+
+/// Unstable items for the other crates of this workspace.
+#[doc(hidden)]
+pub mod internal {
+    pub use crate::model::config::{Affected, ComparedValue, ConfigReport, ReloadPreview};
+}

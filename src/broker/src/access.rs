@@ -144,6 +144,16 @@ impl Access {
         absent(client_id, user).map_or_else(Rights::open, |client| self.rights_of(&client))
     }
 
+    /// Whether the owner of a session may receive a topic under the rules of another node.
+    pub(crate) fn receives_under(&self, policy: &Policy, client_id: &str, user: Option<&str>, topic: &str) -> bool {
+        // The address, groups and unverified name of the client are unknown here.
+        let may_have_name = user.is_none() && self.auth.leaves_names_unchecked() && policy.names_users();
+        let rights = |client| self.behind_roles(policy.rights_from(&client, None), user, client_id, None);
+        may_have_name
+            || policy.names_addresses()
+            || absent(client_id, user).is_none_or(|client| rights(client).receive(topic))
+    }
+
     /// Whether credentials may grant this user more than rules and roles do: a token, which it shows when it connects. Users
     /// that are known by their roles have none. The way by which it comes may grant more, too.
     pub(crate) fn may_be_granted_more(&self, user: Option<&str>) -> bool {

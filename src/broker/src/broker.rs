@@ -46,6 +46,7 @@ use nightjar_base::{ShardId, Wall};
 use nightjar_dynsec::UserRange;
 use nightjar_platform::clock::Clock;
 use nightjar_platform::entropy;
+use nightjar_policy::Policy;
 use nightjar_proposals::Forwarded;
 use nightjar_store::Store;
 use nightjar_store::internal::EffectHandler;
@@ -84,6 +85,8 @@ pub struct Broker {
     pub(crate) delayed: DelayedMessages,
     pub(crate) loops: LoopDetection,
     pub(crate) expected_bridges: ExpectedBridges,
+    /// The access rules of the nodes whose rules differ from this node's.
+    pub(crate) other_policies: ArcSwap<Vec<Arc<Policy>>>,
     pub(crate) undelivered: Undelivered,
     pub(crate) replaced_shards: ReplacedShards,
     pub(crate) backlog_reader: Arc<BacklogReader>,
@@ -142,6 +145,7 @@ impl Broker {
             delayed: DelayedMessages::default(),
             loops: LoopDetection::new(first_epoch),
             expected_bridges: ExpectedBridges::default(),
+            other_policies: ArcSwap::default(),
             undelivered: Undelivered::default(),
             replaced_shards: ReplacedShards::default(),
             backlog_reader: Arc::default(),
@@ -249,6 +253,13 @@ impl Broker {
     /// Replaces authentication and access rules, for connected clients too.
     pub fn replace_access(&self, access: Access) {
         rights::replace_access(self, access);
+    }
+
+    /// Sets the access rules of the nodes whose rules differ from this node's.
+    #[doc(hidden)]
+    pub fn set_other_policies(&self, policies: Vec<Arc<Policy>>) {
+        self.other_policies.store(Arc::new(policies));
+        self.routes.changed();
     }
 
     /// Makes a listener known before a thread accepts for it, so that the clients of one that it replaces can stay.

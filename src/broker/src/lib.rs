@@ -130,6 +130,7 @@ pub mod internal {
     pub use crate::dead_letters::replay::{Replay, ReplayOutcome};
     pub use crate::dead_letters::scan::{Cursor, DeadLetterId, DeadLetterQueue, Selection};
     pub use crate::inspect::accounts::{DeadLetterSummary, FillingQueue};
+    pub use crate::inspect::preview::Candidate;
     pub use crate::inspect::retained::preview;
     pub use nightjar_shard::internal::{Account, Reason, ReasonCounts, StoredEntry};
 }

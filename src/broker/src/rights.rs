@@ -154,18 +154,16 @@ pub(crate) fn drop_revoked(broker: &Broker) {
 /// A listener that is closed has no rules that a reload could change, so its clients are held to those of the others.
 fn hold_to_listener(broker: &Broker, client: &ClientHandle) {
     let own = &client.info.ingress;
-    let would_let_in = |listener: Arc<Listener>| {
-        let ingress = Ingress { listener, ..own.clone() };
-        passes_tls(client, &ingress.listener)
-            && has_same_mount_point(broker, client, &ingress.listener)
-            && !ingress.is_left_behind()
-            && broker.access.load().check_again(&client.info.identity, &client.client_id, &ingress).is_ok()
-    };
+    let access = broker.access.load();
     let stays = match own.listener.is_closed() {
-        true => broker.listeners.all().into_iter().any(would_let_in),
+        true => broker
+            .listeners
+            .all()
+            .into_iter()
+            .any(|listener| accepts(&access, client, &Ingress { listener, ..own.clone() })),
         false => {
             (own.listener.tls().is_none() || passes_tls(client, &own.listener))
-                && has_same_mount_point(broker, client, &own.listener)
+                && has_same_mount_point(&access, client, &own.listener)
         }
     };
     if !stays {
@@ -173,9 +171,17 @@ fn hold_to_listener(broker: &Broker, client: &ClientHandle) {
     }
 }
 
+/// Whether the listener of `ingress` would accept a connected client as it is.
+pub(crate) fn accepts(access: &Access, client: &ClientHandle, ingress: &Ingress) -> bool {
+    passes_tls(client, &ingress.listener)
+        && has_same_mount_point(access, client, &ingress.listener)
+        && !ingress.is_left_behind()
+        && access.check_again(&client.info.identity, &client.client_id, ingress).is_ok()
+}
+
 /// Whether a listener would give the client the mount point that it has.
-fn has_same_mount_point(broker: &Broker, client: &ClientHandle, listener: &Listener) -> bool {
-    let user = broker.access.load().tenant(&client.info.identity);
+pub(crate) fn has_same_mount_point(access: &Access, client: &ClientHandle, listener: &Listener) -> bool {
+    let user = access.tenant(&client.info.identity);
     let expand = |template: &str| topic_names::expand_mount_point(template, user, &client.client_id);
     let wanted = listener.settings().limits.mount_point.as_deref().map(expand).transpose();
     wanted.is_ok_and(|wanted| wanted == client.info.mount_point)
@@ -188,6 +194,14 @@ fn passes_tls(client: &ClientHandle, listener: &Listener) -> bool {
         Some(certificate) => listener.tls().is_some_and(|tls| tls.still_accepts(certificate)),
         None => listener.tls().is_none_or(|tls| !tls.requires_certificate()),
     }
+}
+
+/// Whether a node with different access rules would deliver `topic` to a persistent session.
+pub(crate) fn may_receive_on_other_node(broker: &Broker, subscriber: &Subscriber, topic: &str) -> bool {
+    let allows = |policy: &Arc<nightjar_policy::Policy>| {
+        broker.access.load().receives_under(policy, &subscriber.client_id, subscriber.user().as_deref(), topic)
+    };
+    subscriber.session.is_some() && broker.other_policies.load().iter().any(allows)
 }
 
 /// What was decided by the old rights of sessions is decided again.

@@ -7,8 +7,10 @@ use crate::cli::Failure;
 use clap::Subcommand;
 use hyper::Method;
 use nightjar_config::parse_argument;
+use nightjar_platform::access::read_password_line;
 use nightjar_telemetry::percent_encode;
 use serde_json::{Map, Value, json};
+use std::io::IsTerminal as _;
 
 const ADD_EXAMPLES: &str = "\
 Examples:
@@ -70,6 +72,8 @@ pub(super) enum Bridge {
         /// Additional settings, named as in the configuration file
         #[arg(value_name = "KEY=VALUE", value_parser = parse_setting)]
         settings: Vec<(String, Value)>,
+        #[command(flatten)]
+        secrets: Secrets,
     },
     /// Change a bridge's settings, overriding the configuration file
     #[command(after_help = SET_EXAMPLES)]
@@ -77,8 +81,10 @@ pub(super) enum Bridge {
         /// The bridge name
         name: String,
         /// The settings, named as in the configuration file; write lists as JSON or comma-separated values
-        #[arg(value_name = "KEY=VALUE", required = true, value_parser = parse_setting)]
+        #[arg(value_name = "KEY=VALUE", required_unless_present = "stdin", value_parser = parse_setting)]
         settings: Vec<(String, Value)>,
+        #[command(flatten)]
+        secrets: Secrets,
     },
     /// Reset a bridge's settings to those in the configuration file; this also restores a removed bridge
     Reset {
@@ -128,6 +134,34 @@ pub(super) enum Bridge {
     },
 }
 
+#[derive(Debug, clap::Args)]
+pub(super) struct Secrets {
+    /// Read this secret from a line of standard input and store it on all nodes; can be repeated
+    #[arg(long, value_name = "KEY", value_parser = ["password", "token", "signing_secret"])]
+    stdin: Vec<String>,
+}
+
+impl Secrets {
+    /// Adds the secrets to `settings`.
+    fn read(self, settings: Vec<(String, Value)>) -> Result<Map<String, Value>, Failure> {
+        let mut all = Map::from_iter(settings);
+        for key in self.stdin {
+            let line = match std::io::stdin().is_terminal() {
+                true => rpassword::prompt_password(format!("{key}: ")).map_err(|error| error.to_string()),
+                false => read_password_line(std::io::stdin().lock()),
+            };
+            let secret =
+                line.and_then(|line| if line.is_empty() { Err("the line is empty".to_owned()) } else { Ok(line) });
+            let secret =
+                secret.map_err(|why| Failure::Input(format!("cannot read {key} from standard input: {why}").into()))?;
+            // The secret replaces a file that the bridge has used so far.
+            all.entry(format!("{key}_file")).or_insert_with(|| "none".into());
+            all.insert(key, secret.into());
+        }
+        Ok(all)
+    }
+}
+
 fn parse_setting(text: &str) -> Result<(String, Value), String> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE, such as keep_alive=30s")?;
     let key = key.trim();
@@ -139,14 +173,14 @@ impl AdminSession {
         match command {
             Bridge::List { all } => self.list_bridges(all),
             Bridge::Show { name, all } => self.show_bridge(&name, all),
-            Bridge::Add { name, address, topic, settings } => {
-                let mut all = Map::from_iter(settings);
+            Bridge::Add { name, address, topic, settings, secrets } => {
+                let mut all = secrets.read(settings)?;
                 all.insert("address".to_owned(), address.into());
                 all.insert("topics".to_owned(), topic.into());
                 self.change_bridge(Method::PUT, &name, "", Some(&Value::Object(all)))
             }
-            Bridge::Set { name, settings } => {
-                self.change_bridge(Method::PATCH, &name, "", Some(&Value::Object(Map::from_iter(settings))))
+            Bridge::Set { name, settings, secrets } => {
+                self.change_bridge(Method::PATCH, &name, "", Some(&Value::Object(secrets.read(settings)?)))
             }
             Bridge::Reset { name, keys } if keys.is_empty() => {
                 self.change_bridge(Method::DELETE, &name, "/settings", None)

@@ -6,6 +6,7 @@ mod bridge_owner;
 pub(super) mod client;
 mod clients;
 mod cluster;
+mod config;
 mod dead_letters;
 mod delayed;
 mod prompt;
@@ -241,18 +242,17 @@ enum Command {
         /// Check whether the client would receive a message on this topic
         topic: Option<String>,
     },
-    /// Reload the configuration without a restart
-    Reload {
-        /// Make every cluster node reload its own configuration
-        #[arg(long)]
-        all: bool,
-    },
+    /// Reload the configuration of all nodes without a restart
+    Reload(config::Reload),
     /// Show or change the log level
     #[command(subcommand, alias = "logs")]
     Log(Log),
     /// Show the effective configuration and the source of each value
     #[command(alias = "configs")]
-    Config,
+    Config {
+        #[command(subcommand)]
+        command: Option<config::Config>,
+    },
     /// Show disk usage or compact the database
     #[command(alias = "stores")]
     Store {
@@ -379,10 +379,16 @@ enum Log {
 }
 
 /// Sends the requests of a command and prints the answers.
-pub(super) fn run(ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Result<(), Failure> {
+pub(super) fn run(mut ctl: Ctl, environment: Vec<(OsString, OsString)>) -> Result<(), Failure> {
     // systemd names the process to the command that is to reload it.
     let service = environment.iter().find(|(name, _)| name == "MAINPID").and_then(|(_, id)| id.to_str()?.parse().ok());
-    let (Some(service), Command::Reload { all: false }, Some(_)) = (service, &ctl.command, &ctl.broker.config) else {
+    if let Command::Reload(reload) = &mut ctl.command {
+        // Programs that were written for earlier releases expect one node to reload.
+        reload.local |= !reload.all && (ctl.at_node.is_some() || service.is_some() || (ctl.json && !reload.dry_run));
+    }
+    let (Some(service), Command::Reload(config::Reload { all: false, dry_run: false, .. }), Some(_)) =
+        (service, &ctl.command, &ctl.broker.config)
+    else {
         return ask(ctl, environment);
     };
     let sources =
@@ -478,19 +484,11 @@ fn execute(session: &AdminSession, command: Command) -> Result<(), Failure> {
                 session.client.call(Method::GET, &query("/api/v1/explain", &[("about", Some(about))]), None)?;
             session.print(&answer, watch::format_answers)
         }
-        Command::Reload { all } => {
-            let path = if all { "/api/v1/reload?nodes=all" } else { "/api/v1/reload" };
-            let answer = session.client.call(Method::POST, path, None)?;
-            session.print(&answer, |answer| describe_reload(answer, all))?;
-            let is_left = |of: &Value| all && of["reloaded"] == false;
-            match answer["others"].as_array().into_iter().flatten().any(is_left) {
-                true => Err(Failure::Other("some nodes did not reload their configuration".into())),
-                false => Ok(()),
-            }
-        }
+        Command::Reload(reload) => session.reload(&reload),
         Command::Log(Log::Get) => session.log_level(Method::GET, None),
         Command::Log(Log::Set { level }) => session.log_level(Method::PUT, Some(&json!({"level": level}))),
-        Command::Config => {
+        Command::Config { command: Some(config::Config::Diff) } => session.config_diff(),
+        Command::Config { command: None } => {
             let answer = session.client.call(Method::GET, "/api/v1/config", None)?;
             session.print(&answer, |answer| answer["toml"].as_str().unwrap_or_default().to_owned())
         }
@@ -501,35 +499,6 @@ fn execute(session: &AdminSession, command: Command) -> Result<(), Failure> {
 
 fn warning_line(warning: &str) -> String {
     format!("warning: {}\n", warning.replace(char::is_control, " "))
-}
-
-fn describe_reload(answer: &Value, all: bool) -> String {
-    let list = |key: &str| answer[key].as_array().into_iter().flatten().map(table::cell).collect::<Vec<_>>().join(" ");
-    let (applied, restart) = (list("applied"), list("needs_restart"));
-    let mut text = if applied.is_empty() { "reloaded\n".to_owned() } else { format!("reloaded: {applied}\n") };
-    if !restart.is_empty() {
-        text += &format!("takes effect after a restart: {restart}\n");
-    }
-    let fixed = list("fixed");
-    if !fixed.is_empty() {
-        text += &format!(
-            "ignored, because these settings cannot change after the data directory or cluster is created: {fixed}\n"
-        );
-    }
-    text.extend(answer["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str).map(warning_line));
-    let others: Vec<&Value> = answer["others"].as_array().into_iter().flatten().collect();
-    let name = |of: &Value| of["node"].as_str().unwrap_or_default().to_owned();
-    if !all && !others.is_empty() {
-        let names = others.into_iter().map(name).collect::<Vec<_>>().join(" ");
-        return text + &format!("other nodes were not reloaded: {names} (use nightjar ctl reload --all)\n");
-    }
-    for other in others {
-        text += &match other["why"].as_str() {
-            None => format!("node {}: reloaded\n", name(other)),
-            Some(why) => format!("node {}: not reloaded: {why}\n", name(other)),
-        };
-    }
-    text
 }
 
 /// Adds the parameters that are set to a path.

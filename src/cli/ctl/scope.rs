@@ -23,7 +23,9 @@ impl Scope {
             Command::Status { figures: true } => Self::Node("statistics"),
             Command::Acl(_) => Self::Node("access rules"),
             Command::Log(_) => Self::Node("log level"),
-            Command::Config | Command::Reload { all: false } => Self::Node("configuration"),
+            Command::Config { command: None } | Command::Reload(super::config::Reload { local: true, .. }) => {
+                Self::Node("configuration")
+            }
             Command::Store { .. } => Self::Node("store"),
             Command::User { command: None | Some(users::User::List | users::User::Show { .. }) } => {
                 Self::ReplicaAndConnections

@@ -195,6 +195,10 @@ impl AclVerdict<'_> {
 }
 
 impl AclRights {
+    pub(crate) fn filters(&self) -> Vec<&str> {
+        self.list.iter().chain(&self.patterns).map(|line| &*line.filter).collect()
+    }
+
     pub(crate) fn write(&self, topic: &str) -> AclVerdict<'_> {
         if topic.starts_with("$SYS/") && !topic::matches(WRITABLE_SYS, topic) {
             let why = "a mosquitto ACL file cannot allow publishing under $SYS";

@@ -208,6 +208,19 @@ impl Rights {
         }
     }
 
+    /// The filters of the rules that apply to this client, without those of its roles.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn rule_filters(&self) -> Vec<&str> {
+        match &self.0 {
+            Inner::Open => Vec::new(),
+            Inner::Entries(entries) => entries.iter().map(|entry| &*entry.filter).collect(),
+            Inner::Mosquitto(rights) => rights.filters(),
+            Inner::Roles(layered) => layered.rest.as_ref().map(Self::rule_filters).unwrap_or_default(),
+            Inner::Mounted(mounted) => mounted.rights.rule_filters(),
+        }
+    }
+
     /// Whether the client may receive messages on `topic`.
     #[must_use]
     pub fn receive(&self, topic: &str) -> bool {

@@ -139,6 +139,11 @@ pub(crate) async fn replace(
     Path(node): Path<String>,
     Json(ReplaceBody { by }): Json<ReplaceBody>,
 ) -> ApiResult<ClusterStatus> {
+    if state.node.cluster().is_some_and(|status| status.cluster.is_none()) {
+        let advice =
+            "this node is not a member of a cluster, as after the loss of its data: run this command on another node";
+        return Err(ApiError::new(StatusCode::CONFLICT, advice));
+    }
     run_command(&state, caller, ("replace node", &node), ClusterCommand::Replace { old: node.clone(), new: by }).await
 }
 

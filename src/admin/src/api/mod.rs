@@ -5,6 +5,7 @@ pub(crate) mod backup;
 pub(crate) mod bridges;
 pub(crate) mod clients;
 pub(crate) mod cluster;
+pub(crate) mod config;
 pub(crate) mod counts;
 pub(crate) mod dead_letters;
 pub(crate) mod delayed;

@@ -70,6 +70,9 @@ kinds! {
     Warning "client_taken_over" "two clients use the same client ID";
     Warning "foreign_prefix" "a client uses a topic prefix of another broker";
     Warning "control_character" "a client publishes control characters";
+    Warning "reload_failed" "a node could not apply a new configuration";
+    Warning "config_drift" "the configurations of the nodes differ";
+    Warning "config_not_applied" "an edited configuration file is not in effect";
     Warning "restart_pending" "a changed setting requires a restart";
     Warning "presence_differs" "client presence is enabled on only some nodes";
     Warning "acknowledged_early" "messages are acknowledged before they are synced to disk";

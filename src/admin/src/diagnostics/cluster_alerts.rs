@@ -3,8 +3,10 @@
 //! A client may try one node after another, so its incidents on all nodes are added up before a threshold applies. Alerts
 //! about incidents use the past tense and give the time of the last one. Only current state uses the present tense.
 
+use super::drift;
 use crate::diagnostics::alerts::{Alert, Other, alert, sort, word};
 use crate::model::Missing;
+use crate::model::config::ConfigReport;
 use nightjar_base::Wall;
 use nightjar_broker::BRIDGE_PREFIX;
 use nightjar_broker::inspect::{FullQueue, Streak, Trouble};
@@ -37,6 +39,9 @@ pub(crate) struct Report {
     /// The bridges that should run, each with whether this node runs it.
     pub(crate) bridges: BTreeMap<String, bool>,
     pub(crate) publishes_presence: bool,
+    /// Nodes of earlier releases report none.
+    #[serde(default)]
+    pub(crate) config: ConfigReport,
 }
 
 /// The broker's [`Troubled`](nightjar_broker::inspect::Troubled), with the cause of the last incident.
@@ -100,6 +105,9 @@ pub(crate) fn alerts(reports: &[Report], missing: &[Missing], now: Wall) -> Vec<
     // A node that is up but did not respond may be running the bridges.
     found.extend(if unheard.is_empty() { bridges_nowhere(reports) } else { unheard });
     found.extend(presence(reports));
+    found.extend(drift::alerts(
+        &reports.iter().map(|report| (report.node.as_deref().unwrap_or_default(), &report.config)).collect(),
+    ));
     let queues = full_queues(reports);
     found.extend(queue_alert(&queues));
     // Each cause has its own advice, and therefore its own alert.

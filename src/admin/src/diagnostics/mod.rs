@@ -10,6 +10,7 @@
 
 pub(crate) mod alerts;
 pub(crate) mod cluster_alerts;
+pub(crate) mod drift;
 pub(crate) mod explain;
 pub(crate) mod node_alerts;
 pub(crate) mod queue_alerts;

@@ -1,5 +1,6 @@
 //! What the admin API needs from the node that runs it.
 
+use super::config::{ConfigReport, ReloadPreview};
 use crate::model::bridge::{BridgeChange, BridgeChangeError, BridgeStatus, MappedTopic};
 use crate::model::validity::Validity;
 use axum::body::Bytes;
@@ -127,6 +128,18 @@ pub trait NodeApi: Send + Sync {
     /// Why certificates or keys cannot be refreshed, by configuration section.
     fn credential_errors(&self) -> BTreeMap<String, String> {
         BTreeMap::new()
+    }
+
+    /// The state of this node's configuration.
+    #[doc(hidden)]
+    fn config_report(&self) -> ConfigReport {
+        ConfigReport::default()
+    }
+
+    /// What a reload would do. It reads files and queues, so it may block.
+    #[doc(hidden)]
+    fn preview_reload(&self) -> ReloadPreview {
+        ReloadPreview { errors: vec!["this node cannot preview a reload".to_owned()], ..ReloadPreview::default() }
     }
 
     /// The names and queue lengths of the bridges that have a queue, but that no node has configured.

@@ -16,9 +16,9 @@
 //! adds the responses common to all operations, such as 401. After a change, run `make openapi`.
 
 use crate::api::{
-    alerts, backup, bridges, clients, cluster, counts, dead_letters, delayed, explain, health, history, login, node,
-    nodes, openmetrics, publish, queues, retained, status, store, subscriptions, topic_history, topic_tree, topics,
-    trace, users,
+    alerts, backup, bridges, clients, cluster, config, counts, dead_letters, delayed, explain, health, history, login,
+    node, nodes, openmetrics, publish, queues, retained, status, store, subscriptions, topic_history, topic_tree,
+    topics, trace, users,
 };
 use crate::state::AdminState;
 use axum::Router;
@@ -686,6 +686,18 @@ operations! {
         /// Returns the active configuration.
         get config = node::effective_config {
             200 => "The settings of this node, in configuration file format.",
+        }
+    }
+    "/api/v1/config/diff" in operate {
+        /// Compares the configurations of the nodes with each other and with their files.
+        get config_diff = config::diff {
+            200 => "The differences. Secrets and the contents of files are never included.",
+        }
+    }
+    "/api/v1/reload/preview" in operate {
+        /// Reports what a reload would do, without changing anything.
+        post preview_reload = config::preview {
+            200 => "The changes or errors of each node.",
         }
     }
     "/api/v1/reload" in operate {

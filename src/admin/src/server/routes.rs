@@ -1,7 +1,7 @@
 //! The routers for operators and for other nodes. The public API paths are in `operations`.
 
 use crate::api::trace::polled;
-use crate::api::{alerts, clients, counts, explain, history, nodes, topic_history, topic_tree, topics};
+use crate::api::{alerts, clients, config, counts, explain, history, nodes, topic_history, topic_tree, topics};
 use crate::http::response::{ApiError, Json};
 use crate::server::access::authorize;
 use crate::server::forward::to_named_node;
@@ -33,6 +33,8 @@ pub fn document() -> Value {
 pub(crate) fn peer_router(state: Arc<AdminState>) -> Router {
     operations::routes()
         .route("/peer/client-search", get(clients::clients))
+        .route("/peer/config", get(config::own_report))
+        .route("/peer/reload-preview", get(config::own_preview))
         .route("/peer/counts", get(counts::own_counts))
         .route("/peer/figures", get(nodes::figures))
         .route("/peer/history", get(history::known_past))

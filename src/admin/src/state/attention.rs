@@ -68,6 +68,7 @@ impl AdminState {
             troubled,
             bridges: running.map(|bridge| (bridge.name.clone(), bridge.state != "elsewhere")).collect(),
             publishes_presence: self.handle.publishes_presence(),
+            config: self.node.config_report(),
             node: facts.node,
         };
         let report = report.bounded();

@@ -119,7 +119,8 @@ pub(crate) fn is_answered(method: &Method, path: &str) -> bool {
     let of_client = ["/api/v1/clients/", "/api/v1/sessions/"].iter().any(|begin| path.starts_with(begin));
     (*method == Method::DELETE && of_client)
         || (*method == Method::PUT && path == "/api/v1/log")
-        || (*method == Method::POST && ["/api/v1/store/compact", "/api/v1/reload"].contains(&path))
+        || (*method == Method::POST
+            && ["/api/v1/store/compact", "/api/v1/reload", "/api/v1/reload/preview"].contains(&path))
 }
 
 /// This node's own answer.

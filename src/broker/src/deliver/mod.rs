@@ -201,10 +201,15 @@ fn deliver_live(
     true
 }
 
-/// Removes recipients without the right to receive messages on `topic`.
-pub(crate) fn remove_unauthorized(plan: &mut Recipients<Arc<Subscriber>>, topic: &str) {
-    let permitted = |receiver: &Recipient<Arc<Subscriber>>| receiver.handle.is_for(topic);
-    plan.receivers.retain(permitted);
+/// Removes recipients without the right to receive messages on `topic`. A persistent session stays if the rules of another
+/// node allow it, because the node that delivers a queued message authorizes it again.
+pub(crate) fn remove_unauthorized(broker: &Broker, plan: &mut Recipients<Arc<Subscriber>>, topic: &str) {
+    let elsewhere = |subscriber: &Subscriber| crate::rights::may_receive_on_other_node(broker, subscriber, topic);
+    plan.receivers.retain(|receiver| receiver.handle.is_for(topic) || elsewhere(&receiver.handle));
+    // A group has other members to choose from, so one that this node would deny is not kept.
+    let permitted = |member: &Recipient<Arc<Subscriber>>| {
+        member.handle.is_for(topic) || (elsewhere(&member.handle) && member.handle.client().is_none())
+    };
     for group in &mut plan.groups {
         if !group.members.iter().all(permitted) {
             *group = group.only(permitted);

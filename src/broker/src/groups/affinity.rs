@@ -161,7 +161,7 @@ pub(crate) fn reassign(
     let Some((share, _)) = share_label::parse(label) else { return false };
     let name = source.message().topic();
     let mut plan = broker.routes.router().plan(name, 0);
-    remove_unauthorized(&mut plan, name);
+    remove_unauthorized(broker, &mut plan, name);
     let group = plan.groups.iter().find(|group| *group.share == *share);
     let remote_routes = broker.cluster.remote_routes(name);
     let remote = RemoteMembers::of(remote_routes.as_deref(), share);

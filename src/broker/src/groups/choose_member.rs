@@ -461,7 +461,7 @@ fn offer_again(
 ) -> bool {
     let message = source.message();
     let mut plan = broker.routes.router().plan(message.topic(), 0);
-    remove_unauthorized(&mut plan, message.topic());
+    remove_unauthorized(broker, &mut plan, message.topic());
     let remote_routes = broker.cluster.remote_routes(message.topic());
     let remote_members = RemoteMembers::of(remote_routes.as_deref(), share);
     let group = plan.groups.iter().find(|group| group.share == *share).and_then(|group| {

@@ -32,6 +32,7 @@ mod events;
 mod findings;
 mod order;
 mod page;
+pub(crate) mod preview;
 mod queues;
 mod receivers;
 pub(crate) mod retained;

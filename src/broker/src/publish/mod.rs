@@ -72,7 +72,7 @@ pub(crate) fn find_route(broker: &Broker, topic: &str, publisher: u64) -> Route 
         || broker.dynsec.directory.is_on()
         || broker.routes.has_mount_points.load(Ordering::SeqCst)
     {
-        remove_unauthorized(&mut plan, topic);
+        remove_unauthorized(broker, &mut plan, topic);
     }
     broker.loops.reverse_bridges.keep_one_way(&mut plan, topic, publisher);
     let limits = broker.limits.load();

@@ -1,0 +1,126 @@
+//! Compares the configurations of the nodes, and raises the alerts about them. These are pure functions.
+
+use super::alerts::{Alert, alert};
+use crate::model::config::{ComparedValue, ConfigReport};
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A difference or an edit raises an alert after this many milliseconds, so that a reload in progress raises none.
+const LASTING_MS: u64 = 10_000;
+/// How many settings an alert names.
+const NAMED: usize = 5;
+const COMMAND: &str = "nightjar ctl config diff";
+
+/// The reports by node name, which is empty on a standalone broker.
+pub(crate) type Reports<'a> = BTreeMap<&'a str, &'a ConfigReport>;
+
+/// A setting, listener or bridge that differs between nodes.
+#[derive(Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+pub(crate) struct ConfigDifference {
+    /// The name of the setting or table.
+    setting: String,
+    /// Whether `cluster.may_differ` lists it.
+    deliberate: bool,
+    /// The different values. Two of them look alike if they are secrets, or files with different contents.
+    values: Vec<ConfigVariant>,
+}
+
+/// The nodes that agree on a value.
+#[derive(Debug, Serialize)]
+#[cfg_attr(feature = "openapi", derive(schemars::JsonSchema))]
+struct ConfigVariant {
+    /// The names of the nodes.
+    nodes: Vec<String>,
+    /// The value, with secrets masked. `null` if it is the default, or the table is missing.
+    value: Option<String>,
+}
+
+pub(crate) fn differences(reports: &Reports<'_>) -> Vec<ConfigDifference> {
+    let nodes: Vec<_> = reports.iter().filter_map(|(name, report)| Some((*name, report.values.as_ref()?))).collect();
+    let keys: BTreeSet<&String> = nodes.iter().flat_map(|(_, values)| values.keys()).collect();
+    let compare = |key: &String| {
+        // A missing listener or bridge is one difference, not one for each of its settings.
+        let table = key.rsplit_once('.').map(|(table, _)| table).filter(|table| table.contains('.'));
+        let mut variants: BTreeMap<Option<u64>, ConfigVariant> = BTreeMap::new();
+        for (name, values) in nodes.iter().filter(|(_, values)| table.is_none_or(|table| values.contains_key(table))) {
+            let (digest, value) =
+                values.get(key).map(|ComparedValue { shown, digest }| (*digest, shown.clone())).unzip();
+            variants.entry(digest).or_insert(ConfigVariant { nodes: Vec::new(), value }).nodes.push((*name).to_owned());
+        }
+        let mut values: Vec<_> = variants.into_values().collect();
+        values.sort_by(|one, other| one.nodes.cmp(&other.nodes));
+        let covers = |entry: &String| {
+            key.strip_prefix(entry.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+        };
+        let deliberate = reports.values().flat_map(|report| &report.may_differ).any(covers);
+        (values.len() > 1).then(|| ConfigDifference { setting: key.clone(), deliberate, values })
+    };
+    keys.into_iter().filter_map(compare).collect()
+}
+
+pub(super) fn alerts(reports: &Reports<'_>) -> impl Iterator<Item = Alert> {
+    let failed = first_with_nodes(reports, |report| report.error.as_ref()).map(|text| {
+        alert("reload_failed", format!("A reload failed{text}"), "Fix the error, and run nightjar ctl reload.")
+    });
+    let edited = first_with_nodes(reports, |report| {
+        report.not_applied.as_ref().filter(|_| report.error.is_none() && report.not_applied_ms >= LASTING_MS)
+    });
+    let edited = edited.map(|text| {
+        let next =
+            "Check the edit with nightjar ctl reload --dry-run and reload, or undo it. A restart would apply it.";
+        alert("config_not_applied", format!("An edited file is not in effect{text}"), next)
+    });
+    [failed, drift(reports), edited].into_iter().flatten().map(|alert| alert.command(COMMAND).link("#/config"))
+}
+
+/// Names the nodes that have a problem, and quotes the first one's.
+fn first_with_nodes(reports: &Reports<'_>, problem: impl Fn(&ConfigReport) -> Option<&String>) -> Option<String> {
+    let (nodes, problems): (Vec<&str>, Vec<_>) =
+        reports.iter().filter_map(|(name, report)| Some((*name, problem(report)?))).unzip();
+    let place = if nodes == [""] { String::new() } else { format!(" on {}", nodes.join(", ")) };
+    Some(format!("{place}: {}.", problems.first()?.lines().next()?.trim_end_matches('.')))
+}
+
+fn drift(reports: &Reports<'_>) -> Option<Alert> {
+    let mut stable = reports.clone();
+    stable.retain(|_, report| report.stable_ms >= LASTING_MS);
+    let lasting = differences(&stable);
+    let mut found = differences(reports);
+    found
+        .retain(|difference| !difference.deliberate && lasting.iter().any(|other| other.setting == difference.setting));
+    let describe = |difference: &ConfigDifference| {
+        let groups: Vec<String> = difference.values.iter().map(|variant| variant.nodes.join(", ")).collect();
+        format!("{} ({})", difference.setting, groups.join(" versus "))
+    };
+    let mut named: Vec<String> = found.iter().take(NAMED).map(describe).collect();
+    named.extend((found.len() > NAMED).then(|| format!("{} more", found.len() - NAMED)));
+    let next =
+        "Give all nodes the same files and run nightjar ctl reload. List deliberate differences in cluster.may_differ.";
+    (!found.is_empty())
+        .then(|| alert("config_drift", format!("The nodes' configurations differ: {}.", named.join("; ")), next))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(keys: &[&str]) -> ConfigReport {
+        let values = keys.iter().map(|key| ((*key).to_owned(), ComparedValue { shown: String::new(), digest: 0 }));
+        ConfigReport { values: Some(values.collect()), stable_ms: LASTING_MS, ..ConfigReport::default() }
+    }
+
+    #[test]
+    fn only_a_lasting_and_unintended_difference_raises_an_alert() {
+        let with_bridge = report(&["bridges.hub", "bridges.hub.address"]);
+        let text = |other: ConfigReport| drift(&[("a", &with_bridge), ("b", &other)].into()).map(|alert| alert.text);
+        let allowing = |entry: &str| ConfigReport { may_differ: vec![entry.to_owned()], ..report(&[]) };
+        assert_eq!(
+            text(allowing("bridges.h")).as_deref(),
+            Some("The nodes' configurations differ: bridges.hub (a versus b).")
+        );
+        assert_eq!(text(allowing("bridges")), None);
+        assert_eq!(text(ConfigReport { stable_ms: 0, ..report(&[]) }), None);
+        assert_eq!(text(ConfigReport { values: None, ..report(&[]) }), None, "a witness or an older release");
+    }
+}

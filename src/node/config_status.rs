@@ -1,0 +1,145 @@
+//! Tracks what this node reports about its configuration: the values in effect, a failed reload, and edits that no reload
+//! has applied.
+
+use super::build::{BrokenBridges, Previous, build_bridges, build_parts};
+use super::files::{FileContents, NamedFile, digest, named_files};
+use super::{NodeShared, State};
+use nightjar_admin::internal::{ComparedValue, ConfigReport};
+use nightjar_base::Tick;
+use nightjar_config::internal::SharedValue;
+use nightjar_config::{Changes, ConfigErrors, NodeRole};
+use nightjar_platform::access::shorten;
+use nightjar_transport::FileVersions;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+/// Finding new included files requires parsing the configuration, so only one in this many polls does it.
+const POLLS_PER_LISTING: u32 = 5;
+
+#[derive(Default)]
+pub(super) struct ConfigStatus {
+    values: BTreeMap<String, ComparedValue>,
+    changed_at: Tick,
+    reload_error: Option<String>,
+    /// The bridges that the last successful reload has left out.
+    broken_bridges: BrokenBridges,
+    not_applied: Option<(Tick, String)>,
+    /// The files of the configuration, and their versions when they were last compared.
+    listed: Vec<PathBuf>,
+    versions: Option<FileVersions>,
+    polls: u32,
+}
+
+impl ConfigStatus {
+    pub(super) fn record_failure(&mut self, error: String) {
+        (self.reload_error, self.versions) = (Some(shorten(error)), None);
+    }
+}
+
+impl State {
+    pub(super) fn is_witness(&self) -> bool {
+        self.started.cluster.role == NodeRole::Witness
+    }
+
+    /// Computes the values that other nodes compare. `live` has newer contents of the files that need no reload.
+    fn update_values(&mut self, live: &FileContents, now: Tick) {
+        let compared = |(key, SharedValue { shown, exact }): (String, SharedValue)| {
+            let of_file = live.digests.get(&key).or(self.files.digests.get(&key)).copied();
+            let digest = exact.map_or(0, |exact| of_file.unwrap_or_else(|| digest([exact.as_str()])));
+            (key, ComparedValue { shown: shorten(shown), digest })
+        };
+        let values = self.loaded.config.shared_values(&self.started).into_iter().map(compared).collect();
+        if values != self.status.values {
+            (self.status.values, self.status.changed_at) = (values, now);
+        }
+    }
+}
+
+impl NodeShared {
+    /// Records that the configuration in `state` has just taken effect.
+    pub(super) fn record_applied(&self, state: &mut State, broken_bridges: &BrokenBridges) {
+        let status = &mut state.status;
+        (status.reload_error, status.not_applied, status.versions) = (None, None, None);
+        status.broken_bridges.clone_from(broken_bridges);
+        if self.member.is_some() {
+            state.update_values(&FileContents::of([]), self.clock.tick());
+            self.peer_rules.set_own(state, &self.broker.access());
+        }
+    }
+
+    pub(super) fn config_status(&self) -> ConfigReport {
+        let state = self.state.lock();
+        let (status, now) = (&state.status, self.clock.tick());
+        let is_server = !state.is_witness();
+        let broken = status.broken_bridges.values().next().filter(|_| is_server).map(ToString::to_string);
+        // A rejected automatic reload has its own alert.
+        let is_rejected = state.config_watch.as_ref().is_some_and(|watch| watch.error().is_some());
+        ConfigReport {
+            values: is_server.then(|| status.values.clone()),
+            stable_ms: now.since(status.changed_at),
+            may_differ: state.loaded.config.cluster.may_differ.clone(),
+            error: status.reload_error.clone().or(broken),
+            not_applied: status.not_applied.as_ref().map(|(_, text)| text.clone()),
+            not_applied_ms: status
+                .not_applied
+                .as_ref()
+                .filter(|_| !is_rejected)
+                .map_or(0, |(since, _)| now.since(*since)),
+        }
+    }
+
+    /// Compares the files with the configuration in effect if they have changed.
+    pub(super) fn poll_config_status(&self) {
+        let state = &mut *self.state.lock();
+        let named = named_files(&state.loaded.config);
+        let mut paths: BTreeSet<&PathBuf> = named.iter().map(|file| &file.path).chain(&state.loaded.files).collect();
+        if !state.listeners.are_open() || !self.source.can_read_again() || paths.iter().any(|path| is_special(path)) {
+            return;
+        }
+        let status = &mut state.status;
+        if status.polls.is_multiple_of(POLLS_PER_LISTING) {
+            status.listed = self.source.files();
+        }
+        status.polls = status.polls.wrapping_add(1);
+        paths.extend(&status.listed);
+        let versions = FileVersions::of(paths);
+        if status.versions.replace(versions.clone()) == Some(versions) {
+            return;
+        }
+        if !status.broken_bridges.is_empty() {
+            let (_, broken) = build_bridges(&state.loaded);
+            status.broken_bridges.retain(|name, _| broken.contains_key(name) || self.bridges.inspect(name).is_none());
+        }
+        let now = self.clock.tick();
+        let edits = self.edited_settings(state).map_or_else(|errors| errors.to_string(), |keys| keys.join(", "));
+        let since = state.status.not_applied.take().map_or(now, |(since, _)| since);
+        if edits.is_empty() {
+            state.status.reload_error = None;
+        } else {
+            state.status.not_applied = Some((since, shorten(edits)));
+        }
+        if self.member.is_some() {
+            state.update_values(&FileContents::of(named.into_iter().filter(NamedFile::is_live)), now);
+        }
+    }
+
+    fn edited_settings(&self, state: &State) -> Result<Vec<String>, ConfigErrors> {
+        let (loaded, _) = self.read_config(state)?;
+        let Changes { applied, needs_restart, fixed } = state.loaded.config.changes(&loaded.config);
+        let mut edited = [applied, needs_restart, fixed].concat();
+        let files = FileContents::of(
+            named_files(&loaded.config).into_iter().filter(|file| !file.is_live() && !is_special(&file.path)),
+        );
+        edited.extend(files.changed_since(&state.files, &edited));
+        if edited.is_empty() && state.status.reload_error.is_some() {
+            // The cause may be in a file that is not compared, such as a certificate.
+            build_parts(&loaded, &self.clock, Some(&Previous { access: &self.broker.access(), tls: Vec::new() }))?;
+        }
+        Ok(edited)
+    }
+}
+
+/// Whether reading a file could block, as with a pipe.
+fn is_special(path: &Path) -> bool {
+    path.metadata().is_ok_and(|file| !file.is_file() && !file.is_dir())
+}

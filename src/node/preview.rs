@@ -1,0 +1,51 @@
+//! Previews a reload: builds the new configuration as a reload does, and compares it instead of applying it.
+
+use super::NodeShared;
+use super::build::build_parts;
+use super::files::FileContents;
+use nightjar_admin::internal::ReloadPreview;
+use nightjar_broker::internal::Candidate;
+use nightjar_broker::{BRIDGE_PREFIX, Handle, Listener};
+use nightjar_config::{Changes, ConfigErrors};
+use std::sync::Arc;
+
+impl NodeShared {
+    pub(super) fn preview(&self) -> Result<ReloadPreview, ConfigErrors> {
+        let state = self.state.lock();
+        let (loaded, _) = self.read_config(&state)?;
+        let Changes { applied, needs_restart, fixed } =
+            state.changes(&loaded.config, &FileContents::read(&loaded.config));
+        let protections = state.loaded.config.removed_protections(&loaded);
+        // Without the TLS settings in use, the new listeners have the new CAs and revocation lists.
+        let previous = super::build::Previous { access: &self.broker.access(), tls: Vec::new() };
+        let parts = build_parts(&loaded, &self.clock, Some(&previous))?;
+        let bridges = state.loaded.config.bridges.iter().map(|old| {
+            let new = parts.bridges.iter().find(|plan| plan.bridge.name == old.name);
+            (format!("{BRIDGE_PREFIX}{}", old.name), new.map(|plan| (Arc::clone(&plan.rules), plan.limits.queue())))
+        });
+        let candidate = Candidate {
+            bridges: bridges.collect(),
+            access: parts.access,
+            changes_rules: applied.iter().any(|key| key.starts_with("access.") || key.starts_with("listeners.")),
+            limits: parts.limits,
+            listeners: parts.listeners.into_iter().map(|(name, settings)| Listener::new(name, settings)).collect(),
+        };
+        drop(state);
+        let (clients, backlogs) = Handle::new(Arc::clone(&self.broker)).preview(&candidate);
+        let mut warnings = [self.mount_warnings(&loaded.config), parts.warnings].concat();
+        let mount_points = applied.iter().filter(|key| key.ends_with(".mount_point"));
+        warnings.extend(
+            mount_points.map(|key| format!("{key}: the backlogs of this listener's clients would become dead letters")),
+        );
+        Ok(ReloadPreview {
+            applied,
+            needs_restart,
+            fixed,
+            protections: protections.into_iter().map(|(key, what)| (key, what.to_owned())).collect(),
+            clients: clients.into(),
+            backlogs: backlogs.into(),
+            warnings,
+            ..ReloadPreview::default()
+        })
+    }
+}

@@ -1,0 +1,165 @@
+//! Nodes whose configurations differ, and changes that must reach all of them.
+
+use crate::endpoint::Endpoint;
+use crate::site::{ALLOW, DENY, Site, bridge, expect_numbers, reader};
+use crate::support::Connect;
+use serde_json::json;
+use std::io::Write as _;
+use std::process::Stdio;
+
+/// Runs a command on the first node without `--json`. Returns whether it succeeded, and all its output.
+fn text(site: &Site, command: &str, input: &str) -> (bool, String) {
+    let mut command = site.cluster[0].ctl_command(&command.split(' ').collect::<Vec<_>>());
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    let output = child.wait_with_output().unwrap();
+    (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
+
+#[test]
+fn a_difference_is_reported_without_its_secret_until_it_is_fixed_or_declared() {
+    let token = |number: u8| format!("[admin]\nread_token = 'hidden-read-token-{number}'\n");
+    let mut site = Site::start(&[&token(1), &token(1), &token(2)]);
+    site.reload_node(1, &token(1), DENY);
+    site.wait("alerts", |alerts| {
+        alerts.to_string().contains("access.rules (n1, n3 versus n2); admin.read_token (n1, n2 versus n3)")
+    });
+    let shown = site.ctl("config diff").to_string() + &text(&site, "config diff", "").1;
+    assert!(shown.contains("different contents") && !shown.contains("hidden") && !shown.contains("digest"), "{shown}");
+
+    site.write(1, &token(1), &format!("# A comment.\r\n{ALLOW}"));
+    let path = site.cluster[0].config_path();
+    let declared =
+        std::fs::read_to_string(&path).unwrap().replace("insecure", "may_differ = ['admin.read_token']\ninsecure");
+    std::fs::write(path, declared).unwrap();
+    assert!(text(&site, "reload", "").1.contains("node n2: reloaded"));
+    site.wait_alert("config_drift", false);
+    let differences = &site.ctl("config diff")["differences"];
+    assert_eq!((&differences[0]["deliberate"], &differences[1]), (&json!(true), &json!(null)));
+}
+
+#[test]
+fn an_unapplied_edit_and_a_failed_reload_are_reported_until_they_are_undone() {
+    let mut site = Site::start(&[""; 3]);
+    site.write(2, "", DENY);
+    assert!(text(&site, "reload --local", "").0);
+    site.wait_alert("config_not_applied", true);
+    site.write(2, "typo = 1", DENY);
+    let (has_succeeded, output) = text(&site, "reload", "");
+    assert!(has_succeeded && output.contains("node n3: not reloaded"), "{output}");
+    assert!(!text(&site, "reload --all", "").0 && !text(&site, "reload --dry-run", "").0);
+    site.wait_alert("reload_failed", true);
+    site.write(2, "", ALLOW);
+    site.wait_alert("reload_failed", false);
+    site.wait_alert("config_not_applied", false);
+}
+
+#[test]
+fn a_node_with_older_rules_queues_exactly_what_the_newer_rules_allow() {
+    let mut site = Site::start(&[""; 3]);
+    site.reload("", DENY);
+    site.reload_node(0, "", &DENY.replace("t/#", "t/private"));
+    for filter in ["t/#", "$share/g/t/#"] {
+        let mut client = site.connect(&reader());
+        client.subscribe(filter, 1);
+        site.publish("t/private", 100..101);
+        site.publish("t/n", 0..5);
+        expect_numbers(&mut client, 0..5);
+        client.unsubscribe(filter);
+    }
+    assert_eq!(site.ctl("queue reader")["accepted"], 5);
+}
+
+#[test]
+fn a_revocation_applies_at_once_although_other_nodes_still_allow_the_topic() {
+    let mut site = Site::start(&[""; 3]);
+    let mut client = site.connect(&reader());
+    client.subscribe("#", 1);
+    site.reload_node(0, "", DENY);
+    for node in [0, 2] {
+        let mut publisher = site.cluster[node].v5("publisher");
+        publisher.publish("t/n", "denied", 0);
+        publisher.publish("t/n", "denied", 1);
+        publisher.publish("other", "allowed", 1);
+        client.expect_payload("allowed");
+    }
+}
+
+#[test]
+fn a_bridge_change_is_checked_on_every_node_and_its_secret_is_replicated() {
+    let endpoint = Endpoint::start(200);
+    let table = bridge(&endpoint.url);
+    let mut site = Site::start(&[&table, &table, &format!("{table}username = 'ann'")]);
+    let (has_succeeded, output) = text(&site, "bridge set out --stdin token", "hidden\r\n");
+    assert!(!has_succeeded && output.contains("node n3: "), "{output}");
+    site.reload(&table, ALLOW);
+    assert!(text(&site, "bridge set out --stdin token", "hidden\r\n").0);
+    for command in ["config", "bridge show out", "reload --dry-run", "config diff"] {
+        assert!(!text(&site, command, "").1.contains("hidden"), "{command}");
+    }
+    site.crash();
+    site.cluster.terminate(0);
+    site.publish("t/n", 0..1);
+    assert_eq!(endpoint.wait_requests(1)[0].headers["authorization"], "Bearer hidden");
+    assert!((0..3).all(|node| !site.cluster[node].log().contains("hidden")));
+}
+
+#[test]
+fn a_broken_bridge_blocks_no_change_and_no_start() {
+    let endpoint = Endpoint::start(200);
+    let mut site = Site::start(&[bridge(&endpoint.url).as_str(); 3]);
+    let token = site.cluster[0].scratch().join("token");
+    std::fs::write(&token, "abc").unwrap();
+    assert!(
+        text(
+            &site,
+            &format!("bridge add second --address {} --topic b/# token_file={}", endpoint.url, token.display()),
+            ""
+        )
+        .0
+    );
+    std::fs::remove_file(token).unwrap();
+    site.cluster.ctl(0, &["bridge", "pause", "out"]);
+    site.wait("bridge show out --all", |status| status["state"] == "paused");
+    site.cluster.ctl(0, &["bridge", "pause", "second"]);
+    site.wait("bridge show second --all", |status| status["state"] == "paused");
+    site.cluster.ctl(0, &["reload", "--all"]);
+    site.crash();
+    site.wait_alert("reload_failed", true);
+    assert!(text(&site, "bridge set second --stdin token", "abc").0);
+    site.wait_alert("reload_failed", false);
+}
+
+#[test]
+fn a_preview_names_clients_backlogs_and_protections_and_changes_nothing() {
+    let table = format!("{}mode = 'paused'\n", bridge("mqtt://127.0.0.1:1"));
+    let mut site = Site::start(&[&format!("{table}[admin]\nopen_metrics = false")]);
+    site.subscribe(&reader());
+    site.publish("t/n", 0..3);
+    let [mut sensor, mut viewer, _unaffected] = ["sensor", "viewer", "other"].map(|id| site.connect(&Connect::v5(id)));
+    viewer.subscribe("#", 1);
+    let rules = format!("deny client sensor to publish on a/#\ndeny client viewer to receive on a/+\n{DENY}");
+    site.write(0, &format!("{}[sys]\npresence = true", table.replace("t/#", "typo/#")), &rules);
+    let preview = &site.ctl("reload --dry-run")["nodes"][0];
+    assert_eq!(preview["applied"], json!(["admin.open_metrics", "bridges.out.topics", "access.rules"]));
+    assert_eq!(preview["needs_restart"], json!(["sys.presence"]));
+    assert_eq!(preview["protections"], json!({"admin.open_metrics": "the token for metrics"}));
+    assert_eq!(
+        preview["clients"]["examples"],
+        json!({"sensor": "could no longer publish to a/#", "viewer": "could no longer receive a/+"})
+    );
+    assert_eq!(preview["backlogs"]["count"], 2);
+    assert!(text(&site, "bridge resume out", "").1.contains("turns off the token for metrics"));
+    sensor.publish("a/1", "still allowed", 1);
+    viewer.expect_payload("still allowed");
+}
+
+#[test]
+fn an_emptied_node_says_where_to_replace_it() {
+    let mut site = Site::start(&[""; 3]);
+    site.cluster.kill(0);
+    std::fs::remove_dir_all(site.cluster[0].data()).unwrap();
+    site.cluster.launch(0);
+    site.wait("cluster status", |status| status["waiting_for"].is_string());
+    assert!(text(&site, "cluster replace n1", "").1.contains("on another node"));
+}
