@@ -299,7 +299,11 @@ export function fake(broker, many = 120) {
       case 'PUT log':
         state.level = body.level;
         return { level: state.level };
-      case 'POST reload': return { code: 422, error: 'the configuration has 1 error', mistakes: [`limits.max_inflight: ${ODD.markup} is not a number`] };
+      case 'GET config/:id': return id === 'diff' ? state.configDiff ?? { differences: [], nodes: [], missing: [] } : none;
+      case 'POST reload/:id': return id === 'preview' ? state.reloadPreview ?? { nodes: [], missing: [] } : none;
+      case 'POST reload':
+        state.reloadedNodes = query.get('nodes');
+        return state.reload ?? { code: 422, error: 'the configuration has 1 error', mistakes: [`limits.max_inflight: ${ODD.markup} is not a number`] };
       default: return none;
     }
   }

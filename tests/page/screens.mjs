@@ -2,6 +2,7 @@
 // `node tests/page/screens.mjs [FOLDER FOR PICTURES]`; PARTS names some of the checks, as in `PARTS=liveTopics`.
 import { mkdirSync } from 'node:fs';
 import { browser, check, counted, equal, login, visit, watched, wellFormed } from './drive.mjs';
+import { checkReload } from './reload.mjs';
 import { ODD, TOKEN, fake } from './fake.mjs';
 
 const pictures = process.argv[2];
@@ -365,6 +366,8 @@ async function traceAndConfig() {
   await login(page, base, TOKEN);
 }
 
+const reloadScreen = () => checkReload(page, state, picture);
+
 async function troubles() {
   await visit(page, '#/');
   state.gone = true;
@@ -387,7 +390,7 @@ try {
   await picture('login');
   await wellFormed(page, 'the login');
   await login(page, base, TOKEN);
-  const parts = [everyScreen, headlines, explained, liveTopics, clientsScreen, oneClient, retainedScreen, bridgesScreen, deadLettersScreen, deletionsKeepMessages, traceAndConfig, troubles];
+  const parts = [everyScreen, headlines, explained, liveTopics, clientsScreen, oneClient, retainedScreen, bridgesScreen, deadLettersScreen, deletionsKeepMessages, traceAndConfig, reloadScreen, troubles];
   for (const part of parts) if (!process.env.PARTS || process.env.PARTS.split(',').includes(part.name)) await part();
   check(`nothing went wrong beside:\n${wrong.join('\n')}`, wrong.length === 0);
   check('no markup of a client was read', (await page.title()) !== 'hacked');

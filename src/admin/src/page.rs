@@ -49,6 +49,7 @@ pub const ASSETS: &[Asset] = &[
     asset!(SCRIPT, "overview.js"),
     asset!(SCRIPT, "payload.js"),
     asset!(SCRIPT, "plot.js"),
+    asset!(SCRIPT, "reload.js"),
     asset!(SCRIPT, "retained.js"),
     asset!(SCRIPT, "story.js"),
     asset!(SCRIPT, "topic.js"),

@@ -2,47 +2,26 @@
 
 import { api, ownNode } from './api.js';
 import { visible } from './format.js';
+import { differencesPanel, reloadPanel } from './reload.js';
 import { field, h, outcome, panel, run, say } from './ui.js';
 
 const LEVELS = ['error', 'warn', 'info', 'debug', 'trace'];
 
-function listed(title, items) {
-  return items?.length ? `${title}: ${items.join(', ')}.` : '';
-}
-
 export function config(root) {
   const text = h('pre', { class: 'toml', tabindex: '0', 'aria-label': 'Configuration as TOML' });
-  const reload = h('button', { type: 'button' }, 'Reload configuration');
-  const reloaded = outcome();
-  const mistakes = h('ul', { class: 'mistakes' });
+  const differences = differencesPanel();
   const level = field('Log level', { hint: 'Applies until the next restart or reload.' }, LEVELS);
   const set = outcome();
   const scope = h('p', { class: 'note' });
   const heading = h('h1', {}, 'Configuration');
   root.append(
     heading,
+    h('div', { class: 'columns' }, reloadPanel(refresh), differences.element),
     h('div', { class: 'columns' },
-      panel('Reload', h('p', { class: 'note' }, 'Reloads the configuration and the files that it references on this node. If there is an error, no changes are applied.'),
-        reload, reloaded.element, mistakes),
       panel('Logging', level.element, set.element),
       panel('Dashboard access', scope)),
     panel('Effective configuration', h('p', { class: 'note' }, 'All settings and their current values. Secrets are masked.'), text));
 
-  reload.addEventListener('click', () => run(reload, reloaded, async () => {
-    mistakes.replaceChildren();
-    try {
-      const done = await api('reload', { method: 'POST', body: {} });
-      mistakes.replaceChildren(...(done.warnings || []).map((warning) => h('li', { class: 'is-warn' }, `Warning: ${warning}`)));
-      await read();
-      return [listed('Applied', done.applied), listed('Takes effect after a restart', done.needs_restart),
-        listed('Ignored (cannot change after the data directory or cluster is created)', done.fixed)]
-        .filter(Boolean).join(' ') || 'No changes.';
-    } catch (error) {
-      const told = (error.body?.mistakes || []).map((m) => h('li', {}, typeof m === 'string' ? m : JSON.stringify(m)));
-      mistakes.replaceChildren(...told);
-      throw error;
-    }
-  }));
   // An answer asked for before a choice does not undo it.
   let choices = 0;
   level.input.addEventListener('change', () => run(level.element, set, async () => {
@@ -63,5 +42,9 @@ export function config(root) {
     if (before === choices && document.activeElement !== level.input) level.input.value = now;
   }
 
-  return { title: 'Configuration', refresh: read };
+  async function refresh() {
+    await Promise.all([read(), differences.refresh()]);
+  }
+
+  return { title: 'Configuration', refresh };
 }
