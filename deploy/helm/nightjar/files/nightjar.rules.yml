@@ -265,6 +265,30 @@ groups:
           summary: "A client of {{ $labels.job }} publishes control characters"
           description: "`nightjar ctl status` names the client and the topic."
           runbook: docs/alerts.md#control_character
+      - alert: NightjarReloadFailed
+        expr: max by (job) (nightjar_alerts{alert="reload_failed"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A node of {{ $labels.job }} could not apply a new configuration"
+          description: "The node may also fail to restart. `nightjar ctl config diff` shows the error."
+          runbook: docs/alerts.md#reload_failed
+      - alert: NightjarConfigDrift
+        expr: max by (job) (nightjar_alerts{alert="config_drift"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The nodes of {{ $labels.job }} have different configurations"
+          description: "`nightjar ctl config diff` names the nodes and settings."
+          runbook: docs/alerts.md#config_drift
+      - alert: NightjarConfigNotApplied
+        expr: max by (job) (nightjar_alerts{alert="config_not_applied"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "An edited configuration file of {{ $labels.job }} is not in effect"
+          description: "`nightjar ctl reload --dry-run` shows what a reload would change."
+          runbook: docs/alerts.md#config_not_applied
       - alert: NightjarPresenceDiffers
         expr: max by (job) (nightjar_alerts{alert="presence_differs"}) > 0
         for: 1h
