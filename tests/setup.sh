@@ -19,6 +19,7 @@ have ip || need iproute2
 have mosquitto || [ -x /usr/sbin/mosquitto ] || need mosquitto
 have mosquitto_pub || need mosquitto-clients
 if [ "${1:-}" != --core ]; then
+    have pkill || need procps
     have sqlite3 || need sqlite3
     have nft || [ -x /usr/sbin/nft ] || need nftables
     have keepalived || [ -x /usr/sbin/keepalived ] || need keepalived

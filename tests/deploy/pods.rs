@@ -38,7 +38,9 @@ impl Pods<'_> {
         }
         for mount in container["volumeMounts"].as_vec().unwrap() {
             let (name, path) = (mount["name"].as_str().unwrap(), mount["mountPath"].as_str().unwrap());
-            if name != "data" {
+            if path == "/tmp" {
+                docker.args(["--tmpfs", path]);
+            } else if name != "data" {
                 docker.args(["-v", &format!("{}:{path}:ro", folder.join(name).display())]);
             }
         }
