@@ -54,6 +54,7 @@ impl NodeApi for NodeShared {
     }
 
     fn config_report(&self) -> ConfigReport {
+        self.poll_config_status();
         self.config_status()
     }
 

@@ -2,9 +2,9 @@
 //! whole is understood, and only then it is written and put in force. In a cluster the node that is asked understands it, all
 //! agree on it, and each puts it in force.
 
+use crate::node::cluster_bridges::check_on_other_nodes;
 use crate::node::reload::{Cause, ReloadError, differs_only_in_mode};
-use crate::node::{NodeShared, State, build, peers};
-use futures_util::future::join_all;
+use crate::node::{NodeShared, State, build};
 use nightjar_admin::{BridgeChange, BridgeChangeError};
 use nightjar_bridge::internal::BridgeConfig;
 use nightjar_broker::Handle;
@@ -20,7 +20,6 @@ use std::time::Duration;
 /// How long a change waits for the node that runs the bridge.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(20);
-const INLINE_SECRETS_PROTOCOL: u16 = 5;
 
 /// Stores the overrides of bridge settings. The place is chosen at the start, since the data folder cannot change
 /// later.
@@ -143,27 +142,12 @@ impl NodeShared {
         loop {
             let after = member.bridge_overrides().number;
             let (new, _) = self.prepare_bridge_change(&self.state.lock(), name, change.clone())?;
-            self.check_bridge_change(name, &new.text).map_err(invalid_config)?;
             check_on_other_nodes(member, name, &new.text).await?;
             if member.set_bridge_overrides(after, new.text.into()).await? {
                 return self.apply_agreed_overrides().map_err(change_error);
             }
             // Another change was agreed on first: this one is prepared again on top of it.
         }
-    }
-
-    /// Checks that this node could apply the overrides in `text`, which change the bridge `name`.
-    pub(super) fn check_bridge_change(&self, name: &str, text: &str) -> Result<(), ConfigErrors> {
-        let state = self.state.lock();
-        if state.is_witness() {
-            return Ok(());
-        }
-        let loaded = self.load(OverridesFile { path: state.overrides.path(), text: text.to_owned() })?;
-        state.check_unconfirmed_edits(&self.source, &loaded)?;
-        let previous = build::Previous { access: &self.broker.access(), tls: state.listeners.tls() };
-        build::build_parts_with(&loaded, &self.clock, Some(&previous), true)?;
-        bridge_error(&state, &loaded, name)
-            .map_or(Ok(()), |error| Err(ConfigErrors(vec![ConfigError { origin: None, ..error }])))
     }
 
     /// The current overrides. In a cluster these are the ones that the nodes have agreed on, once there are any.
@@ -175,15 +159,6 @@ impl NodeShared {
             Some(overrides) => OverridesFile { text: overrides.text.to_string(), ..stored },
             None => stored,
         })
-    }
-
-    /// Applies the overrides that the nodes have agreed on, unless they are in force already.
-    pub(super) fn apply_agreed_overrides(&self) -> Result<(), ReloadError> {
-        let is_new = {
-            let state = self.state.lock();
-            self.current_overrides(&state)?.text != state.overrides.read()?.text
-        };
-        if is_new { self.reload_for(Cause::BridgeChange { removed: &[] }).map(drop) } else { Ok(()) }
     }
 
     /// The bridges that a node of a cluster starts with. They include the changes that were made while it was down. If
@@ -247,7 +222,8 @@ impl NodeShared {
             mistakes.0.iter_mut().for_each(|mistake| drop(mistake.origin.take_if(is_new)));
             invalid_config(mistakes)
         };
-        let loaded = self.load(new.clone()).map_err(invalid_change)?;
+        let loaded = if self.member.is_some() { self.load_bridges(state, new.clone()) } else { self.load(new.clone()) };
+        let loaded = loaded.map_err(invalid_change)?;
         if let Some(error) = bridge_error(state, &loaded, name) {
             return Err(invalid_change(ConfigErrors(vec![error])));
         }
@@ -350,30 +326,10 @@ impl NodeShared {
 }
 
 /// The error of the changed bridge. A broken bridge can still be paused and resumed.
-fn bridge_error(state: &State, loaded: &Loaded, name: &str) -> Option<ConfigError> {
+pub(super) fn bridge_error(state: &State, loaded: &Loaded, name: &str) -> Option<ConfigError> {
     let new = loaded.config.bridges.iter().find(|bridge| bridge.name == name)?;
     let is_changed = !state.loaded.config.bridges.iter().any(|old| differs_only_in_mode(old, new));
     is_changed.then(|| build::build_bridges(loaded).1.remove(name))?
-}
-
-/// Validates new overrides on every other node that responds.
-async fn check_on_other_nodes(member: &Arc<Member>, name: &str, text: &str) -> Result<(), BridgeChangeError> {
-    let has_new_setting =
-        text.lines().any(|line| line.starts_with("token = ") || line.starts_with("signing_secret = "));
-    if has_new_setting && member.status().protocol < INLINE_SECRETS_PROTOCOL {
-        return Err(BridgeChangeError::Conflict(
-            "a node runs a release without token and signing_secret: finish the upgrade first".to_owned(),
-        ));
-    }
-    let request = serde_json::json!({"kind": "check_bridge", "bridge": name, "overrides": text});
-    let nodes = peers::reachable(member);
-    let responses = join_all(nodes.iter().map(|node| peers::ask(member, node, &request))).await;
-    let mut errors = Vec::new();
-    for (node, response) in nodes.iter().zip(responses) {
-        let lines: Vec<String> = response.and_then(|lines| serde_json::from_value(lines).ok()).unwrap_or_default();
-        errors.extend(lines.iter().map(|line| format!("node {}: {line}", node.name)));
-    }
-    if errors.is_empty() { Ok(()) } else { Err(BridgeChangeError::InvalidConfig(errors)) }
 }
 
 fn invalid_config(mistakes: ConfigErrors) -> BridgeChangeError {

@@ -134,7 +134,11 @@ pub(super) fn build_parts_with(
         config.secret_warnings(),
         auth.settings_warnings(&config.auth),
         rule_warnings(config, &policy, &auth),
-        broken_bridges.values().map(ToString::to_string).collect(),
+        broken_bridges
+            .values()
+            .filter(|_| config.cluster.role != nightjar_config::NodeRole::Witness)
+            .map(ToString::to_string)
+            .collect(),
     ]
     .concat();
     let exempt = config.listeners.iter().filter(|listener| !listener.access_rules);

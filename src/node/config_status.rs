@@ -31,6 +31,11 @@ pub(super) struct ConfigStatus {
 }
 
 impl ConfigStatus {
+    /// Records that new bridge settings have taken effect. The next poll compares everything again.
+    pub(super) fn record_bridges(&mut self, broken: &BrokenBridges) {
+        (self.broken_bridges, self.versions) = (broken.clone(), None);
+    }
+
     pub(super) fn record_failure(&mut self, error: String) {
         (self.reload_error, self.versions) = (Some(shorten(error)), None);
     }
@@ -42,11 +47,11 @@ impl State {
     }
 
     /// Computes the values that other nodes compare. `live` has newer contents of the files that need no reload.
-    fn update_values(&mut self, live: &FileContents, now: Tick) {
+    pub(super) fn update_values(&mut self, live: &FileContents, now: Tick) {
         let compared = |(key, SharedValue { shown, exact }): (String, SharedValue)| {
             let of_file = live.digests.get(&key).or(self.files.digests.get(&key)).copied();
             let digest = exact.map_or(0, |exact| of_file.unwrap_or_else(|| digest([exact.as_str()])));
-            (key, ComparedValue { shown: shorten(shown), digest })
+            (key, ComparedValue { shown: if of_file.is_some() { "a file".to_owned() } else { shorten(shown) }, digest })
         };
         let values = self.loaded.config.shared_values(&self.started).into_iter().map(compared).collect();
         if values != self.status.values {
@@ -58,9 +63,8 @@ impl State {
 impl NodeShared {
     /// Records that the configuration in `state` has just taken effect.
     pub(super) fn record_applied(&self, state: &mut State, broken_bridges: &BrokenBridges) {
-        let status = &mut state.status;
-        (status.reload_error, status.not_applied, status.versions) = (None, None, None);
-        status.broken_bridges.clone_from(broken_bridges);
+        (state.status.reload_error, state.status.not_applied) = (None, None);
+        state.status.record_bridges(broken_bridges);
         if self.member.is_some() {
             state.update_values(&FileContents::of([]), self.clock.tick());
             self.peer_rules.set_own(state, &self.broker.access());

@@ -11,6 +11,7 @@
 //! | `source`, `build` | where the configuration comes from; builds the parts from it |
 //! | `listeners`, `bridges`, `cluster` | listeners; bridges; the node as part of a cluster |
 //! | `reload`, `bridge_changes` | applies a new configuration; bridge settings that change at run time |
+//! | `cluster_bridges` | applies those changes on each node of a cluster |
 //! | `files`, `watcher`, `mounts` | the files that settings name; loads rotated credentials; detects stale bind mounts |
 //! | `config_watch` | reloads when the configuration files change |
 //! | `config_status`, `preview` | reports values, failed reloads and unapplied edits; previews a reload |
@@ -27,6 +28,7 @@ mod bridge_changes;
 mod bridges;
 pub(crate) mod build;
 mod cluster;
+mod cluster_bridges;
 mod compat;
 mod config_status;
 mod config_watch;

@@ -19,10 +19,11 @@ impl NodeShared {
         // Without the TLS settings in use, the new listeners have the new CAs and revocation lists.
         let previous = super::build::Previous { access: &self.broker.access(), tls: Vec::new() };
         let parts = build_parts(&loaded, &self.clock, Some(&previous))?;
-        let bridges = state.loaded.config.bridges.iter().map(|old| {
-            let new = parts.bridges.iter().find(|plan| plan.bridge.name == old.name);
-            (format!("{BRIDGE_PREFIX}{}", old.name), new.map(|plan| (Arc::clone(&plan.rules), plan.limits.queue())))
-        });
+        let bridges =
+            state.loaded.config.bridges.iter().filter(|old| !parts.broken_bridges.contains_key(&old.name)).map(|old| {
+                let new = parts.bridges.iter().find(|plan| plan.bridge.name == old.name);
+                (format!("{BRIDGE_PREFIX}{}", old.name), new.map(|plan| (Arc::clone(&plan.rules), plan.limits.queue())))
+            });
         let candidate = Candidate {
             bridges: bridges.collect(),
             access: parts.access,

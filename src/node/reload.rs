@@ -2,7 +2,7 @@
 
 use super::{ConfigSource, Error, NodeShared, State, unix_mode};
 use crate::node::admin_api::reloadable_settings;
-use crate::node::build::{Previous, build_parts_with, load};
+use crate::node::build::{BrokenBridges, Previous, build_parts_with, load};
 use crate::node::config_watch::FileTexts;
 use crate::node::files::{FileContents, named_files};
 use crate::node::watcher::Watcher;
@@ -107,12 +107,16 @@ pub(super) fn for_other_node(shared: Weak<NodeShared>) -> BoxFuture<Result<Vec<S
 impl NodeShared {
     /// Reads the configuration again and applies it. Returns the settings that changed, and which of them did not take effect.
     pub(super) fn reload(&self) -> Result<ReloadOutcome, ReloadError> {
-        self.reload_for(Cause::Reload)
+        self.reload_with(Self::reload_all)
     }
 
-    pub(super) fn reload_for(&self, cause: Cause<'_>) -> Result<ReloadOutcome, ReloadError> {
+    /// Runs a reload, and reports its result.
+    pub(super) fn reload_with(
+        &self,
+        reload: fn(&Self, &mut State) -> Result<ReloadOutcome, ReloadError>,
+    ) -> Result<ReloadOutcome, ReloadError> {
         let mut state = self.state.lock();
-        let result = self.try_reload(&mut state, cause);
+        let result = reload(self, &mut state);
         if let Some(error) = result.as_ref().err().filter(|error| !matches!(error, ReloadError::NotOpen)) {
             state.status.record_failure(error.to_string());
         }
@@ -146,9 +150,9 @@ impl NodeShared {
         }
     }
 
-    fn try_reload(&self, state: &mut State, cause: Cause<'_>) -> Result<ReloadOutcome, ReloadError> {
+    fn reload_all(&self, state: &mut State) -> Result<ReloadOutcome, ReloadError> {
         let (loaded, overrides) = self.read_config(state)?;
-        self.apply_config(state, loaded, cause, |state| state.overrides.write(overrides))
+        self.apply_config(state, loaded, Cause::Reload, |state| state.overrides.write(overrides))
     }
 
     /// Reads the configuration, and returns it with the bridge overrides that it includes.
@@ -190,15 +194,8 @@ impl NodeShared {
         new.access.warn_of_unproved_names();
         let listeners = std::mem::take(&mut new.listeners);
         let new_cluster = new.cluster.take();
-        let mut bridges = std::mem::take(&mut new.bridges);
+        let bridges = std::mem::take(&mut new.bridges);
         let broken = std::mem::take(&mut new.broken_bridges);
-        // A bridge keeps running, and can be paused, although one of its files cannot be read at present.
-        bridges.extend(broken.keys().filter_map(|name| {
-            let old = self.bridges.inspect(name)?.config;
-            let bridge = loaded.config.bridges.iter().find(|new| differs_only_in_mode(&old.bridge, new))?.clone();
-            Some(BridgeConfig { bridge, ..old })
-        }));
-        let names = bridges.iter().map(|plan| plan.bridge.name.clone()).collect();
         let backlog = loaded.config.limits.backlog;
         let change = state.listeners.prepare(listeners, |name| unix_mode(&loaded.config, name));
         let change = change.and_then(|change| change.listen(backlog).map(|()| change));
@@ -212,14 +209,9 @@ impl NodeShared {
         new.apply(&self.broker);
         self.broker.drop_revoked();
         let removed = if let Cause::BridgeChange { removed } = cause { removed } else { &[] };
-        if let Err(error) = self.bridges.reconfigure(bridges, removed) {
-            tracing::error!(%error, "cannot start a bridge");
-        }
-        if let Some(member) = &self.member {
-            member.want_bridges(names);
-            if let Some(cluster) = new_cluster {
-                member.secure(cluster.security);
-            }
+        self.replace_bridges(&loaded.config, bridges, &broken, removed);
+        if let Some((member, cluster)) = self.member.as_ref().zip(new_cluster) {
+            member.secure(cluster.security);
         }
         nightjar_telemetry::set_level(loaded.config.log.level);
         if let Some(admin) = &*self.admin.lock() {
@@ -233,6 +225,28 @@ impl NodeShared {
         }
         log_warnings(&warnings);
         Ok(ReloadOutcome { changes, warnings })
+    }
+
+    pub(super) fn replace_bridges(
+        &self,
+        config: &Config,
+        mut bridges: Vec<BridgeConfig>,
+        broken: &BrokenBridges,
+        removed: &[String],
+    ) {
+        // A bridge keeps running, and can be paused, although one of its files cannot be read at present.
+        bridges.extend(broken.keys().filter_map(|name| {
+            let old = self.bridges.inspect(name)?.config;
+            let bridge = config.bridges.iter().find(|new| differs_only_in_mode(&old.bridge, new))?.clone();
+            Some(BridgeConfig { bridge, ..old })
+        }));
+        let names = bridges.iter().map(|plan| plan.bridge.name.clone()).collect();
+        if let Err(error) = self.bridges.reconfigure(bridges, removed) {
+            tracing::error!(%error, "cannot start a bridge");
+        }
+        if let Some(member) = &self.member {
+            member.want_bridges(names);
+        }
     }
 
     /// Returns a warning for each file of the configuration that is a stale single-file mount.

@@ -96,6 +96,13 @@ impl Watcher {
         Ok((Self(all), loaded))
     }
 
+    /// Takes the credentials of the bridges from `new`. Changes to the other credentials stay pending.
+    pub(super) fn replace_bridges(&mut self, new: Self) {
+        let is_bridge = |credential: &Credential| matches!(credential, Credential::Bridge(_));
+        self.0.retain(|credential, _| !is_bridge(credential));
+        self.0.extend(new.0.into_iter().filter(|(credential, _)| is_bridge(credential)));
+    }
+
     /// The validity of the most urgent certificate of each configuration section.
     pub(super) fn validities(&self, now: Wall) -> BTreeMap<String, Validity> {
         self.0

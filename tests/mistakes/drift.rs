@@ -163,3 +163,15 @@ fn an_emptied_node_says_where_to_replace_it() {
     site.wait("cluster status", |status| status["waiting_for"].is_string());
     assert!(text(&site, "cluster replace n1", "").1.contains("on another node"));
 }
+
+#[test]
+fn a_bridge_change_neither_applies_other_edits_nor_is_blocked_by_them() {
+    let table = bridge("mqtt://127.0.0.1:1");
+    let mut site = Site::start(&[table.as_str(); 3]);
+    site.write(1, &table, DENY);
+    site.write(2, &format!("typo = 1\n{table}"), ALLOW);
+    site.cluster.ctl(0, &["bridge", "pause", "out"]);
+    (0..3).for_each(|node| site.wait_at(node, "bridge show out", |status| status["mode"] == "paused"));
+    let (_, output) = text(&site, "config diff", "");
+    assert!(output.contains("node n2: edited, but not in effect: access.rules"), "{output}");
+}

@@ -5,6 +5,7 @@ use crate::cli::Failure;
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde_json::Value;
+use std::collections::BTreeSet;
 
 #[derive(Debug, Args)]
 pub(super) struct Reload {
@@ -55,7 +56,9 @@ impl AdminSession {
     fn preview_reload(&self, options: &Reload) -> Result<(), Failure> {
         let answer =
             self.client.call(Method::POST, &format!("/api/v1/reload/preview?local={}", options.local), None)?;
-        self.print(&answer, |answer| items(&answer["nodes"]).map(describe_preview).collect())?;
+        self.print(&answer, |answer| {
+            BTreeSet::from_iter(items(&answer["nodes"]).map(describe_preview)).into_iter().collect()
+        })?;
         tell_missing(&answer, options.all || answer["nodes"][0].is_null())?;
         if items(&answer["nodes"]).any(|node| !node["errors"][0].is_null()) {
             return Err(Failure::Input("the reload would fail".into()));

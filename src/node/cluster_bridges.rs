@@ -1,0 +1,106 @@
+//! Validates and applies the run-time bridge changes of a cluster.
+//!
+//! Only the bridges change. The operator has not seen the files of the other nodes, so edits there must neither take effect
+//! nor block the change.
+
+use super::bridge_changes::bridge_error;
+use super::build::build_bridges;
+use super::files::{FileContents, named_files};
+use super::reload::{ReloadError, ReloadOutcome};
+use super::watcher::Watcher;
+use super::{NodeShared, State, peers};
+use futures_util::future::join_all;
+use nightjar_admin::BridgeChangeError;
+use nightjar_cluster::Member;
+use nightjar_config::internal::{Config, Loaded};
+use nightjar_config::{ConfigError, ConfigErrors, OverridesFile};
+use std::sync::Arc;
+
+const INLINE_SECRETS_PROTOCOL: u16 = 5;
+
+/// Includes the misspelled table `[bridge.NAME]`.
+fn is_of_bridge(key: &str) -> bool {
+    key.starts_with("bridge")
+}
+
+impl NodeShared {
+    /// The configuration in effect, with the bridges that the files and these overrides describe.
+    pub(super) fn load_bridges(&self, state: &State, overrides: OverridesFile) -> Result<Loaded, ConfigErrors> {
+        let new = self.source.load(overrides, |sources| {
+            let (loaded, mut errors) = Config::load_partly(sources)?;
+            errors.0.retain(|error| error.key.is_empty() || is_of_bridge(&error.key));
+            if errors.0.is_empty() { Ok(loaded) } else { Err(errors) }
+        })?;
+        let mut loaded = state.loaded.clone();
+        loaded.config.bridges = new.config.bridges;
+        loaded.origins.retain(|key, _| !is_of_bridge(key));
+        loaded.origins.extend(new.origins.into_iter().filter(|(key, _)| is_of_bridge(key)));
+        state.check_unconfirmed_edits(&self.source, &loaded)?;
+        Ok(loaded)
+    }
+
+    /// Checks that this node could apply the overrides in `text`, which change the bridge `name`.
+    pub(super) fn check_bridge_change(&self, name: &str, text: &str) -> Result<(), ConfigErrors> {
+        let state = self.state.lock();
+        if state.is_witness() {
+            return Ok(());
+        }
+        let loaded =
+            self.load_bridges(&state, OverridesFile { path: state.overrides.path(), text: text.to_owned() })?;
+        bridge_error(&state, &loaded, name)
+            .map_or(Ok(()), |error| Err(ConfigErrors(vec![ConfigError { origin: None, ..error }])))
+    }
+
+    /// Applies the overrides that the nodes have agreed on, unless they are in effect already.
+    pub(super) fn apply_agreed_overrides(&self) -> Result<(), ReloadError> {
+        let is_new = {
+            let state = self.state.lock();
+            self.current_overrides(&state)?.text != state.overrides.read()?.text
+        };
+        if is_new { self.reload_with(Self::reload_bridges).map(drop) } else { Ok(()) }
+    }
+
+    fn reload_bridges(&self, state: &mut State) -> Result<ReloadOutcome, ReloadError> {
+        if !state.listeners.are_open() {
+            return Err(ReloadError::NotOpen);
+        }
+        let overrides = self.current_overrides(state)?;
+        let loaded = self.load_bridges(state, overrides.clone())?;
+        let files =
+            FileContents::of(named_files(&loaded.config).into_iter().filter(|file| is_of_bridge(&file.setting)));
+        let changes = state.changes(&loaded.config, &files);
+        let (watcher, (bridges, broken)) =
+            Watcher::start(&loaded.config, || state.overrides.write(overrides).map(|()| build_bridges(&loaded)))?;
+        self.replace_bridges(&loaded.config, bridges, &broken, &[]);
+        state.watcher.replace_bridges(watcher);
+        state.files.digests.extend(files.digests);
+        state.loaded = loaded;
+        state.status.record_bridges(&broken);
+        state.update_values(&FileContents::of([]), self.clock.tick());
+        Ok(ReloadOutcome { changes, warnings: Vec::new() })
+    }
+}
+
+/// Validates new overrides on every other node that responds.
+pub(super) async fn check_on_other_nodes(
+    member: &Arc<Member>,
+    name: &str,
+    text: &str,
+) -> Result<(), BridgeChangeError> {
+    let has_new_setting =
+        text.lines().any(|line| line.starts_with("token = ") || line.starts_with("signing_secret = "));
+    if has_new_setting && member.status().protocol < INLINE_SECRETS_PROTOCOL {
+        return Err(BridgeChangeError::Conflict(
+            "a node runs a release without token and signing_secret: finish the upgrade first".to_owned(),
+        ));
+    }
+    let request = serde_json::json!({"kind": "check_bridge", "bridge": name, "overrides": text});
+    let nodes = peers::reachable(member);
+    let responses = join_all(nodes.iter().map(|node| peers::ask(member, node, &request))).await;
+    let mut errors = Vec::new();
+    for (node, response) in nodes.iter().zip(responses) {
+        let lines: Vec<String> = response.and_then(|lines| serde_json::from_value(lines).ok()).unwrap_or_default();
+        errors.extend(lines.iter().map(|line| format!("node {}: {line}", node.name)));
+    }
+    if errors.is_empty() { Ok(()) } else { Err(BridgeChangeError::InvalidConfig(errors)) }
+}
