@@ -122,7 +122,7 @@ fn answers_name_the_nodes_that_they_cover() {
         wait_until("it is ready", CLUSTER_TIMEOUT, || node.run(&["health"]).status.success());
     }
     for command in
-        ["log get", "log set info", "config", "store", "status --figures", "acl test - c publish a", "reload"]
+        ["log get", "log set info", "config", "store", "status --figures", "acl test - c publish a", "reload --local"]
     {
         assert_line(&ctl(&one, command), &["of node n1 only"]);
         assert_line(&ctl(&one, &format!("{command} --node n2")), &["of node n2 only"]);

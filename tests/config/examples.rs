@@ -46,7 +46,7 @@ fn make_files(folder: &Path, page: &str) {
             _ if [".crt", ".pem", "certificate"].iter().any(|end| name.ends_with(end)) => {
                 fs::read(tls.join("server.crt")).unwrap()
             }
-            _ if name == "rules" || name.ends_with("passwords") => Vec::new(),
+            _ if name.ends_with("rules") || name.ends_with("passwords") => Vec::new(),
             "jwks.json" => br#"{"keys": [{"kty": "oct", "k": "YSBzZWNyZXQgb2Ygc29tZSBsZW5ndGg"}]}"#.to_vec(),
             _ => super::cluster_secret::SECRET.into(),
         };

@@ -46,7 +46,7 @@ fn the_commands_of_nightjar_exist() {
     for (command, page) in all() {
         let Some(words) = arguments_of_nightjar(&command) else { continue };
         // What follows belongs to the shell, or has words in quotes, which `tests/config/examples.rs` reads.
-        let is_plain = |word: &&str| !word.starts_with(['&', '|', '>', '\'', '…']);
+        let is_plain = |word: &&str| !word.starts_with(['&', '|', '<', '>', '\'', '…']);
         let mut words: Vec<&str> = words.into_iter().take_while(is_plain).collect();
         // Running text names an option without its value.
         let last_option = words.pop_if(|word| word.starts_with("--"));

@@ -196,16 +196,6 @@ impl Handle {
         Some((page, end))
     }
 
-    /// Removes a message from [`Self::peek`] that was delivered, durably.
-    ///
-    /// # Errors
-    /// When this node has lost contact with its cluster.
-    #[doc(hidden)]
-    pub async fn acknowledge_peeked(&self, client_id: &str, sequence: u64) -> Result<(), String> {
-        let remove = |(shard, session)| (shard, Op::RemoveEntries { session, sequences: vec![sequence] });
-        crate::dead_letters::commit(&self.broker, self.queue_id(client_id).map(remove).into_iter().collect()).await
-    }
-
     fn find_time(&self, name: &str, time: Wall) -> Result<u64, String> {
         let (mut low, mut high) = (0, u64::MAX);
         while low < high {

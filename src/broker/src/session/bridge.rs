@@ -211,6 +211,16 @@ impl Handle {
         self.broker.expected_bridges.with_sessions().into_iter().filter(|id| self.has_session(id)).collect()
     }
 
+    /// Removes a message from [`Self::peek`] that was delivered, durably.
+    ///
+    /// # Errors
+    /// When this node has lost contact with its cluster.
+    #[doc(hidden)]
+    pub async fn acknowledge_peeked(&self, client_id: &str, sequence: u64) -> Result<(), String> {
+        let remove = |(shard, session)| (shard, Op::RemoveEntries { session, sequences: vec![sequence] });
+        crate::dead_letters::commit(&self.broker, self.queue_id(client_id).map(remove).into_iter().collect()).await
+    }
+
     /// Counts QoS 0 messages that a bridge has dropped because its connection ended.
     #[doc(hidden)]
     pub fn count_missed_qos0(&self, client_id: &str, messages: u64) {
