@@ -418,6 +418,12 @@ impl Cluster {
     /// SIGSTOP: the process exists but does not run.
     pub(crate) fn pause(&self, node: usize) {
         self.signal(node, Signal::STOP);
+        // The other threads keep running until the main thread is scheduled and handles the signal.
+        let status = format!("/proc/{}/status", self.nodes[node].pid());
+        crate::support::wait_until("the process has stopped", crate::support::WAIT_TIMEOUT, || {
+            let status = std::fs::read_to_string(&status).unwrap_or_default();
+            !["R", "S", "D"].iter().any(|state| status.contains(&format!("State:\t{state}")))
+        });
     }
 
     /// SIGCONT.
