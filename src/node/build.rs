@@ -79,8 +79,10 @@ pub(crate) fn build_parts(
     build_parts_with(loaded, clock, previous, false)
 }
 
-/// With `skips_broken_bridges`, no bridge causes an error. Otherwise that applies only to the run-time changes of a cluster,
-/// which may have been made while this node was offline.
+/// Like [`build_parts`]. If `skips_broken_bridges` is set, a broken bridge is left out instead of causing an error.
+///
+/// A cluster node always leaves out a bridge that a run-time change has broken, because the node may have been offline
+/// when that change was validated.
 pub(super) fn build_parts_with(
     loaded: &Loaded,
     clock: &Clock,

@@ -48,7 +48,7 @@ pub(super) struct ReloadOutcome {
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Cause<'a> {
     Reload,
-    /// A run-time change of a bridge, which other bridges must not block.
+    /// A run-time change of a bridge on a standalone broker. Broken bridges must not block it.
     BridgeChange {
         removed: &'a [String],
     },
