@@ -5,7 +5,7 @@ use crate::support::secrets::Authority;
 use crate::support::service::start_through;
 use crate::support::wire::text;
 use crate::support::{Broker, Connect, Packet, Stream};
-use crate::{LISTENER, connect, login, nightjar, writable};
+use crate::{LISTENER, connect, full_topic, login, nightjar, with_service, writable};
 use serde_json::{Value, json};
 
 pub(crate) const TLS: &str =
@@ -24,7 +24,8 @@ fn each_format_accepts_only_its_own_approvals() {
     let responses = [
         (200, ALLOW, "nightjar auto"),
         (200, r#"{"result": "allow", "is_superuser": false}"#, "emqx auto"),
-        (200, r#"{"result": "ok", "modifiers": {"max_message_size": 1024}}"#, "vernemq auto"),
+        (200, r#"{"result": "ok", "modifiers": {"max_inflight_messages": 5}}"#, "vernemq auto"),
+        (200, r#"{"result": "ok", "modifiers": {"max_message_size": 1024}}"#, ""),
         (200, r#"{"Ok": true, "Error": ""}"#, "go-auth-json auto"),
         (200, "ok", "go-auth-text auto"),
         (200, "", "auto"),
@@ -61,6 +62,8 @@ fn requests_have_the_fields_of_their_format() {
     };
     let fields: Value = request("http_format = \"emqx\"").body.parse().unwrap();
     assert_eq!(fields, json!({"clientid": "c", "username": "ann", "password": "a&b", "peerhost": "127.0.0.1"}));
+    let fields: Value = request("http_format = \"emqx4\"").body.parse().unwrap();
+    assert_eq!(fields, json!({"clientid": "c", "username": "ann", "password": "a&b", "ipaddr": "127.0.0.1"}));
     let vernemq = request("http_format = \"vernemq\"");
     let mut fields: Value = vernemq.body.parse().unwrap();
     assert!(vernemq.head.contains("vernemq-hook: auth_on_register") && fields["peer_port"].take().as_u64() > Some(0));
@@ -80,6 +83,36 @@ fn an_emqx_response_may_have_permissions() {
         service.respond("/", 200, json!({"result": "allow", "is_superuser": is_superuser, "acl": {"pub": ["a"]}}));
         assert_eq!(writable(&mut connect(&broker, &is_superuser.to_string(), "pw"), &["a", "b"]), expected);
     }
+}
+
+#[test]
+fn a_response_may_replace_the_mount_point_of_the_listener() {
+    let (service, broker) = with_service("nightjar", "mount_point = 't/'", "");
+    service.respond("/", 200, ALLOW);
+    let mut observer = connect(&broker, "observer", "pw");
+    for (assigned, topic) in [(json!(null), "x"), (json!("t/a"), "a/x"), (json!("t/b/"), "b/x")] {
+        service.respond("/", 200, json!({"allow": true, "mount_point": assigned}));
+        assert_eq!(full_topic(&mut connect(&broker, "c", "pw"), &mut observer), topic);
+    }
+}
+
+#[test]
+fn a_configured_mount_point_field_is_required() {
+    let (service, broker) = with_service("emqx", "", "http_mount_point_field = 'client_attrs.tns'");
+    let assign = |tenant: &Value| {
+        service.respond("/", 200, json!({"result": "allow", "mount_point": "other", "client_attrs": {"tns": tenant}}));
+    };
+    assign(&json!(7));
+    let mut observer = connect(&broker, "observer", "pw");
+    assign(&json!("7/a"));
+    assert_eq!(full_topic(&mut connect(&broker, "c", "pw"), &mut observer), "a/x");
+    for invalid in json!([null, "", true, ["a"], "+", "a/#", "$SYS", "%c"]).as_array().unwrap() {
+        assign(invalid);
+        assert_eq!(login(&broker, "c", "ann", "pw"), Connect::CLOSED, "{invalid}");
+    }
+    broker.wait_log(&["client_attrs.tns: expected"]);
+    service.respond("/", 204, "");
+    assert_eq!(login(&broker, "c", "ann", "pw"), Connect::CLOSED, "an approval without a body");
 }
 
 #[test]

@@ -1,15 +1,20 @@
 //! Tokens, identity providers, the HTTP service and login throttling, against the real process.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
+mod anonymous;
 mod callout;
+mod emqx;
 mod providers;
 mod rules;
 mod throttling;
 mod tokens;
+mod vernemq;
+mod warnings;
 
 use nightjar_test_support as support;
 use serde_json::{Value, json};
 use std::process::Command;
+use support::http_server::HttpServer;
 use support::secrets::{in_seconds, token};
 use support::{Broker, Client, Connect};
 
@@ -20,6 +25,22 @@ const SECRET: &str = "a secret that signs tokens";
 /// Starts a broker with these lines in `[auth]`.
 fn start(auth: &str, files: &[(&str, &str)]) -> Broker {
     Broker::configured(&format!("{LISTENER}[auth]\n{auth}"), files)
+}
+
+/// Starts a login service, and a broker that does not cache its responses. The rules file applies only if `lines`, which
+/// follow `[auth]`, contain [`RULES`].
+fn with_service(format: &str, listener: &str, lines: &str) -> (HttpServer, Broker) {
+    let service = HttpServer::start(None);
+    let auth = format!("http_url = '{}/'\nhttp_format = '{format}'\nhttp_cache = '0s'", service.origin);
+    let config = format!("{LISTENER}{listener}\n[auth]\n{auth}\n{lines}");
+    (service, Broker::configured(&config, &[("rules", "allow everyone to all on open/#")]))
+}
+
+/// Publishes to `x`, and returns the topic on which the observer receives the message.
+#[track_caller]
+fn full_topic(client: &mut Client, observer: &mut Client) -> String {
+    assert_eq!((observer.subscribe("#", 1), client.publish("x", "where", 1)), (1, 0));
+    observer.expect_payload("where").topic
 }
 
 /// The reason code of CONNACK.

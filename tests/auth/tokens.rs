@@ -2,8 +2,8 @@
 
 use crate::support::Broker;
 use crate::support::secrets::{in_seconds, token};
-use crate::{RULES, SECRET, claims, connect, login, nightjar, signed, writable};
-use serde_json::json;
+use crate::{RULES, SECRET, claims, connect, full_topic, login, nightjar, signed, writable};
+use serde_json::{Value, json};
 
 fn start(auth: &str, rules: &str) -> Broker {
     crate::start(&format!("jwt_secret = \"{SECRET}\"\n{auth}"), &[("rules", rules)])
@@ -62,6 +62,47 @@ fn the_binding_to_the_client_identifier_is_a_setting() {
     for (setting, accepted) in [("auto", [true, true, false]), ("none", [true; 3]), ("device", [false, false, true])] {
         let broker = start(&format!("jwt_client_id_claim = \"{setting}\""), "");
         assert_eq!(tokens.each_ref().map(|token| login(&broker, "c", "", &signed(token)) == 0), accepted, "{setting}");
+    }
+}
+
+#[test]
+fn a_token_needs_one_of_the_audiences() {
+    let audiences = [json!("web"), json!(["account", "app"]), json!("web,app"), json!([]), json!(null)];
+    let tokens = audiences.map(|audience| signed(&json!({"aud": audience})));
+    for (setting, accepted) in [
+        ("['web', 'app']", [true, true, false, false, false]),
+        ("'web,app'", [false, false, true, false, false]),
+        ("'any'", [true; 5]),
+    ] {
+        let broker = start(&format!("jwt_audience = {setting}"), "");
+        assert_eq!(tokens.each_ref().map(|token| login(&broker, "c", "", token) == 0), accepted, "{setting}");
+    }
+}
+
+#[test]
+fn a_configured_mount_point_claim_is_required() {
+    let broker = start("jwt_mount_point_claim = 'org.id'", "");
+    let of = |tenant: &Value| signed(&json!({"org": {"id": tenant}}));
+    let mut observer = connect(&broker, "observer", &of(&json!(7)));
+    for (tenant, topic) in [("7", "x"), ("7/a", "a/x"), ("7/b/", "b/x")] {
+        assert_eq!(full_topic(&mut connect(&broker, "c", &of(&tenant.into())), &mut observer), topic);
+    }
+    for invalid in json!([null, "", true, ["a"], "+", "a/#", "$SYS", "%c"]).as_array().unwrap() {
+        assert_eq!(login(&broker, "c", "", &of(invalid)), 0x86, "{invalid}");
+    }
+    broker.wait_log(&["refused", "org.id", "mount point"]);
+}
+
+#[test]
+fn only_the_configured_claim_makes_a_superuser() {
+    let values = [json!(true), json!("1"), json!(false), json!("false"), json!(null)];
+    let tokens = values.map(|value| signed(&json!({"is_superuser": value})));
+    for (setting, allowed) in
+        [("jwt_superuser_claim = 'is_superuser'", [true, true, false, false, false]), ("", [false; 5])]
+    {
+        let broker = start(&format!("{setting}\n{RULES}"), "deny everyone to all on secret");
+        let may_subscribe = |token: &String| connect(&broker, "c", token).subscribe("secret", 1) == 1;
+        assert_eq!(tokens.each_ref().map(may_subscribe), allowed, "{setting}");
     }
 }
 

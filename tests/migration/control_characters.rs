@@ -18,7 +18,7 @@ fn mosquitto_sub(port: u16, arguments: &[&str]) -> String {
 }
 
 fn libmosquitto_receives_every_message(nodes: usize) {
-    let mut site = Site::start(nodes, &[]);
+    let mut site = Site::start(nodes, &["mqtt.escape_properties=always"]);
     mosquitto_sub(site.node(0).port(), &["-E"]);
     let mut stick = site.connect(1, &Connect::v311("stick"));
     stick.publish(TOPIC, "queued", 1);

@@ -37,6 +37,7 @@ mod delayed;
 mod mount_points;
 mod policies;
 mod prefixes;
+mod properties;
 mod site;
 mod strategies;
 

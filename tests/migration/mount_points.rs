@@ -3,7 +3,7 @@
 use crate::site::{Site, connack_code};
 use crate::support::broker::free_port;
 use crate::support::secrets::password_line;
-use crate::support::{Client, Connect, Mosquitto, Publish, Random, WAIT_TIMEOUT, Will, prop, seed, wire};
+use crate::support::{Client, Connect, Mosquitto, Publish, Random, WAIT_TIMEOUT, Will, prop, seed, wait_until, wire};
 
 const TENANTS: &str = "mount_point = 't/%u/'\n[auth]\npassword_file = '{folder}/passwords'";
 const USERS: [&str; 3] = ["a", "ab", "b"];
@@ -132,6 +132,30 @@ fn a_session_does_not_follow_its_client_to_another_mount_point() {
     site.node(0).reload();
     client.expect_closed();
     assert!(!site.connect_second(0, &session).session_present);
+}
+
+#[test]
+fn a_loop_through_two_mosquitto_bridges_is_detected() {
+    let site = with_tenants(1);
+    let bridges = ["in", "out"].map(|direction| {
+        format!(
+            "connection {direction}\naddress 127.0.0.1:{}\nremote_username a\nremote_password secret\n\
+             bridge_protocol_version mqttv50\ntopic sensors/# {direction} 1\n",
+            site.second_port(0)
+        )
+    });
+    let remote = Mosquitto::with(&bridges.concat());
+    wait_until("both bridges are ready", WAIT_TIMEOUT, || {
+        let log = remote.log();
+        log.matches("Received CONNACK").count() == 2 && log.contains("Received SUBACK")
+    });
+    let mut client = site.connect_second(0, &tenant("a", "sensor"));
+    client.subscribe("sensors/#", 1);
+    client.publish("sensors/1", "21", 1);
+    site.node(0).wait_log(&["dropping duplicate messages", "t/a/sensors/1"]);
+    remote.client(5, "marker").publish("sensors/2", "end", 1);
+    let copies = until_end(&mut client).len();
+    assert!((1..=3).contains(&copies), "{copies} copies");
 }
 
 fn a_user_name_is_the_client_id(nodes: usize) {
