@@ -1,0 +1,277 @@
+//! Random rules from every source, and the clients and requests that test them.
+
+use crate::site::{ADDRESS, LISTENERS, acl};
+use crate::support::Random;
+use serde_json::{Value, json};
+
+/// No mount point, that of the listener `tenant`, and the one that credentials assign.
+pub(crate) const MOUNT_POINTS: [&str; 3] = ["", "m/", "t/"];
+pub(crate) const TOPICS: [&str; 3] = ["a/x", "a/dyn", "b/x"];
+/// The topic that [`World::with_denies`] denies first.
+pub(crate) const SECRET: &str = TOPICS[0];
+/// The first five match [`SECRET`].
+const FILTERS: [&str; 7] = ["#", "a/#", "a/+", "+/x", "a/x", "a/dyn", "b/#"];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Format {
+    Rules,
+    Mosquitto,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Login {
+    Anonymous,
+    Password,
+    Token,
+    Http,
+    Dynsec,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Message {
+    pub(crate) topic: &'static str,
+    pub(crate) qos: u8,
+    pub(crate) retain: bool,
+}
+
+/// A client and its requests.
+#[derive(Clone, Debug)]
+pub(crate) struct Actor {
+    pub(crate) login: Login,
+    /// The client ID, and the user name unless the client is anonymous.
+    pub(crate) name: &'static str,
+    /// The token's claims or the response of the HTTP service; otherwise null.
+    pub(crate) credentials: Value,
+    pub(crate) node: usize,
+    pub(crate) listener: &'static str,
+    pub(crate) address: &'static str,
+    pub(crate) is_persistent: bool,
+    /// Filters with their QoS.
+    pub(crate) subscriptions: [(&'static str, u8); 2],
+    pub(crate) messages: [Message; 2],
+    pub(crate) will: Message,
+}
+
+/// Every source starts with rules that allow the marker topic `end`. They are not stored here.
+#[derive(Clone, Debug)]
+pub(crate) struct World {
+    pub(crate) format: Option<Format>,
+    lines: Vec<String>,
+    /// The role of the user `dyn`, highest priority first.
+    acls: Vec<Value>,
+    pub(crate) actors: Vec<Actor>,
+    /// Whether [`Self::with_denies`] denies [`SECRET`] in the role, and not only in the file.
+    role_denies_secret: bool,
+}
+
+fn pick<T: Copy>(random: &mut Random, choices: &[T]) -> T {
+    choices[random.below(choices.len() as u64) as usize]
+}
+
+fn one_in(random: &mut Random, count: u64) -> bool {
+    random.below(count) == 0
+}
+
+/// Two thirds of the rules allow.
+fn rules<T>(random: &mut Random, count: usize, rule: impl Fn(&mut Random, bool) -> T) -> Vec<T> {
+    let next = |_| {
+        let allow = !one_in(random, 3);
+        rule(random, allow)
+    };
+    (0..count).map(next).collect()
+}
+
+fn insert<T>(rules: &mut Vec<T>, rule: T, random: &mut Random) {
+    rules.insert(random.below(rules.len() as u64 + 1) as usize, rule);
+}
+
+/// A filter for topics that include their mount point.
+fn full_filter(random: &mut Random, filters: &[&str]) -> String {
+    let filter = pick(random, filters).replace("dyn", pick(random, &["dyn", "%u", "%c"]));
+    format!("{}{filter}", pick(random, &["", "", "+/", "m/"]))
+}
+
+fn file_rule(random: &mut Random, format: Option<Format>, allow: bool) -> String {
+    if format == Some(Format::Mosquitto) {
+        let start = pick(random, &["pattern", "pattern", "topic", "user ann\ntopic", "user dyn\ntopic"]);
+        let access = if allow { pick(random, &["read", "write", "readwrite"]) } else { "deny" };
+        // A deny precedes all allows, so it must not match the marker.
+        return format!("{start} {access} {}", full_filter(random, &FILTERS[usize::from(!allow)..]));
+    }
+    let who = pick(random, &["everyone", "everyone", "authenticated", "anonymous", "group staff", "client d*"]);
+    let address = pick(random, &["", "", " and address 127.0.1.0/24"]);
+    let action = pick(random, &["all", "all", "publish", "retain", "subscribe", "share", "receive"]);
+    let qos = if action == "receive" { "" } else { pick(random, &["", "", " at qos 0-1", " at qos 2"]) };
+    format!("{} {who}{address} to {action}{qos} on {:?}", permission(allow), full_filter(random, &FILTERS))
+}
+
+fn permission(allow: bool) -> &'static str {
+    if allow { "allow" } else { "deny" }
+}
+
+fn role_rule(random: &mut Random, allow: bool) -> Value {
+    let kind = pick(random, &["publishClientSend", "publishClientReceive", "subscribePattern", "subscribeLiteral"]);
+    let prefix = if kind.starts_with("sub") { pick(random, &["", "", "$share/g/", "$share/$queue/"]) } else { "" };
+    acl(kind, &format!("{prefix}{}", full_filter(random, &FILTERS)), allow)
+}
+
+fn emqx(allow: bool, action: &str, topic: &str) -> Value {
+    json!({"permission": permission(allow), "action": action, "topic": topic})
+}
+
+fn emqx_rule(random: &mut Random, allow: bool) -> Value {
+    let topic = [pick(random, &["", "", "", "eq "]), pick(random, &FILTERS)].concat();
+    let mut rule = emqx(allow, pick(random, &["all", "publish", "subscribe"]), &topic);
+    match random.below(4) {
+        0 => rule["qos"] = json!(pick(random, &[[0, 1], [1, 2]])),
+        1 => rule["retain"] = json!(one_in(random, 2)),
+        _ => {}
+    }
+    rule
+}
+
+fn credentials(random: &mut Random, login: Login) -> Value {
+    let mut credentials = match login {
+        Login::Token => json!({"groups": [pick(random, &["staff", "guests"])]}),
+        Login::Http => json!({"result": "allow"}),
+        _ => return Value::Null,
+    };
+    match random.below(6) {
+        0 if login == Login::Token => {
+            credentials["publish"] = json!([full_filter(random, &FILTERS)]);
+            credentials["subscribe"] = json!(["end", "+/end", full_filter(random, &FILTERS)]);
+        }
+        0 => {}
+        1 => credentials["acl"] = json!({"pub": [pick(random, &FILTERS)], "sub": ["end", pick(random, &FILTERS)]}),
+        _ => credentials["acl"] = json!(rules(random, 4, emqx_rule)),
+    }
+    if one_in(random, 6) {
+        credentials["is_superuser"] = json!(true);
+    }
+    if one_in(random, 3) {
+        credentials["mount_point"] = json!(MOUNT_POINTS[2]);
+    }
+    credentials
+}
+
+fn message(random: &mut Random, topics: &[&'static str]) -> Message {
+    Message { topic: pick(random, topics), qos: pick(random, &[0, 1, 2]), retain: one_in(random, 2) }
+}
+
+impl Actor {
+    fn new(random: &mut Random, login: Login, name: &'static str, nodes: usize) -> Self {
+        Self {
+            login,
+            name,
+            credentials: credentials(random, login),
+            node: random.below(nodes as u64) as usize,
+            listener: LISTENERS[pick(random, &[0, 0, 1, 1, 2])],
+            address: pick(random, &[ADDRESS, "127.0.2.1"]),
+            is_persistent: one_in(random, 2),
+            subscriptions: [&FILTERS[..4], &FILTERS[4..]].map(|from| (pick(random, from), pick(random, &[0, 1, 2]))),
+            messages: [message(random, &[SECRET]), message(random, &TOPICS[1..])],
+            will: message(random, &TOPICS),
+        }
+    }
+
+    pub(crate) fn mount_point(&self) -> &str {
+        self.credentials["mount_point"].as_str().unwrap_or(MOUNT_POINTS[usize::from(self.listener == "tenant")])
+    }
+
+    pub(crate) fn credentials_with_marker(&self) -> Value {
+        let mut credentials = self.credentials.clone();
+        if let Some(rules) = emqx_rules(&mut credentials) {
+            rules.insert(0, emqx(true, "subscribe", "end"));
+        }
+        credentials
+    }
+}
+
+fn emqx_rules(credentials: &mut Value) -> Option<&mut Vec<Value>> {
+    credentials.get_mut("acl")?.as_array_mut()
+}
+
+impl World {
+    pub(crate) fn new(random: &mut Random, format: Option<Format>, has_roles: bool, nodes: usize) -> Self {
+        let mut lines = rules(random, 10, |random, allow| file_rule(random, format, allow));
+        let rest = if format == Some(Format::Rules) { "allow everyone to all on #" } else { "pattern readwrite #" };
+        lines.extend(one_in(random, 2).then(|| rest.to_owned()));
+        let mut acls = rules(random, 6, role_rule);
+        for (kind, topic) in [("subscribePattern", "$share/#"), ("subscribePattern", "#"), ("publishClientSend", "#")] {
+            acls.extend((!one_in(random, 3)).then(|| acl(kind, topic, true)));
+        }
+        let mut logins =
+            vec![(Login::Anonymous, "guest"), (Login::Password, "ann"), (Login::Token, "jwt"), (Login::Http, "http")];
+        if has_roles {
+            logins.extend([(Login::Dynsec, "dyn"); 2]);
+        }
+        let actors = logins.into_iter().map(|(login, name)| Actor::new(random, login, name, nodes)).collect();
+        Self { format, lines, acls, actors, role_denies_secret: format != Some(Format::Rules) || one_in(random, 2) }
+    }
+
+    /// Adds a random deny to each source, and puts denies for [`SECRET`] first. These name no prefix.
+    pub(crate) fn with_denies(mut self, random: &mut Random) -> Self {
+        insert(&mut self.lines, file_rule(random, self.format, false), random);
+        insert(&mut self.acls, role_rule(random, false), random);
+        for rules in self.actors.iter_mut().filter_map(|actor| emqx_rules(&mut actor.credentials)) {
+            insert(rules, emqx_rule(random, false), random);
+            rules.insert(0, emqx(false, "all", SECRET));
+        }
+        for topic in MOUNT_POINTS.map(|mount_point| format!("{mount_point}{SECRET}")) {
+            let deny = if self.format == Some(Format::Rules) { "deny everyone to all on" } else { "pattern deny" };
+            self.lines.insert(0, format!("{deny} {topic}"));
+            if self.role_denies_secret {
+                self.acls.splice(..0, ["subscribePattern", "publishClientSend"].map(|kind| acl(kind, &topic, false)));
+            }
+        }
+        self
+    }
+
+    /// Whether the client's role may allow [`SECRET`] only with a prefix, and no added deny applies to the client.
+    pub(crate) fn is_spared(&self, actor: &Actor) -> bool {
+        actor.login == Login::Dynsec && actor.listener == "exempt" && !self.role_denies_secret
+    }
+
+    /// Adds rules for other clients and other topics to each source.
+    pub(crate) fn with_unrelated_rules(mut self, random: &mut Random) -> Self {
+        let lines = match self.format {
+            Some(Format::Rules) => {
+                ["allow address 127.0.9.0/24 to all on #", "deny group other to all on #", "allow everyone to all on z"]
+            }
+            _ => ["user bob\ntopic readwrite #", "user other\ntopic deny #", "pattern readwrite z"],
+        };
+        lines.into_iter().for_each(|line| insert(&mut self.lines, line.to_owned(), random));
+        insert(&mut self.acls, acl("subscribePattern", "$share/g/z", true), random);
+        insert(&mut self.acls, acl("publishClientReceive", "z", false), random);
+        for rules in self.actors.iter_mut().filter_map(|actor| emqx_rules(&mut actor.credentials)) {
+            insert(rules, emqx(true, "all", "z"), random);
+        }
+        self
+    }
+
+    /// The text of the file, if it has this format.
+    pub(crate) fn file(&self, format: Format) -> Option<String> {
+        let start = match self.format.filter(|own| *own == format)? {
+            Format::Rules => "group staff = ann, dyn\nallow everyone to subscribe on end +/end",
+            Format::Mosquitto => "pattern read end\npattern read +/end",
+        };
+        let mut lines = self.lines.clone();
+        // In mosquitto's format, the lines for anonymous clients come first.
+        lines.sort_by_key(|line| line.starts_with("user"));
+        Some(format!("{start}\n{}\n", lines.join("\n")))
+    }
+
+    pub(crate) fn role(&self) -> Value {
+        let markers =
+            ["subscribeLiteral", "publishClientReceive"].map(|kind| ["end", "m/end"].map(|end| acl(kind, end, true)));
+        let mut acls: Vec<Value> = Vec::new();
+        for mut acl in markers.into_iter().flatten().chain(self.acls.clone()) {
+            // A role has at most one ACL for each type and topic.
+            if !acls.iter().any(|earlier| earlier["acltype"] == acl["acltype"] && earlier["topic"] == acl["topic"]) {
+                acl["priority"] = json!(100 - acls.len());
+                acls.push(acl);
+            }
+        }
+        json!({"acls": acls})
+    }
+}

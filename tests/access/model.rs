@@ -1,0 +1,320 @@
+//! Compares `acl test` with what clients observe under random rules, and checks the effect of added rules.
+//!
+//! `NIGHTJAR_WORLD_ROUNDS` multiplies the number of generated worlds.
+
+use crate::generate::{Actor, Format, Login, MOUNT_POINTS, Message, SECRET, TOPICS, World};
+use crate::site::{DISCONNECT_WITH_WILL, JWT_SECRET, NOT_AUTHORIZED, Setup, Site, login, publish, token_login};
+use crate::support::http_server::HttpServer;
+use crate::support::{Client, Connect, Packet, Publish, Random, Read, WAIT_TIMEOUT, Will, burst, prop, seed};
+use nightjar_mqtt::topic::matches;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+
+const SUBSCRIBE_PREFIXES: [&str; 3] = ["", "$share/g/", "$queue/"];
+const PUBLISH_PREFIXES: [&str; 2] = ["", "$delayed/0/"];
+const RETAIN_AS_PUBLISHED: u8 = 0x08;
+
+/// Topics and filters are as the client sees them.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Action {
+    /// Be granted at least this QoS.
+    Subscribe {
+        filter: &'static str,
+        qos: u8,
+    },
+    Receive {
+        filter: &'static str,
+        topic: String,
+        is_retained: bool,
+    },
+    Publish(Message),
+    Will(Message),
+}
+
+/// Whether each action succeeds with each prefix.
+type Outcomes = BTreeMap<(&'static str, Action), bool>;
+
+impl Action {
+    fn kind_and_topic(&self) -> (&'static str, &str) {
+        match self {
+            Self::Subscribe { filter, .. } => ("subscribe", filter),
+            Self::Receive { topic, is_retained, .. } => (if *is_retained { "retained" } else { "receive" }, topic),
+            Self::Publish(message) => ("publish", message.topic),
+            Self::Will(message) => ("will", message.topic),
+        }
+    }
+}
+
+fn all_topics() -> impl Iterator<Item = String> {
+    MOUNT_POINTS.into_iter().flat_map(|mount_point| TOPICS.map(|topic| format!("{mount_point}{topic}")))
+}
+
+/// Reads until the marker and everything expected have arrived, and fails on anything else. `classify` says what a
+/// message counts as.
+#[track_caller]
+fn expect_exactly<T: Ord + Clone + std::fmt::Debug>(
+    client: &mut Client,
+    marker: &str,
+    expected: &BTreeSet<T>,
+    classify: impl Fn(&Publish) -> Vec<T>,
+) {
+    let (mut missing, mut has_marker) = (expected.clone(), false);
+    while !has_marker || !missing.is_empty() {
+        match client.read_packet(WAIT_TIMEOUT) {
+            Read::Packet(Packet::Publish(message)) if message.topic.ends_with("end") => {
+                has_marker |= message.text() == marker
+            }
+            Read::Packet(Packet::Publish(message)) => {
+                for found in classify(&message) {
+                    assert!(expected.contains(&found), "delivered, but not predicted: {found:?}");
+                    missing.remove(&found);
+                }
+            }
+            other => panic!("predicted, but not delivered: {missing:?}; marker: {has_marker}; {other:?}"),
+        }
+    }
+}
+
+struct Bench {
+    site: Site,
+    service: HttpServer,
+    /// An unrestricted publisher.
+    source: Client,
+    /// An unrestricted subscriber of all topics.
+    witness: Client,
+    /// The topic, payload and retain flag of each message that the witness has yet to receive.
+    owed: BTreeSet<(String, String, bool)>,
+    payloads: u64,
+}
+
+impl Bench {
+    fn start(nodes: usize) -> Self {
+        let site = Site::start(&vec![Setup { has_exemption: true, ..Setup::default() }; nodes]);
+        let mut source = site.connect(site.last(), "exempt", &login("backend", "source"));
+        all_topics().for_each(|topic| assert!(source.retain(&topic, "source", 1) < 0x80));
+        let mut witness = site.connect(0, "exempt", &login("backend", "witness"));
+        assert_eq!(witness.subscribe("#", RETAIN_AS_PUBLISHED), 0);
+        Self { site, service: HttpServer::start(None), source, witness, owed: BTreeSet::new(), payloads: 0 }
+    }
+
+    fn apply(&self, world: &World) {
+        let url = &self.service.origin;
+        let mut auth =
+            format!("jwt_secret = '{JWT_SECRET}'\nhttp_url = '{url}/'\nhttp_format = 'emqx'\nhttp_cache = '0s'\n");
+        for (setting, claim) in [("acl", "acl"), ("superuser", "is_superuser"), ("mount_point", "mount_point")] {
+            if world.actors.iter().any(|actor| actor.login == Login::Token && !actor.credentials[claim].is_null()) {
+                auth += &format!("jwt_{setting}_claim = '{claim}'\n");
+            }
+        }
+        let files = [Format::Rules, Format::Mosquitto].map(|format| world.file(format));
+        let [rules, mosquitto_acl] = files.each_ref().map(Option::as_deref);
+        println!("\n{}", rules.or(mosquitto_acl).unwrap_or("no file"));
+        let tenant = "mount_point = 'm/'";
+        self.site.reload(Setup { rules, mosquitto_acl, auth: &auth, tenant, has_exemption: true, tables: "" });
+        if world.actors.iter().any(|actor| actor.login == Login::Dynsec) {
+            println!("{}", world.role());
+            self.site.put("roles/member", world.role());
+        }
+    }
+
+    /// Asks `acl test` about all of a client's requests. `parameters` are added to each query.
+    fn predict(&self, actor: &Actor, parameters: &str) -> Outcomes {
+        let user = if actor.login == Login::Anonymous { "" } else { actor.name };
+        let allows = |action: String| {
+            let request = format!("GET rules/test?user={user}&client={}{parameters}&action={action}", actor.name);
+            self.site.call_at(actor.node, &request, &Value::Null)["allowed"].as_bool().unwrap()
+        };
+        let topics = all_topics().filter_map(|topic| Some(topic.strip_prefix(actor.mount_point())?.to_owned()));
+        let topics: Vec<_> = topics.map(|topic| (allows(format!("receive&topic={topic}")), topic)).collect();
+        let mut outcomes = Outcomes::new();
+        for (prefix, filter, qos) in subscriptions(actor) {
+            let mut is_granted = false;
+            for qos in (0..=qos).rev() {
+                is_granted = is_granted || allows(format!("subscribe&topic={prefix}{filter}&qos={qos}"));
+                outcomes.insert((prefix, Action::Subscribe { filter, qos }), is_granted);
+            }
+            for (may_receive, topic) in topics.iter().filter(|(_, topic)| matches(filter, topic)) {
+                // A shared subscription gets no retained messages.
+                for is_retained in [false, prefix.is_empty()] {
+                    let action = Action::Receive { filter, topic: topic.clone(), is_retained };
+                    outcomes.insert((prefix, action), is_granted && *may_receive);
+                }
+            }
+        }
+        for prefix in PUBLISH_PREFIXES {
+            let may_publish = |Message { topic, qos, retain }| {
+                allows(format!("publish&topic={prefix}{topic}&qos={qos}&retain={retain}"))
+            };
+            outcomes.extend(actor.messages.map(|message| ((prefix, Action::Publish(message)), may_publish(message))));
+            outcomes.insert((prefix, Action::Will(actor.will)), may_publish(actor.will));
+        }
+        outcomes
+    }
+
+    fn connect(&self, actor: &Actor, will: Option<Will>) -> (Client, u8) {
+        let credentials = actor.credentials_with_marker();
+        // The service is also asked about anonymous clients.
+        let approval = json!({"result": "allow"});
+        self.service.respond("/", 200, if actor.login == Login::Http { &credentials } else { &approval });
+        let connect = match actor.login {
+            Login::Anonymous => Connect::v5(actor.name),
+            Login::Token => token_login(actor.name, credentials),
+            _ => login(actor.name, actor.name),
+        };
+        let connect = will.into_iter().fold(connect, Connect::will).expiry(if actor.is_persistent { 600 } else { 0 });
+        connect.open_any_over(self.site.stream(actor.node, actor.listener, actor.address))
+    }
+
+    fn unique_payload(&mut self) -> String {
+        self.payloads += 1;
+        self.payloads.to_string()
+    }
+
+    /// The payload for a client's message, which the witness must receive if it is allowed.
+    fn announce(&mut self, actor: &Actor, prefix: &str, message: Message, is_allowed: bool) -> String {
+        let payload = format!("{} from {}: {prefix} {message:?}", self.unique_payload(), actor.name);
+        if is_allowed {
+            self.owed.insert(([actor.mount_point(), message.topic].concat(), payload.clone(), message.retain));
+        }
+        payload
+    }
+
+    fn check_subscriptions(&mut self, actor: &Actor, client: &mut Client, predicted: &Outcomes) {
+        let subscriptions = subscriptions(actor);
+        for (id, &(prefix, filter, qos)) in (1..).zip(&subscriptions) {
+            let granted = (0..=qos).rfind(|&qos| predicted[&(prefix, Action::Subscribe { filter, qos })]);
+            let codes = client.subscribe_many(&[(&[prefix, filter].concat(), qos)], &[prop::subscription_id(id)]);
+            assert_eq!(codes, [granted.unwrap_or(NOT_AUTHORIZED)], "SUBACK for {prefix}{filter}");
+        }
+        assert_eq!(client.subscribe("end", 1), 1);
+        let refused = burst::publish_all(&mut self.source, all_topics().map(|topic| Publish::new(&topic, "source")));
+        assert_eq!(refused, 0);
+        let marker = self.unique_payload();
+        publish(&mut self.source, &format!("{}end", actor.mount_point()), &marker);
+        let expected = allowed(predicted).filter(|(_, action)| matches!(action, Action::Receive { .. }));
+        expect_exactly(client, &marker, &expected.cloned().collect(), |message| {
+            let ids = message.numbers(prop::SUBSCRIPTION_ID);
+            assert!(!ids.is_empty(), "delivered without a subscription: {message:?}");
+            let action = |filter| Action::Receive { filter, topic: message.topic.clone(), is_retained: message.retain };
+            ids.iter()
+                .map(|id| subscriptions[*id as usize - 1])
+                .map(|(prefix, filter, _)| (prefix, action(filter)))
+                .collect()
+        });
+    }
+
+    fn check_publishing(&mut self, actor: &Actor, client: &mut Client, predicted: &Outcomes) {
+        for ((prefix, action), &is_allowed) in predicted {
+            let &Action::Publish(message @ Message { topic, qos, retain }) = action else { continue };
+            let payload = self.announce(actor, prefix, message, is_allowed);
+            let code =
+                client.publish_as(Publish { qos, retain, ..Publish::new(&format!("{prefix}{topic}"), &payload) });
+            assert!(if is_allowed || qos == 0 { code < 0x80 } else { code == NOT_AUTHORIZED }, "{payload}: {code:#x}");
+        }
+    }
+
+    fn check_wills(&mut self, actor: &Actor, predicted: &Outcomes) {
+        for prefix in PUBLISH_PREFIXES {
+            let is_allowed = predicted[&(prefix, Action::Will(actor.will))];
+            let payload = self.announce(actor, prefix, actor.will, is_allowed);
+            let will = Will::new(&[prefix, actor.will.topic].concat(), &payload).qos(actor.will.qos);
+            // Roles and mosquitto ACLs accept a client with a denied will, but do not publish it.
+            match self.connect(actor, Some(if actor.will.retain { will.retain() } else { will })) {
+                (client, 0) => client.disconnect_with(DISCONNECT_WITH_WILL, &[prop::session_expiry(0)]),
+                (_, code) => assert!(!is_allowed && code == NOT_AUTHORIZED, "the will {payload}: {code:#x}"),
+            }
+        }
+    }
+
+    fn check_actor(&mut self, actor: &Actor) -> Outcomes {
+        println!("{actor:?}");
+        // Only a connection tells `acl test` about a token or a response of the HTTP service.
+        let place = format!("&listener={}&address={}", actor.listener, actor.address);
+        let offline = actor.credentials.is_null().then(|| self.predict(actor, &place));
+        let (mut client, code) = self.connect(actor, None);
+        assert_eq!(code, 0, "CONNACK");
+        let predicted = self.predict(actor, "");
+        for (request, is_allowed) in offline.iter().flatten() {
+            assert_eq!(predicted[request], *is_allowed, "the predictions with and without a connection: {request:?}");
+        }
+        self.check_subscriptions(actor, &mut client, &predicted);
+        self.check_publishing(actor, &mut client, &predicted);
+        client.disconnect_with(0, &[prop::session_expiry(0)]);
+        self.check_wills(actor, &predicted);
+        predicted
+    }
+
+    /// Returns the predictions for each client, after the broker has confirmed them.
+    fn check(&mut self, world: &World) -> Vec<Outcomes> {
+        self.apply(world);
+        let outcomes = world.actors.iter().map(|actor| self.check_actor(actor)).collect();
+        self.site.wait_count("delayed", 0);
+        let marker = self.unique_payload();
+        publish(&mut self.source, "end", &marker);
+        expect_exactly(&mut self.witness, &marker, &std::mem::take(&mut self.owed), |message| {
+            Vec::from_iter(
+                (message.text() != "source").then(|| (message.topic.clone(), message.text(), message.retain)),
+            )
+        });
+        outcomes
+    }
+}
+
+/// The prefix, filter and QoS of each subscription.
+fn subscriptions(actor: &Actor) -> Vec<(&'static str, &'static str, u8)> {
+    SUBSCRIBE_PREFIXES.map(|prefix| actor.subscriptions.map(|(filter, qos)| (prefix, filter, qos))).concat()
+}
+
+fn allowed(outcomes: &Outcomes) -> impl Iterator<Item = &(&'static str, Action)> {
+    outcomes.iter().filter(|(_, is_allowed)| **is_allowed).map(|(request, _)| request)
+}
+
+fn run(nodes: usize) {
+    let rounds = std::env::var("NIGHTJAR_WORLD_ROUNDS").map_or(1, |rounds| rounds.parse().unwrap());
+    println!("NIGHTJAR_SEED={}", seed());
+    let mut random = Random(seed() ^ ((nodes as u64) << 32));
+    let mut bench = Bench::start(nodes);
+    let mut seen: BTreeMap<String, BTreeSet<bool>> = BTreeMap::new();
+    let formats = [Some(Format::Rules), Some(Format::Mosquitto), None];
+    for (has_roles, formats) in [(false, &formats[..2]), (true, &formats)] {
+        if has_roles {
+            bench.site.enable_roles("?keep=password,jwt,http,anonymous");
+            bench.site.add_member("dyn");
+        }
+        for format in formats.repeat(rounds) {
+            let world = World::new(&mut random, format, has_roles, nodes);
+            let original = bench.check(&world);
+            let unrelated = bench.check(&world.clone().with_unrelated_rules(&mut random));
+            let denied = bench.check(&world.clone().with_denies(&mut random));
+            for (index, actor) in world.actors.iter().enumerate() {
+                for (request @ (prefix, action), &before) in &original[index] {
+                    let (after, (kind, topic)) = (denied[index][request], action.kind_and_topic());
+                    assert_eq!(
+                        unrelated[index][request], before,
+                        "an unrelated rule changes {request:?} for {actor:?}"
+                    );
+                    assert!(before || !after, "a deny grants {request:?} to {actor:?}");
+                    if after && topic == SECRET && !world.is_spared(actor) {
+                        assert!(denied[index][&("", action.clone())], "{request:?} bypasses a deny for {actor:?}");
+                    }
+                    for class in [format!("{kind} {prefix}"), format!("credentials: {}", !actor.credentials.is_null())]
+                    {
+                        seen.entry(class).or_default().extend([before, after]);
+                    }
+                    seen.entry(format!("the effect of a deny on {prefix:?}")).or_default().insert(before != after);
+                }
+            }
+        }
+    }
+    assert!(seen.values().all(|outcomes| outcomes.len() == 2), "a class has only one outcome: {seen:?}");
+}
+
+#[test]
+fn acl_test_predicts_one_node_and_added_rules_grant_nothing() {
+    run(1);
+}
+
+#[test]
+fn acl_test_predicts_three_nodes_and_added_rules_grant_nothing() {
+    run(3);
+}

@@ -1,0 +1,225 @@
+//! One node or a cluster, with a password file and three listeners. A PROXY header sets each client's address.
+
+use crate::TIMEOUT;
+use crate::cluster::Cluster;
+use crate::support::broker::free_port;
+use crate::support::secrets::{in_seconds, password_line, token};
+use crate::support::{Client, Connect, Stream, wait_until};
+use serde_json::{Value, json};
+use std::io::{Read as _, Write as _};
+use std::os::unix::net::UnixStream;
+
+pub(crate) const DISCONNECT_WITH_WILL: u8 = 0x04;
+pub(crate) const NOT_AUTHORIZED: u8 = 0x87;
+pub(crate) const LISTENERS: [&str; 3] = ["plain", "tenant", "exempt"];
+/// The address of a client, unless the test chooses another one.
+pub(crate) const ADDRESS: &str = "127.0.1.1";
+pub(crate) const PASSWORD: &str = "secret";
+pub(crate) const JWT_SECRET: &str = "a secret that signs tokens";
+
+/// The configuration of a node.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Setup<'a> {
+    pub(crate) rules: Option<&'a str>,
+    pub(crate) mosquitto_acl: Option<&'a str>,
+    /// Lines for `[auth]`.
+    pub(crate) auth: &'a str,
+    /// Lines for `[listeners.tenant]`.
+    pub(crate) tenant: &'a str,
+    /// Whether the listener `exempt` ignores the rules.
+    pub(crate) has_exemption: bool,
+    pub(crate) tables: &'a str,
+}
+
+pub(crate) struct Site {
+    pub(crate) cluster: Cluster,
+    ports: Vec<[u16; 3]>,
+}
+
+pub(crate) fn login(user: &str, client_id: &str) -> Connect {
+    Connect::v5(client_id).user(user, Some(PASSWORD.as_bytes()))
+}
+
+/// A client whose ID is its user name.
+pub(crate) fn token_login(user: &str, mut claims: Value) -> Connect {
+    (claims["sub"], claims["exp"]) = (json!(user), json!(in_seconds(3600)));
+    Connect::v5(user).user(user, Some(token(JWT_SECRET, &claims.to_string()).as_bytes()))
+}
+
+pub(crate) fn acl(kind: &str, topic: &str, allow: bool) -> Value {
+    json!({"acltype": kind, "topic": topic, "allow": allow})
+}
+
+/// Publishes at QoS 1. The broker must accept the message.
+#[track_caller]
+pub(crate) fn publish(client: &mut Client, topic: &str, payload: &str) {
+    let code = client.publish(topic, payload, 1);
+    assert!(code < 0x80, "{topic}: {code:#x}");
+}
+
+impl Site {
+    /// Starts one node for each setup. The password file has the users `ann`, `bob` and `backend`.
+    pub(crate) fn start(setups: &[Setup<'_>]) -> Self {
+        let settings = ["store.shards=2", "mqtt.delayed_publish=true", "mqtt.queue_prefix=true"];
+        let ports = setups.iter().map(|_| LISTENERS.map(|_| free_port())).collect();
+        let mut site = Self { cluster: Cluster::prepare_with(setups.len(), &settings), ports };
+        site.write_passwords(Some(PASSWORD));
+        setups.iter().enumerate().for_each(|(node, setup)| site.write(node, *setup));
+        if setups.len() > 1 {
+            site.cluster = site.cluster.all();
+        } else {
+            site.cluster.start_again(0);
+        }
+        site.wait_for_api();
+        site
+    }
+
+    /// Writes the password files with this password for `ann`, or without that user.
+    pub(crate) fn write_passwords(&self, ann: Option<&str>) {
+        let mut lines = password_line("bob", PASSWORD) + &password_line("backend", PASSWORD);
+        lines.extend(ann.map(|password| password_line("ann", password)));
+        (0..=self.last()).for_each(|node| self.cluster[node].write("passwords", &lines));
+    }
+
+    pub(crate) fn write(&self, node: usize, setup: Setup<'_>) {
+        let path = |name| self.cluster[node].scratch().join(name);
+        let mut config = format!("[auth]\npassword_file = {:?}\n{}\n[access]\n", path("passwords"), setup.auth);
+        for (name, text) in [("rules", setup.rules), ("mosquitto_acl", setup.mosquitto_acl)] {
+            if let Some(text) = text {
+                self.cluster[node].write(name, text);
+                config += &format!("{name} = {:?}\n", path(name));
+            }
+        }
+        let lines = ["", setup.tenant, if setup.has_exemption { "access_rules = false" } else { "" }];
+        for ((name, port), lines) in LISTENERS.iter().zip(self.ports[node]).zip(lines) {
+            config += &format!(
+                "[listeners.{name}]\naddress = '127.0.0.1:{port}'\nanonymous = true\nproxy_protocol = true\n\
+                 trusted_proxies = ['127.0.0.1']\n{lines}\n"
+            );
+        }
+        if self.last() == 0 {
+            self.cluster.configure_alone(node);
+        } else {
+            self.cluster.configure(node);
+        }
+        self.cluster.append_config(node, &(config + setup.tables));
+    }
+
+    pub(crate) fn reload(&self, setup: Setup<'_>) {
+        for node in 0..=self.last() {
+            self.write(node, setup);
+            self.call_at(node, "POST reload", &Value::Null);
+        }
+    }
+
+    /// Kills every node, and starts them again.
+    pub(crate) fn crash(&mut self) {
+        (0..=self.last()).for_each(|node| self.cluster.kill(node));
+        self.start_again();
+    }
+
+    pub(crate) fn start_again(&mut self) {
+        self.cluster.launch_all();
+        self.cluster.wait_all();
+        self.wait_for_api();
+    }
+
+    fn wait_for_api(&self) {
+        wait_until("the admin API opens", TIMEOUT, || (0..=self.last()).all(|node| self.admin(node).is_ok()));
+    }
+
+    pub(crate) fn last(&self) -> usize {
+        self.cluster.count() - 1
+    }
+
+    pub(crate) fn stream(&self, node: usize, listener: &str, address: &str) -> Stream {
+        let port = self.ports[node][LISTENERS.iter().position(|name| *name == listener).unwrap()];
+        Stream::tcp(port).after_sending(format!("PROXY TCP4 {address} 127.0.0.1 50000 {port}\r\n").as_bytes())
+    }
+
+    #[track_caller]
+    pub(crate) fn connect(&self, node: usize, listener: &str, connect: &Connect) -> Client {
+        connect.open_over(self.stream(node, listener, ADDRESS))
+    }
+
+    #[track_caller]
+    pub(crate) fn subscribe(&self, node: usize, listener: &str, connect: &Connect, filter: &str) -> Client {
+        let mut client = self.connect(node, listener, connect);
+        assert_eq!(client.subscribe(filter, 1), 1, "{filter}");
+        client
+    }
+
+    /// Publishes through the last node, without a mount point.
+    #[track_caller]
+    pub(crate) fn publish(&self, topic: &str, payload: &str) {
+        let mut client = self.connect(self.last(), "plain", &login("backend", ""));
+        publish(&mut client, topic, payload);
+        client.disconnect();
+    }
+
+    fn admin(&self, node: usize) -> std::io::Result<UnixStream> {
+        UnixStream::connect(self.cluster[node].data().join("admin.sock"))
+    }
+
+    /// Sends a request such as `GET alerts` to the admin API. It must succeed.
+    #[track_caller]
+    pub(crate) fn call_at(&self, node: usize, request: &str, body: &Value) -> Value {
+        let line = request.replace(' ', " /api/v1/").replace('#', "%23").replace('+', "%2B");
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let headers = format!("Host: localhost\r\nContent-Type: application/json\r\nContent-Length: {}", body.len());
+        let (mut stream, mut response) = (self.admin(node).unwrap(), String::new());
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        stream.write_all(format!("{line} HTTP/1.0\r\n{headers}\r\n\r\n{body}").as_bytes()).unwrap();
+        stream.read_to_string(&mut response).unwrap();
+        assert!(response.starts_with("HTTP/1.0 2"), "{request} {body}: {response}");
+        serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap_or_default()
+    }
+
+    #[track_caller]
+    pub(crate) fn call(&self, request: &str) -> Value {
+        self.call_at(0, request, &Value::Null)
+    }
+
+    #[track_caller]
+    pub(crate) fn put(&self, path: &str, body: Value) {
+        self.call_at(0, &format!("PUT {path}"), &body);
+    }
+
+    /// Does what `ctl user init` does, and creates the role `member`, which allows everything.
+    pub(crate) fn enable_roles(&self, query: &str) {
+        self.call_at(0, &format!("POST dynsec/init{query}"), &json!({"username": "admin", "password": PASSWORD}));
+        let acls = [("publishClientSend", "#"), ("subscribePattern", "#"), ("subscribePattern", "$share/#")];
+        self.put("roles/member", json!({"acls": acls.map(|(kind, topic)| acl(kind, topic, true))}));
+    }
+
+    pub(crate) fn add_member(&self, user: &str) {
+        self.put(&format!("users/{user}"), json!({"password": PASSWORD, "roles": [{"rolename": "member"}]}));
+    }
+
+    /// The number of items in a list of the API.
+    pub(crate) fn count(&self, path: &str) -> usize {
+        self.call(&format!("GET {path}"))["items"].as_array().unwrap().len()
+    }
+
+    #[track_caller]
+    pub(crate) fn wait_count(&self, path: &str, count: usize) {
+        wait_until(&format!("{path} lists {count} items"), TIMEOUT, || self.count(path) == count);
+    }
+
+    #[track_caller]
+    pub(crate) fn wait_dead(&self, reason: &str, count: usize) {
+        self.wait_count(&format!("dead-letters/messages?reason={reason}"), count);
+    }
+
+    #[track_caller]
+    pub(crate) fn wait_alert(&self, kind: &str, is_active: bool) {
+        wait_until(&format!("the alert {kind} is active: {is_active}"), TIMEOUT, || {
+            self.call("GET alerts")["alerts"].as_array().unwrap().iter().any(|alert| alert["kind"] == kind) == is_active
+        });
+    }
+
+    /// Replays all dead letters, and returns the numbers `replayed` and `kept`.
+    pub(crate) fn replay(&self) -> Value {
+        self.cluster.ctl(0, &["dead-letters", "replay", "--all"])
+    }
+}
