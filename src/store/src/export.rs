@@ -66,8 +66,13 @@ pub fn set_aside(folder: &Path) -> Result<PathBuf, StoreError> {
     });
     let to = free.into_iter().find(|to| !to.exists()).ok_or_else(|| failed(io::ErrorKind::AlreadyExists.into()))?;
     match std::fs::rename(&name, &to) {
-        // It is a volume: what is in it moves into a folder of its own.
-        Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+        // A volume cannot be renamed, and its parent may not be writable. Its contents move into a subdirectory instead.
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::ResourceBusy | io::ErrorKind::ReadOnlyFilesystem | io::ErrorKind::PermissionDenied
+            ) =>
+        {
             drop(lock);
             return set_aside_within(folder, 0);
         }
