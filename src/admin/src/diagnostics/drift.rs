@@ -79,7 +79,8 @@ fn first_with_nodes(reports: &Reports<'_>, problem: impl Fn(&ConfigReport) -> Op
     let (nodes, problems): (Vec<&str>, Vec<_>) =
         reports.iter().filter_map(|(name, report)| Some((*name, problem(report)?))).unzip();
     let place = if nodes == [""] { String::new() } else { format!(" on {}", nodes.join(", ")) };
-    Some(format!("{place}: {}.", problems.first()?.lines().next()?.trim_end_matches('.')))
+    let problem = problems.first()?.lines().next()?;
+    Some(format!("{place}: {problem}{}", if problem.ends_with(['.', '?']) { "" } else { "." }))
 }
 
 fn drift(reports: &Reports<'_>) -> Option<Alert> {
