@@ -102,14 +102,23 @@ fn a_right_holds_for_very_many_sessions_when_it_is_answered() {
     device(299).open(&bench.broker).expect_payload("enableClient");
 }
 
-/// Leaves a session with a message, and a will that is due in `delay` seconds.
-fn leave_session(bench: &Bench, name: &str, delay: u32) {
-    let will = Will::new(&format!("open/wills/{name}"), "gone").delay(delay);
-    let mut client = login(name).persistent().will(will).open(&bench.broker);
-    assert_eq!(client.subscribe(&format!("open/{name}"), 1), 1);
-    client.fin();
-    wait_until("it is away", secs(10), || !told(&bench.broker, &["clients", "list", "--user", name]).contains(name));
-    assert_eq!(sender(bench).publish(&format!("open/{name}"), "queued", 1), 0);
+/// Leaves sessions that each have a message, and a will that is due in `delay` seconds.
+fn leave_sessions(bench: &Bench, names: &[&str], delay: u32) {
+    let connect = |name: &&str| {
+        let will = Will::new(&format!("open/wills/{name}"), "gone").delay(delay);
+        let mut client = login(name).persistent().will(will).open(&bench.broker);
+        assert_eq!(client.subscribe(&format!("open/{name}"), 1), 1);
+        client
+    };
+    // Password hashing is slow, so no delay starts before the last login.
+    let clients: Vec<Client> = names.iter().map(connect).collect();
+    for (client, name) in clients.into_iter().zip(names) {
+        client.fin();
+        wait_until("it is offline", secs(10), || {
+            !told(&bench.broker, &["clients", "list", "--user", name]).contains(name)
+        });
+        assert_eq!(sender(bench).publish(&format!("open/{name}"), "queued", 1), 0);
+    }
 }
 
 #[test]
@@ -119,9 +128,7 @@ fn who_is_removed_disabled_or_has_ended_is_sent_nothing_and_says_nothing() {
     bench.admin.change(&names.map(|name| user(name, "admin")).into_iter().collect());
     let mut watcher = bench.broker.v5("watcher");
     watcher.subscribe("open/wills/#", 1);
-    for name in names {
-        leave_session(&bench, name, 4);
-    }
+    leave_sessions(&bench, &names, 4);
     let soon = Wall(u64::try_from(in_seconds(1)).unwrap() * 1_000).to_date_time();
     bench.admin.change(&json!([
         {"command": "deleteClient", "username": "removed"},
@@ -151,7 +158,7 @@ fn the_next_user_of_a_name_never_finds_the_sessions_of_the_last() {
     for round in 0..4 {
         let name = format!("ann{round}");
         bench.admin.change(&json!([user(&name, "admin")]));
-        leave_session(&bench, &name, 600);
+        leave_sessions(&bench, &[&name], 600);
         let again = json!({"command": "createClient", "username": name, "textname": "the next"});
         let commands = json!([{"command": "deleteClient", "username": name}, again]);
         if round == 0 {
@@ -175,7 +182,7 @@ fn an_import_ends_the_sessions_of_those_alone_who_are_not_in_it() {
     bench.admin.change(&json!([user("stays", "admin")]));
     bench.broker.write("users.json", &told(&bench.broker, &["user", "export"]));
     bench.admin.change(&json!([user("goes", "admin")]));
-    ["stays", "goes"].into_iter().for_each(|name| leave_session(&bench, name, 600));
+    ["stays", "goes"].into_iter().for_each(|name| leave_sessions(&bench, &[name], 600));
     told(&bench.broker, &["user", "import", bench.broker.scratch().join("users.json").to_str().unwrap()]);
     login("stays").persistent().open(&bench.broker).expect_payload("queued");
     assert!(!Connect::v5("goes").persistent().open(&bench.broker).session_present);
